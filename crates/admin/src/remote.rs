@@ -82,7 +82,7 @@ impl AdminHandler for RemoteAdmin {
         }
         // A disconnect drops the response's future, but must not abandon a command halfway.
         let (sender, mut receiver) = bounded(1);
-        let runtime = node.tracker.runtime().clone();
+        let runtime = node.supervisor.runtime().clone();
         let services = services.clone();
         let execution = async move {
             let outcome = run_audited(&node, &caller, &*command).await;

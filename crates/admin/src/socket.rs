@@ -13,7 +13,7 @@ use std::time::Duration;
 use helenus_node::managed::ManagedServices;
 use helenus_node::{Node, Platform};
 use helenus_platform::net::{Listener, Stream, accept_until, write_all};
-use helenus_platform::stop::StopFlag;
+use helenus_platform::runtime::Supervisor;
 
 use crate::audit::{Caller, run_audited};
 use crate::command::{AnyCommand, run_command};
@@ -41,7 +41,7 @@ struct AdminState {
     services: Result<Arc<ManagedServices>, String>,
     platform: Platform,
     in_flight: AtomicUsize,
-    stop: StopFlag,
+    tasks: Supervisor,
 }
 
 impl std::fmt::Debug for AdminSocket {
@@ -98,28 +98,29 @@ impl AdminSocket {
             services,
             platform: platform.clone(),
             in_flight: AtomicUsize::new(0),
-            stop: StopFlag::default(),
+            tasks: Supervisor::nested(platform.runtime.clone()),
         });
-        platform.runtime.spawn("admin", Box::pin(accept_loop(listener, shared.clone())));
+        shared.tasks.spawn("admin", accept_loop(listener, shared.clone()));
         Ok(AdminSocket { shared, path })
     }
 }
 
 impl Drop for AdminSocket {
     fn drop(&mut self) {
-        self.shared.stop.trigger();
+        self.shared.tasks.stop();
         // Errors are ignored: the next start removes a stale socket file.
         drop(self.shared.platform.disk.remove(&self.path));
     }
 }
 
 async fn accept_loop(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
-    let runtime = shared.platform.runtime.clone();
+    let tasks = &shared.tasks;
     let on_accept = |stream, _| {
         let command = InFlightCommand::begin(&shared);
-        runtime.spawn_isolated("admin-command", Box::pin(command.serve(stream)));
+        tasks.spawn_isolated("admin-command", command.serve(stream));
     };
-    accept_until(listener, "the admin socket", &shared.stop, &*runtime, on_accept).await;
+    accept_until(listener, "the admin socket", tasks.stop_flag(), &**tasks.runtime(), on_accept)
+        .await;
 }
 
 /// A command that counts toward `COMMANDS_MAX` until dropped.
@@ -171,7 +172,7 @@ impl InFlightCommand {
         // ends. Shutdown finishes every task, so wait for that.
         let wait = (command as &dyn Any).downcast_ref::<WaitTask>();
         if let Some(wait) = wait
-            && self.shared.stop.is_triggered()
+            && self.shared.tasks.is_stopping()
         {
             services.task_registry.finished(wait.id).await;
             outcome = run_command(services, command).await;

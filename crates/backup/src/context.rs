@@ -13,7 +13,7 @@ use helenus_internode::Internode;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_storage::Engine;
 use helenus_storage::model::TableId;
 
@@ -25,9 +25,6 @@ const CANCELLATION_GRACE: Duration = Duration::from_secs(5);
 
 /// What backup and restore need from the node.
 pub trait BackupHost: Send + Sync {
-    /// Runs `future` on a thread that may block, and drops it at shutdown.
-    fn spawn_worker(&self, future: BoxFuture<'static, ()>);
-
     /// Durably switches to a new counter id. Blocks on disk I/O.
     ///
     /// # Errors
@@ -51,7 +48,7 @@ pub struct BackupContext {
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,
     pub random: Arc<dyn Random>,
-    pub runtime: Arc<dyn Runtime>,
+    pub tasks: Supervisor,
     pub engine: Engine,
     pub metadata: Arc<Metadata>,
     pub locator: Arc<ReplicaLocator>,
@@ -62,9 +59,16 @@ pub struct BackupContext {
 }
 
 impl BackupContext {
+    /// Runs `work` on a thread that may block, and drops it at shutdown.
+    pub(crate) fn spawn_worker(&self, work: BoxFuture<'static, ()>) {
+        self.tasks.spawn_worker("helenus-backup", self.tasks.cancel_on_stop(work));
+    }
+
     /// Sleeps, or fails as soon as `task` is cancelled.
     pub(crate) async fn sleep(&self, duration: Duration, task: &Task) -> Result<()> {
-        task.unless_cancelled(self.runtime.sleep(duration)).await.ok_or(BackupError::Cancelled)
+        task.unless_cancelled(self.tasks.runtime().sleep(duration))
+            .await
+            .ok_or(BackupError::Cancelled)
     }
 
     /// Awaits `work`, which should clean up and fail when `task` is cancelled. It is dropped if it
@@ -76,7 +80,7 @@ impl BackupContext {
     ) -> Result<T> {
         let grace_elapsed = async {
             task.cancelled().await;
-            self.runtime.sleep(CANCELLATION_GRACE).await;
+            self.tasks.runtime().sleep(CANCELLATION_GRACE).await;
         };
         match select(pin!(work), pin!(grace_elapsed)).await {
             Either::Left((result, _)) => result,

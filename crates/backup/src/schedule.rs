@@ -48,7 +48,7 @@ pub(crate) async fn run(runner: Arc<StepRunner>, metrics: ScheduleMetrics) {
     let interval = context.config.interval;
     let mut latest = None;
     loop {
-        context.runtime.sleep(interval.min(CHECK_INTERVAL)).await;
+        context.tasks.runtime().sleep(interval.min(CHECK_INTERVAL)).await;
         // A new, empty cluster must not hide the backup that it is about to be restored from.
         if !is_scheduler(context) || user_tables(&context.metadata.state()).is_empty() {
             continue;
@@ -57,7 +57,7 @@ pub(crate) async fn run(runner: Arc<StepRunner>, metrics: ScheduleMetrics) {
             let retry_in = interval.min(RETRY_DELAY);
             tracing::warn!(%error, ?retry_in, "scheduled backup failed");
             metrics.failures.increment();
-            context.runtime.sleep(retry_in).await;
+            context.tasks.runtime().sleep(retry_in).await;
         }
     }
 }

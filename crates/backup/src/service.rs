@@ -38,7 +38,7 @@ impl BackupService {
     pub fn start(&self) {
         if !self.runner.context.config.url.is_empty() {
             let schedule = schedule::run(self.runner.clone(), self.metrics.clone());
-            self.runner.context.host.spawn_worker(Box::pin(schedule));
+            self.runner.context.spawn_worker(Box::pin(schedule));
         }
     }
 

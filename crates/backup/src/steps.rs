@@ -89,7 +89,7 @@ async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<StepSt
         return Ok(StepStatus::default());
     };
     let task = start(runner, id, step)?;
-    context.runtime.timeout(POLL_INTERVAL, context.task_registry.finished(task)).await;
+    context.tasks.runtime().timeout(POLL_INTERVAL, context.task_registry.finished(task)).await;
     let status = context.task_registry.get(task).ok_or(BackupError::Cancelled)?;
     let progress = StepProgress {
         completed: status.completed,
@@ -126,7 +126,7 @@ fn start(runner: &Arc<StepRunner>, id: u64, step: Step) -> Result<TaskId> {
     let task_id = task.id();
     steps.insert(id, RunningStep { task: task_id, polled_at: now, result: None });
     drop(steps);
-    context.host.spawn_worker(Box::pin(run_locally(runner.clone(), id, step, task)));
+    context.spawn_worker(Box::pin(run_locally(runner.clone(), id, step, task)));
     Ok(task_id)
 }
 
@@ -137,7 +137,7 @@ async fn run_locally(runner: Arc<StepRunner>, id: u64, step: Step, task: Task) {
             context.clock.monotonic().saturating_sub(step.polled_at) < ABANDONED_TIMEOUT
         };
         while runner.steps.lock().get(&id).is_some_and(is_polled) {
-            context.runtime.sleep(REQUEST_TIMEOUT).await;
+            context.tasks.runtime().sleep(REQUEST_TIMEOUT).await;
         }
         task.cancel();
     };
@@ -216,7 +216,7 @@ pub(crate) async fn run(
     let keep_lease = async {
         let Some(lease) = lease else { return std::future::pending().await };
         loop {
-            context.runtime.sleep(REQUEST_TIMEOUT).await;
+            context.tasks.runtime().sleep(REQUEST_TIMEOUT).await;
             if let Err(error) = lease.renew().await {
                 return error;
             }
@@ -278,7 +278,7 @@ impl StepDriver<'_> {
                     self.report(member, |latest| {
                         latest.waiting = Some(format!("a response ({error})"))
                     });
-                    context.runtime.sleep(POLL_INTERVAL).await;
+                    context.tasks.runtime().sleep(POLL_INTERVAL).await;
                 }
             }
         };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
+use helenus_platform::signal::Signal;
 use helenus_storage::model::KeyspaceId;
 
 use crate::consistency_level;
@@ -44,6 +45,11 @@ impl ReplicaLocator {
     #[inline]
     pub fn is_member_up(&self, host: &HostId) -> bool {
         *host == self.local_host || self.liveness.as_ref().is_some_and(|l| l.is_up(host))
+    }
+
+    /// Returns a signal that is notified when a peer may have gone up or down, if there is one.
+    pub fn liveness_signal(&self) -> Option<&Signal> {
+        self.liveness.as_ref()?.changed()
     }
 
     /// Checks that `is_available` holds for a majority of each range's replicas, and thus for at

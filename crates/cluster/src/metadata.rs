@@ -29,7 +29,7 @@ mod survey;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ use helenus_common::{ClusterId, HostId};
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
-use helenus_platform::runtime::BoxFuture;
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::Signal;
 use helenus_schema::Schema;
 use parking_lot::Mutex;
@@ -47,7 +47,7 @@ use parking_lot::Mutex;
 use self::apply::ApplyWorker;
 use self::propose::{AGREEMENT_TIMEOUT, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::RaftDriver;
-use self::shared::{Inner, Input, Result, TaskGuard};
+use self::shared::{Inner, Input, Result};
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
 use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
@@ -176,11 +176,10 @@ impl Metadata {
                 raft_status: ArcSwap::from_pointee(raft_status),
                 changed: Signal::new(),
                 proposal_permit: Semaphore::new(1),
-                stopping: AtomicBool::new(false),
+                tasks: OnceLock::new(),
                 removal_reported: AtomicBool::new(false),
                 log_disk_full: AtomicBool::new(false),
                 apply_disk_full: AtomicBool::new(false),
-                live_tasks: AtomicUsize::new(0),
                 commit_timeouts: AtomicU64::new(0),
                 ack_timeouts: AtomicU64::new(0),
                 schema_changed_at: AtomicU64::new(0),
@@ -227,25 +226,20 @@ impl Metadata {
         if inner.context.set((context.clone(), sender.clone())).is_err() {
             return;
         }
+        let tasks = inner.tasks.get_or_init(|| Supervisor::nested(context.runtime.clone()));
         let driver = RaftDriver::new(inner.clone(), context.clone(), log, recovered, inbox, sender);
-        let runtime = context.runtime.clone();
-        inner.live_tasks.fetch_add(3, Ordering::SeqCst);
-        runtime.spawn_worker("helenus-metadata", track_task(inner.clone(), driver.run()));
-        let applier = ApplyWorker::new(inner.clone(), context.applier.clone()).run();
-        runtime.spawn_worker("helenus-applier", track_task(inner.clone(), applier));
-        let maintenance = maintenance::run(inner.clone(), context);
-        runtime.spawn("metadata maintenance", track_task(inner.clone(), maintenance));
+        tasks.spawn_worker("helenus-metadata", driver.run(tasks.clone()));
+        let applier = ApplyWorker::new(inner.clone(), context.applier.clone());
+        tasks.spawn_worker("helenus-applier", applier.run(tasks.clone()));
+        let maintenance = Box::pin(maintenance::run(inner.clone(), context));
+        tasks.spawn("metadata maintenance", tasks.cancel_on_stop(maintenance));
     }
 
     /// Stops participating and waits until all workers and tasks have exited.
     pub async fn stop(&self) {
         self.inner.stop();
-        loop {
-            let seen_version = self.inner.changed.version();
-            if self.inner.live_tasks.load(Ordering::SeqCst) == 0 {
-                return;
-            }
-            self.inner.changed.changed_since(seen_version).await;
+        if let Some(tasks) = self.inner.tasks.get() {
+            tasks.join().await;
         }
     }
 
@@ -528,17 +522,6 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
             Response::Applied(inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await)
         }
     }
-}
-
-fn track_task(
-    inner: Arc<Inner>,
-    task: impl Future<Output = ()> + Send + 'static,
-) -> BoxFuture<'static, ()> {
-    let guard = TaskGuard(inner);
-    Box::pin(async move {
-        task.await;
-        drop(guard);
-    })
 }
 
 #[cfg(test)]

@@ -33,8 +33,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use helenus_node::{Node, ServerHandle};
 use helenus_platform::net::{Listener, Network};
-use helenus_platform::runtime::Runtime;
-use helenus_platform::stop::StopFlag;
+use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_telemetry::Registry;
 use helenus_transport::Acceptor;
 
@@ -50,7 +49,7 @@ struct ServerState {
     /// Set once the node serves clients.
     acceptor: OnceLock<Acceptor>,
     sessions: Arc<Sessions>,
-    stop: Arc<StopFlag>,
+    tasks: Supervisor,
 }
 
 impl std::fmt::Debug for HttpServer {
@@ -77,7 +76,7 @@ impl HttpServer {
         let state = Arc::new(ServerState {
             acceptor: OnceLock::new(),
             sessions: Arc::new(Sessions::new(&node)),
-            stop: Arc::default(),
+            tasks: Supervisor::nested(node.platform().runtime.clone()),
             node,
         });
         // These two are exempt from the host check: scrapers and probes use any name.
@@ -92,9 +91,7 @@ impl HttpServer {
         }
         let not_found = || async { (StatusCode::NOT_FOUND, "see /, /metrics and /ready\n") };
         let router = router.fallback(not_found).with_state(state.clone());
-        let runtime = &state.node.platform().runtime;
-        let accept = server::accept(listener, router, runtime.clone(), state.stop.clone());
-        runtime.spawn("http", Box::pin(accept));
+        state.tasks.spawn("http", server::accept(listener, router, state.tasks.clone()));
         Ok(HttpServer { state })
     }
 
@@ -106,7 +103,7 @@ impl HttpServer {
 
 impl Drop for HttpServer {
     fn drop(&mut self) {
-        self.state.stop.trigger();
+        self.state.tasks.stop();
     }
 }
 
@@ -117,7 +114,7 @@ pub async fn serve_metrics(
     runtime: Arc<dyn Runtime>,
 ) {
     let router = Router::new().route("/metrics", get(metrics)).with_state(registry);
-    server::accept(listener, router, runtime, Arc::default()).await;
+    server::accept(listener, router, Supervisor::nested(runtime)).await;
 }
 
 async fn metrics(State(registry): State<Arc<Registry>>) -> impl IntoResponse {

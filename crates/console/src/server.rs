@@ -1,9 +1,8 @@
 //! HTTP/1.1 connections over the platform's streams, bounded in number, size and time.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,9 +10,7 @@ use std::time::Duration;
 use axum::Router;
 use bytes::BytesMut;
 use helenus_platform::net::{ConnectionSlots, Listener, Stream, TlsSession, accept_until};
-use helenus_platform::runtime::{BoxFuture, Runtime};
-use helenus_platform::signal::WaiterSlot;
-use helenus_platform::stop::StopFlag;
+use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor};
 use hyper::body::Incoming;
 use hyper::rt::ReadBufCursor;
 use hyper::server::conn::http1;
@@ -35,38 +32,34 @@ pub(crate) struct Peer {
     pub(crate) tls: Option<TlsSession>,
 }
 
-/// Serves the connections of `listener` until `stop` is triggered.
-pub(crate) async fn accept(
-    listener: Box<dyn Listener>,
-    router: Router,
-    runtime: Arc<dyn Runtime>,
-    stop: Arc<StopFlag>,
-) {
+/// Serves the connections of `listener` until `tasks` is stopped.
+pub(crate) async fn accept(listener: Box<dyn Listener>, router: Router, tasks: Supervisor) {
     let slots = ConnectionSlots::default();
     let on_accept = |stream, address: SocketAddr| {
         let slot = slots.admit(address.ip(), CONNECTIONS_MAX);
-        let connection = serve(stream, address, router.clone(), runtime.clone(), stop.clone());
+        let connection = serve(stream, address, router.clone(), tasks.clone());
         let task = async move {
             slot.run(connection).await;
         };
-        runtime.spawn_isolated("http-connection", Box::pin(task));
+        tasks.spawn_isolated("http-connection", task);
     };
-    accept_until(listener, "the HTTP server", &stop, &*runtime, on_accept).await;
+    accept_until(
+        listener,
+        "the HTTP server",
+        tasks.stop_flag(),
+        tasks.runtime().as_ref(),
+        on_accept,
+    )
+    .await;
 }
 
-async fn serve(
-    stream: Box<dyn Stream>,
-    address: SocketAddr,
-    router: Router,
-    runtime: Arc<dyn Runtime>,
-    stop: Arc<StopFlag>,
-) {
+async fn serve(stream: Box<dyn Stream>, address: SocketAddr, router: Router, tasks: Supervisor) {
     let tls = Arc::<OnceLock<TlsSession>>::default();
     let io = HyperStream {
         stream,
         buffer: BytesMut::new(),
         tls: tls.clone(),
-        runtime,
+        runtime: tasks.runtime().clone(),
         write_timer: None,
     };
     let router = TowerToHyperService::new(router);
@@ -80,17 +73,8 @@ async fn serve(
         .max_buf_size(HEAD_BYTES_MAX)
         .half_close(true)
         .serve_connection(io, service);
-    let mut connection = pin!(connection);
-    let mut waiter = WaiterSlot::default();
-    poll_fn(|context| {
-        if stop.poll(&mut waiter, context.waker()) {
-            Poll::Ready(())
-        } else {
-            // I/O errors, timeouts and malformed requests only affect this client.
-            connection.as_mut().poll(context).map(drop)
-        }
-    })
-    .await;
+    // I/O errors, timeouts and malformed requests only affect this client.
+    drop(tasks.unless_stopped(connection).await);
 }
 
 /// Adapts a [`Stream`] to hyper, and fails a write that stays blocked.

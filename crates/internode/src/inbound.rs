@@ -352,7 +352,7 @@ impl InboundConnection {
                 let _ = completion_tx.send(completed).await;
             }
         };
-        self.shared.spawn_isolated("internode request", Box::pin(task));
+        self.shared.tasks.spawn_isolated("internode request", task);
     }
 
     /// Holds, fragments or commits the response that starts at offset `start` of the output.
@@ -496,7 +496,7 @@ impl InboundConnection {
         let is_new_waker =
             self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
         let close = &self.registration.state.close;
-        let stop = &self.shared.stop;
+        let stop = self.shared.tasks.stop_flag();
         let (is_closed, is_stopped) = if is_new_waker {
             self.waker = Some(context.waker().clone());
             (
@@ -643,7 +643,7 @@ impl Drop for InboundConnection {
     fn drop(&mut self) {
         self.closed.trigger();
         self.shared.receive_memory.freed().unregister(&mut self.memory_slot);
-        self.shared.stop.unregister(&mut self.stop_slot);
+        self.shared.tasks.stop_flag().unregister(&mut self.stop_slot);
         self.handler.watermark_signal().unregister(&mut self.watermark_slot);
     }
 }

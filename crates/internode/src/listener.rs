@@ -27,9 +27,10 @@ pub(super) async fn accept(
         let slot =
             shared.registry.pending_handshakes.admit(remote.ip(), shared.limits.handshakes_max);
         let task = serve(stream, remote, shared.clone(), handler.clone(), slot);
-        shared.spawn_isolated("internode accepted", Box::pin(task));
+        shared.tasks.spawn_isolated("internode accepted", task);
     };
-    accept_until(listener, "internode", &shared.stop, &*shared.runtime, on_accept).await;
+    accept_until(listener, "internode", shared.tasks.stop_flag(), &*shared.runtime, on_accept)
+        .await;
 }
 
 async fn serve(
@@ -100,7 +101,7 @@ fn admit(
     remote: SocketAddr,
     hello: &Hello,
 ) -> Result<(Welcome, Registration), Rejection> {
-    if shared.stop.is_triggered() {
+    if shared.tasks.is_stopping() {
         return Err(Rejection::new(RejectReason::Stopping, "node is shutting down"));
     }
     let identity = shared.identity();

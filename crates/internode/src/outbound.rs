@@ -224,7 +224,7 @@ impl OutboundConnection {
             self.shared.sweep_signal.notify_all();
         }
         if should_connect {
-            self.shared.spawn("internode", Box::pin(socket::run(self.clone())));
+            self.shared.tasks.spawn("internode", socket::run(self.clone()));
         }
         Ok(())
     }
@@ -246,7 +246,7 @@ impl OutboundConnection {
         now: Duration,
     ) -> Result<(), RequestError> {
         let limits = &self.shared.limits;
-        if self.shared.stop.is_triggered() {
+        if self.shared.tasks.is_stopping() {
             return Err(RequestError::Stopped);
         }
         let metrics = &self.shared.metrics;

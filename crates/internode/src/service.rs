@@ -1,17 +1,14 @@
 //! The messaging service: sending, listening, introspection and shutdown.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::task::Poll;
 use std::time::Duration;
 
 use helenus_gossip::{ClusterId, HostId};
-use helenus_platform::signal::WaiterSlot;
 use helenus_telemetry::Span;
 
 use super::admission::Admission;
@@ -55,7 +52,8 @@ impl Internode {
     ) -> Self {
         let shared = Arc::new(Shared::new(platform, identity, limits, metrics));
         let sweeper = shared.clone();
-        shared.spawn("internode sweep", Box::pin(async move { sweep(&sweeper).await }));
+        let task = shared.tasks.cancel_on_stop(Box::pin(async move { sweep(&sweeper).await }));
+        shared.tasks.spawn("internode sweep", task);
         Internode { shared, cluster_level: OnceLock::new() }
     }
 
@@ -69,7 +67,7 @@ impl Internode {
         let listener = self.shared.network.bind(address).await?;
         let address = listener.local_addr()?;
         let task = listener::accept(listener, self.shared.clone(), handler);
-        self.shared.spawn("internode accept", Box::pin(task));
+        self.shared.tasks.spawn("internode accept", task);
         Ok(address)
     }
 
@@ -285,24 +283,13 @@ impl Internode {
         self.stop();
         let shared = &self.shared;
         // Allow the connections' own drain timers to fire first.
-        let mut timeout =
-            shared.runtime.sleep(shared.limits.drain_timeout + shared.limits.drain_timeout / 4);
-        let mut slot = WaiterSlot::default();
-        poll_fn(|context| {
-            shared.tasks_done.register(&mut slot, context.waker());
-            if shared.task_count() == 0 {
-                return Poll::Ready(());
-            }
-            timeout.as_mut().poll(context)
-        })
-        .await;
-        shared.tasks_done.unregister(&mut slot);
+        let timeout = shared.limits.drain_timeout + shared.limits.drain_timeout / 4;
+        shared.runtime.timeout(timeout, shared.tasks.join()).await;
     }
 
     /// Begins the shutdown like [`Self::close`], without waiting for it.
     pub fn stop(&self) {
-        self.shared.stop.trigger();
-        self.shared.sweep_signal.notify_all();
+        self.shared.tasks.stop();
     }
 }
 
@@ -320,7 +307,7 @@ async fn sweep(shared: &Arc<Shared>) {
     let interval = shared.limits.sweep_interval;
     let mut expired = Vec::new();
     let mut swept_at = shared.now();
-    while !shared.stop.is_triggered() {
+    loop {
         let version = shared.sweep_signal.version();
         let now = shared.now();
         let was_paused = now.saturating_sub(swept_at) > shared.limits.probe_interval;

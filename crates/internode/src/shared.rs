@@ -11,9 +11,8 @@ use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::net::Network;
 use helenus_platform::random::Random;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_platform::signal::Signal;
-use helenus_platform::stop::StopFlag;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::admission::Admission;
@@ -53,10 +52,7 @@ pub(super) struct Shared {
     pub(super) sweep_signal: Signal,
     pub(super) registry: Arc<InboundRegistry>,
     pub(super) receive_memory: Arc<MemoryPool>,
-    pub(super) stop: StopFlag,
-    task_count: AtomicUsize,
-    /// Notified when the last task has ended.
-    pub(super) tasks_done: Signal,
+    pub(super) tasks: Supervisor,
     log_limiter: LogRateLimiter,
 }
 
@@ -73,6 +69,7 @@ impl Shared {
         Shared {
             instance: random.next_u64(),
             network,
+            tasks: Supervisor::nested(runtime.clone()),
             runtime,
             clock,
             random,
@@ -87,9 +84,6 @@ impl Shared {
             needs_flush: AtomicBool::new(false),
             sweep_signal: Signal::new(),
             registry: Arc::default(),
-            stop: StopFlag::default(),
-            task_count: AtomicUsize::new(0),
-            tasks_done: Signal::new(),
             log_limiter: LogRateLimiter::default(),
         }
     }
@@ -138,7 +132,7 @@ impl Shared {
         mut reply_to: Option<ReplyTo>,
         defer_flush: bool,
     ) -> Result<(), RequestError> {
-        if self.stop.is_triggered() {
+        if self.tasks.is_stopping() {
             return Err(RequestError::Stopped);
         }
         let Request { verb, payload, deadline, trace } = request;
@@ -207,32 +201,6 @@ impl Shared {
     pub(super) fn check_log_rate_limit(&self) -> Option<u64> {
         self.log_limiter.admit(self.now())
     }
-
-    /// Spawns a task that is tracked for shutdown.
-    pub(super) fn spawn(self: &Arc<Self>, name: &'static str, task: BoxFuture<'static, ()>) {
-        self.runtime.spawn(name, self.track(task));
-    }
-
-    /// Like [`Shared::spawn`], for a task that serves one inbound connection or request.
-    pub(super) fn spawn_isolated(
-        self: &Arc<Self>,
-        name: &'static str,
-        task: BoxFuture<'static, ()>,
-    ) {
-        self.runtime.spawn_isolated(name, self.track(task));
-    }
-
-    fn track(self: &Arc<Self>, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        let guard = TaskGuard::new(self.clone());
-        Box::pin(async move {
-            task.await;
-            drop(guard);
-        })
-    }
-
-    pub(super) fn task_count(&self) -> usize {
-        self.task_count.load(Ordering::SeqCst)
-    }
 }
 
 /// Starts the span of a request, which `reply_to` ends, and returns its context.
@@ -251,22 +219,4 @@ fn start_span(
         *callback = Arc::new(TracedCallback(span, callback.clone()));
     }
     context
-}
-
-/// Counts a task as running until it completes, panics or is dropped.
-struct TaskGuard(Arc<Shared>);
-
-impl TaskGuard {
-    fn new(shared: Arc<Shared>) -> Self {
-        shared.task_count.fetch_add(1, Ordering::SeqCst);
-        TaskGuard(shared)
-    }
-}
-
-impl Drop for TaskGuard {
-    fn drop(&mut self) {
-        if self.0.task_count.fetch_sub(1, Ordering::SeqCst) == 1 {
-            self.0.tasks_done.notify_all();
-        }
-    }
 }

@@ -1,9 +1,7 @@
 //! The node services that backup and restore use.
 
-use std::pin::pin;
 use std::sync::Arc;
 
-use futures_util::future::select;
 use helenus_backup::BackupHost;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
@@ -11,23 +9,13 @@ use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_storage::model::TableId;
 
 use crate::store::LocalStore;
-use crate::tasks::TaskTracker;
 
 pub(crate) struct NodeBackupHost {
     pub(crate) store: Arc<LocalStore>,
     pub(crate) replica: LocalReplica,
-    pub(crate) tasks: TaskTracker,
 }
 
 impl BackupHost for NodeBackupHost {
-    fn spawn_worker(&self, future: BoxFuture<'static, ()>) {
-        let tasks = self.tasks.clone();
-        self.tasks.spawn_worker("helenus-backup", async move {
-            // Shutdown is polled first, so that no step starts on a closed node.
-            select(pin!(tasks.stopped()), future).await;
-        });
-    }
-
     fn renew_counter_id(&self) -> Result<(), String> {
         self.store.renew_counter_id().map_err(|error| error.to_string())
     }

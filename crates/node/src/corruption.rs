@@ -11,6 +11,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
 use helenus_common::HostId;
 use helenus_common::task::Task;
+use helenus_platform::runtime::Supervisor;
 use helenus_replica::ReplicaError;
 use helenus_replica::local_tables::{self, CorruptionPolicy};
 use helenus_replica::outbox::QueueId;
@@ -24,7 +25,6 @@ use serde_json::Value;
 
 use crate::config::DiskFailurePolicy;
 use crate::store::LocalStore;
-use crate::tasks::TaskTracker;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failed salvage. An I/O error that outlasts it is treated as permanent.
@@ -207,12 +207,12 @@ pub(crate) struct CorruptionRecovery {
 }
 
 impl CorruptionRecovery {
-    pub(crate) fn start(self: &Arc<Self>, tasks: &TaskTracker) {
+    pub(crate) fn start(self: &Arc<Self>, tasks: &Supervisor) {
         tasks.spawn_background("helenus-salvage", self.clone().run_salvage(tasks.clone()));
         tasks.spawn_worker("helenus-recover", self.clone().run_repair(tasks.clone()));
     }
 
-    async fn run_salvage(self: Arc<Self>, tasks: TaskTracker) {
+    async fn run_salvage(self: Arc<Self>, tasks: Supervisor) {
         let mut failed_at = BTreeMap::<PathBuf, Duration>::new();
         while !tasks.is_stopping() {
             let files = self.store.engine.corrupt_sstables();
@@ -235,7 +235,9 @@ impl CorruptionRecovery {
                 }
                 task.finish(result.map(|()| Value::Null).map_err(|error| error.to_string()));
             }
-            tasks.sleep(POLL_INTERVAL).await;
+            if tasks.sleep(POLL_INTERVAL).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -263,7 +265,7 @@ impl CorruptionRecovery {
         self.store.commit_quarantine(quarantine).map(drop)
     }
 
-    async fn run_repair(self: Arc<Self>, tasks: TaskTracker) {
+    async fn run_repair(self: Arc<Self>, tasks: Supervisor) {
         let engine = &self.store.engine;
         let mut running = BTreeMap::<TableId, Task>::new();
         while !tasks.is_stopping() {
@@ -299,7 +301,9 @@ impl CorruptionRecovery {
                 // Cancellation only interrupts the current attempt.
                 is_incomplete(table) && !task.is_cancelled()
             });
-            tasks.sleep(delay).await;
+            if tasks.sleep(delay).await.is_err() {
+                return;
+            }
         }
     }
 

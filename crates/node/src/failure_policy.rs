@@ -3,12 +3,12 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::Signal;
 use helenus_storage::{Engine, ErrorKind};
 
 use crate::cluster::Membership;
 use crate::config::{CommitFailurePolicy, DiskFailurePolicy, FailurePolicies};
-use crate::tasks::TaskTracker;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -64,7 +64,7 @@ pub(super) struct DiskFailureWatcher {
 
 impl DiskFailureWatcher {
     /// Starts watching, if either policy does more than fail the affected requests.
-    pub(super) fn start(self, tasks: &TaskTracker) {
+    pub(super) fn start(self, tasks: &Supervisor) {
         if self.policies.disk != DiskFailurePolicy::Ignore
             || self.policies.commit != CommitFailurePolicy::StopCommit
         {
@@ -73,7 +73,7 @@ impl DiskFailureWatcher {
     }
 
     /// Polls for disk failures until a policy is triggered or the node stops.
-    async fn run(self, tasks: TaskTracker) {
+    async fn run(self, tasks: Supervisor) {
         while !tasks.is_stopping() {
             match self.required_action() {
                 Some((FailureAction::Die, reason)) => return self.failure_state.set_fatal(reason),
@@ -89,7 +89,9 @@ impl DiskFailureWatcher {
                 }
                 None => {}
             }
-            tasks.sleep(POLL_INTERVAL).await;
+            if tasks.sleep(POLL_INTERVAL).await.is_err() {
+                return;
+            }
         }
     }
 

@@ -22,6 +22,7 @@ use cql_lite::wire::{
 };
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::Meter;
+use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine};
@@ -46,7 +47,6 @@ use helenus_transport::{
 
 use crate::managed::{AdminHandler, REMOTE_STATEMENT};
 use crate::serving::ServingStatus;
-use crate::tasks::TaskTracker;
 use audited::{AUDITED_CHANGES_MAX, StatementAudit, UncancellableChange};
 use statements::CachedStatement;
 use traced::ClientRequest;
@@ -81,7 +81,7 @@ struct Shared {
     state: RequestState,
     /// Unset in an embedded database.
     admin: OnceLock<Box<dyn AdminHandler>>,
-    tasks: TaskTracker,
+    tasks: Supervisor,
     audited_changes: Arc<Semaphore>,
     /// Zero disables the slow query log.
     slow_query_threshold: Duration,
@@ -313,7 +313,7 @@ impl RequestHandler {
         workers: Arc<Workers>,
         status: ServingStatus,
         state: RequestState,
-        tasks: TaskTracker,
+        tasks: Supervisor,
         slow_query_threshold: Duration,
     ) -> RequestHandler {
         let shared = Shared {

@@ -53,7 +53,6 @@ mod serving;
 mod settings;
 mod snapshots;
 mod store;
-mod tasks;
 #[cfg(test)]
 mod tests;
 mod tls;

@@ -7,14 +7,14 @@ use std::task::Poll;
 use std::time::Duration;
 
 use helenus_platform::cpu::yield_cpu;
-use helenus_platform::signal::Signal;
+use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::{Signal, any_notified};
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{Budget, Engine, ErrorKind, JobKind, JobStep};
 
 use crate::compaction_boost::CompactionPriorityBoost;
 use crate::config::{CompactionConfig, DurabilityMode};
 use crate::store::LocalStore;
-use crate::tasks::TaskTracker;
 
 /// Work budget for one job step. Takes under a millisecond (`storage/tests/it/compaction_load.rs`).
 const STEP_UNITS: u64 = 1_000;
@@ -59,7 +59,7 @@ type Result<T> = std::result::Result<T, MaintenanceError>;
 
 /// Runs the storage engine's background jobs, and lets callers request jobs and wait for them.
 pub struct StorageMaintenance {
-    tasks: TaskTracker,
+    tasks: Supervisor,
     /// Number of compaction threads.
     pub compactors: usize,
     pub(crate) boost: CompactionPriorityBoost,
@@ -73,7 +73,7 @@ impl StorageMaintenance {
     pub(crate) fn new(
         store: Arc<LocalStore>,
         config: &CompactionConfig,
-        tasks: TaskTracker,
+        tasks: Supervisor,
     ) -> Arc<Self> {
         let compactors = match config.concurrent_compactors {
             0 => {
@@ -114,7 +114,8 @@ impl StorageMaintenance {
             .spawn_worker("helenus-clock", async move { this.renew_timestamp_ceiling().await });
     }
 
-    /// Wakes every worker, so that it notices that the node is stopping.
+    /// Wakes every worker, so that it notices that the node is stopping. Workers do not wait through
+    /// the supervisor, which would take another lock for every commit log sync.
     pub(crate) fn wake_workers(&self) {
         for kind in JobKind::ALL {
             self.engine().work_signal(kind).notify_all();
@@ -207,13 +208,13 @@ impl StorageMaintenance {
     async fn wait_until(&self, kind: JobKind, is_done: impl Fn() -> Result<bool>) -> Result<()> {
         let work_signal = self.engine().work_signal(kind);
         loop {
-            let signals =
-                [(&self.progress, self.progress.version()), (work_signal, work_signal.version())];
+            let progress = any_notified([&self.progress, work_signal]);
             if is_done()? {
                 return Ok(());
             }
             self.check_running()?;
-            self.tasks.wait(FAILURE_CHECK_INTERVAL, signals).await;
+            // The next iteration reports a stop, unless the jobs are done.
+            let _ = self.tasks.wait(progress, Some(FAILURE_CHECK_INTERVAL)).await;
         }
     }
 
@@ -346,7 +347,8 @@ impl StorageMaintenance {
                         log_job_error(kind, &error);
                     }
                     self.progress.notify_all();
-                    self.tasks.sleep(FAILED_JOB_BACKOFF).await;
+                    // The caller checks for a stop.
+                    let _ = self.tasks.sleep(FAILED_JOB_BACKOFF).await;
                     return epoch;
                 }
             }
@@ -387,7 +389,9 @@ impl StorageMaintenance {
                 tracing::warn!(%error, "failed to persist the timestamp ceiling");
             }
             is_failing = result.is_err();
-            self.tasks.sleep(CEILING_CHECK_INTERVAL).await;
+            if self.tasks.sleep(CEILING_CHECK_INTERVAL).await.is_err() {
+                return;
+            }
         }
     }
 }

@@ -18,6 +18,7 @@ use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_internode::VerbRegistry;
 use helenus_platform::random::Random;
+use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
 use helenus_storage::model::LogPosition;
 use helenus_telemetry::TableLatencies;
@@ -37,7 +38,6 @@ pub use crate::replication::Replication;
 pub use crate::request_history::RequestSamples;
 pub use crate::snapshots::{PendingSnapshot, Snapshots};
 pub use crate::store::LocalStore;
-pub use crate::tasks::TaskTracker;
 
 /// The text of a native protocol `QUERY` that carries an admin request.
 pub const REMOTE_STATEMENT: &str = "HELENUS ADMIN ?";
@@ -85,7 +85,7 @@ pub struct ManagedServices {
     /// Has [`TIMED_SAMPLINGS_MAX`] permits.
     pub timed_samplings: async_lock::Semaphore,
     pub task_registry: Arc<TaskRegistry>,
-    pub tracker: TaskTracker,
+    pub supervisor: Supervisor,
     pub audit: Option<Arc<AuditLog>>,
     pub random: Arc<dyn Random>,
     pub(crate) tls: Arc<NodeTls>,

@@ -24,7 +24,7 @@ use helenus_coordinator::read::ReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
 use helenus_internode::Internode;
 use helenus_platform::net::{MemoryNetwork, Network};
-use helenus_platform::runtime::BoxFuture;
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{LocalReplica, WriteWaitQueue};
 use helenus_storage::Engine;
@@ -52,7 +52,6 @@ use crate::replication::Replication;
 use crate::serve::{ClientServer, ServerHandle};
 use crate::serving::ServingStatus;
 use crate::store::LocalStore;
-use crate::tasks::TaskTracker;
 use crate::tls::{self, NodeTls};
 use crate::virtual_tables::NodeVirtualTables;
 
@@ -66,7 +65,7 @@ pub struct Node {
 pub(crate) struct NodeServices {
     platform: Platform,
     config: Arc<Config>,
-    tasks: TaskTracker,
+    tasks: Supervisor,
     is_closing: AtomicBool,
     pub(crate) failure_state: Arc<FailureState>,
     pub(crate) maintenance: Arc<StorageMaintenance>,
@@ -214,7 +213,7 @@ impl Node {
         tls: NodeTls,
     ) -> Result<Node, OpenError> {
         let config = Arc::new(config);
-        let tasks = TaskTracker::new(platform.runtime.clone());
+        let tasks = Supervisor::nested(platform.runtime.clone());
         let task_registry = store.task_registry.clone();
         let failure_state = Arc::<FailureState>::default();
         let maintenance = StorageMaintenance::new(store.clone(), &config.compaction, tasks.clone());
@@ -257,6 +256,7 @@ impl Node {
                     &store,
                     messaging,
                     &registry,
+                    &tasks,
                     coordinator_services,
                 )?;
                 (replication.coordinator.clone(), Some(Arc::new(replication)))
@@ -367,13 +367,13 @@ impl Node {
             disk: platform.disk.clone(),
             clock: platform.clock.clone(),
             random: platform.random.clone(),
-            runtime: platform.runtime.clone(),
+            tasks: tasks.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
             locator: locator.clone(),
             internode,
             task_registry: store.task_registry.clone(),
-            host: Box::new(NodeBackupHost { store: store.clone(), replica, tasks: tasks.clone() }),
+            host: Box::new(NodeBackupHost { store: store.clone(), replica }),
         };
         let managed = Arc::new(ManagedServices {
             settings,
@@ -390,7 +390,7 @@ impl Node {
             server_metrics: server_metrics.clone(),
             request_history: Arc::default(),
             task_registry,
-            tracker: tasks.clone(),
+            supervisor: tasks.clone(),
             audit: services.audit.clone(),
             random: platform.random.clone(),
             tls: Arc::new(tls),
@@ -513,11 +513,9 @@ impl Node {
         });
         self.shared.maintenance.start(config.commit_log.sync);
         self.shared.managed.backups.start();
-        let tasks = self.shared.tasks.clone();
-        let cdc = self.shared.cdc.clone();
-        self.shared.tasks.spawn("change data capture", async move {
-            select(pin!(tasks.stopped()), pin!(cdc.run())).await;
-        });
+        let tasks = &self.shared.tasks;
+        let cdc = Box::pin(self.shared.cdc.clone().run());
+        tasks.spawn("change data capture", tasks.cancel_on_stop(cdc));
         let watcher = DiskFailureWatcher {
             engine: store.engine.clone(),
             policies: config.failure_policies.clone(),
@@ -568,13 +566,9 @@ impl Node {
     /// Completes once another node serves clients, or at once for a standalone node.
     pub async fn await_serving_peer(&self) {
         let Some(gossip) = self.shared.membership.gossip() else { return };
-        loop {
-            let version = gossip.changed().version();
-            if gossip.view().nodes().any(|node| node.up && node.client_address.is_some()) {
-                return;
-            }
-            gossip.changed().changed_since(version).await;
-        }
+        let has_serving_peer =
+            || gossip.view().nodes().any(|node| node.up && node.client_address.is_some());
+        gossip.changed().wait_until(has_serving_peer).await;
     }
 
     /// Returns the tracer, from which an exporter takes the node's spans.
@@ -651,16 +645,16 @@ impl Node {
         // waiting for.
         shared.store.metadata.stop().await;
         if shared.is_closing.swap(true, Ordering::SeqCst) {
-            shared.tasks.wait_idle().await;
+            shared.tasks.join().await;
             return Ok(());
         }
         self.services().hash_pool.close();
         shared.tasks.stop();
         shared.maintenance.wake_workers();
         if let Some(replication) = &shared.replication {
-            replication.stop();
+            replication.close();
         }
-        shared.tasks.wait_idle().await;
+        shared.tasks.join().await;
         if let Some(audit) = self.audit() {
             audit.close().await;
         }

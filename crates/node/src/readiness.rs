@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_cluster::members::MemberState;
+use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
 
 use crate::cluster::Membership;
 use crate::failure_policy::FailureState;
-use crate::tasks::TaskTracker;
 
 /// The reason a node does not serve clients as a normal cluster member.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub struct Readiness {
     engine: Engine,
     membership: Arc<Membership>,
     failure_state: Arc<FailureState>,
-    tasks: TaskTracker,
+    tasks: Supervisor,
     cluster_name: String,
     is_starting: AtomicBool,
     is_listening: AtomicBool,
@@ -52,7 +52,7 @@ impl Readiness {
         engine: Engine,
         membership: Arc<Membership>,
         failure_state: Arc<FailureState>,
-        tasks: TaskTracker,
+        tasks: Supervisor,
         cluster_name: String,
     ) -> Readiness {
         let is_starting = AtomicBool::new(true);

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
 
 use super::cluster::Messaging;
 use super::corruption::CorruptionRecovery;
 use super::failure_policy::FailureState;
 use super::store::LocalStore;
-use super::tasks::TaskTracker;
 use super::{OpenError, Platform};
 use crate::config::Config;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
@@ -56,6 +56,7 @@ impl Replication {
         store: &Arc<LocalStore>,
         messaging: &Messaging,
         registry: &Registry,
+        tasks: &Supervisor,
         services: CoordinatorServices,
     ) -> Result<Replication, OpenError> {
         let internode = &messaging.internode;
@@ -65,7 +66,7 @@ impl Replication {
         let runtime = &platform.runtime;
         let hints_context = HintsContext {
             clock: clock.clone(),
-            runtime: runtime.clone(),
+            tasks: tasks.clone(),
             metadata: store.metadata.clone(),
             liveness: liveness.clone(),
             internode: internode.clone(),
@@ -91,9 +92,8 @@ impl Replication {
             replica: replica.clone(),
             locator: locator.clone(),
             internode: Some(internode.clone()),
-            liveness: Some(liveness.clone()),
             clock: clock.clone(),
-            runtime: runtime.clone(),
+            tasks: tasks.clone(),
         };
         let peers = Peers { internode: internode.clone(), liveness, reads, hints: hints.clone() };
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
@@ -109,7 +109,7 @@ impl Replication {
             hints: hints.clone(),
             streams: streams.clone(),
             tasks: store.task_registry.clone(),
-            runtime: runtime.clone(),
+            supervisor: tasks.clone(),
             disk: platform.disk.clone(),
             registry,
             generation: store.identity.get().gossip_generation,
@@ -161,7 +161,7 @@ impl Replication {
     }
 
     /// Starts serving the replica verbs and spawns the background tasks. Called once.
-    pub(crate) fn start(self: &Arc<Self>, tasks: &TaskTracker, verbs: &VerbRegistry) {
+    pub(crate) fn start(self: &Arc<Self>, tasks: &Supervisor, verbs: &VerbRegistry) {
         self.replica.register_verbs(verbs);
         self.counter_leader.register_verbs(verbs);
         self.paxos.register_verbs(verbs);
@@ -180,12 +180,10 @@ impl Replication {
         tasks.spawn("topology operations", self.range_movements.clone().run_leader());
     }
 
-    /// Stops the services. Accepted hints are written to disk first.
-    pub(crate) fn stop(&self) {
-        self.hints.stop();
-        self.range_movements.stop();
-        self.streams.stop();
-        self.repair.stop();
+    /// Closes the services' worker pools. Call it once their supervisor is stopping.
+    pub(crate) fn close(&self) {
+        self.streams.close();
+        self.repair.close();
     }
 
     /// Rejects all requests and shuts the node down if its data directory turns out to be stale.
@@ -197,10 +195,12 @@ impl Replication {
     }
 
     /// Periodically replays logged batches abandoned by their coordinators.
-    async fn replay_batchlog(self: Arc<Self>, tasks: TaskTracker) {
+    async fn replay_batchlog(self: Arc<Self>, tasks: Supervisor) {
         while !tasks.is_stopping() {
             self.batchlog_replayer.run_round().await;
-            tasks.sleep(BatchlogReplayer::INTERVAL).await;
+            if tasks.sleep(BatchlogReplayer::INTERVAL).await.is_err() {
+                return;
+            }
         }
     }
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 use helenus_platform::histogram::BucketCounts;
+use helenus_platform::runtime::Supervisor;
 use helenus_telemetry::OperationType;
 use helenus_transport::ServerMetrics;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::tasks::TaskTracker;
 
 const INTERVAL_MILLIS: i64 = 2000;
 /// Ten minutes.
@@ -78,7 +77,7 @@ impl RequestSamples {
         self: Arc<Self>,
         metrics: Arc<ServerMetrics>,
         clock: Arc<dyn Clock>,
-        tasks: TaskTracker,
+        tasks: Supervisor,
     ) {
         let operations = [OperationType::Read, OperationType::Range, OperationType::Write];
         let totals = || {
@@ -91,8 +90,7 @@ impl RequestSamples {
             let now_millis = clock.wall_micros() / 1000;
             let at_millis =
                 (now_millis + INTERVAL_MILLIS * 5 / 4) / INTERVAL_MILLIS * INTERVAL_MILLIS;
-            tasks.sleep(Duration::from_millis(at_millis.abs_diff(now_millis))).await;
-            if tasks.is_stopping() {
+            if tasks.sleep(Duration::from_millis(at_millis.abs_diff(now_millis))).await.is_err() {
                 return;
             }
             let current = totals();

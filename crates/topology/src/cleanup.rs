@@ -66,14 +66,14 @@ impl Cleanup {
                     tables.filter(|t| t.source == TableSource::Stored).cloned().collect();
                 match self.clean_tables(&tables, &Task::detached()).await {
                     Ok(_) => (cleaned, retry_delay) = (Some(version), None),
-                    Err(_) if self.context.is_stopping() => return,
+                    Err(_) if self.context.tasks.is_stopping() => return,
                     Err(error) => {
                         tracing::warn!(%error, retry_in = ?RETRY_DELAY, "cleanup failed, retrying");
                         retry_delay = Some(RETRY_DELAY);
                     }
                 }
             }
-            if self.context.wait(changed, retry_delay).await.is_err() {
+            if self.context.tasks.wait(changed, retry_delay).await.is_err() {
                 return;
             }
         }
@@ -123,7 +123,7 @@ impl Cleanup {
             }
             let version = placement_version(&state);
             task.set_waiting(Some("requests planned before the last ring change".to_owned()));
-            context.sleep(self.drain_time(version)).await?;
+            context.tasks.sleep(self.drain_time(version)).await?;
             task.set_waiting(None);
             let started = context.metadata().with_apply_paused(|current| {
                 if placement_version(current) != version {
@@ -179,6 +179,6 @@ pub(crate) async fn wait_for_cleanup(context: &TopologyContext, table: TableId) 
         if !engine.has_pending_cleanup(table).map_err(ReplicaError::Read)? {
             return Ok(());
         }
-        context.wait(changed, Some(CORRUPTION_CHECK_INTERVAL)).await?;
+        context.tasks.wait(changed, Some(CORRUPTION_CHECK_INTERVAL)).await?;
     }
 }

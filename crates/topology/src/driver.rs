@@ -43,12 +43,12 @@ pub(crate) async fn run(
         logged = state.operations.clone();
         let has_work = metadata.raft_status().role == Role::Leader
             && (state.transition.is_some() || state.operations.active().next().is_some());
-        if !has_work || context.is_stopping() {
+        if !has_work || context.tasks.is_stopping() {
             leader.down_since.clear();
         } else if let Err(error) = leader.step(&state).await {
             tracing::debug!(%error, "cannot advance topology operations, retrying");
         }
-        if context.wait(changed, has_work.then_some(POLL_INTERVAL)).await.is_err() {
+        if context.tasks.wait(changed, has_work.then_some(POLL_INTERVAL)).await.is_err() {
             return;
         }
     }

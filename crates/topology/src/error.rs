@@ -6,6 +6,7 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::operation::OperationId;
 use helenus_common::HostId;
 use helenus_coordinator::CoordinatorError;
+use helenus_platform::runtime::Stopped;
 use helenus_replica::{ReplicaError, failure};
 
 use crate::repair::RepairError;
@@ -57,6 +58,12 @@ pub enum TopologyError {
     Coordinator(#[from] CoordinatorError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
+}
+
+impl From<Stopped> for TopologyError {
+    fn from(_: Stopped) -> Self {
+        Self::Stopping
+    }
 }
 
 impl TopologyError {

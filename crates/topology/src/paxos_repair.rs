@@ -225,7 +225,8 @@ impl<'a> Session<'a> {
             let serve = self
                 .context
                 .topology
-                .runtime
+                .tasks
+                .runtime()
                 .timeout(timeout, serve(self.context, request.clone()));
             serve.await?.map_err(|error| error.to_string())
         } else {
@@ -461,12 +462,13 @@ async fn repair_old_ballots(context: &PaxosRepairContext, state: &Arc<ClusterSta
 pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
     let metadata = context.topology.metadata();
     let mut failures = 0_u32;
-    while context.topology.sleep(REPAIR_INTERVAL).await.is_ok() {
+    while context.topology.tasks.sleep(REPAIR_INTERVAL).await.is_ok() {
         let state = metadata.state();
         if metadata.raft_status().role != Role::Leader || state.transition.is_some() {
             continue;
         }
-        let Ok(result) = context.topology.unless_stopped(repair_old_ballots(context, &state)).await
+        let Ok(result) =
+            context.topology.tasks.unless_stopped(repair_old_ballots(context, &state)).await
         else {
             return;
         };
@@ -483,11 +485,13 @@ pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
 pub(crate) async fn run_purge(context: &PaxosRepairContext) {
     loop {
         let changed = any_notified([context.topology.metadata().signal()]);
-        let Ok(result) = context.topology.unless_stopped(purge(context)).await else { return };
+        let Ok(result) = context.topology.tasks.unless_stopped(purge(context)).await else {
+            return;
+        };
         if let Err(error) = result {
             tracing::debug!(%error, "cannot purge Paxos state, retrying");
         }
-        if context.topology.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
+        if context.topology.tasks.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
             return;
         }
     }

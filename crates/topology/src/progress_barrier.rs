@@ -34,7 +34,7 @@ pub(crate) async fn try_complete(
                 repair.await
             }
         };
-        context.unless_stopped(repair).await??;
+        context.tasks.unless_stopped(repair).await??;
         // The repair is recorded only if the ring is unchanged.
         let changes = |current: &ClusterState| {
             let transition = current.transition.iter().filter(|t| t.start_epoch == start_epoch);

@@ -199,11 +199,6 @@ impl RangeMovementDriver {
         &self.receiver.stats
     }
 
-    /// Stops the driver's tasks at their next wait.
-    pub fn stop(&self) {
-        self.context.stop();
-    }
-
     /// Serves [`Verb::PaxosRepair`] and [`Verb::StreamStatus`], whose payloads docs/format specifies.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         crate::paxos_repair::register_verbs(&self.paxos_repair, verbs);
@@ -288,7 +283,7 @@ impl RangeMovementDriver {
         let context = &*self.context;
         let metadata = self.context.metadata();
         let mut backoff = Backoff::default();
-        while !context.is_stopping() {
+        while !context.tasks.is_stopping() {
             let metadata_changed = any_notified([metadata.signal()]);
             let liveness_changed = any_notified([context.liveness_signal()]);
             let state = metadata.state();
@@ -298,10 +293,10 @@ impl RangeMovementDriver {
                     backoff = Backoff::default();
                     match step {
                         Step::Progressed => continue,
-                        Step::Idle => context.wait(metadata_changed, None).await,
+                        Step::Idle => context.tasks.wait(metadata_changed, None).await,
                     }
                 }
-                Err(_) if context.is_stopping() || metadata.has_left() => continue,
+                Err(_) if context.tasks.is_stopping() || metadata.has_left() => continue,
                 Err(error) => {
                     let table = self.progress().and_then(|progress| progress.table);
                     let delay = Some(backoff.on_failure(&error, table.as_deref()));
@@ -309,10 +304,10 @@ impl RangeMovementDriver {
                     let next_entry = pin!(self.wait_until(|current| current.epoch > state.epoch));
                     match error {
                         TopologyError::TooFewSources { .. } | TopologyError::GiverDown(_) => {
-                            context.wait(select(next_entry, liveness_changed), delay).await
+                            context.tasks.wait(select(next_entry, liveness_changed), delay).await
                         }
                         TopologyError::SourceDown(_) => continue,
-                        _ => context.wait(next_entry, delay).await,
+                        _ => context.tasks.wait(next_entry, delay).await,
                     }
                 }
             };
@@ -408,7 +403,7 @@ impl RangeMovementDriver {
         });
         let superseded = pin!(superseded);
         let received = pin!(self.receiver.receive(state, rebuild));
-        match self.context.unless_stopped(select(superseded, received)).await? {
+        match self.context.tasks.unless_stopped(select(superseded, received)).await? {
             Either::Left(_) => Ok(false),
             Either::Right((outcome, _)) => outcome.map(|()| true),
         }
@@ -433,10 +428,11 @@ impl RangeMovementDriver {
                     || user_keyspaces(state).any(|keyspace| lacks_quorum(state, keyspace))
             })
             .await;
-            context.runtime.sleep(FORCED_OUTBOX_DRAIN_TIMEOUT).await;
+            context.tasks.runtime().sleep(FORCED_OUTBOX_DRAIN_TIMEOUT).await;
             tracing::warn!("leaving with captured changes that could not be published");
         };
-        context.unless_stopped(select(pin!(outbox.drain_all()), pin!(give_up))).await.map(drop)
+        context.tasks.unless_stopped(select(pin!(outbox.drain_all()), pin!(give_up))).await?;
+        Ok(())
     }
 
     /// Transfers the batchlog and hints to peers before decommission.
@@ -460,5 +456,6 @@ pub(crate) async fn drain_writes(
     context: &TopologyContext,
     coordinator: &Coordinator,
 ) -> Result<()> {
-    context.sleep(coordinator.close().unwrap_or_default()).await
+    context.tasks.sleep(coordinator.close().unwrap_or_default()).await?;
+    Ok(())
 }

@@ -8,7 +8,7 @@ use helenus_common::ClusterId;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::SeededRandom;
-use helenus_platform::runtime::{Runtime, SimRuntime};
+use helenus_platform::runtime::{Runtime, SimRuntime, Supervisor};
 use helenus_storage::{Engine, Options};
 
 use crate::context::{TopologyContext, TopologyServices};
@@ -66,9 +66,8 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>, Coordin
         replica,
         locator,
         internode: None,
-        liveness: None,
         clock: clock.clone(),
-        runtime: Arc::new(runtime.clone()),
+        tasks: Supervisor::nested(Arc::new(runtime.clone())),
     });
     (clock, runtime, Arc::new(context), coordinator)
 }
@@ -79,7 +78,7 @@ fn stop_interrupts_drain_at_any_point() {
     let (stopper, sleep) = (context.clone(), runtime.sleep(SECOND));
     let stop = async move {
         sleep.await;
-        stopper.stop();
+        stopper.tasks.stop();
     };
     runtime.spawn("stop", Box::pin(stop));
     let drain = async move { drain_writes(&context, &coordinator).await };
@@ -90,10 +89,10 @@ fn stop_interrupts_drain_at_any_point() {
     let (clock, runtime, context, _) = single_node();
     let wait = async move {
         let stop = async {
-            context.stop();
+            context.tasks.stop();
             std::future::pending::<()>().await;
         };
-        context.wait(stop, Some(SECOND)).await
+        context.tasks.wait(stop, Some(SECOND)).await
     };
     runtime.block_on(1_000, wait).unwrap().unwrap_err();
     assert_eq!(clock.monotonic().as_secs(), 0, "the stop signal was missed until the timeout");

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use helenus_platform::signal::Signal;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::limits::Limits;
@@ -36,8 +35,6 @@ pub(super) struct Admission {
     open_connections: AtomicUsize,
     /// Empty if there is no per-address limit.
     by_address: Mutex<HashMap<IpAddr, usize>>,
-    /// Notified when a connection closes.
-    pub(super) closed: Signal,
 }
 
 /// Counts one connection as open until dropped.
@@ -55,7 +52,6 @@ impl Admission {
             metrics,
             open_connections: AtomicUsize::new(0),
             by_address: Mutex::default(),
-            closed: Signal::new(),
         })
     }
 
@@ -107,7 +103,6 @@ impl Drop for ConnectionPermit {
         }
         admission.metrics.connections.add(-1);
         admission.open_connections.fetch_sub(1, Ordering::SeqCst);
-        admission.closed.notify_all();
     }
 }
 

@@ -1,15 +1,11 @@
 //! Accepts client connections within the limits and shuts them down gracefully.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::Poll;
 
 use helenus_platform::net::{Listener, Network, Stream, accept_until};
-use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::WaiterSlot;
-use helenus_platform::stop::StopFlag;
+use helenus_platform::runtime::{Runtime, Supervisor};
 
 use super::admission::Admission;
 use super::connection::{Connection, Services};
@@ -40,8 +36,7 @@ impl std::fmt::Debug for Acceptor {
 
 struct Shared {
     services: Services,
-    runtime: Arc<dyn Runtime>,
-    stop: Arc<StopFlag>,
+    tasks: Supervisor,
     admission: Arc<Admission>,
     /// Rate-limits log messages about rejected connections.
     log_limiter: LogRateLimiter,
@@ -66,11 +61,10 @@ impl Server {
         let shared = Arc::new(Shared {
             admission: Admission::new(&services.limits, services.metrics.clone()),
             services,
-            runtime: runtime.clone(),
-            stop: Arc::default(),
+            tasks: Supervisor::nested(runtime),
             log_limiter: LogRateLimiter::default(),
         });
-        runtime.spawn("accept", Box::pin(accept(listener, shared.clone())));
+        shared.tasks.spawn("accept", accept(listener, shared.clone()));
         Ok(Server { address, shared })
     }
 
@@ -92,30 +86,22 @@ impl Server {
     /// Stops accepting connections and waits up to the drain timeout for accepted requests to
     /// finish.
     pub async fn stop(&self) {
-        self.shared.stop.trigger();
-        let mut timeout = self.shared.runtime.sleep(self.shared.services.limits.drain_timeout);
-        let mut slot = WaiterSlot::default();
-        poll_fn(|context| {
-            self.shared.admission.closed.register(&mut slot, context.waker());
-            if self.connections() == 0 {
-                return Poll::Ready(());
-            }
-            timeout.as_mut().poll(context)
-        })
-        .await;
-        self.shared.admission.closed.unregister(&mut slot);
+        let tasks = &self.shared.tasks;
+        tasks.stop();
+        tasks.runtime().timeout(self.shared.services.limits.drain_timeout, tasks.join()).await;
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.shared.stop.trigger();
+        self.shared.tasks.stop();
     }
 }
 
 async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>) {
     let on_accept = |stream, peer| serve(stream, peer, &shared);
-    accept_until(listener, "the server", &shared.stop, &*shared.runtime, on_accept).await;
+    let tasks = &shared.tasks;
+    accept_until(listener, "the server", tasks.stop_flag(), &**tasks.runtime(), on_accept).await;
 }
 
 /// Spawns a connection's task. Beyond a limit, closes the socket without a response, as Cassandra
@@ -132,8 +118,7 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
         }
     };
     let connection = Connection::new(shared.services.clone(), peer);
-    let socket =
-        ConnectionTask::new(stream, connection, shared.runtime.clone(), shared.stop.clone());
+    let socket = ConnectionTask::new(stream, connection, shared.tasks.clone());
     let task = async move {
         let result = socket.await;
         if let Err(error) = result {
@@ -141,5 +126,5 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
         }
         drop(permit);
     };
-    shared.runtime.spawn_isolated("connection", Box::pin(task));
+    shared.tasks.spawn_isolated("connection", task);
 }

@@ -6,7 +6,6 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -14,9 +13,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use helenus_platform::channel::bounded;
 use helenus_platform::net::Stream;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::WaiterSlot;
-use helenus_platform::stop::StopFlag;
 
 use super::connection::{
     CompletedRequest, Connection, DeferredRequest, ExpensiveRequest, ReadBatch, ReadCapacity,
@@ -33,7 +31,6 @@ const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) struct ConnectionTask {
     stream: Box<dyn Stream>,
     connection: Connection,
-    runtime: Arc<dyn Runtime>,
     /// In-flight deferred requests. They are cancelled when the task is dropped.
     deferred: FuturesUnordered<DeferredRequest>,
     /// Completed requests waiting for output capacity.
@@ -44,10 +41,9 @@ pub(super) struct ConnectionTask {
     expensive: Option<BoxFuture<'static, Option<Box<ExpensiveRequest>>>>,
     /// Set once a paused connection has requests in flight.
     disconnect_timer: Option<BoxFuture<'static, ()>>,
-    /// Triggered when the server stops.
-    server_stop: Arc<StopFlag>,
+    server_tasks: Supervisor,
     stop_slot: WaiterSlot,
-    /// The waker registered with `server_stop`.
+    /// The waker registered with the server's stop flag.
     stop_waker: Option<Waker>,
     /// Set until STARTUP and login complete.
     startup_timer: Option<BoxFuture<'static, ()>>,
@@ -78,20 +74,19 @@ impl ConnectionTask {
     pub(super) fn new(
         stream: Box<dyn Stream>,
         connection: Connection,
-        runtime: Arc<dyn Runtime>,
-        server_stop: Arc<StopFlag>,
+        server_tasks: Supervisor,
     ) -> Self {
-        let startup_timer = Some(runtime.sleep(connection.limits().config.startup_timeout));
+        let startup_timer =
+            Some(server_tasks.runtime().sleep(connection.limits().config.startup_timeout));
         ConnectionTask {
             stream,
             connection,
-            runtime,
             deferred: FuturesUnordered::new(),
             completed: VecDeque::new(),
             batches: FuturesUnordered::new(),
             expensive: None,
             disconnect_timer: None,
-            server_stop,
+            server_tasks,
             stop_slot: WaiterSlot::default(),
             stop_waker: None,
             startup_timer,
@@ -119,9 +114,9 @@ impl ConnectionTask {
         if !is_registered {
             self.stop_waker = Some(context.waker().clone());
         }
-        if is_registered && !self.server_stop.is_triggered() {
+        if is_registered && !self.server_tasks.is_stopping() {
             // Fast path: avoids taking the lock.
-        } else if self.server_stop.poll(&mut self.stop_slot, context.waker()) {
+        } else if self.server_tasks.stop_flag().poll(&mut self.stop_slot, context.waker()) {
             self.connection.drain();
         }
         self.poll_deferred(context);
@@ -174,7 +169,7 @@ impl ConnectionTask {
                     drop(sender.try_send(batch));
                 }
             };
-            self.runtime.spawn_isolated("read-batch", Box::pin(task));
+            self.server_tasks.runtime().spawn_isolated("read-batch", Box::pin(task));
             self.batches.push(Box::pin(async move { receiver.recv().await }));
             has_spawned = true;
         }
@@ -213,8 +208,9 @@ impl ConnectionTask {
     /// would otherwise notice only when it next writes.
     fn check_disconnect(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         while self.is_paused && self.connection.has_requests_in_flight() {
-            let timer = (self.disconnect_timer)
-                .get_or_insert_with(|| self.runtime.sleep(DISCONNECT_CHECK_INTERVAL));
+            let timer = (self.disconnect_timer).get_or_insert_with(|| {
+                self.server_tasks.runtime().sleep(DISCONNECT_CHECK_INTERVAL)
+            });
             if timer.as_mut().poll(context).is_pending() {
                 break;
             }
@@ -247,7 +243,8 @@ impl ConnectionTask {
         let Some(remaining) = self.connection.remaining_backoff() else { return };
         let now = self.connection.now();
         if self.backoff_timer.as_ref().is_none_or(|(_, deadline)| *deadline <= now) {
-            self.backoff_timer = Some((self.runtime.sleep(remaining), now + remaining));
+            self.backoff_timer =
+                Some((self.server_tasks.runtime().sleep(remaining), now + remaining));
         }
         if let Some((timer, _)) = &mut self.backoff_timer
             && timer.as_mut().poll(context).is_ready()
@@ -278,7 +275,7 @@ impl ConnectionTask {
             }
         }
         if self.connection.has_buffers() {
-            let mut timer = self.runtime.sleep(IDLE_CHECK_INTERVAL);
+            let mut timer = self.server_tasks.runtime().sleep(IDLE_CHECK_INTERVAL);
             if timer.as_mut().poll(context).is_ready() {
                 context.waker().wake_by_ref();
             }
@@ -355,7 +352,7 @@ impl ConnectionTask {
             }
         }
         if busy_time >= TURN_TIME_MAX / 2 {
-            self.runtime.yield_to_io(context);
+            self.server_tasks.runtime().yield_to_io(context);
         } else {
             context.waker().wake_by_ref();
         }
@@ -378,6 +375,6 @@ impl Future for ConnectionTask {
 
 impl Drop for ConnectionTask {
     fn drop(&mut self) {
-        self.server_stop.unregister(&mut self.stop_slot);
+        self.server_tasks.stop_flag().unregister(&mut self.stop_slot);
     }
 }

@@ -15,6 +15,7 @@ use helenus_common::HostId;
 use helenus_common::error::Error;
 use helenus_common::task::Task;
 use helenus_node::managed::ManagedServices;
+use helenus_platform::signal::any_notified;
 use helenus_schema::{KeyspaceKind, Table};
 use helenus_topology::{OperationProgress, plan_rebuild, plan_removal, subject};
 use serde::{Deserialize, Serialize};
@@ -114,7 +115,7 @@ async fn follow(
     let metadata = &node.store.metadata;
     let mut bytes_reported = 0;
     loop {
-        let version = metadata.signal().version();
+        let changed = any_notified([metadata.signal()]);
         let state = metadata.state();
         let operation = state.operations.get(id).ok_or(OperationError::Expired(id))?;
         // A node does not receive the entry that removes it.
@@ -123,7 +124,7 @@ async fn follow(
         match operation.phase {
             OperationPhase::Aborted => return Err(OperationError::Aborted(id)),
             phase if phase == OperationPhase::Completed || has_left => return Ok(()),
-            _ if task.is_cancelled() || node.tracker.is_stopping() => {
+            _ if task.is_cancelled() || node.supervisor.is_stopping() => {
                 return Err(OperationError::Detached(id));
             }
             _ => {}
@@ -137,7 +138,8 @@ async fn follow(
         bytes_reported = status.bytes;
         task.set_activity(format!("operation {id}, {}", status.phase));
         task.set_waiting(status.waiting);
-        node.tracker.wait(PROGRESS_INTERVAL, [(metadata.signal(), version)]).await;
+        // The next iteration reports a stop, unless the operation has finished.
+        let _ = node.supervisor.wait(changed, Some(PROGRESS_INTERVAL)).await;
     }
 }
 

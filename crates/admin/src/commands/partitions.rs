@@ -159,7 +159,8 @@ impl Gather for TopPartitions {
             None => sampler.recent(),
             Some(duration) => {
                 let ids = tables.iter().map(|table| table.id).collect();
-                (sampler.sample_during(ids, node.tracker.runtime().sleep(duration)).await, duration)
+                let window = node.supervisor.runtime().sleep(duration);
+                (sampler.sample_during(ids, window).await, duration)
             }
         };
         let large = tables.iter().flat_map(|table| {

@@ -1,9 +1,6 @@
 //! Admin commands that run as tasks, and the commands that observe them.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use helenus_common::error::Error;
@@ -55,21 +52,12 @@ fn register_task(node: &ManagedServices, kind: &'static str, description: String
     Ok(task)
 }
 
-fn run_task(
-    node: &ManagedServices,
-    kind: &'static str,
-    task: Task,
-    mut work: EncodedOutput<'static>,
-) {
+fn run_task(node: &ManagedServices, kind: &'static str, task: Task, work: EncodedOutput<'static>) {
     let id = task.id();
-    let tracker = node.tracker.clone();
-    node.tracker.spawn_worker("helenus-task", async move {
-        let mut stopped = pin!(tracker.stopped());
-        let outcome = poll_fn(|context| match work.as_mut().poll(context) {
-            Poll::Pending => stopped.as_mut().poll(context).map(|()| Err(AdminError::Stopping)),
-            ready => ready,
-        });
-        let outcome = outcome.await.map_err(|error| error.to_string());
+    let supervisor = node.supervisor.clone();
+    node.supervisor.spawn_worker("helenus-task", async move {
+        let outcome = supervisor.unless_stopped(work).await.unwrap_or(Err(AdminError::Stopping));
+        let outcome = outcome.map_err(|error| error.to_string());
         match &outcome {
             Ok(_) => tracing::info!(task = %id, kind, "task completed"),
             Err(_) if task.is_cancelled() => tracing::info!(task = %id, kind, "task cancelled"),
@@ -121,7 +109,7 @@ impl Command for WaitTask {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let timeout = Duration::from_millis(self.timeout_millis).min(WAIT_MAX);
-        node.tracker.runtime().timeout(timeout, node.task_registry.finished(self.id)).await;
+        node.supervisor.runtime().timeout(timeout, node.task_registry.finished(self.id)).await;
         Ok(Reply::Done(node.task_registry.get(self.id).ok_or(AdminError::UnknownTask(self.id))?))
     }
 

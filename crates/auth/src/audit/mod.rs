@@ -16,10 +16,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use helenus_platform::channel::{self, Receiver};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
-use helenus_platform::runtime::Runtime;
+use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -59,8 +58,7 @@ pub struct AuditLog {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     changed: Signal,
-    /// Closed when the writer exits.
-    writer: Mutex<Option<Receiver<()>>>,
+    writer: Supervisor,
     dropped: [AtomicU64; Series::ALL.len()],
     suppressed: AtomicU64,
 }
@@ -87,9 +85,8 @@ impl AuditLog {
         disk.create_dir_all(directory)?;
         let open = |series| RotatingFile::open(disk.clone(), directory, series, config);
         let files = Series::ALL.into_iter().map(open).collect::<io::Result<_>>()?;
-        let (is_running, writer) = channel::bounded(1);
         let log = Arc::new(AuditLog {
-            writer: Mutex::new(Some(writer)),
+            writer: Supervisor::nested(runtime.clone()),
             data_access: config.data_access,
             clock,
             state: Mutex::default(),
@@ -97,12 +94,7 @@ impl AuditLog {
             dropped: Default::default(),
             suppressed: AtomicU64::new(0),
         });
-        let writer = log.clone().run_writer(files, runtime.clone());
-        let writer = async move {
-            writer.await;
-            drop(is_running);
-        };
-        runtime.spawn_worker("helenus-audit", Box::pin(writer));
+        log.writer.spawn_worker("helenus-audit", log.clone().run_writer(files, runtime));
         Ok(log)
     }
 
@@ -140,10 +132,7 @@ impl AuditLog {
         self.summarize_window();
         self.state.lock().is_closed = true;
         self.changed.notify_all();
-        let writer = self.writer.lock().take();
-        if let Some(mut writer) = writer {
-            writer.recv().await;
-        }
+        self.writer.join().await;
     }
 
     fn admit(&self, event: &AuditEvent) -> bool {

@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::raft_driver::DISK_FULL_RETRY_INTERVAL;
+use helenus_platform::backoff::Backoff;
+use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::wait_for;
+
 use super::shared::{Applier, ApplyTask, Inner, Input, Result};
 use crate::change::{ProposalId, decode_payload};
 use crate::error::{MetadataError, StateError};
@@ -42,19 +45,13 @@ impl ApplyWorker {
         ApplyWorker { inner, applier, prepared_proposal: ProposalId::default() }
     }
 
-    pub(super) async fn run(mut self) {
+    pub(super) async fn run(mut self, tasks: Supervisor) {
         loop {
-            let seen_version = self.inner.apply_signal.version();
-            if self.inner.is_stopping() {
-                return;
-            }
-            let next = self.inner.apply_queue.lock().pop_front();
+            let next =
+                wait_for([&self.inner.apply_signal], || self.inner.apply_queue.lock().pop_front());
+            let Ok(next) = tasks.unless_stopped(next).await else { return };
             let result = match next {
-                None => {
-                    self.inner.apply_signal.changed_since(seen_version).await;
-                    continue;
-                }
-                Some(ApplyTask::Prepare { old_state, changes, id, reply }) => {
+                ApplyTask::Prepare { old_state, changes, id, reply } => {
                     let result = self.applier.prepare(&old_state, &changes);
                     if result.is_ok() {
                         self.prepared_proposal = id;
@@ -62,11 +59,14 @@ impl ApplyWorker {
                     drop(reply.try_send(result.map_err(MetadataError::Applier)));
                     continue;
                 }
-                Some(ApplyTask::Entry(entry)) => {
-                    self.retry_while_disk_full(|is_retry| self.apply_entry(&entry, is_retry)).await
+                ApplyTask::Entry(entry) => {
+                    self.retry_while_disk_full(&tasks, |is_retry| {
+                        self.apply_entry(&entry, is_retry)
+                    })
+                    .await
                 }
-                Some(ApplyTask::Snapshot(snapshot)) => {
-                    self.retry_while_disk_full(|_| self.apply_snapshot(&snapshot)).await
+                ApplyTask::Snapshot(snapshot) => {
+                    self.retry_while_disk_full(&tasks, |_| self.apply_snapshot(&snapshot)).await
                 }
             };
             if let Err(error) = result {
@@ -84,9 +84,14 @@ impl ApplyWorker {
     }
 
     /// Calls `apply`, with `true` on every attempt after the first.
-    async fn retry_while_disk_full(&self, apply: impl Fn(bool) -> Result<()>) -> Result<()> {
-        let mut is_retry = false;
+    async fn retry_while_disk_full(
+        &self,
+        tasks: &Supervisor,
+        apply: impl Fn(bool) -> Result<()>,
+    ) -> Result<()> {
+        let mut backoff = Backoff::default();
         loop {
+            let is_retry = backoff.failures() > 0;
             let result = apply(is_retry);
             let disk_full = result.is_err() && self.applier.is_disk_full();
             self.inner.apply_disk_full.store(disk_full, Ordering::Relaxed);
@@ -94,12 +99,13 @@ impl ApplyWorker {
             if !disk_full {
                 return result;
             }
-            if !std::mem::replace(&mut is_retry, true) {
+            if !is_retry {
                 tracing::warn!(%error, "disk full, schema change is waiting for space");
             }
-            // The node is stopping; the next start applies the change.
-            let Ok((context, _)) = self.inner.context() else { return result };
-            context.runtime.sleep(DISK_FULL_RETRY_INTERVAL).await;
+            if tasks.sleep(backoff.next_delay()).await.is_err() {
+                // The next start applies the change.
+                return result;
+            }
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
         let seen_version = inner.changed.version();
         let liveness_changed =
             context.liveness.changed().map(|signal| signal.changed_since(signal.version()));
-        if inner.is_stopping() || inner.failure.get().is_some() {
+        if inner.failure.get().is_some() {
             return;
         }
         let is_leader = inner.raft_status.load().role == Role::Leader;
@@ -50,9 +50,10 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
             local_update => (local_update, false),
         };
         let Some(action) = action else {
-            let liveness_changed = match liveness_changed.filter(|_| track_liveness) {
-                Some(changed) => Either::Left(changed),
-                None => Either::Right(pending()),
+            let liveness_changed = match liveness_changed {
+                // A voter may have gone down, or a learner come up.
+                Some(changed) if is_leader => Either::Left(changed),
+                _ => Either::Right(pending()),
             };
             let changed = select(inner.changed.changed_since(seen_version), liveness_changed);
             // Retry actions that are needed but not yet possible.

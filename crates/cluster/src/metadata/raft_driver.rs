@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use helenus_common::HostId;
 use helenus_platform::channel::{Receiver, Sender};
+use helenus_platform::runtime::Supervisor;
 
 use super::recovery;
-use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus, TaskGuard};
+use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
@@ -20,7 +21,7 @@ use crate::transport::{MemberReport, RequestBody, Response};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct RaftDriver {
     inner: Arc<Inner>,
@@ -75,8 +76,8 @@ impl RaftDriver {
         driver
     }
 
-    pub(super) async fn run(mut self) {
-        while !self.inner.is_stopping() {
+    pub(super) async fn run(mut self, tasks: Supervisor) {
+        while !tasks.is_stopping() {
             let now = self.inner.clock.monotonic();
             let tick_delay = self.raft.next_tick().map(|tick_at| tick_at.saturating_sub(now));
             let input = match (self.deferred.pop_front(), tick_delay) {
@@ -107,7 +108,7 @@ impl RaftDriver {
                 PendingResponse::Proposal(to, reply) => drop(to.try_send(reply)),
                 PendingResponse::Message(to, reply) => drop(to.try_send(reply)),
             }
-            self.send_messages();
+            self.send_messages(&tasks);
         }
     }
 
@@ -314,7 +315,7 @@ impl RaftDriver {
         }
     }
 
-    fn send_messages(&mut self) {
+    fn send_messages(&mut self, tasks: &Supervisor) {
         let peers = self.raft.take_snapshot_requests();
         if !peers.is_empty()
             && let Some(snapshot) = self.snapshot()
@@ -324,12 +325,12 @@ impl RaftDriver {
             }
         }
         for (peer, message) in self.raft.take_messages() {
-            self.send_rpc(peer, message);
+            self.send_rpc(tasks, peer, message);
         }
     }
 
     /// Sends a Raft request and posts its outcome to the inbox.
-    fn send_rpc(&mut self, peer: HostId, message: Message) {
+    fn send_rpc(&mut self, tasks: &Supervisor, peer: HostId, message: Message) {
         let Some(to) = self.inner.address_of(&peer) else {
             // The peer's address is unknown until the entry that adds it is applied.
             self.raft.on_request_failed(&peer, self.inner.clock.monotonic());
@@ -340,8 +341,6 @@ impl RaftDriver {
         let runtime = self.context.runtime.clone();
         let sender = self.sender.clone();
         let inner = self.inner.clone();
-        let guard = TaskGuard(self.inner.clone());
-        self.inner.live_tasks.fetch_add(1, Ordering::SeqCst);
         let rpc = async move {
             let reply = runtime.timeout(RPC_TIMEOUT, call).await;
             let reply = reply.and_then(Result::ok);
@@ -356,9 +355,8 @@ impl RaftDriver {
             };
             // A full inbox drops the response, as the network might.
             drop(sender.try_send(input));
-            drop(guard);
         };
-        self.context.runtime.spawn("metadata call", Box::pin(rpc));
+        tasks.spawn("metadata call", tasks.cancel_on_stop(Box::pin(rpc)));
     }
 }
 

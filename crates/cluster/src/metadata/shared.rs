@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use helenus_common::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
-use helenus_platform::runtime::Runtime;
+use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
@@ -147,6 +147,7 @@ pub(super) struct Inner {
     pub(super) host_id: HostId,
     pub(super) clock: Arc<dyn Clock>,
     // Set once.
+    pub(super) tasks: OnceLock<Supervisor>,
     pub(super) context: OnceLock<(MetadataContext, Sender<Input>)>,
     /// A fatal error. Once set, changes are rejected until the node restarts.
     pub(super) failure: OnceLock<MetadataError>,
@@ -160,15 +161,12 @@ pub(super) struct Inner {
     /// Serializes local proposals, which would otherwise conflict with each other. Not an
     /// `async_lock::Mutex`, whose fairness reads the system clock and so breaks simulation.
     pub(super) proposal_permit: Semaphore,
-    pub(super) stopping: AtomicBool,
     /// A peer reported that this node has left. The entry that records it is never replicated to
     /// this node.
     pub(super) removal_reported: AtomicBool,
     /// Set while a log write or a committed change, respectively, waits for disk space.
     pub(super) log_disk_full: AtomicBool,
     pub(super) apply_disk_full: AtomicBool,
-    /// Number of workers and tasks still running.
-    pub(super) live_tasks: AtomicUsize,
     pub(super) commit_timeouts: AtomicU64,
     pub(super) ack_timeouts: AtomicU64,
     /// Monotonic time of the last schema change, in milliseconds.
@@ -186,8 +184,10 @@ pub(super) struct Inner {
 
 impl Inner {
     pub(super) fn context(&self) -> Result<&(MetadataContext, Sender<Input>)> {
-        let stopped = self.stopping.load(Ordering::SeqCst);
-        self.context.get().filter(|_| !stopped).ok_or(MetadataError::NotRunning)
+        if self.is_stopping() {
+            return Err(MetadataError::NotRunning);
+        }
+        self.context.get().ok_or(MetadataError::NotRunning)
     }
 
     pub(super) fn check_failure(&self) -> Result<()> {
@@ -202,14 +202,15 @@ impl Inner {
     }
 
     pub(super) fn stop(&self) {
-        if self.stopping.swap(true, Ordering::SeqCst) {
-            return;
+        // Without the log, a later `start` has no effect.
+        self.recovered_log.lock().take();
+        if let Some(tasks) = self.tasks.get() {
+            tasks.stop();
         }
         if let Some((_, inbox)) = self.context.get() {
             // If the inbox is full, the driver wakes up anyway.
             drop(inbox.try_send(Input::Stop));
         }
-        self.apply_signal.notify_all();
         self.changed.notify_all();
     }
 
@@ -233,7 +234,7 @@ impl Inner {
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::SeqCst)
+        self.tasks.get().is_some_and(Supervisor::is_stopping)
     }
 
     pub(super) async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
@@ -295,15 +296,5 @@ impl Inner {
         let committed_address = || self.state.load().members.get(host).map(|m| m.internode_address);
         let address = override_address.or_else(committed_address)?;
         Some(MemberAddress { host_id: Some(*host), address })
-    }
-}
-
-/// Decrements `live_tasks` when a task ends for any reason.
-pub(super) struct TaskGuard(pub(super) Arc<Inner>);
-
-impl Drop for TaskGuard {
-    fn drop(&mut self) {
-        self.0.live_tasks.fetch_sub(1, Ordering::SeqCst);
-        self.0.changed.notify_all();
     }
 }

@@ -4,10 +4,10 @@
 //! them, it applies the mutation directly.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_common::HostId;
+use helenus_platform::backoff::Backoff;
 use helenus_storage::model::{LogPosition, MutationRef};
 
 use super::service::{Hints, InFlightBatch, without_dropped_tables};
@@ -18,9 +18,6 @@ use helenus_cluster::placement::ReplicaNode;
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{RequestError, ResponseCallback};
 use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, failure};
-
-/// Delay before retrying after a failed flush or a full store.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the hint's current replicas if `target` is no longer one of them. The list is empty if
 /// the keyspace was dropped.
@@ -98,6 +95,7 @@ async fn store_all(
     for (hint, replicas) in redirected {
         for node in replicas.iter().filter(|node| !node.is_self) {
             let mut is_stored = hints.store_redirected(node.host_id, &hint.as_new());
+            let mut backoff = Backoff::default();
             while !is_stored {
                 // Flushing pending hints may free capacity.
                 flush_with_retry(hints).await?;
@@ -107,8 +105,7 @@ async fn store_all(
                     // does not block the target's remaining hints.
                     break;
                 }
-                hints.context.runtime.sleep(RETRY_INTERVAL).await;
-                if hints.is_stopping() {
+                if hints.context.tasks.sleep(backoff.next_delay()).await.is_err() {
                     return Err(CoordinatorError::Stopping);
                 }
             }
@@ -122,11 +119,11 @@ async fn store_all(
 
 /// Waits for a successful flush, retrying until shutdown.
 async fn flush_with_retry(hints: &Hints) -> Result<(), CoordinatorError> {
+    let mut backoff = Backoff::default();
     while let Err(error) = hints.wait_for_flush().await {
-        if hints.is_stopping() {
+        if hints.context.tasks.sleep(backoff.next_delay()).await.is_err() {
             return Err(error);
         }
-        hints.context.runtime.sleep(RETRY_INTERVAL).await;
     }
     Ok(())
 }

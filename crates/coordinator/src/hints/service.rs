@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_common::HostId;
 use helenus_platform::clock::Clock;
-use helenus_platform::runtime::Runtime;
+use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_storage::model::MutationRef;
 use parking_lot::Mutex;
@@ -40,8 +40,8 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct HintsContext {
     /// Wall and monotonic time.
     pub clock: Arc<dyn Clock>,
-    /// Timers and task spawning.
-    pub runtime: Arc<dyn Runtime>,
+    /// The supervisor of [`Hints::run`], which flushes once more when it stops.
+    pub tasks: Supervisor,
     /// Cluster membership and each table's `gc_grace_seconds`.
     pub metadata: Arc<Metadata>,
     /// Peer liveness.
@@ -62,7 +62,6 @@ pub struct Hints {
     pub(super) local_host: HostId,
     // Internally synchronized.
     wakeup: Signal,
-    stopping: AtomicBool,
     /// Set by an operator. No new hints are accepted, but stored ones are still delivered.
     disabled: AtomicBool,
     flush_requested: AtomicBool,
@@ -207,7 +206,6 @@ impl Hints {
             context,
             local_host,
             wakeup: Signal::new(),
-            stopping: AtomicBool::new(false),
             disabled: AtomicBool::new(false),
             flush_requested: AtomicBool::new(false),
             flushes: FlushTracker::default(),
@@ -362,14 +360,8 @@ impl Hints {
         self.store.truncate(target)
     }
 
-    /// Stops the worker after a final flush.
-    pub fn stop(&self) {
-        self.stopping.store(true, Ordering::SeqCst);
-        self.wakeup.notify_all();
-    }
-
     pub(super) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::SeqCst)
+        self.context.tasks.is_stopping()
     }
 
     /// Runs the worker until it is stopped. Blocks on disk I/O.
@@ -401,7 +393,8 @@ impl Hints {
             self.round_ended.notify_all();
             let wake_time = dispatch.wake_at().map_or(next_flush, |time| time.min(next_flush));
             let timeout = wake_time.saturating_sub(now).max(Duration::from_millis(1));
-            self.context.runtime.timeout(timeout, notified).await;
+            // After a stop, the next round is the final one.
+            let _ = self.context.tasks.wait(notified, Some(timeout)).await;
         }
     }
 
@@ -556,7 +549,9 @@ impl Hints {
         if !redirected.is_empty() {
             let batch = in_flight_batch.clone();
             let redirect_task = redirect::redirect_hints(self.clone(), redirected, batch, state);
-            self.context.runtime.spawn("redirect hints", Box::pin(redirect_task));
+            // A batch that is cancelled stays in the store.
+            let tasks = &self.context.tasks;
+            tasks.spawn("redirect hints", tasks.cancel_on_stop(Box::pin(redirect_task)));
         }
         dispatch.on_sent(target, bytes, now);
         in_flight_batch.complete_one();

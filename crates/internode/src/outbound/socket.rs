@@ -119,7 +119,7 @@ async fn with_timeout<T>(
     let mut timeout = shared.runtime.sleep(limit);
     let mut slot = WaiterSlot::default();
     let result = poll_fn(|context| {
-        if shared.stop.poll(&mut slot, context.waker()) {
+        if shared.tasks.stop_flag().poll(&mut slot, context.waker()) {
             return Poll::Ready(Err(CloseReason::Stopped));
         }
         if let Poll::Ready(result) = future.as_mut().poll(context) {
@@ -130,7 +130,7 @@ async fn with_timeout<T>(
         })
     })
     .await;
-    shared.stop.unregister(&mut slot);
+    shared.tasks.stop_flag().unregister(&mut slot);
     result
 }
 
@@ -334,9 +334,9 @@ impl SocketTask {
             self.waker.as_ref().is_none_or(|waker| !waker.will_wake(context.waker()));
         let is_stopped = if is_new_waker {
             self.waker = Some(context.waker().clone());
-            connection.shared.stop.poll(&mut self.stop_slot, context.waker())
+            connection.shared.tasks.stop_flag().poll(&mut self.stop_slot, context.waker())
         } else {
-            connection.shared.stop.is_triggered()
+            connection.shared.tasks.is_stopping()
         };
         if is_stopped {
             return Ok(Poll::Ready(CloseReason::Stopped));
@@ -411,6 +411,6 @@ impl Future for SocketTask {
 
 impl Drop for SocketTask {
     fn drop(&mut self) {
-        self.connection.shared.stop.unregister(&mut self.stop_slot);
+        self.connection.shared.tasks.stop_flag().unregister(&mut self.stop_slot);
     }
 }

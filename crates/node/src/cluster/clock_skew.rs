@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use helenus_common::HostId;
 use helenus_platform::clock::Clock;
+use helenus_platform::runtime::Supervisor;
 use parking_lot::Mutex;
 
 use super::Membership;
-use crate::tasks::TaskTracker;
 use helenus_internode::{Internode, Ping, Target};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
@@ -37,14 +37,13 @@ impl ClockSkews {
         self: Arc<Self>,
         membership: Arc<Membership>,
         clock: Arc<dyn Clock>,
-        tasks: TaskTracker,
+        tasks: Supervisor,
     ) {
         let Some(internode) = membership.internode() else { return };
         let local_id = membership.metadata.host_id();
         let mut was_skewed = BTreeMap::new();
         let mut delay = INITIAL_DELAY;
-        while !tasks.is_stopping() {
-            tasks.sleep(delay).await;
+        while tasks.sleep(delay).await.is_ok() {
             delay = PROBE_INTERVAL;
             let state = membership.metadata.state();
             let mut skews = BTreeMap::new();

@@ -16,13 +16,13 @@ use helenus_common::error::Error;
 use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{StateKey, Value};
 use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
-use helenus_platform::signal::Signal;
+use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::{Signal, wait_for};
 use helenus_topology::StreamingProgress;
 
 use super::{Addresses, Messaging};
 use crate::OpenError;
 use crate::config::Config;
-use crate::tasks::{TaskTracker, wait_any};
 
 /// Time to wait for the latest metadata before serving with the local copy.
 const METADATA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ pub struct Membership {
     pub liveness: Arc<dyn Liveness>,
     /// `None` on a standalone node.
     messaging: Option<Messaging>,
-    tasks: TaskTracker,
+    tasks: Supervisor,
 }
 
 impl Membership {
@@ -81,7 +81,7 @@ impl Membership {
         metadata: Arc<Metadata>,
         addresses: Addresses,
         messaging: Option<Messaging>,
-        tasks: TaskTracker,
+        tasks: Supervisor,
     ) -> Membership {
         let liveness = match &messaging {
             Some(messaging) => messaging.gossip.liveness(),
@@ -293,17 +293,7 @@ impl Membership {
             metadata.raft_status().leader.is_some()
                 && newest.is_some_and(|newest| metadata.state().epoch >= *newest)
         };
-        let wait = async {
-            loop {
-                let metadata_epoch = metadata.signal().version();
-                let gossip_epoch = gossip.changed().version();
-                if is_current() {
-                    return;
-                }
-                wait_any([(metadata.signal(), metadata_epoch), (gossip.changed(), gossip_epoch)])
-                    .await;
-            }
-        };
+        let wait = wait_for([metadata.signal(), gossip.changed()], || is_current().then_some(()));
         if runtime.timeout(METADATA_CATCH_UP_TIMEOUT, wait).await.is_none() {
             tracing::warn!(
                 "no metadata quorum is reachable; serving with the local schema, schema \
@@ -331,19 +321,12 @@ impl Membership {
     pub(crate) async fn await_promotion(&self) {
         let metadata = &self.metadata;
         let local_id = self.metadata.host_id();
-        let wait = async {
-            loop {
-                let version = metadata.signal().version();
-                let voters = metadata.state().members.raft_config().voters;
-                if voters.contains(&local_id)
-                    || voters.len() >= VOTERS_MAX
-                    || self.local_state() != Some(MemberState::Normal)
-                {
-                    return;
-                }
-                metadata.signal().changed_since(version).await;
-            }
-        };
+        let wait = metadata.signal().wait_until(|| {
+            let voters = metadata.state().members.raft_config().voters;
+            voters.contains(&local_id)
+                || voters.len() >= VOTERS_MAX
+                || self.local_state() != Some(MemberState::Normal)
+        });
         self.tasks.runtime().timeout(PROMOTION_TIMEOUT, wait).await;
     }
 
@@ -400,25 +383,22 @@ impl Membership {
         let gossip_changed = gossip.map_or(fault_changed, GossipService::changed);
         let admission_changed =
             self.internode().map_or(fault_changed, |internode| internode.admission().changed());
-        loop {
-            let signals =
-                [self.metadata.signal(), gossip_changed, admission_changed, fault_changed];
-            let signals = signals.map(|signal| (signal, signal.version()));
+        let signals = [self.metadata.signal(), gossip_changed, admission_changed, fault_changed];
+        let find_reason = move || {
             if let Some(reason) = self.departure() {
-                if reason == ShutdownReason::Left {
-                    // Let the decommission command send its response first.
-                    self.tasks.runtime().sleep(SHUTDOWN_GRACE).await;
-                }
-                return reason;
+                return Some(reason);
             }
-            if let Some(reason) = gossip.and_then(GossipService::fatal_error) {
-                return ShutdownReason::Failed(reason.to_owned());
+            if let Some(error) = gossip.and_then(GossipService::fatal_error) {
+                return Some(ShutdownReason::Failed(error.to_owned()));
             }
-            if let Some(reason) = fault() {
-                return ShutdownReason::Failed(reason.to_owned());
-            }
-            wait_any(signals).await;
+            fault().map(|error| ShutdownReason::Failed(error.to_owned()))
+        };
+        let reason = wait_for(signals, find_reason).await;
+        if reason == ShutdownReason::Left {
+            // Let the decommission command send its response first.
+            self.tasks.runtime().sleep(SHUTDOWN_GRACE).await;
         }
+        reason
     }
 
     /// Completes, with the reason, when the node is fenced.

@@ -1,15 +1,15 @@
 //! Reacts to metadata and gossip changes: publishes this node's application states, fences
 //! departed nodes and notifies drivers.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::StateKey;
 use helenus_gossip::state::encode_u64;
+use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::any_notified;
 use helenus_transport::EventHub;
 
 use super::addresses::Seeds;
@@ -17,7 +17,6 @@ use super::topology_events::NotifiedState;
 use super::{Membership, Messaging, fencing};
 use crate::config::Config;
 use crate::store::LocalStore;
-use crate::tasks::TaskTracker;
 
 const LOAD_PUBLISH_INTERVAL: Duration = Duration::from_secs(30);
 const SEED_LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,21 +27,16 @@ pub(crate) async fn follow_seed_names(
     config: Arc<Config>,
     membership: Arc<Membership>,
     store: Arc<LocalStore>,
-    tasks: TaskTracker,
+    tasks: Supervisor,
 ) {
     let Some(Messaging { gossip, network, .. }) = membership.messaging() else { return };
-    loop {
-        tasks.sleep(SEED_LOOKUP_INTERVAL).await;
-        if tasks.is_stopping() {
-            return;
-        }
+    while tasks.sleep(SEED_LOOKUP_INTERVAL).await.is_ok() {
         let is_up = |member: &Arc<Member>| membership.liveness.is_up(&member.host_id);
         if store.metadata.state().members.active().all(is_up) {
             continue;
         }
         let lookup = Seeds::resolve(&config, &membership.addresses, &**network, tasks.runtime());
-        let stopped = pin!(tasks.stopped());
-        let Either::Left((seeds, _)) = select(pin!(lookup), stopped).await else { return };
+        let Ok(seeds) = tasks.unless_stopped(lookup).await else { return };
         let mut seeds = seeds.addresses;
         let view = gossip.view();
         seeds.retain(|seed| !view.nodes().any(|node| node.up && node.address == Some(*seed)));
@@ -55,7 +49,7 @@ pub(crate) struct ClusterWatcher {
     pub(crate) membership: Arc<Membership>,
     pub(crate) store: Arc<LocalStore>,
     pub(crate) events: Arc<EventHub>,
-    pub(crate) tasks: TaskTracker,
+    pub(crate) tasks: Supervisor,
 }
 
 impl ClusterWatcher {
@@ -67,9 +61,8 @@ impl ClusterWatcher {
         let mut next_load_publish = Duration::ZERO;
         let mut notified_state = NotifiedState::default();
         let mut previous: Option<Arc<ClusterState>> = None;
-        while !self.tasks.is_stopping() {
-            let signals =
-                [metadata.signal(), gossip.changed()].map(|signal| (signal, signal.version()));
+        loop {
+            let changed = any_notified([metadata.signal(), gossip.changed()]);
             let state = metadata.state();
             if previous.as_ref().is_none_or(|previous| previous.epoch != state.epoch) {
                 if let Some(previous) = previous.replace(state.clone()) {
@@ -101,7 +94,10 @@ impl ClusterWatcher {
                 gossip.set_state(StateKey::LOAD, encode_u64(self.store.load_bytes()));
                 next_load_publish = now + LOAD_PUBLISH_INTERVAL;
             }
-            self.tasks.wait(next_load_publish.saturating_sub(now), signals).await;
+            let timeout = next_load_publish.saturating_sub(now);
+            if self.tasks.wait(changed, Some(timeout)).await.is_err() {
+                return;
+            }
         }
     }
 

@@ -10,13 +10,12 @@ use async_lock::SemaphoreGuardArc;
 use futures_util::FutureExt;
 use helenus_auth::audit::{AuditEvent, AuditLog, Category, OPERATION_BYTES_MAX, Outcome};
 use helenus_common::error::{Error, ErrorKind, Result};
-use helenus_platform::runtime::BoxFuture;
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::Execution;
 use helenus_transport::{Client, DeferredResponse};
 
 use super::normalize::{Literals, normalize};
 use super::{RequestHandler, RequestSummary};
-use crate::tasks::TaskTracker;
 
 /// Maximum audited DDL and role statements in flight. They outlive their connections, whose limits
 /// therefore do not bound them.
@@ -130,7 +129,7 @@ fn begin(
 /// even if the client disconnects.
 pub(super) struct UncancellableChange {
     pub(super) remainder: Option<(BoxFuture<'static, DeferredResponse>, SemaphoreGuardArc)>,
-    pub(super) tasks: TaskTracker,
+    pub(super) tasks: Supervisor,
 }
 
 impl Future for UncancellableChange {

@@ -10,15 +10,15 @@ use helenus_cluster::change::Change;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::Error;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::disk::Disk;
+use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
 
 use crate::open::OpenError;
-use crate::tasks::TaskTracker;
 
 /// How long a start waits for the first superuser, which needs a Raft majority.
 const SUPERUSER_WAIT: Duration = Duration::from_secs(15);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const PASSWORD_FILE_BYTES_MAX: u64 = 4096;
 
 fn needs_superuser(auth: &AuthConfig, metadata: &Metadata) -> bool {
@@ -57,13 +57,14 @@ pub(crate) fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<Str
 }
 
 /// Starts a task that creates the first superuser, retrying until it exists or the node stops.
-pub(crate) fn create(services: &Arc<Services>, tasks: &TaskTracker, password: String) {
+pub(crate) fn create(services: &Arc<Services>, tasks: &Supervisor, password: String) {
     let services = services.clone();
-    let tracker = tasks.clone();
+    let supervisor = tasks.clone();
     tasks.spawn("first superuser", async move {
         let Ok(hash) = services.hash_pool.hash(&password).await else { return };
         let name = &services.auth.superuser_name;
-        while !tracker.is_stopping() {
+        let mut backoff = Backoff::default();
+        while !supervisor.is_stopping() {
             let mut is_created = false;
             let plan = |state: &ClusterState| {
                 // Another node may have been first, and its password must stay.
@@ -76,7 +77,9 @@ pub(crate) fn create(services: &Arc<Services>, tasks: &TaskTracker, password: St
                 Ok(_) => return,
                 Err(error) => tracing::warn!(%error, "cannot create the first superuser, retrying"),
             }
-            tracker.sleep(RETRY_INTERVAL).await;
+            if supervisor.sleep(backoff.next_delay()).await.is_err() {
+                return;
+            }
         }
     });
 }
@@ -91,25 +94,18 @@ fn record_creation(services: &Services) {
 }
 
 /// Waits a bounded time until the cluster has a role, if it needs one.
-pub(crate) async fn await_roles(services: &Services, tasks: &TaskTracker) {
-    let deadline = services.clock.monotonic() + SUPERUSER_WAIT;
-    let signal = services.metadata.signal();
-    loop {
-        let version = signal.version();
-        let remaining = deadline.saturating_sub(services.clock.monotonic());
-        if !needs_superuser(&services.auth, &services.metadata) || tasks.is_stopping() {
-            return;
-        }
-        if !tasks.wait(remaining, [(signal, version)]).await {
-            return tracing::warn!("the cluster has no roles yet, so no client can log in");
-        }
+pub(crate) async fn await_roles(services: &Services, tasks: &Supervisor) {
+    let has_roles = || !needs_superuser(&services.auth, &services.metadata);
+    let created = services.metadata.signal().wait_until(has_roles);
+    if tasks.wait(created, Some(SUPERUSER_WAIT)).await.is_ok() && !has_roles() {
+        tracing::warn!("the cluster has no roles yet, so no client can log in");
     }
 }
 
 /// Creates the first superuser of a cluster that this node has joined, if it needs one.
 pub(crate) async fn ensure(
     services: &Arc<Services>,
-    tasks: &TaskTracker,
+    tasks: &Supervisor,
     disk: &dyn Disk,
 ) -> Result<(), OpenError> {
     let Services { auth, metadata, .. } = &**services;

@@ -385,7 +385,7 @@ impl Comparison<'_> {
         let Some(throughput) = self.throughput else { return Ok(()) };
         let end = start + Duration::from_secs_f64(bytes as f64 / throughput.max(1) as f64);
         let delay = end.saturating_sub(self.service.clock().monotonic());
-        self.guard(self.service.sleep(delay)).await
+        self.guard(async { Ok(self.service.supervisor.sleep(delay).await?) }).await
     }
 
     /// Awaits `step`, unless the repair is cancelled or the ring has changed.

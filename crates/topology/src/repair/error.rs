@@ -6,6 +6,7 @@ use helenus_cluster::error::MetadataError;
 use helenus_common::encoding::DecodeError;
 use helenus_internode::RequestError;
 use helenus_platform::pool::PoolError;
+use helenus_platform::runtime::Stopped;
 use helenus_replica::ReplicaError;
 
 use crate::StreamError;
@@ -64,6 +65,12 @@ pub enum RepairError {
     Stream(#[from] StreamError),
     #[error(transparent)]
     Pool(#[from] PoolError),
+}
+
+impl From<Stopped> for RepairError {
+    fn from(_: Stopped) -> Self {
+        Self::Stopping
+    }
 }
 
 impl RepairError {

@@ -24,7 +24,7 @@ pub(super) async fn run(service: &RepairService) {
     let mut next_report = Duration::ZERO;
     let mut is_failing = false;
     loop {
-        let is_final = service.sleep(POLL_INTERVAL).await.is_err();
+        let is_final = service.supervisor.sleep(POLL_INTERVAL).await.is_err();
         service.track_tables();
         let lost = service.hints.take_lost_targets();
         let stored = service.state_file.update(|state| state.unreported.extend(&lost));
@@ -72,7 +72,7 @@ async fn report(service: &RepairService, hosts: &BTreeSet<HostId>) -> Result<()>
     let plan = |_: &ClusterState| {
         Ok::<_, RepairError>(hosts.iter().map(|&host| Change::RepairNeeded { host, at }).collect())
     };
-    service.unless_stopped(service.metadata().change(plan)).await??;
+    service.supervisor.unless_stopped(service.metadata().change(plan)).await??;
     for host in hosts {
         tracing::info!(peer = service.describe(host), "writes may have been missed, repair needed");
     }

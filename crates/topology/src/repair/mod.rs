@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{Either, join, join_all, select};
+use futures_util::future::{join, join_all};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
@@ -45,7 +45,7 @@ use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
-use helenus_platform::runtime::Runtime;
+use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_replica::LocalReplica;
 use helenus_schema::Table;
@@ -147,7 +147,7 @@ pub struct RepairContext<'a> {
     pub hints: Arc<Hints>,
     pub streams: Arc<StreamService>,
     pub tasks: Arc<TaskRegistry>,
-    pub runtime: Arc<dyn Runtime>,
+    pub supervisor: Supervisor,
     pub disk: Arc<dyn Disk>,
     pub registry: &'a Registry,
     /// The directory of the `REPAIR` file.
@@ -184,7 +184,7 @@ pub struct RepairService {
     hints: Arc<Hints>,
     streams: Arc<StreamService>,
     tasks: Arc<TaskRegistry>,
-    runtime: Arc<dyn Runtime>,
+    supervisor: Supervisor,
     config: RepairConfig,
     generation: u64,
     // Internally synchronized.
@@ -196,8 +196,6 @@ pub struct RepairService {
     /// The highest of this node's sequence numbers that a peer has reported.
     reported_sequence: AtomicU64,
     sequence_reported: Signal,
-    /// Notified when the service stops, and never before.
-    stopped: Signal,
     first_seen: Mutex<BTreeMap<TableId, FirstSeen>>,
 }
 
@@ -214,10 +212,10 @@ impl RepairService {
     ///
     /// Fails if the `REPAIR` file is unreadable.
     pub fn open(context: RepairContext<'_>, config: RepairConfig) -> Result<Arc<RepairService>> {
-        let RepairContext { internode, hints, streams, tasks, runtime, .. } = context;
+        let RepairContext { internode, hints, streams, tasks, supervisor, .. } = context;
         let state_file = RepairStateFile::open(context.disk, context.data_dir)?;
         let pool = BlockingPool::new(
-            runtime.as_ref(),
+            supervisor.runtime().as_ref(),
             context.clock.clone(),
             "helenus-repair",
             SCAN_THREADS,
@@ -232,7 +230,7 @@ impl RepairService {
             hints,
             streams,
             tasks,
-            runtime,
+            supervisor,
             config,
             generation: context.generation,
             metrics: RepairMetrics::new(context.registry),
@@ -241,7 +239,6 @@ impl RepairService {
             state_file,
             reported_sequence: AtomicU64::new(0),
             sequence_reported: Signal::new(),
-            stopped: Signal::new(),
             first_seen: Mutex::default(),
         };
         service.track_tables();
@@ -264,9 +261,8 @@ impl RepairService {
         drop(self.running_work.write());
     }
 
-    /// Stops all repairs at their next step.
-    pub fn stop(&self) {
-        self.stopped.notify_all();
+    /// Lets the worker threads exit. Call it once the supervisor is stopping.
+    pub fn close(&self) {
         self.pool.close();
     }
 
@@ -455,7 +451,7 @@ impl RepairService {
             if let Err(error) = self.verify_directory() {
                 return Some(error);
             }
-            self.unless_stopped(changed).await.ok()?;
+            self.supervisor.unless_stopped(changed).await.ok()?;
         }
     }
 
@@ -505,7 +501,8 @@ impl RepairService {
         }
         let mut response = pin!(self.request(host, request));
         while self.is_up(host) {
-            if let Some(result) = self.runtime.timeout(LIVENESS_POLL_INTERVAL, &mut response).await
+            if let Some(result) =
+                self.supervisor.runtime().timeout(LIVENESS_POLL_INTERVAL, &mut response).await
             {
                 return result;
             }
@@ -574,7 +571,7 @@ impl RepairService {
             // A fetch waits for disk space, while the comparison suspends the purging that
             // could free it.
             let fetch = self.streams.fetch_for_recorded_repair(source, table, spans, task);
-            let Some(result) = self.runtime.timeout(FETCH_TIMEOUT, fetch).await else {
+            let Some(result) = self.supervisor.runtime().timeout(FETCH_TIMEOUT, fetch).await else {
                 task.set_waiting(None);
                 return Err(RepairError::FetchTimeout(self.describe(&source)));
             };
@@ -615,15 +612,8 @@ impl RepairService {
 
     fn check_running(&self) -> Result<()> {
         self.check_sequence(0)?;
-        let is_stopping = self.stopped.version() > 0 || self.engine().is_drained();
+        let is_stopping = self.supervisor.is_stopping() || self.engine().is_drained();
         if is_stopping { Err(RepairError::Stopping) } else { Ok(()) }
-    }
-
-    async fn unless_stopped<T>(&self, future: impl Future<Output = T>) -> Result<T> {
-        match select(self.stopped.changed_since(0), pin!(future)).await {
-            Either::Left(_) => Err(RepairError::Stopping),
-            Either::Right((output, _)) => Ok(output),
-        }
     }
 
     async fn unless_cancelled<T>(
@@ -631,11 +621,10 @@ impl RepairService {
         task: &Task,
         step: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        self.unless_stopped(task.unless_cancelled(step)).await?.ok_or(RepairError::Cancelled)?
-    }
-
-    async fn sleep(&self, duration: Duration) -> Result<()> {
-        self.unless_stopped(self.runtime.sleep(duration)).await
+        self.supervisor
+            .unless_stopped(task.unless_cancelled(step))
+            .await?
+            .ok_or(RepairError::Cancelled)?
     }
 
     /// Returns a member's address, or its host id if it is unknown.

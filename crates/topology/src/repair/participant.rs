@@ -76,7 +76,12 @@ impl RepairService {
             let sender = caller.peer.host_id;
             let timeout = caller.deadline.saturating_sub(service.clock().monotonic());
             responder.defer(async move {
-                match service.runtime.timeout(timeout, service.respond(sender, request)).await {
+                match service
+                    .supervisor
+                    .runtime()
+                    .timeout(timeout, service.respond(sender, request))
+                    .await
+                {
                     Some(Ok(response)) => Ok(Encoded::new(response)),
                     Some(Err(error)) => Err(to_failure(&error)),
                     None => Err(Failure::new(failure::OVERLOADED, "the request timed out")),

@@ -87,13 +87,13 @@ impl<'a> Scheduler<'a> {
             if plan.jobs.is_empty() {
                 let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
                 let deadline = self.now() + wait;
-                service.sleep(POLL_INTERVAL).await?;
+                service.supervisor.sleep(POLL_INTERVAL).await?;
                 while self.now() < deadline && self.inputs() == inputs {
-                    service.sleep(POLL_INTERVAL).await?;
+                    service.supervisor.sleep(POLL_INTERVAL).await?;
                 }
                 continue;
             }
-            service.sleep(SETTLE_DELAY).await?;
+            service.supervisor.sleep(SETTLE_DELAY).await?;
             let state = service.metadata().state();
             let jobs = self.plan(&state).jobs;
             if !jobs.is_empty() {

@@ -239,7 +239,7 @@ impl<'a> RepairSession<'a> {
             recorded_ranges = valid_jobs.iter().map(|job| job.tokens.len()).sum();
             Ok(history_changes(&valid_jobs, &sequences))
         };
-        service.unless_stopped(service.metadata().change(plan)).await??;
+        service.supervisor.unless_stopped(service.metadata().change(plan)).await??;
         self.summary.lock().ranges_recorded += recorded_ranges as u64;
         if recorded_ranges < jobs.iter().map(|job| job.tokens.len()).sum() {
             self.warn("a table was truncated or restored, so some ranges were not recorded".into());
@@ -258,7 +258,7 @@ impl<'a> RepairSession<'a> {
             jobs.iter().flat_map(|job| job.generations.iter().copied()).collect();
         let requests =
             join_all(replicas.iter().map(|(host, _)| service.call(host, Request::Finish)));
-        let responses = service.unless_stopped(requests).await?;
+        let responses = service.supervisor.unless_stopped(requests).await?;
         let mut sequences = BTreeMap::new();
         let mut failure = None;
         for (replica @ (host, expected), response) in replicas.iter().zip(responses) {

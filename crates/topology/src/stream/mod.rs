@@ -44,7 +44,6 @@ const WORKER_QUEUE_CAPACITY: usize = 1024;
 
 /// Transfers all bulk data between replicas. There is one per node.
 pub struct StreamService {
-    context: Arc<TopologyContext>,
     workers: Arc<BlockingPool>,
     sender: Arc<StreamSender>,
     receiver: StreamReceiver,
@@ -63,7 +62,7 @@ impl StreamService {
         config: &StreamConfig,
         registry: &Registry,
     ) -> Arc<StreamService> {
-        let runtime = services.runtime.clone();
+        let runtime = services.tasks.runtime().clone();
         let workers = BlockingPool::new(
             &*runtime,
             services.clock.clone(),
@@ -74,9 +73,9 @@ impl StreamService {
         let workers = Arc::new(workers);
         let context = Arc::new(TopologyContext::new(services));
         let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
-        let receiver = StreamReceiver::new(context.clone(), runtime, workers.clone(), registry);
+        let receiver = StreamReceiver::new(context, runtime, workers.clone(), registry);
         receiver.set_rate(config.throughput);
-        Arc::new(StreamService { context, workers, sender: Arc::new(sender), receiver })
+        Arc::new(StreamService { workers, sender: Arc::new(sender), receiver })
     }
 
     /// Starts serving [`StreamRequest`]s.
@@ -92,9 +91,8 @@ impl StreamService {
         self.sender.expire_idle_sessions().await;
     }
 
-    /// Ends all fetches and outbound sessions.
-    pub fn stop(&self) {
-        self.context.stop();
+    /// Lets the worker threads exit. Call it once the supervisor is stopping.
+    pub fn close(&self) {
         self.workers.close();
     }
 

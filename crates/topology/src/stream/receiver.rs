@@ -233,7 +233,7 @@ impl StreamReceiver {
         let fetch =
             Fetch { receiver: self, source, table, purpose, spans, task, disk_headroom_bytes };
         let outcome =
-            self.context.unless_stopped(task.unless_cancelled(Box::pin(fetch.run()))).await;
+            self.context.tasks.unless_stopped(task.unless_cancelled(Box::pin(fetch.run()))).await;
         outcome.map_err(|_| StreamError::Stopping)?.ok_or(StreamError::Cancelled)?
     }
 

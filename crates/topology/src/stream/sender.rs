@@ -159,10 +159,10 @@ impl StreamSender {
         let context = self.context.clone();
         let runtime = self.runtime.clone();
         responder.defer(async move {
-            match context.unless_stopped(runtime.timeout(timeout, chunk)).await {
+            match context.tasks.unless_stopped(runtime.timeout(timeout, chunk)).await {
                 Ok(Some(result)) => result,
                 Ok(None) => Err(Failure::new(UNKNOWN_SESSION, "the stream session timed out")),
-                Err(error) => Err(Failure::new(failure::STOPPING, error.to_string())),
+                Err(_) => Err(Failure::new(failure::STOPPING, "this node is stopping")),
             }
         })
     }
@@ -317,9 +317,9 @@ impl StreamSender {
             let now = self.now();
             let is_empty = self.sessions.lock().is_empty();
             let waited = if is_empty {
-                self.context.wait(changed, None).await
+                self.context.tasks.wait(changed, None).await
             } else {
-                self.context.sleep(IDLE_TIMEOUT).await
+                self.context.tasks.sleep(IDLE_TIMEOUT).await
             };
             if waited.is_err() {
                 return self.sessions.lock().clear();
