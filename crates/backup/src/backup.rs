@@ -13,7 +13,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::File;
-use helenus_platform::signal::any_notified;
+use helenus_platform::signal::wait_for;
 use helenus_schema::{Keyspace, KeyspaceKind, Table};
 use helenus_storage::sstable::{BlockCache, SsTable};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
@@ -35,7 +35,7 @@ pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The end of an SSTable holds the checksums of its sections.
 const TAIL_BYTES: u64 = 1024;
-const COMPACTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a pending compaction to start. It may be disabled or postponed.
 const COMPACTION_START_TIMEOUT: Duration = Duration::from_secs(2);
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(300);
@@ -202,11 +202,16 @@ pub(crate) async fn flush(
     let position = engine.flush(None)?;
     task.set_waiting(Some("memtables to be flushed".to_owned()));
     // If a flush fails, the snapshot reports it.
-    while !engine.is_flushed(None, position)
-        && engine.failure().is_none()
-        && engine.metrics().flush_failures.get() == failures
-    {
-        context.sleep(COMPACTION_POLL_INTERVAL / 5, task).await?;
+    let has_ended = || {
+        engine.is_flushed(None, position)
+            || engine.failure().is_some()
+            || engine.metrics().flush_failures.get() != failures
+    };
+    while !has_ended() {
+        // A failure of the engine is not signaled.
+        let ended = engine.progress_signal().wait_until(has_ended);
+        let ended = context.tasks.runtime().timeout(ENGINE_POLL_INTERVAL, ended);
+        task.unless_cancelled(ended).await.ok_or(BackupError::Cancelled)?;
     }
     task.set_waiting(Some("compactions of idle tables to finish".to_owned()));
     let started_at = clock.monotonic();
@@ -228,7 +233,7 @@ pub(crate) async fn flush(
         {
             return Ok(());
         }
-        context.sleep(COMPACTION_POLL_INTERVAL, task).await?;
+        context.sleep(ENGINE_POLL_INTERVAL, task).await?;
     }
 }
 
@@ -318,14 +323,10 @@ async fn await_links(
     task: &Task,
 ) -> Result<Vec<SnapshotFile>> {
     task.set_waiting(Some("memtables to be flushed".to_owned()));
-    loop {
-        let flushed = any_notified([context.engine.work_signal(JobKind::Flush)]);
-        if let Some(files) = snapshot.poll() {
-            task.set_waiting(None);
-            return Ok(files?);
-        }
-        task.unless_cancelled(flushed).await.ok_or(BackupError::Cancelled)?;
-    }
+    let linked = wait_for([context.engine.work_signal(JobKind::Flush)], || snapshot.poll());
+    let files = task.unless_cancelled(linked).await.ok_or(BackupError::Cancelled)?;
+    task.set_waiting(None);
+    Ok(files?)
 }
 
 /// Limits the combined rate of a node's uploads. Holds the monotonic time at which the bytes

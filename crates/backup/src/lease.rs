@@ -9,9 +9,9 @@
 //! lease's duration, which leaves the other half for clock skew and requests in flight.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use helenus_common::task::Task;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +22,6 @@ use crate::store::Store;
 const DIR: &str = "leases";
 pub(crate) const DURATION_MICROS: i64 = 600_000_000;
 const RENEW_AFTER_MICROS: i64 = 60_000_000;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Leases are padded to this size, so that a renewal never changes the size under a reader.
 const LEASE_BYTES: usize = 512;
 
@@ -120,12 +119,13 @@ impl<'a> Lease<'a> {
         context: &BackupContext,
         task: &Task,
     ) -> Result<()> {
+        let mut backoff = Backoff::default();
         while self.others().await?.contains(&Holder::Prune) {
             task.set_waiting(Some(
                 "a prune of the repository to finish; a crashed one expires after 10 minutes"
                     .into(),
             ));
-            context.sleep(POLL_INTERVAL, task).await?;
+            context.sleep(backoff.next_delay(), task).await?;
             self.renew().await?;
         }
         task.set_waiting(None);

@@ -15,6 +15,7 @@ use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::{Task, TaskId};
 use helenus_internode::{Failure, Target, VerbRegistry};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -256,6 +257,7 @@ impl StepDriver<'_> {
     ) -> Option<std::result::Result<StepOutput, String>> {
         let context = &self.runner.context;
         let mut responded_at = context.clock.monotonic();
+        let mut backoff = Backoff::up_to(POLL_INTERVAL);
         let outcome = loop {
             if self.task.is_cancelled() || self.is_aborted.load(Ordering::SeqCst) {
                 break None;
@@ -265,6 +267,7 @@ impl StepDriver<'_> {
             }
             match self.request(member, Some(step.clone())).await {
                 Ok(status) => {
+                    backoff.reset();
                     responded_at = context.clock.monotonic();
                     self.report(member, |latest| *latest = status.progress);
                     if let Some(outcome) = status.outcome {
@@ -278,7 +281,7 @@ impl StepDriver<'_> {
                     self.report(member, |latest| {
                         latest.waiting = Some(format!("a response ({error})"))
                     });
-                    context.tasks.runtime().sleep(POLL_INTERVAL).await;
+                    context.tasks.runtime().sleep(backoff.next_delay()).await;
                 }
             }
         };

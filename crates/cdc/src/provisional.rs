@@ -16,7 +16,7 @@ use helenus_storage::Flow;
 
 use crate::error::{CdcError, Result};
 use crate::message::{Drain, Drained, Recovery};
-use crate::service::{CdcService, RETRY_DELAY};
+use crate::service::{BACKOFF, CdcService};
 
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum time between two requests to a peer.
@@ -26,6 +26,7 @@ const PROMOTED_ENTRIES_MAX: usize = 256;
 /// Processes the queue until it is empty.
 pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostId) -> Result<()> {
     let outbox = &service.outbox;
+    let mut backoff = BACKOFF;
     loop {
         let pending = outbox.pending(queue);
         let state = service.metadata.state();
@@ -62,7 +63,7 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                 }
                 service.runtime.sleep(DRAIN_INTERVAL).await;
             }
-            Some(_) if !is_leaving => service.runtime.sleep(RETRY_DELAY).await,
+            Some(_) if !is_leaving => service.runtime.sleep(backoff.next_delay()).await,
             _ => promote(service, queue, pending, |_| true).await?,
         }
     }

@@ -26,7 +26,7 @@ use helenus_storage::model::{LogPosition, MutationRef, TableId};
 use crate::encoder::{ChangeId, Encoder, LogSchema, Operation};
 use crate::error::Result;
 use crate::message::Published;
-use crate::service::{CdcService, RETRY_DELAY};
+use crate::service::{BACKOFF, CdcService};
 use crate::stream::{Append, Stream};
 
 /// The pause between batches that are not full.
@@ -276,14 +276,16 @@ impl Publisher<'_> {
         let service = &self.service;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
         let deadline = service.clock.monotonic() + retry_time;
+        let mut backoff = BACKOFF;
         for group in [mutations.rows, mutations.end_offset] {
             while let Err(error) = try_join_all(group.iter().map(|m| self.write_once(m))).await {
                 let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
-                if is_dropped || service.clock.monotonic() + RETRY_DELAY >= deadline {
+                let delay = backoff.next_delay();
+                if is_dropped || service.clock.monotonic() + delay >= deadline {
                     return Err(error);
                 }
                 self.service.report_failure(self.queue.table, &error);
-                self.service.runtime.sleep(RETRY_DELAY).await;
+                self.service.runtime.sleep(delay).await;
             }
         }
         Ok(())

@@ -12,6 +12,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::Coordinator;
 use helenus_internode::{Failure, Internode, VerbRegistry};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
@@ -27,7 +28,7 @@ use crate::message::{Drain, Drained, Published, Recovery};
 use crate::published::PublishedIds;
 use crate::{provisional, publisher};
 
-pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const BACKOFF: Backoff = Backoff::up_to(Duration::from_millis(500));
 
 /// Dependencies of the [`CdcService`].
 #[expect(missing_docs, reason = "the types describe the fields")]
@@ -165,6 +166,7 @@ impl CdcService {
         let mut schema_epoch = None;
         let must_record = self.recovery > Recovery::Clean && metadata.schema().has_change_logs();
         let mut is_recovered = outbox.is_recovered() && !must_record;
+        let mut backoff = BACKOFF;
         loop {
             let changed = any_notified([outbox.signal(), metadata.signal()]);
             is_recovered = is_recovered || self.recover().await;
@@ -179,8 +181,11 @@ impl CdcService {
             for queue in queues.into_iter().filter(|queue| running.insert(*queue)) {
                 tasks.push(self.process(queue));
             }
-            let retry = (!is_recovered).then(|| self.runtime.sleep(RETRY_DELAY));
-            let changed = retry.map_or(Either::Left(changed), Either::Right);
+            let changed = if is_recovered {
+                Either::Left(changed)
+            } else {
+                Either::Right(self.runtime.sleep(backoff.next_delay()))
+            };
             if tasks.is_empty() {
                 changed.await;
             } else if let Either::Right((Some(queue), _)) =
@@ -207,6 +212,7 @@ impl CdcService {
     }
 
     async fn process(self: &Arc<Self>, queue: QueueId) -> QueueId {
+        let mut backoff = BACKOFF;
         loop {
             let result = match queue.source {
                 None => publisher::run(self, queue.table).await,
@@ -218,7 +224,7 @@ impl CdcService {
                 Err(CdcError::Log(_)) if self.table_name(queue.table).is_none() => {}
                 Err(error) => self.report_failure(queue.table, &error),
             }
-            self.runtime.sleep(RETRY_DELAY).await;
+            self.runtime.sleep(backoff.next_delay()).await;
         }
         if queue.source.is_none() {
             self.set_backlog(queue.table, None);

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use helenus_gossip::HostId;
+use helenus_platform::backoff::Backoff;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Target;
@@ -82,8 +83,8 @@ struct OutboundState {
     is_blocked: bool,
     /// Set to make the task close the socket.
     abort_reason: Option<Arc<str>>,
-    /// Failures since the last stable connection.
-    failure_count: u32,
+    /// Reset by a stable connection.
+    backoff: Backoff,
     retry_at: Duration,
     last_error: Arc<str>,
     /// Set if the last handshake was rejected by either side.
@@ -152,7 +153,7 @@ impl OutboundConnection {
             waker: None,
             is_blocked: false,
             abort_reason: None,
-            failure_count: 0,
+            backoff: Backoff::new(shared.limits.backoff_min, shared.limits.backoff_max),
             retry_at: Duration::ZERO,
             last_error: Arc::from("not yet connected"),
             rejection: None,
@@ -396,16 +397,13 @@ impl OutboundConnection {
                 if now.saturating_sub(since) >= self.shared.limits.backoff_max);
             let was_up = matches!(state.link, LinkState::Up { .. });
             if was_stable {
-                state.failure_count = 0;
+                state.backoff.reset();
             }
             // Reconnect immediately to a peer that may have restarted; back off from one that is
             // down.
-            state.retry_at = if was_stable || (was_up && state.failure_count == 0) {
-                now
-            } else {
-                now + self.backoff(state.failure_count)
-            };
-            state.failure_count = state.failure_count.saturating_add(1);
+            let is_immediate = was_up && state.backoff.failures() == 0;
+            let delay = state.backoff.next_delay_with_jitter(&*self.shared.random);
+            state.retry_at = if is_immediate { now } else { now + delay };
             state.link = LinkState::Idle;
             state.last_error = close_reason.message();
             state.rejection = match close_reason {
@@ -450,18 +448,6 @@ impl OutboundConnection {
             self.shared.metrics.panics.increment();
             tracing::error!(peer = %self.target.address, "internode response callback panicked");
         }
-    }
-
-    /// Returns the exponential backoff after `failures` failures, with 50-100% jitter so that nodes
-    /// do not reconnect in lockstep.
-    fn backoff(&self, failures: u32) -> Duration {
-        let limits = &self.shared.limits;
-        let exponential_delay = limits.backoff_min.saturating_mul(1 << failures.min(16));
-        let capped_delay = exponential_delay.min(limits.backoff_max);
-        let half_delay_nanos = u64::try_from(capped_delay.as_nanos()).unwrap_or(u64::MAX) / 2;
-        Duration::from_nanos(
-            half_delay_nanos + self.shared.random.below(half_delay_nanos.saturating_add(1)),
-        )
     }
 
     /// Allows an immediate reconnect, because the peer is known to be up.
@@ -586,7 +572,7 @@ impl OutboundConnection {
             queued: state.queue.len(),
             queued_bytes: state.queued_bytes,
             pending: state.pending.len(),
-            last_error: (peer.is_none() && state.failure_count > 0)
+            last_error: (peer.is_none() && state.backoff.failures() > 0)
                 .then(|| state.last_error.clone()),
             rejection: state.rejection.clone(),
             peer,

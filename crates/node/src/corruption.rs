@@ -11,6 +11,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
 use helenus_common::HostId;
 use helenus_common::task::Task;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_replica::ReplicaError;
 use helenus_replica::local_tables::{self, CorruptionPolicy};
@@ -29,7 +30,7 @@ use crate::store::LocalStore;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failed salvage. An I/O error that outlasts it is treated as permanent.
 const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(60);
-const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(5);
+const REPAIR_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(5));
 /// Allows for tombstones that the other replicas purge before the repair reaches them.
 const PURGE_MARGIN_SECONDS: i64 = 24 * 3600;
 
@@ -268,8 +269,9 @@ impl CorruptionRecovery {
     async fn run_repair(self: Arc<Self>, tasks: Supervisor) {
         let engine = &self.store.engine;
         let mut running = BTreeMap::<TableId, Task>::new();
+        let mut backoff = REPAIR_BACKOFF;
         while !tasks.is_stopping() {
-            let mut delay = POLL_INTERVAL;
+            let mut has_failed = false;
             let tables = if engine.may_be_incomplete() { engine.tables() } else { Vec::new() };
             let is_incomplete = |table: &TableId| !engine.incomplete_ranges(*table).is_empty();
             for id in tables.into_iter().filter(is_incomplete) {
@@ -281,7 +283,7 @@ impl CorruptionRecovery {
                 let reason = match result.unwrap_or(Err(RecoveryError::Cancelled)) {
                     Ok(reason) => reason,
                     Err(error) => {
-                        delay = REPAIR_RETRY_DELAY;
+                        has_failed = true;
                         Some(format!("a retry after an error: {error}"))
                     }
                 };
@@ -301,7 +303,10 @@ impl CorruptionRecovery {
                 // Cancellation only interrupts the current attempt.
                 is_incomplete(table) && !task.is_cancelled()
             });
-            if tasks.sleep(delay).await.is_err() {
+            if !has_failed {
+                backoff.reset();
+            }
+            if tasks.sleep(backoff.next_delay()).await.is_err() {
                 return;
             }
         }

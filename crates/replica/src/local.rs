@@ -7,7 +7,7 @@ use std::time::Duration;
 use helenus_cluster::metadata::Metadata;
 use helenus_internode::{CommitLog, Failure, Position};
 use helenus_platform::clock::Clock;
-use helenus_platform::signal::{Signal, any_notified};
+use helenus_platform::signal::{Signal, any_notified, wait_for};
 use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaRead;
 use helenus_storage::{
@@ -347,16 +347,13 @@ impl LocalReplica {
         watermark: fn(&Engine) -> LogPosition,
         position: LogPosition,
     ) -> Result<(), ReplicaError> {
-        loop {
-            let watermark_advanced = any_notified([self.engine.watermark_signal()]);
+        let outcome = || {
             if watermark(&self.engine) >= position {
-                return Ok(());
+                return Some(Ok(()));
             }
-            if let Some(error) = self.engine.failure() {
-                return Err(ReplicaError::CommitLog(error));
-            }
-            watermark_advanced.await;
-        }
+            self.engine.failure().map(|error| Err(ReplicaError::CommitLog(error)))
+        };
+        wait_for([self.engine.watermark_signal()], outcome).await
     }
 
     /// Waits until this node has reached metadata epoch `required_epoch`.

@@ -16,7 +16,7 @@ use helenus_common::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::murmur3;
-use helenus_platform::signal::{Signal, any_notified};
+use helenus_platform::signal::Signal;
 use helenus_schema::cdc::CdcRole;
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Entry, LogPosition, MutationBuilder, MutationRef, PartitionBound,
@@ -441,22 +441,12 @@ impl Outbox {
         let end = queue.lock().next;
         // The queue may be new, and its processor may be waiting for a write that then failed.
         self.signal.notify_all();
-        self.wait_until(|| queue.lock().start >= end).await;
-    }
-
-    async fn wait_until(&self, condition: impl Fn() -> bool) {
-        loop {
-            let progress = any_notified([&self.progress]);
-            if condition() {
-                return;
-            }
-            progress.await;
-        }
+        self.progress.wait_until(|| queue.lock().start >= end).await;
     }
 
     /// Drains the provisional queues, and then those that they feed.
     pub async fn drain_all(&self) {
-        self.wait_until(|| self.is_recovered()).await;
+        self.progress.wait_until(|| self.is_recovered()).await;
         for is_provisional in [true, false] {
             for id in self.queues().into_iter().filter(|id| id.source.is_some() == is_provisional) {
                 self.drain(id).await;

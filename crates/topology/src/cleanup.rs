@@ -17,6 +17,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::task::Task;
 use helenus_coordinator::config::Timeouts;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 use helenus_replica::ReplicaError;
 use helenus_schema::{Table, TableSource};
@@ -28,7 +29,7 @@ use crate::error::{Result, TopologyError};
 
 /// Detecting or quarantining a corrupt SSTable affects cleanup, but notifies no signal.
 const CORRUPTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(60));
 
 /// A value that changes whenever this node may have stopped replicating a range.
 type PlacementVersion = (u64, bool);
@@ -56,6 +57,7 @@ impl Cleanup {
         let metadata = self.context.metadata();
         let mut cleaned = None;
         let mut retry_delay = None;
+        let mut backoff = BACKOFF;
         loop {
             let changed = any_notified([metadata.signal()]);
             let state = metadata.state();
@@ -65,11 +67,16 @@ impl Cleanup {
                 let tables: Vec<_> =
                     tables.filter(|t| t.source == TableSource::Stored).cloned().collect();
                 match self.clean_tables(&tables, &Task::detached()).await {
-                    Ok(_) => (cleaned, retry_delay) = (Some(version), None),
+                    Ok(_) => {
+                        cleaned = Some(version);
+                        retry_delay = None;
+                        backoff.reset();
+                    }
                     Err(_) if self.context.tasks.is_stopping() => return,
                     Err(error) => {
-                        tracing::warn!(%error, retry_in = ?RETRY_DELAY, "cleanup failed, retrying");
-                        retry_delay = Some(RETRY_DELAY);
+                        let retry_in = backoff.next_delay();
+                        tracing::warn!(%error, ?retry_in, "cleanup failed, retrying");
+                        retry_delay = Some(retry_in);
                     }
                 }
             }

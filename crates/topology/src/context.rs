@@ -1,7 +1,6 @@
 //! The services that the tasks of a range movement share.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
@@ -11,14 +10,13 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
 use helenus_common::task::Task;
 use helenus_internode::Internode;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::Signal;
 use helenus_replica::LocalReplica;
 
 use crate::error::Result;
-
-const COMMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The node's services that streaming and range movements use. Without peers, `internode` is `None`.
 #[derive(Clone)]
@@ -77,6 +75,7 @@ impl TopologyContext {
         task: &Task,
         changes: impl Fn(&ClusterState) -> Vec<Change> + Send + Sync,
     ) -> Result<()> {
+        let mut backoff = Backoff::default();
         loop {
             match self.commit_if_ring_unchanged(ring_epoch, &changes).await {
                 Err(error) if error.is_retryable() => task.set_waiting(Some(error.to_string())),
@@ -85,7 +84,7 @@ impl TopologyContext {
                     return Ok(outcome?);
                 }
             }
-            self.tasks.sleep(COMMIT_RETRY_DELAY).await?;
+            self.tasks.sleep(backoff.next_delay()).await?;
         }
     }
 }

@@ -14,6 +14,7 @@ use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 
 use crate::completion::completion_changes;
@@ -21,10 +22,6 @@ use crate::context::TopologyContext;
 use crate::error::{Result, TopologyError};
 use crate::paxos_repair::PaxosRepairContext;
 use crate::progress_barrier;
-
-/// Members do not announce the epochs that they apply, so the leader polls them at this interval
-/// during a transition. It also checks liveness.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Drives all operations while this node is the metadata leader, until stopped.
 pub(crate) async fn run(
@@ -35,6 +32,9 @@ pub(crate) async fn run(
     let metadata = context.metadata();
     let mut leader = Leader { context, paxos, bootstrap_timeout, down_since: BTreeMap::new() };
     let mut logged = metadata.state().operations.clone();
+    // Members do not announce the epochs that they apply, so the leader polls them during a
+    // transition. It also checks liveness.
+    let mut backoff = Backoff::default();
     loop {
         // Also notified when the leadership changes.
         let changed = any_notified([metadata.signal()]);
@@ -48,8 +48,12 @@ pub(crate) async fn run(
         } else if let Err(error) = leader.step(&state).await {
             tracing::debug!(%error, "cannot advance topology operations, retrying");
         }
-        if context.tasks.wait(changed, has_work.then_some(POLL_INTERVAL)).await.is_err() {
+        let delay = backoff.next_delay();
+        if context.tasks.wait(changed, has_work.then_some(delay)).await.is_err() {
             return;
+        }
+        if !has_work || metadata.epoch() != state.epoch {
+            backoff.reset();
         }
     }
 }

@@ -29,7 +29,7 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::paxos::message::Partition;
 use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
-use helenus_platform::signal::any_notified;
+use helenus_platform::signal::{any_notified, wait_for};
 use helenus_replica::{ReplicaError, Workers, failure, paxos_table};
 use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
@@ -506,13 +506,9 @@ async fn purge(context: &PaxosRepairContext) -> Result<(), ReplicaError> {
     }
     let table = Some(paxos_table::TABLE);
     let position = engine.flush(table).map_err(ReplicaError::Write)?;
-    loop {
-        let progress = any_notified([engine.work_signal(JobKind::Flush), engine.progress_signal()]);
-        if engine.is_flushed(table, position) {
-            return engine.compact(paxos_table::TABLE).map_err(ReplicaError::Write);
-        }
-        progress.await;
-    }
+    let signals = [engine.work_signal(JobKind::Flush), engine.progress_signal()];
+    wait_for(signals, || engine.is_flushed(table, position).then_some(())).await;
+    engine.compact(paxos_table::TABLE).map_err(ReplicaError::Write)
 }
 
 #[cfg(test)]

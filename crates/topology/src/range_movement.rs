@@ -45,6 +45,7 @@ use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 use helenus_replica::Workers;
 use helenus_schema::Keyspace;
@@ -84,9 +85,7 @@ struct StreamStatus {
     blocked_on: Option<String>,
 }
 
-/// The delay after a transient failure doubles between these bounds.
-const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 /// Delay after a failure that requires operator action, which may resolve it without a restart.
 const PERMANENT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -131,22 +130,24 @@ enum Step {
     Idle,
 }
 
-/// The backoff between consecutive failures.
-#[derive(Default)]
-pub(crate) struct Backoff {
-    delay: Duration,
+/// The consecutive failures of a range movement.
+pub(crate) struct RetryState {
+    backoff: Backoff,
     last_error: String,
 }
 
-impl Backoff {
+impl Default for RetryState {
+    fn default() -> RetryState {
+        RetryState { backoff: BACKOFF, last_error: String::new() }
+    }
+}
+
+impl RetryState {
     /// Logs `error` unless it repeats the previous one, and returns the delay before the next
     /// attempt.
     pub(crate) fn on_failure(&mut self, error: &TopologyError, table: Option<&str>) -> Duration {
-        let retry_in = if error.is_retryable() {
-            (self.delay * 2).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)
-        } else {
-            PERMANENT_RETRY_DELAY
-        };
+        let retry_in =
+            if error.is_retryable() { self.backoff.next_delay() } else { PERMANENT_RETRY_DELAY };
         let message = error.to_string();
         if message != self.last_error {
             if error.is_retryable() {
@@ -155,7 +156,7 @@ impl Backoff {
                 tracing::error!(table, ?retry_in, %error, "range movement needs operator action");
             }
         }
-        *self = Backoff { delay: retry_in, last_error: message };
+        self.last_error = message;
         retry_in
     }
 }
@@ -282,7 +283,7 @@ impl RangeMovementDriver {
     pub async fn run(self: Arc<Self>) {
         let context = &*self.context;
         let metadata = self.context.metadata();
-        let mut backoff = Backoff::default();
+        let mut retries = RetryState::default();
         while !context.tasks.is_stopping() {
             let metadata_changed = any_notified([metadata.signal()]);
             let liveness_changed = any_notified([context.liveness_signal()]);
@@ -290,7 +291,7 @@ impl RangeMovementDriver {
             // A wait fails only on shutdown, which ends the loop.
             let _ = match self.step(&state).await {
                 Ok(step) => {
-                    backoff = Backoff::default();
+                    retries = RetryState::default();
                     match step {
                         Step::Progressed => continue,
                         Step::Idle => context.tasks.wait(metadata_changed, None).await,
@@ -299,7 +300,7 @@ impl RangeMovementDriver {
                 Err(_) if context.tasks.is_stopping() || metadata.has_left() => continue,
                 Err(error) => {
                     let table = self.progress().and_then(|progress| progress.table);
-                    let delay = Some(backoff.on_failure(&error, table.as_deref()));
+                    let delay = Some(retries.on_failure(&error, table.as_deref()));
                     // Any log entry ends the backoff, which is how `operations resume` retries.
                     let next_entry = pin!(self.wait_until(|current| current.epoch > state.epoch));
                     match error {
@@ -315,13 +316,8 @@ impl RangeMovementDriver {
     }
 
     async fn wait_until(&self, condition: impl Fn(&ClusterState) -> bool) {
-        loop {
-            let changed = any_notified([self.context.metadata().signal()]);
-            if condition(&self.context.metadata().state()) {
-                return;
-            }
-            changed.await;
-        }
+        let metadata = self.context.metadata();
+        metadata.signal().wait_until(move || condition(&metadata.state())).await;
     }
 
     async fn step(&self, state: &Arc<ClusterState>) -> Result<Step> {

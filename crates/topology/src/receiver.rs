@@ -24,7 +24,7 @@ use helenus_common::HostId;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_common::task::Task;
-use helenus_platform::signal::any_notified;
+use helenus_platform::signal::wait_for;
 use helenus_schema::{Keyspace, Table, TableSource};
 use helenus_storage::TableSpan;
 use helenus_storage::model::Token;
@@ -295,14 +295,10 @@ impl RangeReceiver {
 
     /// Completes when one of the sources is marked down.
     async fn source_failure(&self, route: &Route) -> TopologyError {
-        loop {
-            let changed = any_notified([self.context.liveness_signal()]);
-            if let Some(host) = route.hosts().find(|host| !self.context.is_up(host)) {
-                let state = self.context.metadata().state();
-                return TopologyError::SourceDown(crate::operations::address(&state, host));
-            }
-            changed.await;
-        }
+        let find_down = || route.hosts().find(|host| !self.context.is_up(host));
+        let host = wait_for([self.context.liveness_signal()], find_down).await;
+        let state = self.context.metadata().state();
+        TopologyError::SourceDown(crate::operations::address(&state, host))
     }
 
     async fn run_batch(&self, batch: &Batch, task: &Task) -> Result<()> {

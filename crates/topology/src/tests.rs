@@ -13,7 +13,7 @@ use helenus_storage::{Engine, Options};
 
 use crate::context::{TopologyContext, TopologyServices};
 use crate::error::TopologyError;
-use crate::range_movement::{Backoff, drain_writes};
+use crate::range_movement::{RetryState, drain_writes};
 use helenus_cluster::fixtures::member;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
@@ -103,12 +103,12 @@ fn transient_failures_back_off_and_permanent_ones_use_fixed_delay() {
     let peer = ([10, 0, 0, 2], 7000).into();
     let transient =
         TopologyError::Stream(crate::StreamError::Request { peer, source: RequestError::Timeout });
-    let mut backoff = Backoff::default();
+    let mut backoff = RetryState::default();
     let delays = [(); 5].map(|()| backoff.on_failure(&transient, None).as_secs());
     assert_eq!(delays, [1, 2, 4, 8, 8]);
     let permanent = TopologyError::Stream(crate::StreamError::InvalidResponse {
         peer,
         reason: "no progress".to_owned(),
     });
-    assert_eq!(Backoff::default().on_failure(&permanent, None), 30 * SECOND);
+    assert_eq!(RetryState::default().on_failure(&permanent, None), 30 * SECOND);
 }

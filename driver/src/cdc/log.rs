@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::BoxFuture;
 
 use super::checkpoint::{Checkpoint, Position};
@@ -23,7 +24,6 @@ const SEGMENT_OFFSETS: i64 = 65_536;
 const CURRENT_BUCKET: i32 = 0;
 /// The partition with all streams.
 const HISTORY_BUCKET: i32 = 1;
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// [`Start::Earliest`] skips rows that expire within this many seconds.
 const EXPIRY_MARGIN_MAX: i32 = 60;
@@ -200,8 +200,9 @@ impl ChangeLog {
     where
         F: Future<Output = Result<T>>,
     {
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = Backoff::up_to(RETRY_DELAY_MAX);
         loop {
+            let delay = backoff.next_delay();
             match attempt().await {
                 Err(error) if is_transient(&error) => {
                     tracing::warn!(table = %self, %error, retry_in = ?delay, "CDC request failed, retrying");
@@ -209,7 +210,6 @@ impl ChangeLog {
                 result => return result,
             }
             self.source.sleep(delay).await?;
-            delay = RETRY_DELAY_MAX.min(delay * 2);
         }
     }
 

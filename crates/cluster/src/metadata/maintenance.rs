@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, pending, select};
 use helenus_common::HostId;
+use helenus_platform::backoff::Backoff;
 
 use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};
 use super::shared::{Inner, MetadataContext, Result};
@@ -17,7 +18,8 @@ use crate::raft::Role;
 use crate::state::ClusterState;
 use crate::transport::Liveness;
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Starts low, because a joining node waits for its promotion.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 /// Time allowed for a learner to prove that it is caught up before promotion.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Downtime after which a voter is demoted. Longer than a machine takes to reboot.
@@ -26,6 +28,7 @@ const VOTER_DEMOTION_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
     let Ok(proposer) = Proposer::new(&inner) else { return };
     let mut down_voters = DownVoters::default();
+    let mut backoff = BACKOFF;
     loop {
         let seen_version = inner.changed.version();
         let liveness_changed =
@@ -57,8 +60,13 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
             };
             let changed = select(inner.changed.changed_since(seen_version), liveness_changed);
             // Retry actions that are needed but not yet possible.
-            let retry_delay = should_retry.then_some(RETRY_INTERVAL);
-            match retry_delay.or(down_voters.next_expiry(timeout, now)) {
+            let delay = if should_retry {
+                Some(backoff.next_delay())
+            } else {
+                backoff.reset();
+                down_voters.next_expiry(timeout, now)
+            };
+            match delay {
                 Some(delay) => drop(context.runtime.timeout(delay, changed).await),
                 None => drop(changed.await),
             }
@@ -71,7 +79,7 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
         };
         if let Err(error) = proposer.commit(COMMIT_TIMEOUT, plan).await {
             tracing::warn!(%error, "membership maintenance failed, retrying");
-            context.runtime.sleep(RETRY_INTERVAL).await;
+            context.runtime.sleep(backoff.next_delay()).await;
         }
     }
 }

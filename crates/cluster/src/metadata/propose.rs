@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use helenus_common::HostId;
+use helenus_platform::backoff::Backoff;
 
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, Result};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
@@ -23,8 +24,8 @@ pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for forwarding a proposal to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum wait for a new state before proposing again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// Bounds the wait for a new state before a request is repeated.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(200));
 
 /// The outcome of a committed change.
 #[derive(Clone, Debug)]
@@ -175,6 +176,7 @@ impl<'a> Proposer<'a> {
         let id = ProposalId(self.context.random.uuid_v4());
         let mut prepared_changes: Option<Vec<helenus_schema::Change>> = None;
         let mut proposed = false;
+        let mut backoff = BACKOFF;
         loop {
             inner.check_failure()?;
             let old_state = inner.state.load_full();
@@ -213,11 +215,11 @@ impl<'a> Proposer<'a> {
                 // This node never receives the entry that removes it; it learns of it from the
                 // reply to a retry.
                 ProposalOutcome::Accepted if new_state.members.has_left(&inner.host_id) => {
-                    remaining.min(RETRY_INTERVAL)
+                    remaining.min(backoff.next_delay())
                 }
                 ProposalOutcome::Accepted => remaining,
                 ProposalOutcome::Conflict | ProposalOutcome::Unknown => {
-                    remaining.min(RETRY_INTERVAL)
+                    remaining.min(backoff.next_delay())
                 }
                 ProposalOutcome::Rejected(reason) => {
                     return Err(MetadataError::Rejected(reason).into());
@@ -321,6 +323,7 @@ impl<'a> Proposer<'a> {
         epoch: u64,
         deadline: Duration,
     ) -> AckStatus {
+        let mut backoff = BACKOFF;
         loop {
             let remaining = deadline.saturating_sub(self.inner.clock.monotonic());
             if !self.context.liveness.is_up(&host) {
@@ -334,7 +337,7 @@ impl<'a> Proposer<'a> {
             }
             // The peer delays its response until it has applied the epoch, so a negative result
             // means that the request failed or timed out. Back off before retrying.
-            self.context.runtime.sleep(remaining.min(RETRY_INTERVAL)).await;
+            self.context.runtime.sleep(remaining.min(backoff.next_delay())).await;
         }
     }
 

@@ -238,19 +238,15 @@ impl Inner {
     }
 
     pub(super) async fn wait_for_epoch(&self, epoch: u64, timeout: Duration) -> u64 {
-        let deadline = self.clock.monotonic() + timeout;
-        loop {
-            let seen_version = self.changed.version();
-            let now = self.clock.monotonic();
-            let applied = self.state.load().epoch;
-            let should_stop = self.is_stopping() || self.failure.get().is_some() || now >= deadline;
-            if applied >= epoch || should_stop {
-                return applied;
-            }
-            let Ok((context, _)) = self.context() else { return applied };
-            let changed = self.changed.changed_since(seen_version);
-            context.runtime.timeout(deadline - now, changed).await;
+        let is_done = || {
+            self.state.load().epoch >= epoch || self.is_stopping() || self.failure.get().is_some()
+        };
+        if !is_done()
+            && let Ok((context, _)) = self.context()
+        {
+            context.runtime.timeout(timeout, self.changed.wait_until(is_done)).await;
         }
+        self.state.load().epoch
     }
 
     /// Sends an input to the Raft driver, which responds once the result is durable.

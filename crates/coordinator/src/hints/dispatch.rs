@@ -11,11 +11,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_common::HostId;
+use helenus_platform::backoff::Backoff;
 
 /// The batch size is halved per consecutive failure, at most this many times.
 const BATCH_HALVINGS_MAX: u32 = 7;
 
-/// Throttling and retry options for hint delivery.
+/// The maximum is short, so that a target whose disk was full for hours gets its hints soon after
+/// it recovers.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
+
+/// Throttling options for hint delivery.
 #[derive(Clone, Copy, Debug)]
 pub struct DispatchOptions {
     /// Total throughput, shared equally among targets that have hints.
@@ -24,24 +29,12 @@ pub struct DispatchOptions {
     pub batch_bytes: u64,
     /// Maximum number of batches in flight across all targets.
     pub in_flight_max: usize,
-    /// Initial backoff after a failure. Doubles with each consecutive failure.
-    pub initial_backoff: Duration,
-    /// Maximum backoff.
-    pub max_backoff: Duration,
 }
 
 impl Default for DispatchOptions {
     /// Uses Cassandra's default throttle of 1 MiB/s.
     fn default() -> DispatchOptions {
-        DispatchOptions {
-            bytes_per_second: 1 << 20,
-            batch_bytes: 128 << 10,
-            in_flight_max: 8,
-            initial_backoff: Duration::from_secs(1),
-            // Short, so that a target whose disk was full for hours gets its hints soon after it
-            // recovers.
-            max_backoff: Duration::from_secs(10),
-        }
+        DispatchOptions { bytes_per_second: 1 << 20, batch_bytes: 128 << 10, in_flight_max: 8 }
     }
 }
 
@@ -63,7 +56,7 @@ pub struct HintDispatch {
     last_served: Option<HostId>,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug)]
 struct TargetState {
     is_up: bool,
     /// Whether hints may be stored for the target.
@@ -71,7 +64,7 @@ struct TargetState {
     is_in_flight: bool,
     /// Earliest time of the next batch.
     not_before: Duration,
-    consecutive_failures: u32,
+    backoff: Backoff,
     /// Toggled by each failure.
     uses_alternate_route: bool,
 }
@@ -91,7 +84,9 @@ impl HintDispatch {
     pub fn mark_up(&mut self, target: HostId, now: Duration) {
         let state = self.targets.entry(target).or_default();
         if !state.is_up {
-            (state.is_up, state.consecutive_failures, state.not_before) = (true, 0, now);
+            state.is_up = true;
+            state.backoff.reset();
+            state.not_before = now;
             state.uses_alternate_route = false;
         }
     }
@@ -140,7 +135,7 @@ impl HintDispatch {
             // Shrink the batch: the target may accept a smaller one, and a failed probe should be
             // cheap.
             let bytes_max =
-                self.options.batch_bytes >> target.consecutive_failures.min(BATCH_HALVINGS_MAX);
+                self.options.batch_bytes >> target.backoff.failures().min(BATCH_HALVINGS_MAX);
             batches.push(ScheduledBatch { target: id, bytes_max: bytes_max.max(1) });
         }
         batches
@@ -171,7 +166,8 @@ impl HintDispatch {
     /// Records that `target` acknowledged its batch.
     pub fn on_delivered(&mut self, target: HostId) {
         if let Some(state) = self.targets.get_mut(&target) {
-            (state.is_in_flight, state.consecutive_failures) = (false, 0);
+            state.is_in_flight = false;
+            state.backoff.reset();
         }
     }
 
@@ -179,15 +175,11 @@ impl HintDispatch {
     ///
     /// It will be sent again, so the caller must call [`super::HintStore::rewind`].
     pub fn on_failed(&mut self, target: HostId, now: Duration) {
-        let DispatchOptions { initial_backoff: retry_after, max_backoff: retry_after_max, .. } =
-            self.options;
         if let Some(state) = self.targets.get_mut(&target) {
-            let backoff = retry_after.saturating_mul(1 << state.consecutive_failures.min(16));
-            state.consecutive_failures = state.consecutive_failures.saturating_add(1);
+            let delay = state.backoff.next_delay();
             state.uses_alternate_route = !state.uses_alternate_route;
             (state.is_in_flight, state.has_hints) = (false, true);
-            state.not_before =
-                state.not_before.max(now.saturating_add(backoff.min(retry_after_max)));
+            state.not_before = state.not_before.max(now.saturating_add(delay));
         }
     }
 
@@ -197,6 +189,19 @@ impl HintDispatch {
             self.targets.values().filter(|target| target.is_up && target.has_hints).count();
         let rate = self.options.bytes_per_second.max(1) as f64 / active_targets.max(1) as f64;
         Duration::try_from_secs_f64(bytes as f64 / rate).unwrap_or(Duration::MAX)
+    }
+}
+
+impl Default for TargetState {
+    fn default() -> TargetState {
+        TargetState {
+            is_up: false,
+            has_hints: false,
+            is_in_flight: false,
+            not_before: Duration::ZERO,
+            backoff: BACKOFF,
+            uses_alternate_route: false,
+        }
     }
 }
 
@@ -219,12 +224,8 @@ mod tests {
     }
 
     fn dispatch() -> HintDispatch {
-        let options = DispatchOptions {
-            bytes_per_second: 1000,
-            batch_bytes: 100,
-            in_flight_max: 2,
-            ..DispatchOptions::default()
-        };
+        let options =
+            DispatchOptions { bytes_per_second: 1000, batch_bytes: 100, in_flight_max: 2 };
         let mut dispatch = HintDispatch::new(options);
         for target in [A, B, C] {
             dispatch.mark_has_hints(target);

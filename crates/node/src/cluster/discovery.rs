@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helenus_common::{ClusterId, HostId};
 use helenus_gossip::ShadowReport;
+use helenus_platform::backoff::Backoff;
 
 use super::addresses::Seeds;
 use super::{Addresses, Messaging};
@@ -23,8 +24,8 @@ use helenus_cluster::pending_join;
 
 const SHADOW_ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 const ROUND_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay after every seed has rejected the join request.
-const JOIN_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Applies after every seed has rejected the join request.
+const JOIN_BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(2));
 const SUSPECT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -93,6 +94,7 @@ impl Discovery<'_> {
         let mut suspect: Option<(HostId, Duration)> = None;
         let mut seed_timer =
             SeedTimer { timeout: config.cluster.seed_timeout, candidate_since: None };
+        let mut join_backoff = JOIN_BACKOFF;
         loop {
             let seeds = self.resolve_seeds().await;
             let generation =
@@ -156,7 +158,7 @@ impl Discovery<'_> {
                         Err(error) => {
                             // The member may have been reached, so the delay starts over.
                             suspect.take_if(|_| matches!(error, MetadataError::Rejected(_)));
-                            (error.to_string(), JOIN_RETRY_DELAY)
+                            (error.to_string(), join_backoff.next_delay())
                         }
                     }
                 }

@@ -16,6 +16,7 @@ use helenus_common::error::Error;
 use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{StateKey, Value};
 use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
 use helenus_topology::StreamingProgress;
@@ -33,8 +34,6 @@ const GOSSIP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which a decommissioned node keeps serving admin commands.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Delay before retrying a failed state transition.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The reason a node must shut down.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -213,6 +212,7 @@ impl Membership {
         let metadata = &self.metadata;
         let runtime = self.tasks.runtime();
         tracing::info!("JOINING: starting bootstrap");
+        let mut backoff = Backoff::default();
         loop {
             let epoch = metadata.signal().version();
             let state = self.local_state();
@@ -226,7 +226,7 @@ impl Membership {
                 if let Err(error) = metadata.set_member_state(local_id, MemberState::Joining).await
                 {
                     tracing::info!(%error, "JOINING: cannot claim ranges yet, retrying");
-                    runtime.sleep(RETRY_DELAY).await;
+                    runtime.sleep(backoff.next_delay()).await;
                 }
                 continue;
             }

@@ -24,6 +24,7 @@ use helenus_common::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::block_on;
+use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::{LogPosition, TableId};
 use helenus_storage::{Engine, JobKind, SnapshotFile};
@@ -191,13 +192,7 @@ impl Snapshots {
     /// Waits for the flushes that a snapshot needs.
     pub async fn await_flushes(&self, pending: &PendingSnapshot) -> Result<Vec<SnapshotFile>> {
         let signal = self.engine.work_signal(JobKind::Flush);
-        loop {
-            let epoch = signal.version();
-            if let Some(files) = pending.snapshot.poll() {
-                return Ok(files?);
-            }
-            signal.changed_since(epoch).await;
-        }
+        Ok(wait_for([signal], || pending.snapshot.poll()).await?)
     }
 
     /// Commits a snapshot whose files are all linked, or removes it on failure. Blocks on disk I/O.

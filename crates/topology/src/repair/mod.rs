@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{Either, join, join_all, select};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
@@ -46,7 +46,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Supervisor;
-use helenus_platform::signal::{Signal, any_notified};
+use helenus_platform::signal::{Signal, wait_for};
 use helenus_replica::LocalReplica;
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
@@ -78,7 +78,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Delays startup when a peer is unreachable.
 const SEQUENCE_TIMEOUT: Duration = Duration::from_secs(1);
-const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The scope of a manual repair. It covers only ranges that this node replicates.
 #[derive(Clone, Debug, Default)]
@@ -446,13 +445,9 @@ impl RepairService {
     /// Completes with the reason once this node learns that its data directory is stale, or with
     /// `None` when the service stops. Blocks on disk I/O.
     pub async fn watch_directory(&self) -> Option<RepairError> {
-        loop {
-            let changed = any_notified([self.metadata().signal(), &self.sequence_reported]);
-            if let Err(error) = self.verify_directory() {
-                return Some(error);
-            }
-            self.supervisor.unless_stopped(changed).await.ok()?;
-        }
+        let signals = [self.metadata().signal(), &self.sequence_reported];
+        let stale = wait_for(signals, || self.verify_directory().err());
+        self.supervisor.unless_stopped(stale).await.ok()
     }
 
     /// Fails if the directory is stale, unless the operator has accepted that.
@@ -499,15 +494,15 @@ impl RepairService {
         if *host == self.host_id() {
             return Ok((self.serve(*host, request).await?, 0));
         }
-        let mut response = pin!(self.request(host, request));
-        while self.is_up(host) {
-            if let Some(result) =
-                self.supervisor.runtime().timeout(LIVENESS_POLL_INTERVAL, &mut response).await
-            {
-                return result;
-            }
+        let down = self.liveness_signal().wait_until(|| !self.is_up(host));
+        match select(pin!(down), pin!(self.request(host, request))).await {
+            Either::Left(_) => Err(RepairError::ReplicaDown(self.describe(host))),
+            Either::Right((result, _)) => result,
         }
-        Err(RepairError::ReplicaDown(self.describe(host)))
+    }
+
+    fn liveness_signal(&self) -> &Signal {
+        self.locator.liveness_signal().unwrap_or(self.metadata().signal())
     }
 
     async fn request(&self, host: &HostId, body: Request) -> Result<(Response, u64)> {

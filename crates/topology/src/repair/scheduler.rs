@@ -12,6 +12,8 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::replica_repairs::ReplicaRepairs;
 use helenus_cluster::state::ClusterState;
 use helenus_common::HostId;
+use helenus_platform::backoff::Backoff;
+use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::{TableId, Token};
 
@@ -21,7 +23,7 @@ use super::error::Result;
 use super::job::{RepairJob, jobs, replicated_ranges, stored_tables, table_name, user_keyspaces};
 use super::session::RepairSession;
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Delay between finding due work and starting it. Several nodes usually report missed writes at
 /// once, and a replica that has just come up is still starting.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
@@ -47,15 +49,25 @@ fn job_key(job: &RepairJob) -> JobKey {
 
 /// What this process knows about a job beyond the repair history. It prevents a repair loop when a
 /// replica is down or its clock is behind. Times are monotonic.
-#[derive(Default)]
 struct JobHistory {
     not_before: Duration,
-    consecutive_failures: u32,
+    backoff: Backoff,
     /// The start of the last run that included every replica.
     completed_run: Option<Duration>,
     /// The participants of the last successful run, and the reports of missed writes that it
     /// covered.
     synchronized: Option<(BTreeSet<HostId>, Arc<ReplicaRepairs>)>,
+}
+
+impl Default for JobHistory {
+    fn default() -> JobHistory {
+        JobHistory {
+            not_before: Duration::ZERO,
+            backoff: Backoff::new(PERIOD_MIN, RETRY_DELAY_MAX),
+            completed_run: None,
+            synchronized: None,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -87,10 +99,10 @@ impl<'a> Scheduler<'a> {
             if plan.jobs.is_empty() {
                 let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
                 let deadline = self.now() + wait;
-                service.supervisor.sleep(POLL_INTERVAL).await?;
-                while self.now() < deadline && self.inputs() == inputs {
-                    service.supervisor.sleep(POLL_INTERVAL).await?;
-                }
+                service.supervisor.sleep(PLAN_INTERVAL_MIN).await?;
+                let signals = [service.metadata().signal(), service.liveness_signal()];
+                let changed = wait_for(signals, || (self.inputs() != inputs).then_some(()));
+                service.supervisor.wait(changed, Some(deadline.saturating_sub(self.now()))).await?;
                 continue;
             }
             service.supervisor.sleep(SETTLE_DELAY).await?;
@@ -257,16 +269,14 @@ impl<'a> Scheduler<'a> {
             let now = self.now();
             let history = self.history.entry(job_key(job)).or_default();
             if is_success && committed.is_ok() {
-                history.consecutive_failures = 0;
+                history.backoff.reset();
                 history.not_before = now + (times.end - times.start) * IDLE_FACTOR;
                 if live == job.replicas {
                     history.completed_run = Some(times.start);
                 }
                 history.synchronized = Some((live, state.replica_repairs.clone()));
             } else {
-                let delay = PERIOD_MIN * (1 << history.consecutive_failures.min(16));
-                history.not_before = now + delay.min(RETRY_DELAY_MAX);
-                history.consecutive_failures += 1;
+                history.not_before = now + history.backoff.next_delay();
             }
         }
         if task.is_cancelled() {

@@ -8,7 +8,7 @@ use helenus_common::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::{Signal, any_notified};
+use helenus_platform::signal::{Signal, any_notified, wait_for};
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::{SsTableId, Token};
 use helenus_storage::{SsTableExport, TableSpan};
@@ -250,22 +250,18 @@ impl StreamSender {
         id: SessionId,
         sequence: u64,
     ) -> Result<(Turn, Box<Session>), Failure> {
-        loop {
-            let changed = any_notified([&self.sessions_changed]);
-            {
-                let mut sessions = self.sessions.lock();
-                let is_in_window = |slot: &&mut SessionSlot| {
-                    sequence.checked_sub(slot.next_sequence).is_some_and(|n| n < WINDOW as u64)
-                };
-                let Some(slot) = sessions.get_mut(&id).filter(is_in_window) else {
-                    return Err(Failure::new(UNKNOWN_SESSION, "the stream session has ended"));
-                };
-                if let Some(session) = slot.session.take_if(|_| slot.next_sequence == sequence) {
-                    return Ok((Turn { sender: self.clone(), id, keeps_session: false }, session));
-                }
-            }
-            changed.await;
-        }
+        let take_turn = || {
+            let mut sessions = self.sessions.lock();
+            let is_in_window = |slot: &&mut SessionSlot| {
+                sequence.checked_sub(slot.next_sequence).is_some_and(|n| n < WINDOW as u64)
+            };
+            let Some(slot) = sessions.get_mut(&id).filter(is_in_window) else {
+                return Some(Err(Failure::new(UNKNOWN_SESSION, "the stream session has ended")));
+            };
+            let session = slot.session.take_if(|_| slot.next_sequence == sequence)?;
+            Some(Ok((Turn { sender: self.clone(), id, keeps_session: false }, session)))
+        };
+        wait_for([&self.sessions_changed], take_turn).await
     }
 
     async fn next_chunk(
