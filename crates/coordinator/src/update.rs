@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use cql_lite::wire::{Consistency, WriteType};
+use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::{Meter, WorkClass};
@@ -195,13 +195,16 @@ impl<U: Update> PendingUpdate<U> {
     ///
     /// # Errors
     ///
-    /// Fails, with nothing written, if the read or the update function fails.
+    /// Fails, with nothing written, if the read or the update function fails, or with a write
+    /// timeout if the locks are not granted in time.
     pub async fn complete(
         mut self: Box<Self>,
         coordinator: &Arc<Coordinator>,
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
     ) -> Result<UpdateOutcome<U>> {
+        let timeout = coordinator.write_timeout(self.params.write_type);
+        let lock_deadline = context.deadline.min(coordinator.clock.monotonic() + timeout);
         while self.result.is_none() {
             if !self.retry_delay.is_zero() {
                 let delay = std::mem::take(&mut self.retry_delay);
@@ -212,7 +215,9 @@ impl<U: Update> PendingUpdate<U> {
             if self.locks.is_none() && self.is_lockable(coordinator) {
                 context.trace_event(|| "Waiting for a partition lock".to_owned());
                 let keys: Vec<LockKey> = self.selection.lock_keys().collect();
-                let locks = coordinator.locks.lock(&keys).await;
+                let remaining = lock_deadline.saturating_sub(coordinator.clock.monotonic());
+                let granted = coordinator.runtime.timeout(remaining, coordinator.locks.lock(&keys));
+                let Some(locks) = granted.await else { return Err(self.lock_timeout(coordinator)) };
                 if !needs_paxos(coordinator, &self.condition) {
                     self.locks = Some(locks);
                 }
@@ -235,6 +240,23 @@ impl<U: Update> PendingUpdate<U> {
             self = coordinator.complete_read(context, self, status, monitor).await?;
         }
         self.into_outcome()
+    }
+
+    #[cold]
+    fn lock_timeout(&self, coordinator: &Coordinator) -> Error {
+        let consistency =
+            self.condition.as_ref().map_or(self.params.consistency, |(_, serial)| *serial);
+        let state = coordinator.metadata.state();
+        let keyspace = self.selection.first().map(|partition| partition.keyspace);
+        let placement = keyspace.and_then(|id| coordinator.locator.placement(&state, id).ok());
+        let required = placement.map_or(1, |placement| placement.block_for(consistency).total());
+        let block_for = i32::try_from(required).unwrap_or(i32::MAX);
+        let kind = ErrorKind::WriteTimeout {
+            counts: ResponseCounts { consistency, received: 0, block_for },
+            write_type: self.params.write_type,
+            contentions: self.condition.is_some().then_some(0),
+        };
+        Error::new(kind, "Operation timed out while waiting for a partition lock")
     }
 
     /// Returns whether this node's locks can serialize the update.

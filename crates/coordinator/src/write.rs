@@ -659,7 +659,7 @@ impl Coordinator {
         }
     }
 
-    fn write_timeout(&self, kind: WriteType) -> Duration {
+    pub(crate) fn write_timeout(&self, kind: WriteType) -> Duration {
         match kind {
             WriteType::Counter => self.timeouts.counter_write,
             _ => self.timeouts.write,

@@ -1,6 +1,6 @@
 //! Tests of the boundary between the fast path and deferred execution.
 
-use cql_lite::wire::QueryOptions;
+use cql_lite::wire::{ErrorKind, QueryOptions, WriteType};
 
 use super::harness::{StartedStatement, TestNode};
 use crate::Execution;
@@ -53,6 +53,21 @@ fn deferred_update_holds_its_partition_lock() {
     node.finish(first).unwrap();
     node.finish(second).unwrap();
     assert_eq!(node.run(SELECT).unwrap().literals(), [["12"]]);
+}
+
+#[test]
+fn update_times_out_waiting_for_its_partition_lock() {
+    let (node, update) = node_with_counters();
+    let holder = start(&node, &update);
+    let started_at = node.services.clock.monotonic();
+    let error = node.run(INCREMENT).unwrap_err();
+    assert!(matches!(*error.kind, ErrorKind::WriteTimeout { write_type: WriteType::Counter, .. }));
+    let waited = node.services.clock.monotonic() - started_at;
+    assert_eq!(waited.as_secs(), node.services.timeouts.counter_write.as_secs());
+
+    node.finish(holder).unwrap();
+    assert_eq!(node.run(SELECT).unwrap().literals(), [["2"]]);
+    assert!(is_inline(&start(&node, INCREMENT)), "the waiter has left the queue");
 }
 
 #[test]
