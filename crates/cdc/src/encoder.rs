@@ -358,7 +358,10 @@ fn split_row<'a>(
     items.extend(entries.iter().map(|entry| (group(entry), Some(*entry))));
     items.sort_by_key(|(group, _)| *group);
     for items in items.chunk_by(|a, b| a.0 == b.0) {
-        let Some(((timestamp, lifetime), first)) = items.first().copied() else { continue };
+        let Some(((timestamp, lifetime), first)) = items.first().copied() else {
+            debug_assert!(false, "a chunk is never empty");
+            continue;
+        };
         let operation = if first.is_none() { Operation::Insert } else { Operation::Update };
         let entries = items.iter().filter_map(|(_, entry)| *entry).collect();
         events.push(Event { operation, timestamp, lifetime, position, entries });

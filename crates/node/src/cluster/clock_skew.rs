@@ -39,7 +39,10 @@ impl ClockSkews {
         clock: Arc<dyn Clock>,
         tasks: Supervisor,
     ) {
-        let Some(internode) = membership.internode() else { return };
+        let Some(internode) = membership.internode() else {
+            debug_assert!(false, "only a node with messaging runs this task");
+            return;
+        };
         let local_id = membership.metadata.host_id();
         let mut was_skewed = BTreeMap::new();
         let mut delay = INITIAL_DELAY;

@@ -29,7 +29,10 @@ pub(crate) async fn follow_seed_names(
     store: Arc<LocalStore>,
     tasks: Supervisor,
 ) {
-    let Some(Messaging { gossip, network, .. }) = membership.messaging() else { return };
+    let Some(Messaging { gossip, network, .. }) = membership.messaging() else {
+        debug_assert!(false, "only a node with messaging runs this task");
+        return;
+    };
     while tasks.sleep(SEED_LOOKUP_INTERVAL).await.is_ok() {
         let is_up = |member: &Arc<Member>| membership.liveness.is_up(&member.host_id);
         if store.metadata.state().members.active().all(is_up) {
@@ -55,7 +58,10 @@ pub(crate) struct ClusterWatcher {
 impl ClusterWatcher {
     /// Runs until the node stops.
     pub(crate) async fn run(self) {
-        let Some(Messaging { gossip, internode, .. }) = self.membership.messaging() else { return };
+        let Some(Messaging { gossip, internode, .. }) = self.membership.messaging() else {
+            debug_assert!(false, "only a node with messaging runs this task");
+            return;
+        };
         let metadata = &self.store.metadata;
         let local_id = self.store.metadata.host_id();
         let mut next_load_publish = Duration::ZERO;

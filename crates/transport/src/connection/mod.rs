@@ -664,7 +664,10 @@ impl Connection {
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
                 self.admit(&decoded.request)?;
-                let Some(kind) = RequestKind::from_opcode(opcode) else { return Ok(()) };
+                let Some(kind) = RequestKind::from_opcode(opcode) else {
+                    debug_assert!(false, "the other opcodes have their own arms");
+                    return Ok(());
+                };
                 self.registration.count_request();
                 let request = AdmittedRequest {
                     stream: header.stream,
