@@ -17,6 +17,7 @@
 //! SIM_FIRST=$(date +%s) SIM_SEEDS=200 cargo test -p helenus-sim --test it
 //! ```
 
+mod blocking_io;
 pub mod cluster;
 mod early_ack;
 mod harness;

@@ -1,6 +1,7 @@
 //! Single-node simulation: rounds of work that end in a crash, a power loss or a clean shutdown,
 //! each followed by a restart and verification.
 
+use std::future::poll_fn;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +10,13 @@ use helenus_driver::Session;
 use helenus_node::config::{Config, DurabilityMode};
 use helenus_node::{Node, Platform};
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
+use helenus_platform::disk::{FaultyDisk, PowerLossOptions, allow_inline_io};
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::SimRuntime;
 use helenus_transport::Handler;
 use parking_lot::Mutex;
 
+use crate::blocking_io::BlockingIoCheck;
 use crate::early_ack::EarlyAckHandler;
 use crate::oracle::{Oracle, Violation};
 use crate::workload::{Batches, ClientTask, SCHEMA, Statements, WorkloadContext, locked};
@@ -72,6 +74,7 @@ struct Simulation {
     clock: Arc<ManualClock>,
     runtime: SimRuntime,
     disk: FaultyDisk,
+    blocking_io: BlockingIoCheck,
     oracle: Arc<Mutex<Oracle>>,
     batches: Arc<Mutex<Batches>>,
 }
@@ -81,10 +84,12 @@ struct Simulation {
 pub fn run(options: Options) -> Report {
     let clock = Arc::new(ManualClock::new(START_MICROS));
     let random = Arc::new(SeededRandom::new(options.seed));
+    let runtime = SimRuntime::new(random.next_u64(), clock.clone());
     let simulation = Simulation {
         options,
-        clock: clock.clone(),
-        runtime: SimRuntime::new(random.next_u64(), clock),
+        clock,
+        blocking_io: BlockingIoCheck::new(&runtime, None),
+        runtime,
         disk: FaultyDisk::new(random.next_u64()),
         random,
         oracle: Arc::default(),
@@ -95,6 +100,9 @@ pub fn run(options: Options) -> Report {
         if !simulation.run_round(round) {
             break;
         }
+    }
+    if let Some(violation) = simulation.blocking_io.violation() {
+        simulation.fail(violation.to_owned());
     }
     let oracle = locked(&simulation.oracle);
     Report {
@@ -122,7 +130,7 @@ impl Simulation {
 
     fn platform(&self) -> Platform {
         Platform {
-            disk: Arc::new(self.disk.for_process()),
+            disk: Arc::new(self.blocking_io.watch(self.disk.for_process())),
             clock: self.clock.clone(),
             random: self.random.clone(),
             runtime: Arc::new(self.runtime.clone()),
@@ -209,7 +217,11 @@ impl Simulation {
         }
         if stop_kind == 3 {
             let closing = node.clone();
-            return match self.block_on(async move { closing.close().await }) {
+            let mut close = Box::pin(async move { closing.close().await });
+            let close = poll_fn(move |context| {
+                allow_inline_io("shutdown", || close.as_mut().poll(context))
+            });
+            return match self.block_on(close) {
                 Ok(Ok(())) => {
                     // Let the pool workers exit, as they would in a real shutdown.
                     self.runtime.run_for(Duration::from_millis(20));

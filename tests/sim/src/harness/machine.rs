@@ -21,6 +21,7 @@ use super::client::{Client, run_with_timeout};
 use super::injected_bug::{BuggyDisk, InjectedBug};
 use super::reorder::{Reordering, ReorderingNetwork};
 use super::shared_disk::MountedDisk;
+use crate::blocking_io::BlockingIoCheck;
 use crate::workload::locked;
 
 pub(crate) const CQL_PORT: u16 = 9042;
@@ -92,6 +93,7 @@ pub struct Machine {
     pub(crate) injected_bug: Option<InjectedBug>,
     /// The harness's idle connection to the node.
     pub(super) client: Cell<Option<Client>>,
+    pub(super) blocking_io: BlockingIoCheck,
     network: SimNetwork,
     random: SeededRandom,
     status: SharedStatus,
@@ -132,11 +134,13 @@ impl Machine {
         // A snapshot blocks on a flush inside a statement, which would deadlock a single
         // thread.
         config.snapshot.auto_snapshot = false;
+        let name = format!("node {number}");
         Machine {
             config,
             disk: FaultyDisk::new(random.next_u64()),
             shared_disk: None,
-            group: runtime.group(&format!("node {number}")),
+            group: runtime.group(&name),
+            blocking_io: BlockingIoCheck::new(runtime, Some(name)),
             number,
             injected_bug: None,
             client: Cell::default(),
@@ -168,7 +172,7 @@ impl Machine {
         *locked(&self.status) = NodeStatus::Starting;
         self.disk.heal();
         self.disk_failed.store(false, Ordering::SeqCst);
-        let disk = self.disk.for_process();
+        let disk = self.blocking_io.watch(self.disk.for_process());
         let disk: Arc<dyn Disk> = match self.injected_bug {
             Some(injected_bug) => Arc::new(BuggyDisk { disk, bug: injected_bug }),
             None => Arc::new(disk),

@@ -524,6 +524,11 @@ impl Drop for SimCluster {
         } else {
             // Tasks and the runtime refer to each other.
             self.runtime.kill();
+            for machine in &self.machines {
+                if let Some(violation) = machine.blocking_io.violation() {
+                    panic!("node {}: {violation}", machine.number);
+                }
+            }
         }
     }
 }
