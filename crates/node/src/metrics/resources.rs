@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use helenus_platform::disk::allow_inline_io;
 use helenus_platform::memory_limit::memory_limit;
 use helenus_telemetry::{MetricKind, Registry};
 
@@ -35,7 +36,8 @@ const DEFINITIONS: [Definition; 10] = [
         "Free space on the file system of the data directory.",
         |managed| {
             let disk = &managed.store.snapshots.disk;
-            disk.free_bytes(&managed.config.data_dir).ok().map(|bytes| bytes as f64)
+            let free_bytes = || disk.free_bytes(&managed.config.data_dir);
+            allow_inline_io("free space gauge", free_bytes).ok().map(|bytes| bytes as f64)
         },
     ),
     ("helenus_disk_full", "1 while the node rejects writes because its disk is full.", |managed| {

@@ -76,12 +76,8 @@ impl RepairService {
             let sender = caller.peer.host_id;
             let timeout = caller.deadline.saturating_sub(service.clock().monotonic());
             responder.defer(async move {
-                match service
-                    .supervisor
-                    .runtime()
-                    .timeout(timeout, service.respond(sender, request))
-                    .await
-                {
+                let response = service.respond(sender, request);
+                match service.supervisor.runtime().timeout(timeout, response).await {
                     Some(Ok(response)) => Ok(Encoded::new(response)),
                     Some(Err(error)) => Err(to_failure(&error)),
                     None => Err(Failure::new(failure::OVERLOADED, "the request timed out")),

@@ -15,6 +15,7 @@
 //!
 //! The messages are specified in `docs/format/stream.md`.
 
+mod ingest_guard;
 mod message;
 mod receiver;
 mod sender;

@@ -18,9 +18,10 @@ use helenus_replica::outbox::QueueId;
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::compaction::RateLimiter;
 use helenus_storage::model::{SsTableId, TableId};
-use helenus_storage::{Engine, ErrorKind, Ingest, IngestOutcome, SpanBound, TableSpan};
+use helenus_storage::{Engine, ErrorKind, IngestOutcome, SpanBound, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 
+use super::ingest_guard::IngestGuard;
 use super::message::{
     CHUNK_BYTES_MAX, Chunk, FileStatus, Purpose, RequestKind, SPANS_BYTES_TARGET, SessionOptions,
     StreamRequest, WINDOW,
@@ -160,7 +161,7 @@ struct Checkpoint {
 
 /// A file that has been received but not verified.
 struct ReceivedFile {
-    ingest: Ingest,
+    ingest: IngestGuard,
     peer: SocketAddr,
     /// The source had applied every truncation up to this epoch.
     epoch: u64,
@@ -337,11 +338,13 @@ impl Fetch<'_> {
         let context = &self.receiver.context;
         let engine = receiver.engine().clone();
         let headroom_bytes = self.disk_headroom_bytes.load(Ordering::Relaxed);
+        let workers = receiver.workers.clone();
         let (mut ingest, file) = receiver
             .run(move || {
                 check_disk_space(&engine, headroom_bytes)?;
                 let mut ingest = engine.begin_ingest(table)?;
-                ingest.begin_file().map(|file| (ingest, file))
+                let file = ingest.begin_file()?;
+                Ok((IngestGuard::new(ingest, &workers), file))
             })
             .await?;
         let state = context.metadata().state();
@@ -391,7 +394,7 @@ impl Fetch<'_> {
             self.task.add_bytes(chunk_bytes);
             let write = move || {
                 check_disk_space(&engine, chunk_bytes)?;
-                ingest.write(&data).map(|()| ingest)
+                ingest.write(&data)
             };
             ingest = receiver.run(write).await.inspect_err(|_| {
                 let doubled = bytes.max(headroom_bytes).saturating_mul(2);
@@ -413,10 +416,7 @@ impl Fetch<'_> {
     }
 
     async fn commit(&self, file: ReceivedFile, checkpoint: &mut Checkpoint) -> Result<()> {
-        let ReceivedFile { mut ingest, peer, epoch, spans, end, bytes } = file;
-        if self.purpose == Purpose::RecordedRepair {
-            ingest.mark_as_repair();
-        }
+        let ReceivedFile { ingest, peer, epoch, spans, end, bytes } = file;
         // The source may not have published the changes in this file yet.
         let replica = &self.receiver.context.replica;
         let queue = QueueId { table: self.table, source: Some(self.source) };
@@ -425,7 +425,12 @@ impl Fetch<'_> {
         {
             replica.wait_until_durable(position).await?;
         }
+        let purpose = self.purpose;
         let commit = move || {
+            let mut ingest = ingest.into_inner();
+            if purpose == Purpose::RecordedRepair {
+                ingest.mark_as_repair();
+            }
             ingest.finish_file(&spans)?;
             ingest.commit(epoch)
         };
