@@ -95,7 +95,7 @@ const LAYERS: &[&[&str]] = &[
     &["platform"],
     &["cql-lite", "storage", "gossip"],
     &["crates/telemetry"],
-    &["crates/common", "crates/client"],
+    &["crates/common", "crates/request-stats", "crates/client"],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
     &["crates/cluster", "crates/cli"],
     &["crates/replica", "crates/shell"],

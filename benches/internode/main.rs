@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{
     Ack, BASE_LEVEL, Callback, Encoded, Failure, HandlerOutcome, IncomingMessage, Internode,
     InternodeMetrics, Limits, MessageHandler, NodeIdentity, Peer, Platform, Position, RequestError,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use cql_lite::wire::ProtocolVersion;
 use helenus_client::raw::RawClient;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_internode::{Handshake, NodeIdentity, RejectReason, Rejection, Welcome};
 use helenus_launcher::Node;
 

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::text::{hex, print_timestamp_iso};
-use helenus_common::ClusterId;
 use helenus_common::task::Task;
+use helenus_gossip::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::context::BackupContext;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_internode::Target;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
 use helenus_storage::Flow;

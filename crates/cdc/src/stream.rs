@@ -10,7 +10,7 @@
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::clustering::{self, KeyColumn};
 use cql_lite::types::{CqlType, partition_key};
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::murmur3;
 use helenus_schema::cdc::{SEGMENT_OFFSETS, StreamColumn};
 use helenus_storage::model::{

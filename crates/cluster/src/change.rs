@@ -6,8 +6,8 @@
 use std::borrow::Cow;
 
 use helenus_auth::RoleChange;
-use helenus_common::HostId;
 use helenus_common::encoding::{self, DecodeError};
+use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use minicbor::{Decode, Encode};
 

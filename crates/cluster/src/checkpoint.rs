@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
 use minicbor::{Decode, Encode};
 

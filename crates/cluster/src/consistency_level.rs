@@ -9,8 +9,8 @@ use cql_lite::wire::{Consistency, ErrorKind};
 use crate::placement::{Handoff, NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use crate::quorums::quorum;
 
-use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
+use helenus_gossip::HostId;
 
 /// Replica responses required to satisfy a consistency level.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
 use helenus_common::encoding::DecodeError;
 use helenus_common::error::Error as ClientError;
+use helenus_gossip::HostId;
 use helenus_schema::SchemaError;
 
 use crate::members::MemberState;

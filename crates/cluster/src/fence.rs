@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use crate::members::{Member, MemberState};
 use crate::state::ClusterState;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use crate::change::ProposalId;
 use crate::placement::Placement;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 
 use crate::change::Change;

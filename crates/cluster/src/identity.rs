@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_common::encoding;
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::Disk;

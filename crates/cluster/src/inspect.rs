@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::disk::Disk;
 
 use super::change::{Change, decode_payload};

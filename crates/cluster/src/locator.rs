@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use helenus_common::HostId;
 use helenus_common::error::{Error, Result};
+use helenus_gossip::HostId;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::KeyspaceId;
 

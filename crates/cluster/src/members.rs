@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use helenus_common::HostId;
 use helenus_common::encoding;
+use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 
 use super::raft;

@@ -35,7 +35,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_lock::Semaphore;
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;

@@ -23,7 +23,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_common::ClusterId;
+use helenus_gossip::ClusterId;
 use helenus_platform::codec::Reader;
 use helenus_platform::disk::{Disk, File};
 

@@ -15,8 +15,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use helenus_common::HostId;
 use helenus_common::encoding;
+use helenus_gossip::HostId;
 use helenus_storage::model::KeyspaceId;
 use minicbor::{Decode, Encode};
 

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_schema::{KeyspaceDefinition, KeyspaceOptions};
 
 use crate::change::Change;

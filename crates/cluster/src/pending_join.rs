@@ -14,7 +14,7 @@
 use std::io;
 use std::path::Path;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::Disk;

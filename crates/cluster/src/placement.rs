@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
 use parking_lot::Mutex;
 use smallvec::SmallVec;

@@ -82,7 +82,7 @@ mod tests {
     use crate::fixtures::{altered_state, network_topology_strategy, simple_strategy};
     use crate::placement::Placement;
     use cql_lite::wire::Consistency;
-    use helenus_common::HostId;
+    use helenus_gossip::HostId;
 
     type Replication = std::collections::BTreeMap<String, String>;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use crate::ring::{Ring, Strategy};
 use helenus_internode::Target;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use crate::change::Change;
 

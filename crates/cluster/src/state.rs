@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_auth::{Resource, Roles};
-use helenus_common::HostId;
 use helenus_common::encoding;
 use helenus_common::error::Error;
+use helenus_gossip::HostId;
 use helenus_platform::random::Random;
 use helenus_storage::model::{KeyspaceId, TableId};
 use minicbor::{Decode, Encode};

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use helenus_common::encoding::{self, EncodeResult};
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;

@@ -138,19 +138,3 @@ impl From<WireError> for Error {
         Error::protocol(error.to_string())
     }
 }
-
-impl From<helenus_storage::Error> for Error {
-    fn from(error: helenus_storage::Error) -> Error {
-        use helenus_storage::ErrorKind as Kind;
-        let message = error.to_string();
-        match error.kind() {
-            Kind::TooLarge => Error::invalid(message),
-            Kind::MemtableFull | Kind::Overloaded => Error::overloaded(message),
-            Kind::DiskFull => Error::server(format!(
-                "the disk is full: writes are rejected until space is freed, reads are \
-                 still served: {message}"
-            )),
-            _ => Error::server(message),
-        }
-    }
-}

@@ -11,8 +11,6 @@ pub mod suggest;
 pub mod task;
 pub mod text;
 
-pub use helenus_gossip::{ClusterId, HostId};
-
 /// The Cassandra release reported to clients. Drivers use it to select their schema queries.
 pub const RELEASE_VERSION: &str = "5.0.9";
 /// The CQL version reported to clients.

@@ -6,6 +6,7 @@ use std::task::Poll;
 
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::Meter;
+use helenus_replica::storage_error;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
     ColumnId, ColumnSet, Entry, KeyspaceId, LARGE_ROW_BYTES, LogPosition, MutationRef,
@@ -129,8 +130,9 @@ impl SelectedRows {
             return Ok(None);
         };
         let mut newest = None;
-        for update in MutationRef::parse(mutation)?.tables() {
-            newest = newest.max(recent_writes.newest_conflict(&update?)?);
+        for update in MutationRef::parse(mutation).map_err(storage_error)?.tables() {
+            let update = update.map_err(storage_error)?;
+            newest = newest.max(recent_writes.newest_conflict(&update).map_err(storage_error)?);
         }
         Ok(newest.filter(|newest| *newest >= timestamp))
     }
@@ -252,11 +254,11 @@ impl PartitionRows {
         id: CounterId,
     ) -> Result<Option<Shard>> {
         let Some(row) = self.row(position) else { return Ok(None) };
-        for entry in RowRef::parse(row)?.entries() {
-            if let Entry::Cell(cell) = entry?
+        for entry in RowRef::parse(row).map_err(storage_error)?.entries() {
+            if let Entry::Cell(cell) = entry.map_err(storage_error)?
                 && cell.column == column
             {
-                return Ok(counter::find(cell.value, id)?);
+                return counter::find(cell.value, id).map_err(storage_error);
             }
         }
         Ok(None)

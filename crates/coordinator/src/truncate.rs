@@ -9,8 +9,8 @@ use helenus_cluster::consistency_level;
 use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
 use helenus_common::error::{Error, ErrorKind, Result};
+use helenus_gossip::HostId;
 use helenus_schema::Table;
 
 use super::requests::Coordinator;

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::paxos_table::Ballot;
-use helenus_replica::{ReplicaError, WriteOrigin, outbox};
+use helenus_replica::{ReplicaError, WriteOrigin, outbox, storage_error};
 use helenus_storage::model::{LogPosition, MutationRef};
 use parking_lot::Mutex;
 
@@ -505,7 +505,7 @@ impl Coordinator {
         consistency: Consistency,
     ) -> Result<bool> {
         for record in records {
-            let mutation = MutationRef::parse(record)?;
+            let mutation = MutationRef::parse(record).map_err(storage_error)?;
             let placement = self.locator.placement(state, mutation.keyspace())?;
             if !placement.is_sole_replica(mutation.key().token)
                 || placement.block_for(consistency).total() > 1

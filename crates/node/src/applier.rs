@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cql_lite::wire::Event;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token};
 use helenus_storage::{Engine, ErrorKind, TableOptions};
@@ -18,8 +18,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::LocalCounterId;
 use helenus_replica::local_tables;
+use helenus_request_stats::TableLatencies;
 use helenus_schema::{Change, Schema, Table, TableSource};
-use helenus_telemetry::TableLatencies;
 use helenus_topology::regained_ranges;
 use helenus_transport::EventHub;
 

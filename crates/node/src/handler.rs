@@ -35,11 +35,9 @@ use helenus_query::{
     Authorizer, Deferred, Execution, Prepared, Request, Services, prepare as prepare_statement,
 };
 use helenus_replica::{Workers, WriteWaitQueue};
+use helenus_request_stats::{PartitionSampler, RequestTables, StatementStatsTable};
 use helenus_schema::Schema;
-use helenus_telemetry::{
-    LogRateLimiter, OperationType, PartitionSampler, RequestTables, Span, StatementStatsTable,
-    Tracer,
-};
+use helenus_telemetry::{LogRateLimiter, OperationType, Span, Tracer};
 use helenus_transport::{
     Client, ConnectionContext, Handler, HandlerOutcome, Position, ResponseReservation,
     overloaded_error,

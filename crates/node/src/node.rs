@@ -27,8 +27,9 @@ use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{LocalReplica, WriteWaitQueue};
+use helenus_request_stats::{PartitionSampler, TableLatencies};
 use helenus_storage::Engine;
-use helenus_telemetry::{PartitionSampler, Registry, TableLatencies, Tracer};
+use helenus_telemetry::{Registry, Tracer};
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 
 use crate::Platform;

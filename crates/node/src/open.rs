@@ -9,7 +9,7 @@ use helenus_cluster::identity::{Identity, IdentityError};
 use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::pending_join;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::disk::{Disk, DiskLock, LockError};
 
 use crate::Platform;

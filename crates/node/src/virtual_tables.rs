@@ -33,10 +33,11 @@ use helenus_common::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_query::system_auth;
 use helenus_replica::Workers;
+use helenus_request_stats::{StatementStatsTable, TableLatencies};
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
 use helenus_schema::{Schema, Table};
-use helenus_telemetry::{OperationType, StatementStatsTable, TableLatencies, Tracer};
+use helenus_telemetry::{OperationType, Tracer};
 use helenus_transport::Clients;
 
 /// The live state from which virtual tables are computed.

@@ -14,8 +14,9 @@ use helenus_storage::model::TableId;
 use md5::{Digest, Md5};
 
 use helenus_common::error::{Error, Result};
+use helenus_request_stats::{RequestTables, StatementStats};
 use helenus_schema::{Schema, Table, TableSource};
-use helenus_telemetry::{OperationType, RequestTables, Span, StatementStats};
+use helenus_telemetry::{OperationType, Span};
 
 use super::ddl::resolve_keyspace;
 use super::modify::{

@@ -10,6 +10,7 @@ use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
+use helenus_replica::storage_error;
 use helenus_storage::model::{
     Cell, CellKind, ColumnId, ColumnSet, Entry, LARGE_ROW_BYTES, PartitionKey, RowRef, counter,
 };
@@ -391,7 +392,7 @@ impl DecodedCells {
     ) -> Result<()> {
         let mut bytes = 0;
         for entry in row.entries() {
-            let Entry::Cell(cell) = entry? else { continue };
+            let Entry::Cell(cell) = entry.map_err(storage_error)? else { continue };
             let index = slots.binary_search_by_key(&cell.column, |slot| slot.id);
             let Some(slot) = index.ok().and_then(|index| slots.get(index)) else { continue };
             if is_copied(&slot.ty) {
@@ -422,7 +423,7 @@ impl DecodedCells {
         // The value being assembled for the slot at `index`.
         let mut collection: Option<CollectionAssembler> = None;
         for entry in row.entries() {
-            let Entry::Cell(cell) = entry? else { continue };
+            let Entry::Cell(cell) = entry.map_err(storage_error)? else { continue };
             while let Some(slot) = slots.get(index).filter(|slot| slot.id < cell.column) {
                 self.end_collection(index, slot, &mut collection);
                 index += 1;
@@ -444,7 +445,7 @@ impl DecodedCells {
                 assembler.push(&mut self.assembled, &slot.ty, &cell)?;
             } else if cell.kind == CellKind::Counter {
                 let start = self.assembled.len();
-                self.assembled.put_i64_be(counter::total(cell.value)?);
+                self.assembled.put_i64_be(counter::total(cell.value).map_err(storage_error)?);
                 self.set_location(index, ValueLocation::Assembled(start as u32, 8));
             } else {
                 let start = cell.value.as_ptr() as usize - base;

@@ -11,6 +11,7 @@ use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_posit
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key, serialization};
 use helenus_platform::runtime::BoxFuture;
+use helenus_replica::storage_error;
 use helenus_storage::model::{
     Cell, ColumnId, Liveness, PartitionBound, PartitionKey, PositionRange, RowBuilder, RowRef,
     Slice,
@@ -187,11 +188,16 @@ impl VirtualPartition {
         if rows.is_empty() && (self.static_row.is_none() || resume_position.is_some()) {
             return Ok(Flow::Continue);
         }
-        let static_row = self.static_row.as_ref().map(|row| RowRef::parse(row)).transpose()?;
+        let static_row = self
+            .static_row
+            .as_ref()
+            .map(|row| RowRef::parse(row))
+            .transpose()
+            .map_err(storage_error)?;
         let mut flow = sink.partition(key, static_row);
         if flow == Flow::Continue && !command.distinct {
             for (position, row) in rows.into_iter().take(command.rows_per_partition_max as usize) {
-                flow = sink.row(position, RowRef::parse(row)?);
+                flow = sink.row(position, RowRef::parse(row).map_err(storage_error)?);
                 if flow != Flow::Continue {
                     break;
                 }
@@ -234,9 +240,9 @@ fn to_storage(table: &Table, values: &[Option<Vec<u8>>]) -> Result<StorageRow> {
     if statics.iter().any(Option::is_some) {
         let mut row = RowBuilder::new();
         put_cells(&mut row, &table.statics, &statics)?;
-        static_row = Some(row.sort_and_finish()?);
+        static_row = Some(row.sort_and_finish().map_err(storage_error)?);
     }
-    Ok((decorate_key(&key), position, static_row, row.sort_and_finish()?))
+    Ok((decorate_key(&key), position, static_row, row.sort_and_finish().map_err(storage_error)?))
 }
 
 fn put_cells(row: &mut RowBuilder, columns: &[Column], values: &[Option<&[u8]>]) -> Result<()> {

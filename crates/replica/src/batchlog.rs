@@ -11,7 +11,7 @@
 
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_internode::{Ack, BASE_LEVEL, Encoded, OneWay, Rpc, Verb};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::murmur3;

@@ -153,10 +153,25 @@ impl From<ReplicaError> for Failure {
     }
 }
 
+/// Converts a failure of the storage engine to the error that a client receives.
+#[cold]
+pub fn storage_error(error: helenus_storage::Error) -> Error {
+    let message = error.to_string();
+    match error.kind() {
+        ErrorKind::TooLarge => Error::invalid(message),
+        ErrorKind::MemtableFull | ErrorKind::Overloaded => Error::overloaded(message),
+        ErrorKind::DiskFull => Error::server(format!(
+            "the disk is full: writes are rejected until space is freed, reads are \
+             still served: {message}"
+        )),
+        _ => Error::server(message),
+    }
+}
+
 impl From<ReplicaError> for Error {
     fn from(error: ReplicaError) -> Error {
         match error {
-            ReplicaError::Write(error) | ReplicaError::Read(error) => error.into(),
+            ReplicaError::Write(error) | ReplicaError::Read(error) => storage_error(error),
             _ if error.code() == failure::OVERLOADED => Error::overloaded(error.to_string()),
             _ => Error::server(error.to_string()),
         }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::murmur3;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use helenus_cluster::fixtures::member;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::ClusterId;
+use helenus_gossip::ClusterId;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::SeededRandom;

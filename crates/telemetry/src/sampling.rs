@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Returns the next number of this thread's xorshift64* sequence (Vigna, 2016).
 #[inline]
-pub(crate) fn next_random() -> u64 {
+pub fn next_random() -> u64 {
     static THREADS: AtomicU64 = AtomicU64::new(1);
     thread_local!(static STATE: Cell<u64> = const { Cell::new(0) });
     let mut state = STATE.get();

@@ -18,7 +18,7 @@ use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 /// Returns the changes that change ownership for one operation, or for all that are ready. Empty
 /// while streaming is outstanding.

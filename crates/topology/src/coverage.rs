@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
 
 use helenus_cluster::checkpoint::{CheckpointKey, merge_tokens, split_tokens};

@@ -13,7 +13,7 @@ use helenus_cluster::operation::Operations;
 use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::operation::OperationId;
-use helenus_common::HostId;
 use helenus_coordinator::CoordinatorError;
+use helenus_gossip::HostId;
 use helenus_platform::runtime::Stopped;
 use helenus_replica::{ReplicaError, failure};
 

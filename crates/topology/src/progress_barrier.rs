@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
+use helenus_gossip::HostId;
 
 use crate::context::TopologyContext;
 use crate::coverage::is_transition_complete;

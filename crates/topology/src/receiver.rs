@@ -20,10 +20,10 @@ use helenus_cluster::change::Change;
 use helenus_cluster::checkpoint::{CheckpointKey, StreamingCheckpoint, merge_tokens, split_tokens};
 use helenus_cluster::operation::TopologyOperation;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_common::task::Task;
+use helenus_gossip::HostId;
 use helenus_platform::signal::wait_for;
 use helenus_schema::{Keyspace, Table, TableSource};
 use helenus_storage::TableSpan;

@@ -12,7 +12,7 @@ use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperatio
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_schema::Keyspace;
 
 use crate::error::{Result, TopologyError};

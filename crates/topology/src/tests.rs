@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::ClusterId;
+use helenus_gossip::ClusterId;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::SeededRandom;

@@ -28,7 +28,8 @@ use helenus_platform::signal::Signal;
 
 use super::memory::{ResponseMemory, ResponseReservation};
 use super::metadata_refresh::MetadataRefresh;
-use helenus_telemetry::{OperationType, RequestObservation, RequestTables, TraceParent};
+use helenus_request_stats::{RequestObservation, RequestTables};
+use helenus_telemetry::{OperationType, TraceParent};
 
 /// A commit log position, as defined by the storage engine.
 pub type Position = u64;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use helenus_cluster::inspect;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::{ClusterId, HostId};
 use helenus_coordinator::hints::{self, GcGraceLookup, HintOptions, HintStore, NewHint};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_node::inspect_snapshot;
 use helenus_platform::checksum::crc32;
 use helenus_platform::disk::{Disk, MemoryDisk};

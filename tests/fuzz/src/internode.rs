@@ -7,7 +7,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{
     Call, Channel, Encoded, Failure, HandlerOutcome, Handshake, Hello, IncomingMessage, Internode,
     InternodeMetrics, Limits, MessageHandler, NodeIdentity, Payload, Peer, Platform, Position,

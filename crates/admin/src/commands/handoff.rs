@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use helenus_cluster::members::Member;
-use helenus_common::HostId;
 use helenus_coordinator::hints::Hints;
+use helenus_gossip::HostId;
 use helenus_node::managed::{ManagedServices, Membership};
 use serde::{Deserialize, Serialize};
 

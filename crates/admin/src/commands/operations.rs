@@ -11,9 +11,9 @@ use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, Top
 use helenus_cluster::operation_plan;
 use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
 use helenus_common::error::Error;
 use helenus_common::task::Task;
+use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::signal::any_notified;
 use helenus_schema::{KeyspaceKind, Table};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
 use helenus_topology::{RepairAge, RepairScope, RepairSummary};
 use serde::{Deserialize, Serialize};

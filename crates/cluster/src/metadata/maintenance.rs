@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, pending, select};
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 
 use super::propose::{AckStatus, COMMIT_TIMEOUT, Proposer};

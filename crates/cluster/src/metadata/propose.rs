@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, Result};

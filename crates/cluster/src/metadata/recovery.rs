@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use super::propose::{AGREEMENT_TIMEOUT, ChangeOutcome, Proposer};
 use super::shared::{Inner, Input, Result};

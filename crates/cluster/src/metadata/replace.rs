@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_schema::KeyspaceKind;
 
 use crate::change::Change;

@@ -11,7 +11,7 @@ use arc_swap::ArcSwap;
 use async_lock::Semaphore;
 use bytes::Bytes;
 use helenus_common::error::Error as ClientError;
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;

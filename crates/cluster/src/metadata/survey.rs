@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use super::propose::Proposer;
 use super::shared::{Inner, Input};

@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_common::encoding;
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use minicbor::{Decode, Encode};

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerLossOptions};
 
 use super::*;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use helenus_common::HostId;
 use helenus_common::encoding;
+use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 
 /// Sanity limit for decoding, above the maximum ring size.

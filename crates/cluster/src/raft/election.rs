@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use super::{Entry, HardState, Message, Progress, Raft, Role};
 

@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::random::Random;
 
 pub use config::Config;

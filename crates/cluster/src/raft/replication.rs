@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use super::{Entry, Log, Message, Raft, Role, Snapshot};
 

@@ -1,8 +1,8 @@
 //! Unit tests of the Raft state machine. Group behavior under faults is tested in
 //! `tests/sim/tests/it/metadata`.
 
-use helenus_common::HostId;
 use helenus_common::encoding;
+use helenus_gossip::HostId;
 use helenus_platform::random::SeededRandom;
 
 use super::*;

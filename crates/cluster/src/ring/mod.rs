@@ -16,8 +16,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use helenus_common::HostId;
 use helenus_common::encoding;
+use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 
 pub(crate) use allocation::evenly_spaced_tokens;

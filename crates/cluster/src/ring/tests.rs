@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::*;

@@ -23,7 +23,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::clock::Clock;
-use helenus_replica::{ReplicaError, request_context};
+use helenus_replica::{ReplicaError, request_context, storage_error};
 
 /// Handles counter updates that peers forward to this node as their leader.
 pub struct CounterLeader {
@@ -130,13 +130,13 @@ impl Coordinator {
     ) -> Result<UpdateStart<CounterUpdate, WriteStart>> {
         let mut selection = ReadSelection::default();
         for record in &records {
-            let mutation = MutationRef::parse(record)?;
+            let mutation = MutationRef::parse(record).map_err(storage_error)?;
             for update in mutation.tables() {
-                let update = update?;
+                let update = update.map_err(storage_error)?;
                 let key = partition_key(&mutation);
                 let rows = selection.partition(mutation.keyspace(), update.table(), key);
                 for row in update.rows() {
-                    rows.select_row(row?.0);
+                    rows.select_row(row.map_err(storage_error)?.0);
                 }
             }
         }
@@ -182,15 +182,15 @@ impl Update for CounterUpdate {
         let id = self.counter_id.get();
         let mut records = Vec::with_capacity(self.records.len());
         for record in &self.records {
-            let mutation = MutationRef::parse(record)?;
+            let mutation = MutationRef::parse(record).map_err(storage_error)?;
             let key = partition_key(&mutation);
             let mut record = MutationBuilder::new(mutation.keyspace(), key.as_ref());
             for update in mutation.tables() {
-                let update = update?;
+                let update = update.map_err(storage_error)?;
                 let previous = rows.partition(update.table(), &key);
                 LocalShards { id, previous }.apply(&update, &mut record)?;
             }
-            records.push(record.finish()?);
+            records.push(record.finish().map_err(storage_error)?);
         }
         Ok((records, ()))
     }
@@ -213,14 +213,15 @@ impl LocalShards<'_> {
         let table = out.table(update.table());
         table.partition_deletion(update.partition_deletion());
         if let Some(row) = update.static_row() {
-            table.static_row(&self.convert_row(None, RowRef::parse(row)?)?)?;
+            let row = RowRef::parse(row).map_err(storage_error)?;
+            table.static_row(&self.convert_row(None, row)?).map_err(storage_error)?;
         }
         for row in update.rows() {
-            let (position, row) = row?;
+            let (position, row) = row.map_err(storage_error)?;
             table.row(position, &self.convert_row(Some(position), row)?);
         }
         for range in update.range_tombstones() {
-            let (start, end, deletion) = range?;
+            let (start, end, deletion) = range.map_err(storage_error)?;
             table.range_tombstone(
                 &PositionRange { start: Slice::copy(start), end: Slice::copy(end) },
                 deletion,
@@ -240,12 +241,14 @@ impl LocalShards<'_> {
         }
         let mut value = Vec::new();
         for entry in row.entries() {
-            match entry? {
+            match entry.map_err(storage_error)? {
                 Entry::ColumnDeletion(column, deletion) => {
                     builder.column_deletion(column, deletion);
                 }
                 Entry::Cell(cell) if cell.kind == CellKind::Counter => {
-                    let Some(delta) = counter::find(cell.value, unassigned_counter_id())? else {
+                    let Some(delta) = counter::find(cell.value, unassigned_counter_id())
+                        .map_err(storage_error)?
+                    else {
                         return Err(Error::invalid("counter update contains no delta"));
                     };
                     let previous = match self.previous {
@@ -262,6 +265,6 @@ impl LocalShards<'_> {
                 }
             }
         }
-        Ok(builder.finish()?)
+        builder.finish().map_err(storage_error)
     }
 }

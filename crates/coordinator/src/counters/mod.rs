@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use futures_util::future::join_all;
+use helenus_replica::storage_error;
 use helenus_storage::model::{LogPosition, MutationRef, Token};
 use helenus_storage::{Budget, Partitions};
 
@@ -49,7 +50,7 @@ impl Coordinator {
         budget: &mut Budget,
     ) -> Result<UpdateStart<CounterUpdate, WriteStart>> {
         for record in &records {
-            let mutation = MutationRef::parse(record)?;
+            let mutation = MutationRef::parse(record).map_err(storage_error)?;
             if !self.is_counter_leader(&mutation)? {
                 let write = self.forward_to_counter_leaders(context, records, params)?;
                 return Ok(UpdateStart::Ready(WriteStart::Pending(write)));
@@ -106,7 +107,7 @@ impl Coordinator {
         let consistency = params.consistency;
         let no_network = || Error::server("internode messaging is not available");
         let peers = self.peers().ok_or_else(no_network)?;
-        let mutation = MutationRef::parse(record)?;
+        let mutation = MutationRef::parse(record).map_err(storage_error)?;
         for _ in 0..REPLAN_ATTEMPTS_MAX {
             let state = self.metadata.state();
             let placement = self.locator.placement(&state, mutation.keyspace())?;

@@ -27,7 +27,7 @@
 
 use std::path::{Path, PathBuf};
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_storage::model::{LogPosition, MutationRef};
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};

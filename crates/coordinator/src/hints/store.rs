@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};

@@ -12,8 +12,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::HostId;
 use helenus_common::encoding::{self, DecodeError};
+use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 
 use super::service::Hints;

@@ -4,10 +4,10 @@
 use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
-use helenus_common::HostId;
 use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
+use helenus_gossip::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served, VerbRegistry};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, failure, request_context};

@@ -16,6 +16,7 @@ use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::failure::{ReplicaFailure, describe_failures};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
+use helenus_replica::storage_error;
 use helenus_storage::model::{ColumnSet, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, ReadCommand, ReadStatus};
@@ -319,7 +320,7 @@ impl Proposer {
         if !is_only_mutation {
             return Err(Error::invalid("Batch with conditions cannot span multiple partitions"));
         }
-        check_mutation(mutation, &self.partition)?;
+        check_mutation(mutation, &self.partition).map_err(storage_error)?;
         let overhead = PROPOSAL_OVERHEAD_BYTES + self.partition.key.key.len();
         let bytes = mutation.len();
         let bytes_max = self.coordinator.write_bytes_max().saturating_sub(overhead);

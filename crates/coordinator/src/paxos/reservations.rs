@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use parking_lot::Mutex;
 
 use super::message::Priority;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
 use helenus_storage::replica::{PagingPosition, ScanCounts};

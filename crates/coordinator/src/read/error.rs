@@ -3,8 +3,8 @@
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 
 use helenus_common::error::Error;
-use helenus_replica::ReplicaError;
 use helenus_replica::failure::{self, ReplicaFailure};
+use helenus_replica::{ReplicaError, storage_error};
 
 /// Reason a replicated read failed. Counts follow Cassandra's conventions.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl ReadError {
             ReadError::Overloaded => Error::overloaded("too many replicas are overloaded"),
             ReadError::ReplanFailed(error) => error,
             ReadError::Local(error) => error.into(),
-            ReadError::Engine(error) => error.into(),
+            ReadError::Engine(error) => storage_error(error),
         }
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::histogram::Histogram;
 
 /// Samples required before percentiles are used.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::pool::{ClientId, PoolError};
 use helenus_storage::ReadStatus;
 use helenus_storage::replica::ReplicaRead;

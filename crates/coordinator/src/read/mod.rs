@@ -52,7 +52,7 @@ use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
 use helenus_cluster::placement::ReplicaNode;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::model::{KeyspaceId, Token};

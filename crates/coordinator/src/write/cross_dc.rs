@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 

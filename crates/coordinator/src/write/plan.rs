@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseCounts};
+use helenus_replica::storage_error;
 use helenus_storage::model::MutationRef;
 
 use super::response_handler::to_i32;
@@ -39,7 +40,7 @@ impl Coordinator {
         consistency: Consistency,
         skips_previous_replicas: bool,
     ) -> Result<WritePlan> {
-        let mutation = MutationRef::parse(record)?;
+        let mutation = MutationRef::parse(record).map_err(storage_error)?;
         let mut placement = self.locator.placement(state, mutation.keyspace())?;
         if skips_previous_replicas {
             placement = placement.after_transition().clone();

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Supervisor;
 use parking_lot::Mutex;

@@ -4,8 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use helenus_common::{ClusterId, HostId};
-use helenus_gossip::ShadowReport;
+use helenus_gossip::{ClusterId, HostId, ShadowReport};
 use helenus_platform::backoff::Backoff;
 
 use super::addresses::Seeds;

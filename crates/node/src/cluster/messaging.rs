@@ -6,8 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
-use helenus_gossip::ClusterId;
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::net::Network;
 use helenus_platform::runtime::Runtime;
 

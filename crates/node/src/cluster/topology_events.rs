@@ -5,8 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use cql_lite::wire::{Event, StatusChangeKind, TopologyChangeKind};
-use helenus_common::HostId;
-use helenus_gossip::GossipView;
+use helenus_gossip::{GossipView, HostId};
 use helenus_query::InternalClients;
 use helenus_transport::AddressTranslator;
 

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use cql_lite::types::text::hex;
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME};
 use helenus_cluster::state::ClusterState;
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::block_on;

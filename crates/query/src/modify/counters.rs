@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use helenus_replica::storage_error;
 use helenus_storage::model::counter::{SHARD_BYTES, Shard};
 use helenus_storage::model::{Cell, ColumnId, KeyspaceId, PartitionKey, RowBuilder, TableId};
 
@@ -59,11 +60,11 @@ impl MutationSet {
                 row.cell(Cell::counter(column, shard.clock, &value));
             }
             let update = self.partition(keyspace, &key).table(table);
-            let row = row.finish()?;
+            let row = row.finish().map_err(storage_error)?;
             if let Some(position) = position {
                 update.row(&position, &row);
             } else {
-                update.static_row(&row)?;
+                update.static_row(&row).map_err(storage_error)?;
             }
         }
         Ok(())

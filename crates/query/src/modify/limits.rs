@@ -3,6 +3,7 @@
 
 use cql_lite::types::partition_key;
 use cql_lite::types::text::{cast_text, hex};
+use helenus_replica::storage_error;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::mutation::MAX_MUTATION_BYTES;
 use helenus_storage::model::{RowBuilder, RowRef};
@@ -90,7 +91,8 @@ pub(super) fn check_indexed_values(
             IndexClass::Sasi => false,
         };
         if needs_check {
-            let row = IndexedRow { key, position, row: Some(RowRef::parse(row)?) };
+            let row =
+                IndexedRow { key, position, row: Some(RowRef::parse(row).map_err(storage_error)?) };
             check_index(table, index, row, guard)?;
         }
     }
@@ -125,9 +127,11 @@ fn check_index(
         similarity.map_or(Ok(()), |similarity| check_vector(value, similarity))
     };
     let mut result = Ok(());
-    reader.any_value(row, |cell_path, value| {
-        result = check(cell_path, value);
-        result.is_err()
-    })?;
+    reader
+        .any_value(row, |cell_path, value| {
+            result = check(cell_path, value);
+            result.is_err()
+        })
+        .map_err(storage_error)?;
     result
 }

@@ -2,6 +2,7 @@
 
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::SelectedRows;
+use helenus_replica::storage_error;
 use helenus_storage::model::{
     Cell, ColumnId, Entry, KeyspaceId, PartitionKey, RowBuilder, RowRef, TableId,
 };
@@ -49,7 +50,7 @@ impl<'a> ReadSet<'a> {
                 merged.cell(cell);
             }
         }
-        let merged = merged.finish()?;
+        let merged = merged.finish().map_err(storage_error)?;
         let cells = live_cells(&merged, column)?.into_iter();
         Ok(cells
             .map(|cell| (cell.path.unwrap_or_default().to_vec(), cell.value.to_vec()))
@@ -59,8 +60,8 @@ impl<'a> ReadSet<'a> {
 
 fn live_cells(row: &[u8], column: ColumnId) -> Result<Vec<Cell<'_>>> {
     let mut cells = Vec::new();
-    for entry in RowRef::parse(row)?.entries() {
-        match entry? {
+    for entry in RowRef::parse(row).map_err(storage_error)?.entries() {
+        match entry.map_err(storage_error)? {
             Entry::Cell(cell) if cell.column == column && !cell.is_tombstone() => cells.push(cell),
             _ => {}
         }

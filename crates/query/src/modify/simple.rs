@@ -9,6 +9,7 @@ use cql_lite::types::key::clustering::{KeyColumn, ROW, original_key};
 use cql_lite::types::key::{encode_component, needs_original_key};
 use cql_lite::types::partition_key::{self, PARTITION_KEY_BYTES_MAX, PartitionKeyError};
 use helenus_platform::murmur3;
+use helenus_replica::storage_error;
 use helenus_storage::model::{
     Cell, KeyspaceId, Liveness, MutationBuilder, PartitionKeyRef, RowBuilder, Token,
 };
@@ -83,12 +84,13 @@ impl ModifyPlan {
             return Ok(None);
         }
         let token = Token(murmur3::token(&key));
-        let row = row.finish()?;
+        let row = row.finish().map_err(storage_error)?;
         check_mutation_size(&self.table, &key, row.len(), context.bytes_max)?;
         check_indexed_values(&self.table, &key, &position, &row, context.guard)?;
         let partition = PartitionKeyRef { token, key: &key };
         let mutation =
-            MutationBuilder::single_row(keyspace, partition, self.table.id, &position, &row)?;
+            MutationBuilder::single_row(keyspace, partition, self.table.id, &position, &row)
+                .map_err(storage_error)?;
         check_mutation_size(&self.table, &key, mutation.len(), context.bytes_max)?;
         Ok(Some(mutation))
     }

@@ -1,6 +1,7 @@
 //! Column access to a row fetched by a read-before-write.
 
 use helenus_platform::meter::Meter;
+use helenus_replica::storage_error;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 
 use crate::restriction::ColumnRef;
@@ -36,7 +37,7 @@ impl<'r> StoredRow<'r> {
         let mut current = CurrentRow::default();
         let partition = rows.partition(table.id, key);
         let static_row = partition.and_then(|partition| partition.static_row.as_deref());
-        let parsed_static_row = static_row.map(RowRef::parse).transpose()?;
+        let parsed_static_row = static_row.map(RowRef::parse).transpose().map_err(storage_error)?;
         let key = PartitionKey { token: key.token, key: Slice::copy(&key.key) };
         current.enter_partition(&shape, &key, parsed_static_row, meter)?;
         let row = match position {
@@ -44,7 +45,12 @@ impl<'r> StoredRow<'r> {
             None => None,
         };
         if let (Some(row), Some(position)) = (row, position) {
-            current.load_row(&shape, position, RowRef::parse(row)?, meter)?;
+            current.load_row(
+                &shape,
+                position,
+                RowRef::parse(row).map_err(storage_error)?,
+                meter,
+            )?;
         }
         // Decoding charges only for large rows, but a batch repeats it for each of its statements.
         meter.allocate(current.value_bytes().saturating_sub(meter.allocated() - mark))?;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
 use cql_lite::wire::BatchKind;
 use helenus_platform::codec::Reader;
+use helenus_replica::storage_error;
 use helenus_storage::model::{
     Deletion, KeyspaceId, Liveness, MutationBuilder, MutationRef, PartitionKey, PositionRange,
     RowBuilder,
@@ -143,7 +144,7 @@ impl MutationSet {
     pub(crate) fn finish(self) -> Result<Vec<Vec<u8>>> {
         debug_assert_eq!(self.counters.bytes, 0, "counter deltas were not written");
         let non_empty = self.mutations.into_iter().filter(|(_, _, builder)| !builder.is_empty());
-        non_empty.map(|(_, _, builder)| Ok(builder.finish()?)).collect()
+        non_empty.map(|(_, _, builder)| builder.finish().map_err(storage_error)).collect()
     }
 }
 
@@ -328,11 +329,11 @@ impl ModifyPlan {
                 apply(&mut row, operation, times, context, &scope, reads, &mut counters)?;
             }
             if !row.is_empty() {
-                let row = row.finish()?;
+                let row = row.finish().map_err(storage_error)?;
                 bytes += row.len();
                 check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
                 check_indexed_values(&self.table, &key.key, &[], &row, context.guard)?;
-                table.static_row(&row)?;
+                table.static_row(&row).map_err(storage_error)?;
             }
         }
         match target {
@@ -377,7 +378,7 @@ impl ModifyPlan {
                         )?;
                         continue;
                     }
-                    let row = row.finish()?;
+                    let row = row.finish().map_err(storage_error)?;
                     bytes += position.len() + row.len();
                     if !is_single_row {
                         context.environment.meter.allocate(position.len() + row.len())?;

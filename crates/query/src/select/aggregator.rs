@@ -12,6 +12,7 @@ use helenus_common::error::{Error, Result};
 use helenus_platform::codec::Put;
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
+use helenus_replica::storage_error;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{Entry, LARGE_ROW_BYTES, PartitionKey, RowBuilder, RowRef, Slice};
 use helenus_storage::read::RowFilter;
@@ -242,7 +243,7 @@ impl Aggregator {
         let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
         if let Some(filter) = filter.as_ref().filter(|_| aggregates.filters_partitions) {
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            if !filter.matches_partition(partition)? {
+            if !filter.matches_partition(partition).map_err(storage_error)? {
                 return Ok(Flow::NextPartition);
             }
         }
@@ -272,7 +273,10 @@ impl Aggregator {
         let AggregateQuery { plan, aggregates, filter, .. } = &*self.query;
         if let (Some(filter), Some(key)) = (filter, &self.key) {
             self.meter.charge(self.query.filter_cost.of_row(row.bytes()))?;
-            if !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })? {
+            if !filter
+                .matches_row(IndexedRow { key: &key.key, position, row: Some(row) })
+                .map_err(storage_error)?
+            {
                 return Ok(Flow::Continue);
             }
         }
@@ -383,14 +387,14 @@ impl Aggregator {
             return Ok(Vec::new());
         }
         let is_large = row.len() >= LARGE_ROW_BYTES;
-        let row = RowRef::parse(row)?;
+        let row = RowRef::parse(row).map_err(storage_error)?;
         let mut shown = RowBuilder::new();
         let mark = self.meter.allocated();
         if let Some(original_key) = row.original_key() {
             shown.original_key(original_key);
         }
         for entry in row.entries() {
-            if let Entry::Cell(cell) = entry?
+            if let Entry::Cell(cell) = entry.map_err(storage_error)?
                 && self.query.aggregates.first_row_columns.contains(&cell.column)
             {
                 if is_large {
@@ -402,7 +406,7 @@ impl Aggregator {
             }
         }
         self.meter.release_to(mark);
-        Ok(shown.finish()?)
+        shown.finish().map_err(storage_error)
     }
 }
 

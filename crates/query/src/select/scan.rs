@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use helenus_common::HostId;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
+use helenus_gossip::HostId;
 use helenus_internode::Encoded;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cql_lite::wire::{RESPONSE_BYTES_MAX, ResponseWriter};
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
+use helenus_replica::storage_error;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use helenus_storage::read::RowFilter;
@@ -157,7 +158,8 @@ impl RowSink<'_, '_> {
             let static_bytes = static_row.map_or(&[][..], |row| row.bytes());
             self.meter.charge(progress.filter_cost.of_row(static_bytes))?;
             let partition = IndexedRow { key: &key.key, position: &[], row: static_row };
-            progress.partition_matches = filter.matches_partition(partition)?;
+            progress.partition_matches =
+                filter.matches_partition(partition).map_err(storage_error)?;
             if !progress.partition_matches {
                 return Ok(Flow::NextPartition);
             }
@@ -174,7 +176,10 @@ impl RowSink<'_, '_> {
         self.progress.rows_read += 1;
         if let (Some(filter), Some(key)) = (&self.progress.filter, &self.progress.key) {
             self.meter.charge(self.progress.filter_cost.of_row(row.bytes()))?;
-            if !filter.matches_row(IndexedRow { key: &key.key, position, row: Some(row) })? {
+            if !filter
+                .matches_row(IndexedRow { key: &key.key, position, row: Some(row) })
+                .map_err(storage_error)?
+            {
                 return Ok(Flow::Continue);
             }
         }
@@ -280,14 +285,14 @@ impl RowSink<'_, '_> {
             current.enter_partition(
                 projection,
                 &key,
-                static_row.map(RowRef::parse).transpose()?,
+                static_row.map(RowRef::parse).transpose().map_err(storage_error)?,
                 self.meter,
             )?;
             if !first.position.is_empty() {
                 current.load_row(
                     projection,
                     first.position,
-                    RowRef::parse(first.row)?,
+                    RowRef::parse(first.row).map_err(storage_error)?,
                     self.meter,
                 )?;
             }

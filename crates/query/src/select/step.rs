@@ -19,6 +19,7 @@ use helenus_platform::codec::Reader;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_platform::pool::ClientId;
+use helenus_replica::storage_error;
 use helenus_schema::decode_filter;
 use helenus_storage::model::{KeyspaceId, LogPosition};
 use helenus_storage::replica::ReplicaCommand;
@@ -222,7 +223,8 @@ impl Step {
         let consistency = Consistency::decode(request.consistency)?;
         let masks = request.is_masked.then(|| ColumnMasks::new(&plan.table, false).map(Arc::new));
         let values = request.terms.iter().map(|term| term.map(|value| value.to_vec())).collect();
-        let command = ReplicaCommand::decode(request.command, decode_filter)?.read;
+        let command =
+            ReplicaCommand::decode(request.command, decode_filter).map_err(storage_error)?.read;
         let query = Arc::new(AggregateQuery {
             plan,
             aggregates,

@@ -10,7 +10,7 @@ use cql_lite::wire::frame::HEADER_BYTES;
 use cql_lite::wire::{
     DetachedResponse, ProtocolVersion, QueryOptions, Response, ResultBody, Rows, decode_response,
 };
-use helenus_common::{ClusterId, HostId};
+use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::random::{Random, SeededRandom};
@@ -34,7 +34,7 @@ use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
-use helenus_replica::{Workers, WriteWaitQueue};
+use helenus_replica::{Workers, WriteWaitQueue, storage_error};
 use helenus_schema::system::rows as schema_rows;
 use helenus_schema::{Change, Schema, Table};
 
@@ -51,11 +51,17 @@ impl Applier for EngineApplier {
             match change {
                 Change::PutTable(table) if before.table_by_id(table.id).is_none() => {
                     let keyspace = after.keyspace(&table.keyspace).unwrap().id;
-                    self.0.create_table(table.id, keyspace, table.engine_options())?;
+                    self.0
+                        .create_table(table.id, keyspace, table.engine_options())
+                        .map_err(storage_error)?;
                 }
-                Change::PutTable(table) => self.0.alter_table(table.id, table.engine_options())?,
-                Change::DropTable { id, .. } => self.0.drop_table(*id)?,
-                Change::Truncate { table } => self.0.truncate(*table, truncated_at(*table))?,
+                Change::PutTable(table) => {
+                    self.0.alter_table(table.id, table.engine_options()).map_err(storage_error)?
+                }
+                Change::DropTable { id, .. } => self.0.drop_table(*id).map_err(storage_error)?,
+                Change::Truncate { table } => {
+                    self.0.truncate(*table, truncated_at(*table)).map_err(storage_error)?
+                }
                 _ => {}
             }
         }
@@ -204,7 +210,9 @@ impl TestNode {
         let services = Services {
             hash_pool,
             audit: None,
-            partitions: Arc::new(helenus_telemetry::PartitionSampler::new(shared_clock.clone())),
+            partitions: Arc::new(helenus_request_stats::PartitionSampler::new(
+                shared_clock.clone(),
+            )),
             metadata,
             coordinator: Arc::new(coordinator),
             replica,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_schema::{Keyspace, KeyspaceKind, Table, TableSource};
 use helenus_storage::model::Token;
 

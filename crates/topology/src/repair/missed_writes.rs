@@ -10,7 +10,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 
 use super::RepairService;
 use super::error::{RepairError, Result};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::placement::PlacedRange;
-use helenus_common::HostId;
 use helenus_common::task::Task;
+use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;

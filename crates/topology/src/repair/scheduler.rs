@@ -11,7 +11,7 @@ use std::time::Duration;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::replica_repairs::ReplicaRepairs;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;

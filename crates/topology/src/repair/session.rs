@@ -18,8 +18,8 @@ use futures_util::future::{join_all, try_join_all};
 use helenus_cluster::change::Change;
 use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
 use helenus_common::task::Task;
+use helenus_gossip::HostId;
 use helenus_storage::model::TableId;
 use parking_lot::Mutex;
 

@@ -11,8 +11,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_common::HostId;
 use helenus_common::encoding;
+use helenus_gossip::HostId;
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::disk::Disk;

@@ -22,8 +22,8 @@ mod sender;
 
 use std::sync::Arc;
 
-use helenus_common::HostId;
 use helenus_common::task::Task;
+use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_platform::pool::BlockingPool;
 use helenus_storage::TableSpan;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
-use helenus_common::HostId;
 use helenus_common::encoding;
 use helenus_common::task::Task;
+use helenus_gossip::HostId;
 use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;

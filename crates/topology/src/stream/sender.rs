@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;

@@ -9,7 +9,8 @@ use bytes::BytesMut;
 use cql_lite::wire::{ErrorBody, Opcode, Request, RequestBody, ResponseWriter, decode_request};
 use helenus_platform::budget::Budget;
 use helenus_platform::meter::WorkClass;
-use helenus_telemetry::{OperationType, RequestObservation, RequestTables, TraceParent};
+use helenus_request_stats::{RequestObservation, RequestTables};
+use helenus_telemetry::{OperationType, TraceParent};
 
 use super::Services;
 use super::deferred::{DeferredRequest, panic_error};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helenus_cluster::ring::{ReplicaMap, Ring, Strategy};
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_node::Node;
 use helenus_storage::sstable::murmur3_token;
 

@@ -11,7 +11,7 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::raft::Role as RaftRole;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_node::Node;
 use helenus_platform::random::Random;
 use helenus_storage::model::TableId;

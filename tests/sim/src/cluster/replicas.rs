@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_node::Node;
 use helenus_storage::model::{Entry, PartitionBound, PartitionKey, RowRef, counter};
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, Sink};

@@ -94,7 +94,7 @@ impl ClientTask {
                 let cql = format!(
                     r#"SELECT "cdc$id", c FROM sim.changes_cdc_log WHERE "cdc$stream_id" = {}
                        AND "cdc$segment" = {} AND "cdc$offset" >= {start} AND "cdc$offset" < {end}"#,
-                    helenus_common::HostId(stream),
+                    helenus_gossip::HostId(stream),
                     start / SEGMENT_OFFSETS,
                 );
                 let events = self.execute(&cql, quorum).await?;

@@ -10,7 +10,7 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::state::ClusterState;
-use helenus_common::HostId;
+use helenus_gossip::HostId;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use helenus_telemetry::LatencyHistogram;
 use parking_lot::{Mutex, RwLock};
 
-use crate::{LatencyHistogram, RequestTables};
+use crate::RequestTables;
 
 /// Number of entries that survive an eviction, besides those that prepared statements hold.
 const RETAINED_ENTRIES: usize = 900;

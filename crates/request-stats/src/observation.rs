@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::{Span, StatementStats};
+use helenus_telemetry::Span;
+
+use crate::StatementStats;
 
 /// The destinations of a request's outcome.
 ///

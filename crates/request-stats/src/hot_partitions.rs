@@ -11,9 +11,8 @@ use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 use helenus_storage::model::{PartitionKeyRef, PartitionLabel, TableId, Token};
+use helenus_telemetry::next_random;
 use parking_lot::Mutex;
-
-use crate::sampling::next_random;
 
 /// Counters per sketch. A partition with more than 2 / `COUNTERS_MAX` of the samples is retained.
 const COUNTERS_MAX: usize = 1024;

@@ -10,8 +10,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Cache};
 use helenus_platform::histogram::{BucketCounts, DecayedSnapshot, DecayingHistogram};
 use helenus_storage::model::TableId;
-
-use super::OperationType;
+use helenus_telemetry::OperationType;
 
 /// The tables that a request accesses.
 #[derive(Debug, Clone, Default)]
