@@ -33,6 +33,7 @@ def node(tmp_path_factory):
 
 
 @pytest.fixture(
+    scope="module",
     params=[(3, False), (4, False), (5, False), (3, "snappy"), (4, "lz4"), (4, "snappy"), (5, "lz4")],
     ids=["v3", "v4", "v5", "v3-snappy", "v4-lz4", "v4-snappy", "v5-lz4"],
 )

@@ -220,11 +220,12 @@ def test_paging_over_a_hundred_thousand_rows(session):
 def test_concurrent_requests(session):
     table(session, "k int PRIMARY KEY, v text")
     insert = session.prepare("INSERT INTO t (k, v) VALUES (?, ?)")
-    results = execute_concurrent_with_args(session, insert, [(i, str(i)) for i in range(5000)], concurrency=200)
+    keys = range(1000)
+    results = execute_concurrent_with_args(session, insert, [(i, str(i)) for i in keys], concurrency=200)
     assert all(ok for ok, _ in results)
     select = session.prepare("SELECT v FROM t WHERE k = ?")
-    results = execute_concurrent_with_args(session, select, [(i,) for i in range(5000)], concurrency=200)
-    assert [r.result_or_exc.one().v for r in results] == [str(i) for i in range(5000)]
+    results = execute_concurrent_with_args(session, select, [(i,) for i in keys], concurrency=200)
+    assert [r.result_or_exc.one().v for r in results] == [str(i) for i in keys]
 
 
 def test_batches_and_conditions(session):

@@ -20,8 +20,8 @@ cargo xtask bench NAME [ARGUMENT]...
 A step first runs the steps that it needs. Its output goes to target/xtask/STEP.log.
 JOBS=N sets the number of CI steps that run at once.";
 
-/// One for the Rust tests and one for the other suites. More would overload two cores.
-const CI_JOBS: usize = 2;
+/// The Rust tests and two other suites, which often wait. More would overload two cores.
+const CI_JOBS: usize = 3;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

@@ -94,7 +94,9 @@ impl<'a> RunningStep<'a> {
     fn start(step: &'a Step) -> io::Result<RunningStep<'a>> {
         let output = File::create(log_path(step))?;
         let mut shell = command("bash");
-        shell.args(["-euxo", "pipefail", "-c", &step.commands.join("\n")]);
+        // The log ends with the CPU time, which concurrent steps distort less than the duration.
+        let script = format!("trap times EXIT\n{}", step.commands.join("\n"));
+        shell.args(["-euxo", "pipefail", "-c", &script]);
         shell.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         Ok(RunningStep {
             step,

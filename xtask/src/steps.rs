@@ -24,15 +24,10 @@ pub(crate) const CI: &[Step] = &[
     },
     Step {
         name: "lints",
-        summary: "Clippy, also on each half of the driver",
+        summary: "Clippy",
         needs: &[],
         after: &["format"],
-        commands: &[
-            "cargo clippy --workspace --all-targets --locked -- -D warnings",
-            "driver='--package helenus-driver --no-default-features --locked'",
-            "cargo clippy $driver --features embedded -- -D warnings",
-            "cargo clippy $driver --features cluster -- -D warnings",
-        ],
+        commands: &["cargo clippy --workspace --all-targets --locked -- -D warnings"],
     },
     Step {
         name: "dependencies",
@@ -53,20 +48,10 @@ pub(crate) const CI: &[Step] = &[
         ],
     },
     Step {
-        name: "docs",
-        summary: "Links and warnings of the API documentation",
-        needs: &[],
-        after: &["lints"],
-        commands: &[
-            "export RUSTDOCFLAGS='-D warnings'",
-            "cargo doc --workspace --no-deps --document-private-items --locked",
-        ],
-    },
-    Step {
         name: "build",
         summary: "The binary and the tests, for all later steps",
         needs: &[],
-        after: &["docs"],
+        after: &["lints"],
         commands: &[
             // The container image needs a static binary.
             "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
@@ -158,6 +143,28 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
     },
+    // These hold the lock of the target directory, for which `cargo test` would wait.
+    Step {
+        name: "docs",
+        summary: "Links and warnings of the API documentation",
+        needs: &[],
+        after: &["s3", "privileged"],
+        commands: &[
+            "export RUSTDOCFLAGS='-D warnings'",
+            "cargo doc --workspace --no-deps --document-private-items --locked",
+        ],
+    },
+    Step {
+        name: "features",
+        summary: "Clippy on each half of the driver",
+        needs: &[],
+        after: &["docs"],
+        commands: &[
+            "driver='--package helenus-driver --no-default-features --locked'",
+            "cargo clippy $driver --features embedded -- -D warnings",
+            "cargo clippy $driver --features cluster -- -D warnings",
+        ],
+    },
 ];
 
 pub(crate) const EXTENDED: &[Step] = &[
@@ -211,7 +218,11 @@ pub(crate) const EXTENDED: &[Step] = &[
         summary: "Comparison with Cassandra on a fresh seed",
         needs: &["packages"],
         after: &[],
-        commands: &["tests/conformance/run differential --seed $(date +%s) --statements 10000"],
+        commands: &[
+            "differential=\"tests/conformance/run differential --seed $(date +%s)\"",
+            "$differential --statements 10000",
+            "NODES=3 $differential --module lwt --statements 3000",
+        ],
     },
     Step {
         name: "failover",
