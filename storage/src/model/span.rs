@@ -1,32 +1,13 @@
 //! Contiguous parts of a table in storage order: the unit of streaming, repair and restore.
-//!
-//! ```text
-//! span:   bound, bound
-//! bound:  u8: 0 MIN; 1 BEFORE, token; 2 AT_KEY, key; 3 AFTER_KEY, key; 4 AFTER, token; 5 MAX;
-//!         6 POSITION, key, varint length, position
-//! key:    token; varint length, bytes
-//! token:  i64, big-endian
-//! ```
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
 
-use helenus_platform::codec::{CodecError, Put, Reader};
 use minicbor::{Decode, Encode};
 
 use crate::error::{Error, Result};
 use crate::model::position::BOUND_BYTES_MAX;
-use crate::model::{
-    MAX_KEY_BYTES, PartitionBound, PartitionKey, PartitionKeyRef, PositionRange, Slice, Token,
-};
-
-const MIN: u8 = 0;
-const BEFORE: u8 = 1;
-const AT_KEY: u8 = 2;
-const AFTER_KEY: u8 = 3;
-const AFTER: u8 = 4;
-const MAX: u8 = 5;
-const POSITION: u8 = 6;
+use crate::model::{PartitionBound, PartitionKey, PartitionKeyRef, PositionRange, Slice, Token};
 
 /// A point in a table's storage order.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -72,53 +53,6 @@ impl SpanBound {
             SpanBound::Partition(bound) => bound.clone(),
             SpanBound::Position(key, _) => PartitionBound::AfterKey(key.clone()),
         }
-    }
-
-    /// Appends the encoded bound to `out`.
-    pub fn encode(&self, out: &mut impl Put) {
-        let (tag, token, key) = match self {
-            SpanBound::Partition(bound) => match bound {
-                PartitionBound::Min => (MIN, None, None),
-                PartitionBound::Before(token) => (BEFORE, Some(*token), None),
-                PartitionBound::AtKey(key) => (AT_KEY, Some(key.token), Some(&key.key)),
-                PartitionBound::AfterKey(key) => (AFTER_KEY, Some(key.token), Some(&key.key)),
-                PartitionBound::After(token) => (AFTER, Some(*token), None),
-                PartitionBound::Max => (MAX, None, None),
-            },
-            SpanBound::Position(key, _) => (POSITION, Some(key.token), Some(&key.key)),
-        };
-        out.put_u8(tag);
-        if let Some(token) = token {
-            out.put_i64_be(token.0);
-        }
-        if let Some(key) = key {
-            out.put_bytes_varint(key);
-        }
-        if let SpanBound::Position(_, position) = self {
-            out.put_bytes_varint(position);
-        }
-    }
-
-    /// Decodes a bound from untrusted input.
-    pub fn decode(reader: &mut Reader<'_>) -> Result<SpanBound, CodecError> {
-        let key = |reader: &mut Reader<'_>| {
-            let token = Token(reader.i64_be()?);
-            let key = Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?);
-            Ok::<_, CodecError>(PartitionKey { token, key })
-        };
-        Ok(match reader.u8()? {
-            MIN => PartitionBound::Min.into(),
-            BEFORE => PartitionBound::Before(Token(reader.i64_be()?)).into(),
-            AT_KEY => PartitionBound::AtKey(key(reader)?).into(),
-            AFTER_KEY => PartitionBound::AfterKey(key(reader)?).into(),
-            AFTER => PartitionBound::After(Token(reader.i64_be()?)).into(),
-            MAX => PartitionBound::Max.into(),
-            POSITION => {
-                let key = key(reader)?;
-                SpanBound::Position(key, Slice::copy(reader.bytes_varint(BOUND_BYTES_MAX)?))
-            }
-            _ => return Err(reader.error("unknown span bound kind")),
-        })
     }
 }
 
@@ -233,17 +167,6 @@ impl TableSpan {
         let end = end.unwrap_or_else(|| full.end.clone());
         Some(full.intersect(&PositionRange { start, end }))
     }
-
-    /// Appends the encoded span to `out`.
-    pub fn encode(&self, out: &mut impl Put) {
-        self.start.encode(out);
-        self.end.encode(out);
-    }
-
-    /// Decodes a span from untrusted input. The order of its bounds is not checked.
-    pub fn decode(reader: &mut Reader<'_>) -> Result<TableSpan, CodecError> {
-        Ok(TableSpan { start: SpanBound::decode(reader)?, end: SpanBound::decode(reader)? })
-    }
 }
 
 #[cfg(test)]
@@ -275,10 +198,9 @@ mod tests {
             for (other_index, other) in bounds().iter().enumerate() {
                 assert_eq!(bound.cmp(other), index.cmp(&other_index));
             }
-            let mut bytes = Vec::new();
-            bound.encode(&mut bytes);
-            assert_eq!(SpanBound::decode(&mut Reader::new(&bytes)).unwrap(), *bound);
-            assert!(SpanBound::decode(&mut Reader::new(&bytes[..bytes.len() - 1])).is_err());
+            let bytes = minicbor::to_vec(bound).unwrap();
+            assert_eq!(minicbor::decode::<SpanBound>(&bytes).unwrap(), *bound);
+            assert!(minicbor::decode::<SpanBound>(&bytes[..bytes.len() - 1]).is_err());
         }
     }
 
