@@ -40,7 +40,7 @@ use cross_dc::CrossDcSender;
 pub(super) use cross_dc::SlowForwarders;
 use plan::WritePlan;
 use response_handler::{
-    HandlerState, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
+    HandlerState, MUTATIONS_MAX, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
     WriteResponseHandler, encode_tag,
 };
 
@@ -374,6 +374,13 @@ impl Coordinator {
         options: WriteOptions,
         locks: &mut Option<PartitionGuard>,
     ) -> StartResult {
+        if records.len() > MUTATIONS_MAX {
+            let message = format!(
+                "The batch writes {} partitions, the maximum is {MUTATIONS_MAX}: split it",
+                records.len()
+            );
+            return Err(Error::invalid(message).into());
+        }
         let state = self.metadata.state();
         if options.paxos_ballot.is_none() {
             self.check_capture_size(&state, records, 0)?;
@@ -594,7 +601,7 @@ impl Coordinator {
             created_micros: options.created_micros.unwrap_or_else(|| self.clock.wall_micros()),
             hints: peers.hints.clone(),
             reads: peers.reads.clone(),
-            state: Mutex::new(HandlerState { mutations, waker: None }),
+            state: Mutex::new(HandlerState { first_unsatisfied: 0, mutations, waker: None }),
         });
         self.hint_down_replicas(&handler, &replica_sets);
         self.send(peers, &handler, options);
@@ -720,7 +727,7 @@ impl Coordinator {
                     continue;
                 };
                 let request = request.clone();
-                let Some(tag) = encode_tag(index, node_index) else { continue };
+                let tag = encode_tag(index, node_index);
                 let mut callback = Callback::new(handler.clone(), tag);
                 callback.defer_flush = options.deferred;
                 let result = internode.call_with(&node.target, request, deadline, trace, callback);

@@ -122,14 +122,13 @@ impl CrossDcSender<'_> {
         };
         let forwarded_replicas = group.iter().filter(|node_index| **node_index != forwarder);
         let to_forward_target = |node_index: &NodeIndex| {
-            Some((placement.node(*node_index)?.target, encode_tag(index, *node_index)?))
+            Some((placement.node(*node_index)?.target, encode_tag(index, *node_index)))
         };
         let nodes: Vec<_> = forwarded_replicas.filter_map(to_forward_target).collect();
-        let Some(forwarder_tag) =
-            encode_tag(index, forwarder).filter(|_| nodes.len() + 1 == group.len())
-        else {
+        if nodes.len() + 1 != group.len() {
             return false;
-        };
+        }
+        let forwarder_tag = encode_tag(index, forwarder);
         let forward_timeout = self.deadline.saturating_sub(self.now) / FORWARD_TIMEOUT_DIVISOR;
         let callback = Arc::new(ForwardedWriteHandler {
             handler: self.handler.clone(),

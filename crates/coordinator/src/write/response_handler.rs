@@ -91,8 +91,24 @@ pub(super) struct WriteResponseHandler {
 }
 
 pub(super) struct HandlerState {
+    /// The mutations before this index are satisfied.
+    pub(super) first_unsatisfied: usize,
     pub(super) mutations: PerMutation<MutationState>,
     pub(super) waker: Option<Waker>,
+}
+
+impl HandlerState {
+    /// Returns the mutations from the first unsatisfied one on. Checking all of them after each
+    /// response would take quadratic time in a large batch.
+    fn skip_satisfied(&mut self) -> &[MutationState] {
+        for mutation in &self.mutations[self.first_unsatisfied..] {
+            if mutation.status != MutationStatus::Satisfied {
+                break;
+            }
+            self.first_unsatisfied += 1;
+        }
+        &self.mutations[self.first_unsatisfied..]
+    }
 }
 
 /// Outcome of a replicated write.
@@ -230,7 +246,7 @@ impl ResponseCallback for WriteResponseHandler {
             return;
         };
         self.record_response(mutation, node_index, response);
-        let is_decided = self.outcome(&state.mutations).is_some();
+        let is_decided = self.outcome(state.skip_satisfied()).is_some();
         let waker = state.waker.take_if(|_| is_decided);
         drop(state);
         if let Some(waker) = waker {
@@ -244,11 +260,13 @@ pub(super) fn to_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-/// Packs a mutation index and a node index into a tag. Both fit in 16 bits: a request has at most
-/// 65,535 statements, and a cluster has fewer members.
-pub(super) fn encode_tag(mutation_index: usize, node_index: NodeIndex) -> Option<u32> {
-    let mutation_index = u16::try_from(mutation_index).ok()?;
-    Some(u32::from(mutation_index) << 16 | u32::from(node_index))
+/// Maximum number of partitions in one write. A tag has 16 bits for the mutation's index.
+pub(super) const MUTATIONS_MAX: usize = 65_535;
+
+/// Packs a mutation index and a node index into a tag.
+pub(super) fn encode_tag(mutation_index: usize, node_index: NodeIndex) -> u32 {
+    debug_assert!(mutation_index < MUTATIONS_MAX, "larger writes are rejected");
+    (mutation_index as u32) << 16 | u32::from(node_index)
 }
 
 pub(super) fn decode_tag(tag: u32) -> (usize, NodeIndex) {

@@ -293,6 +293,25 @@ fn single_node_data_center_uses_local_batchlog() {
     assert_eq!(rows_on(&cluster, 0), 2);
 }
 
+#[test]
+fn batch_of_too_many_partitions_writes_nothing() {
+    let cluster = SimCluster::new(1, 2)
+        .configure(|_, config| {
+            config.set("guardrails.batch_size_fail_threshold", "64MiB").unwrap();
+            config.set("commit_log.segment_size", "16MiB").unwrap();
+        })
+        .start_all();
+    cluster.create_keyspace("k", 2);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int)");
+    let keys: Vec<String> = (0..65_535).map(|key| key.to_string()).collect();
+    let update = format!("UPDATE k.t SET v = 1 WHERE a IN ({})", keys.join(","));
+    let cql =
+        format!("BEGIN UNLOGGED BATCH {update}; INSERT INTO k.t (a) VALUES (-1); APPLY BATCH");
+    let error = cluster.execute(0, &cql, Consistency::One).unwrap_err();
+    assert!(error.message.contains("writes 65536 partitions"), "{error:?}");
+    assert_eq!(rows_on(&cluster, 0), 0);
+}
+
 /// As on a single node, the tombstone count is reset for each page of an aggregate.
 #[test]
 fn replicated_aggregate_counts_tombstones_per_page() {
