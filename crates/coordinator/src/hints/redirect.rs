@@ -47,7 +47,8 @@ pub(super) fn redirect_targets(
 /// A hint and its current replicas.
 pub(super) type RedirectedHint = (Hint, Vec<ReplicaNode>);
 
-/// A value that changes whenever any range's replicas may have changed.
+/// A value that changes whenever any range's replicas may have changed: the epochs of the last
+/// changes to the ring and to ownership, and whether an ownership transition is in progress.
 pub(super) type OwnershipVersion = (u64, u64, bool);
 
 pub(super) fn ownership_version(state: &ClusterState) -> OwnershipVersion {
@@ -69,8 +70,9 @@ pub(super) async fn redirect_hints(
         }
     }
     for _ in redirected {
-        batch
-            .respond(0, if result.is_ok() { Ok(Bytes::new()) } else { Err(RequestError::Timeout) });
+        // The batch expects one response per hint, and is retried after a transient error.
+        let response = if result.is_ok() { Ok(Bytes::new()) } else { Err(RequestError::Timeout) };
+        batch.respond(0, response);
     }
 }
 

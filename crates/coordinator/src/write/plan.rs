@@ -33,6 +33,8 @@ impl WritePlan {
 }
 
 impl Coordinator {
+    /// Selects the replicas of `record`. With `skips_previous_replicas`, which Paxos repair sets,
+    /// it plans as if the current ownership transition had ended.
     pub(super) fn plan_write(
         &self,
         state: &Arc<ClusterState>,
