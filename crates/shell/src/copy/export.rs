@@ -11,6 +11,7 @@ use cql_lite::types::text::json::to_json_with_nan;
 use cql_lite::wire::{QueryOptions, Rows};
 use helenus_cli::Progress;
 use helenus_client::{Pool, PoolError, RangeScanner, TokenRange};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
@@ -215,7 +216,7 @@ async fn next_page(
     plan: &ExportPlan,
     scanner: &mut RangeScanner<'_>,
 ) -> Result<Option<Rows>, ShellError> {
-    let mut attempt = 1;
+    let mut backoff = Backoff::default();
     loop {
         let failure: ShellError = match scanner.next_page(&plan.pool, plan.page_options).await {
             Ok(page) => return Ok(page),
@@ -223,10 +224,11 @@ async fn next_page(
             Err(error) => error.into(),
         };
         let is_permanent = matches!(&failure, ShellError::Server(error) if is_client_error(error));
-        if is_permanent || attempt >= plan.options.attempts_max {
+        let delay = backoff.next_delay();
+        if is_permanent || backoff.failures() >= plan.options.attempts_max {
             return Err(failure);
         }
-        attempt += 1;
+        plan.pool.runtime().sleep(delay).await;
     }
 }
 

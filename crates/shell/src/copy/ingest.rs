@@ -13,6 +13,7 @@ use cql_lite::wire::{
 };
 use helenus_client::{Connection, Pool, execute_request};
 use helenus_common::text::strip_byte_order_mark;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::Receiver;
 use parking_lot::Mutex;
 
@@ -159,6 +160,8 @@ struct Worker<'a> {
     connection: Connection,
     prepared: Prepared,
     in_flight: HashMap<i16, InFlight>,
+    /// Requests that failed with a transient error and await their next attempt.
+    retries: Vec<InFlight>,
     fields: Vec<Field>,
 }
 
@@ -172,7 +175,16 @@ impl<'a> Worker<'a> {
         let prepared = connection.prepare(&plan.statement).await?;
         let in_flight = HashMap::new();
         let fields = Vec::new();
-        Ok(Worker { plan, pool, stats, connection, prepared, in_flight, fields })
+        Ok(Worker {
+            plan,
+            pool,
+            stats,
+            connection,
+            prepared,
+            in_flight,
+            retries: Vec::new(),
+            fields,
+        })
     }
 
     /// Parses the records of a chunk and sends their rows.
@@ -391,8 +403,27 @@ impl<'a> Worker<'a> {
         Ok(self.connection.queue(&Request::Batch(batch), false))
     }
 
-    /// Processes responses until at most `limit` requests are in flight.
+    /// Completes requests until at most `limit` are in flight.
+    ///
+    /// Failed requests are retried alone and after a pause. Behind a full pipeline of new rows, an
+    /// overloaded server would reject them again.
     async fn drain_to(&mut self, limit: usize) -> Result<(), ShellError> {
+        self.receive_responses(limit).await?;
+        let mut backoff = Backoff::default();
+        while !self.retries.is_empty() {
+            self.receive_responses(0).await?;
+            self.pool.runtime().sleep(backoff.next_delay()).await;
+            for request in std::mem::take(&mut self.retries) {
+                let stream = self.encode(&request)?;
+                self.in_flight.insert(stream, request);
+            }
+            self.receive_responses(0).await?;
+        }
+        Ok(())
+    }
+
+    /// Processes responses until at most `limit` requests are in flight.
+    async fn receive_responses(&mut self, limit: usize) -> Result<(), ShellError> {
         self.connection.flush().await?;
         while self.in_flight.len() > limit {
             let timeout = self.plan.options.page_timeout.max(std::time::Duration::from_secs(60));
@@ -415,17 +446,14 @@ impl<'a> Worker<'a> {
                         }
                         self.connection.flush().await?;
                     } else if retryable && request.attempts < self.plan.options.attempts_max {
-                        let request = InFlight { attempts: request.attempts + 1, ..request };
-                        let stream = self.encode(&request)?;
-                        self.in_flight.insert(stream, request);
-                        self.connection.flush().await?;
+                        self.retries.push(InFlight { attempts: request.attempts + 1, ..request });
                     } else {
                         self.record_rejection(&request, &error)?;
                     }
                 }
-                _ => drop(
-                    self.stats.inserted.fetch_add(request.rows.len() as u64, Ordering::Relaxed),
-                ),
+                _ => {
+                    self.stats.inserted.fetch_add(request.rows.len() as u64, Ordering::Relaxed);
+                }
             }
         }
         Ok(())
@@ -452,7 +480,7 @@ impl Drop for Worker<'_> {
     /// Records the in-flight rows as failed so that they reach the error file. Their outcome is
     /// unknown, but an INSERT is safe to repeat.
     fn drop(&mut self) {
-        for request in self.in_flight.values() {
+        for request in self.in_flight.values().chain(&self.retries) {
             for row in &request.rows {
                 self.stats.record_failure(&request.chunk, &row.record, RowError::Unacknowledged);
             }
