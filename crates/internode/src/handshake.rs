@@ -331,16 +331,14 @@ pub(super) fn validate_hello(
 ) -> Result<Welcome, Rejection> {
     let peer_versions = hello.versions;
     let Some(version) = SUPPORTED_VERSIONS.highest_common(peer_versions) else {
-        let (older, newer) = if peer_versions.lowest > SUPPORTED_VERSIONS.highest {
-            ("this node", "the peer")
-        } else {
-            ("the peer", "this node")
-        };
+        // Both nodes log this text, so it names them by their part in the connection.
+        let is_peer_newer = peer_versions.lowest > SUPPORTED_VERSIONS.highest;
+        let older = if is_peer_newer { "accepting" } else { "connecting" };
         return Err(Rejection::new(
             RejectReason::VersionMismatch,
             format!(
-                "peer supports internode protocol versions {} to {}, this node {} to {}: \
-                 {newer} is too many releases ahead; upgrade {older} first",
+                "the connecting node supports internode protocol versions {} to {}, the accepting \
+                 node {} to {}: upgrade the {older} node first",
                 peer_versions.lowest,
                 peer_versions.highest,
                 SUPPORTED_VERSIONS.lowest,
@@ -582,11 +580,15 @@ mod tests {
         let newer = Hello { versions: versions(3, 4), ..hello(2, None) };
         let rejection = validate_hello(&identity(1, None), 7, true, &newer).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
-        assert!(rejection.text.contains("3 to 4") && rejection.text.contains("upgrade this node"));
+        assert!(
+            rejection.text.contains("3 to 4") && rejection.text.contains("upgrade the accepting")
+        );
         let older = Hello { versions: versions(1, 1), ..hello(2, None) };
         let rejection = validate_hello(&identity(1, None), 7, true, &older).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
-        assert!(rejection.text.contains("1 to 1") && rejection.text.contains("upgrade the peer"));
+        assert!(
+            rejection.text.contains("1 to 1") && rejection.text.contains("upgrade the connecting")
+        );
     }
 
     #[test]
