@@ -91,24 +91,10 @@ pub(super) struct WriteResponseHandler {
 }
 
 pub(super) struct HandlerState {
-    /// The mutations before this index are satisfied.
+    /// The mutations before this index are satisfied, by replicas or by a hint.
     pub(super) first_unsatisfied: usize,
     pub(super) mutations: PerMutation<MutationState>,
     pub(super) waker: Option<Waker>,
-}
-
-impl HandlerState {
-    /// Returns the mutations from the first unsatisfied one on. Checking all of them after each
-    /// response would take quadratic time in a large batch.
-    fn skip_satisfied(&mut self) -> &[MutationState] {
-        for mutation in &self.mutations[self.first_unsatisfied..] {
-            if mutation.status != MutationStatus::Satisfied {
-                break;
-            }
-            self.first_unsatisfied += 1;
-        }
-        &self.mutations[self.first_unsatisfied..]
-    }
 }
 
 /// Outcome of a replicated write.
@@ -148,6 +134,21 @@ impl WriteResponseHandler {
             }
         }
         Some(if is_hinted { ReplicationOutcome::Hinted } else { ReplicationOutcome::Satisfied })
+    }
+
+    /// Returns whether the write has an outcome. It resumes where the last call stopped, because
+    /// checking every mutation after each response would take quadratic time.
+    fn is_decided(&self, state: &mut HandlerState) -> bool {
+        while let Some(mutation) = state.mutations.get(state.first_unsatisfied) {
+            match self.outcome(std::slice::from_ref(mutation)) {
+                None => return false,
+                Some(ReplicationOutcome::StalePlan | ReplicationOutcome::Failed(_)) => return true,
+                Some(ReplicationOutcome::Satisfied | ReplicationOutcome::Hinted) => {
+                    state.first_unsatisfied += 1;
+                }
+            }
+        }
+        true
     }
 
     fn mutation_response_counts(&self, mutation: &MutationState) -> ResponseCounts {
@@ -246,7 +247,7 @@ impl ResponseCallback for WriteResponseHandler {
             return;
         };
         self.record_response(mutation, node_index, response);
-        let is_decided = self.outcome(state.skip_satisfied()).is_some();
+        let is_decided = self.is_decided(&mut state);
         let waker = state.waker.take_if(|_| is_decided);
         drop(state);
         if let Some(waker) = waker {
