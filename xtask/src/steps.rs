@@ -143,26 +143,18 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
     },
-    // These hold the lock of the target directory, for which `cargo test` would wait.
+    // This holds the lock of the target directory, for which `cargo test` would wait.
     Step {
-        name: "docs",
-        summary: "Links and warnings of the API documentation",
+        name: "embedded",
+        summary: "The embedded driver alone, and its documentation",
         needs: &[],
         after: &["s3", "privileged"],
         commands: &[
-            "export RUSTDOCFLAGS='-D warnings'",
-            "cargo doc --workspace --no-deps --document-private-items --locked",
-        ],
-    },
-    Step {
-        name: "features",
-        summary: "Clippy on each half of the driver",
-        needs: &[],
-        after: &["docs"],
-        commands: &[
-            "driver='--package helenus-driver --no-default-features --locked'",
-            "cargo clippy $driver --features embedded -- -D warnings",
-            "cargo clippy $driver --features cluster -- -D warnings",
+            "driver='--package helenus-driver --no-default-features --features embedded --locked'",
+            "cargo check $driver",
+            // Links to the other half cannot resolve. The extended tier checks them.
+            "export RUSTDOCFLAGS='-D warnings -A rustdoc::broken_intra_doc_links'",
+            "cargo doc $driver --no-deps",
         ],
     },
 ];
@@ -188,6 +180,27 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &[],
         after: &[],
         commands: &["tests/tools/cargo-deny --locked check advisories"],
+    },
+    Step {
+        name: "docs",
+        summary: "Links and warnings of the API documentation",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "export RUSTDOCFLAGS='-D warnings'",
+            "cargo doc --workspace --no-deps --document-private-items --locked",
+        ],
+    },
+    Step {
+        name: "features",
+        summary: "Clippy on each half of the driver",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "driver='--package helenus-driver --no-default-features --locked'",
+            "cargo clippy $driver --features embedded -- -D warnings",
+            "cargo clippy $driver --features cluster -- -D warnings",
+        ],
     },
     Step {
         name: "seeds",
