@@ -137,7 +137,7 @@ impl Inner {
     fn may_run(&self, state: &mut State, task: u64, now: Duration) -> bool {
         let Some(entry) = state.tasks.get_mut(&task) else { return false };
         let Some(group) = state.groups.get_mut(&entry.group) else { return true };
-        if group.is_paused {
+        if group.is_paused || group.are_workers_stalled && entry.is_worker {
             group.parked.insert(task);
             return false;
         }

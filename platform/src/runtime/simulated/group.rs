@@ -21,7 +21,8 @@ pub(super) struct Group {
     /// Incremented on every kill. Handles from earlier generations can no longer spawn tasks.
     generation: u64,
     pub(super) is_paused: bool,
-    /// Tasks that became ready while the group was paused.
+    pub(super) are_workers_stalled: bool,
+    /// Tasks that became ready while the group was paused, or its workers stalled.
     pub(super) parked: BTreeSet<u64>,
     /// Maximum delay before each poll of a worker; zero disables it.
     pub(super) worker_delay_max: Duration,
@@ -116,6 +117,19 @@ impl SimGroup {
             }
             None => return,
         };
+        for task in parked {
+            self.inner.ready.push(task);
+        }
+    }
+
+    /// Suspends or resumes the group's workers, simulating a disk that does not respond.
+    pub fn stall_workers(&self, is_stalled: bool) {
+        let mut state = self.inner.lock();
+        let Some(group) = state.groups.get_mut(&self.id) else { return };
+        group.are_workers_stalled = is_stalled;
+        let parked = std::mem::take(&mut group.parked);
+        drop(state);
+        // Tasks that still may not run are parked again.
         for task in parked {
             self.inner.ready.push(task);
         }
