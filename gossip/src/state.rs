@@ -53,6 +53,8 @@ impl StateKey {
     /// The metadata epoch that peers must have applied to serve this node's requests: u64,
     /// big-endian.
     pub const REQUIRED_EPOCH: StateKey = StateKey(11);
+    /// The faults that the node has diagnosed in itself, one bit each: u64, big-endian.
+    pub const CONDITIONS: StateKey = StateKey(12);
 }
 
 impl fmt::Debug for StateKey {
@@ -69,6 +71,7 @@ impl fmt::Debug for StateKey {
             StateKey::RELEASE_VERSION => "release version",
             StateKey::SHUTDOWN => "shutdown",
             StateKey::REQUIRED_EPOCH => "required epoch",
+            StateKey::CONDITIONS => "conditions",
             StateKey(other) => return write!(f, "key {other}"),
         };
         f.write_str(name)

@@ -37,6 +37,8 @@ pub struct EndpointView {
     pub required_epoch: Option<u64>,
     /// The highest feature level supported.
     pub feature_level: Option<u64>,
+    /// The bits of [`StateKey::CONDITIONS`]; 0 if it is unset.
+    pub conditions: u64,
     /// All application states, including unknown keys, in ascending version order.
     pub values: Vec<VersionedValue>,
 }
@@ -64,6 +66,7 @@ impl EndpointView {
             metadata_epoch: number(StateKey::METADATA_EPOCH),
             required_epoch: number(StateKey::REQUIRED_EPOCH),
             feature_level: number(StateKey::FEATURE_LEVEL),
+            conditions: number(StateKey::CONDITIONS).unwrap_or(0),
             values: entries.iter().cloned().collect(),
         }
     }

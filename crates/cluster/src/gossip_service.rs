@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
+use helenus_common::health::Conditions;
 use helenus_gossip::{
     ClusterId, Config, Counters, Event, Generation, GossipView, Gossiper, HeartbeatStatus, HostId,
     LocalNode, ShadowReport, StateKey, Status, Value,
@@ -156,6 +157,10 @@ struct GossipLiveness(Arc<Shared>);
 impl Liveness for GossipLiveness {
     fn is_up(&self, host_id: &HostId) -> bool {
         *host_id == self.0.local_id || self.0.view.load().get(*host_id).is_some_and(|node| node.up)
+    }
+
+    fn conditions(&self, host_id: &HostId) -> Conditions {
+        Conditions(self.0.view.load().get(*host_id).map_or(0, |node| node.conditions))
     }
 
     fn changed(&self) -> Option<&Signal> {
@@ -472,6 +477,9 @@ impl GossipTask {
                 drop(reply.try_send(self.announce(announcement)))
             }
             Input::GossipWith(peers) => {
+                if self.is_announced {
+                    self.apply_pending_states();
+                }
                 let now = self.now();
                 self.machine.gossip_with(now, &peers);
             }

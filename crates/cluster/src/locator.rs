@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use helenus_common::error::{Error, Result};
+use helenus_common::health::Conditions;
 use helenus_gossip::HostId;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::KeyspaceId;
@@ -45,6 +46,12 @@ impl ReplicaLocator {
     #[inline]
     pub fn is_member_up(&self, host: &HostId) -> bool {
         *host == self.local_host || self.liveness.as_ref().is_some_and(|l| l.is_up(host))
+    }
+
+    /// Returns the conditions that `host` has reported; see [`Liveness::conditions`].
+    #[inline]
+    pub fn conditions(&self, host: &HostId) -> Conditions {
+        self.liveness.as_ref().map(|liveness| liveness.conditions(host)).unwrap_or_default()
     }
 
     /// Returns a signal that is notified when a peer may have gone up or down, if there is one.

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use helenus_common::encoding::{self, EncodeResult};
+use helenus_common::health::Conditions;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use helenus_platform::runtime::BoxFuture;
@@ -72,6 +73,12 @@ impl MetadataTransport for NoTransport {
 pub trait Liveness: Send + Sync {
     /// Returns whether the member is up, in which case schema changes wait for it.
     fn is_up(&self, host_id: &HostId) -> bool;
+
+    /// Returns the conditions that the member has reported. They may be outdated, so they decide
+    /// which members to prefer, but never whether a quorum exists.
+    fn conditions(&self, _host_id: &HostId) -> Conditions {
+        Conditions::default()
+    }
 
     /// Returns a signal that is notified after a member goes up or down, or `None` if that never
     /// happens. Spurious notifications are possible.

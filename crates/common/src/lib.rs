@@ -6,6 +6,7 @@ pub mod encoding;
 pub mod error;
 #[cfg(feature = "fault-injection")]
 pub mod fault_injection;
+pub mod health;
 pub mod identity;
 pub mod suggest;
 pub mod task;

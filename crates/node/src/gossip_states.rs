@@ -2,6 +2,7 @@
 //! `system_views.gossip_info`.
 
 use cql_lite::types::text::{hex, print_uuid};
+use helenus_common::health::Conditions;
 use helenus_gossip::state::{Status, decode_address, decode_u64};
 use helenus_gossip::{EndpointView, StateKey, VersionedValue};
 
@@ -67,6 +68,9 @@ pub fn application_states(node: &EndpointView, state: &ClusterState) -> Vec<Appl
             }
             StateKey::FEATURE_LEVEL => {
                 add("FEATURE_LEVEL", format_number(value, |level| level.to_string()))
+            }
+            StateKey::CONDITIONS => {
+                add("CONDITIONS", Conditions(node.conditions).names().join(","))
             }
             StateKey::SHUTDOWN => add("STOPPING", "true".to_owned()),
             StateKey::DATA_CENTER | StateKey::RACK | StateKey::RELEASE_VERSION => {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::metadata::Metadata;
+use helenus_common::health::Health;
 use helenus_common::task::TaskRegistry;
 use helenus_coordinator::{LocalCounterId, TimestampGenerator};
 use helenus_platform::clock::Clock;
@@ -42,6 +43,8 @@ pub struct LocalStore {
     pub engine: Engine,
     /// The cluster metadata service.
     pub metadata: Arc<Metadata>,
+    /// The faults that the node has diagnosed in itself.
+    pub health: Arc<Health>,
     /// The node's persistent identity.
     pub identity: Arc<IdentityFile>,
     /// The id of this node's counter shards. Its generation is stored in the identity.
@@ -152,6 +155,7 @@ impl LocalStore {
         Ok(Arc::new(LocalStore {
             engine,
             metadata,
+            health: Arc::default(),
             identity,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             timestamps: Arc::new(TimestampGenerator::new(platform.clock.clone(), previous_ceiling)),

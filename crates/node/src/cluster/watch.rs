@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
+use helenus_common::health::Conditions;
 use helenus_gossip::StateKey;
 use helenus_gossip::state::encode_u64;
 use helenus_platform::runtime::Supervisor;
@@ -13,6 +14,7 @@ use helenus_platform::signal::any_notified;
 use helenus_transport::EventHub;
 
 use super::addresses::Seeds;
+use super::membership::peer_addresses;
 use super::topology_events::NotifiedState;
 use super::{Membership, Messaging, fencing};
 use crate::config::Config;
@@ -67,8 +69,17 @@ impl ClusterWatcher {
         let mut next_load_publish = Duration::ZERO;
         let mut notified_state = NotifiedState::default();
         let mut previous: Option<Arc<ClusterState>> = None;
+        let health = &self.store.health;
+        let mut published_conditions = Conditions::default();
         loop {
-            let changed = any_notified([metadata.signal(), gossip.changed()]);
+            let changed = any_notified([metadata.signal(), gossip.changed(), health.changed()]);
+            let conditions = health.conditions();
+            if conditions != published_conditions {
+                published_conditions = conditions;
+                gossip.set_state(StateKey::CONDITIONS, encode_u64(conditions.0));
+                // Regular rounds would take seconds to reach every coordinator.
+                gossip.gossip_with(peer_addresses(metadata));
+            }
             let state = metadata.state();
             if previous.as_ref().is_none_or(|previous| previous.epoch != state.epoch) {
                 if let Some(previous) = previous.replace(state.clone()) {
