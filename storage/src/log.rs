@@ -60,6 +60,7 @@ pub struct CommitLog {
     record_bytes_max: usize,
     clock: Arc<dyn Clock>,
     store: SegmentStore,
+    recovered_end: LogPosition,
 
     // Internally synchronized.
     written: AtomicU64,
@@ -159,6 +160,7 @@ impl CommitLog {
             record_bytes_max: options.record_bytes_max(),
             clock,
             store,
+            recovered_end: LogPosition(recovered.end),
             written: AtomicU64::new(position),
             durable: AtomicU64::new(position),
             sync_requested: AtomicU64::new(0),
@@ -272,6 +274,12 @@ impl CommitLog {
     #[must_use]
     pub fn durable(&self) -> LogPosition {
         LogPosition(self.durable.load(Ordering::SeqCst))
+    }
+
+    /// Returns the position at which recovery found the end of the previous run's log.
+    #[must_use]
+    pub fn recovered_end(&self) -> LogPosition {
+        self.recovered_end
     }
 
     /// Returns the watermark that responses wait for in this log's durability mode.

@@ -467,6 +467,12 @@ impl Engine {
         self.inner.log.request_sync(position);
     }
 
+    /// Returns the log position at which the previous run ended. It is at least that run's
+    /// [`Engine::durable_position`], unless synced data was lost or replaced by an older copy.
+    pub fn recovered_position(&self) -> LogPosition {
+        self.inner.log.recovered_end()
+    }
+
     /// Returns the log position up to which writes survive a power loss.
     pub fn durable_position(&self) -> LogPosition {
         self.inner.log.durable()

@@ -49,6 +49,8 @@ pub(crate) struct RecoveredLog {
     pub(crate) retained: Vec<RetainedSegment>,
     /// Corruption that the options allowed recovery to skip.
     pub(crate) skipped_errors: Vec<Error>,
+    /// The position at which the log of the previous run ends.
+    pub(crate) end: u64,
 }
 
 struct ScannedSegment {
@@ -62,6 +64,7 @@ struct RecoveryPlan {
     dropped: Vec<Arc<Segment>>,
     /// The unsealed segment and its end position.
     torn: Option<(Arc<Segment>, u64)>,
+    end: u64,
 }
 
 /// Finds the end of the log and creates a new segment after it.
@@ -120,7 +123,8 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
     if let Some((segment, end)) = &plan.torn {
         seal(segment, *end)?;
     }
-    Ok(RecoveredLog { active, retained: plan.retained, skipped_errors })
+    let end = plan.end.max(options.min_position.0);
+    Ok(RecoveredLog { active, retained: plan.retained, skipped_errors, end })
 }
 
 /// Returns an error for each predecessor segment that is missing but was not recycled.
@@ -149,7 +153,7 @@ fn plan_recovery(
     skip_corrupt: bool,
     skipped_errors: &mut Vec<Error>,
 ) -> Result<RecoveryPlan> {
-    let mut plan = RecoveryPlan { retained: Vec::new(), dropped: Vec::new(), torn: None };
+    let mut plan = RecoveryPlan { retained: Vec::new(), dropped: Vec::new(), torn: None, end: 0 };
     let mut found_end = false;
     let mut bytes = Vec::new();
     for ScannedSegment { segment, chain } in scanned {
@@ -164,6 +168,7 @@ fn plan_recovery(
             }
             // Replay resynchronizes at the next intact group.
             skipped_errors.push(error);
+            plan.end = segment.limit();
             plan.retained.push(RetainedSegment { end: segment.limit(), segment });
             continue;
         }
@@ -176,6 +181,7 @@ fn plan_recovery(
                 end = torn_position;
             }
         }
+        plan.end = end;
         if !chain.sealed || found_end {
             found_end = true;
             read_segment(&segment, &mut bytes)?;
