@@ -1,7 +1,7 @@
 //! Membership as seen in handshakes: which hosts are fenced, where hosts were last seen, and what
 //! peers report about this node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -34,6 +34,7 @@ pub struct Admission {
     epoch: AtomicU64,
     fenced: Mutex<BTreeMap<HostId, Rejection>>,
     last_addresses: Mutex<BTreeMap<HostId, SocketAddr>>,
+    lost_addresses: Mutex<BTreeSet<SocketAddr>>,
     local_fence: OnceLock<Rejection>,
     address_claim: OnceLock<AddressClaim>,
     changed: Signal,
@@ -63,6 +64,16 @@ impl Admission {
     /// Returns the signal that is notified when this node is fenced or its address is claimed.
     pub fn changed(&self) -> &Signal {
         &self.changed
+    }
+
+    /// Sets the addresses of the members that were declared lost. They may still operate as the old
+    /// cluster, so their rejections do not fence this node.
+    pub fn set_lost_addresses(&self, addresses: BTreeSet<SocketAddr>) {
+        *self.lost_addresses.lock() = addresses;
+    }
+
+    pub(super) fn epoch(&self) -> u64 {
+        self.epoch.load(Ordering::Relaxed)
     }
 
     pub(super) fn cluster_name_crc(&self) -> u32 {
@@ -108,11 +119,14 @@ impl Admission {
     }
 
     /// Records a peer's rejection of an outbound connection.
-    pub(super) fn observe_rejection(&self, rejection: &Rejection) {
+    pub(super) fn observe_rejection(&self, peer: SocketAddr, rejection: &Rejection) {
+        if self.lost_addresses.lock().contains(&peer) {
+            return;
+        }
         let is_fenced = match rejection.reason {
             Some(RejectReason::Left) => true,
             // A lagging peer may not know yet that the fence was lifted.
-            Some(RejectReason::Fenced) => rejection.epoch >= self.epoch.load(Ordering::Relaxed),
+            Some(RejectReason::Fenced) => rejection.epoch >= self.epoch(),
             _ => false,
         };
         if is_fenced && self.local_fence.set(rejection.clone()).is_ok() {

@@ -103,12 +103,14 @@ impl FrameWriter {
         &mut self.bytes
     }
 
+    /// Returns the size of the messages in the open frame.
+    pub(super) fn open_body_len(&self) -> usize {
+        self.open_frame.map_or(0, |open_frame| self.bytes.len() - open_frame - FRAME_HEADER_BYTES)
+    }
+
     /// Completes the message, closing the frame if it is full.
     pub(super) fn end(&mut self) {
-        let body_len = self
-            .open_frame
-            .map_or(0, |open_frame| self.bytes.len() - open_frame - FRAME_HEADER_BYTES);
-        if body_len >= FRAME_BYTES_TARGET {
+        if self.open_body_len() >= FRAME_BYTES_TARGET {
             self.finish();
         }
     }

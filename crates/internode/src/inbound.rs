@@ -32,6 +32,7 @@ use super::fragment;
 use super::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
 use super::handler::{HandlerOutcome, IncomingMessage, MessageHandler, Response, ResponseWriter};
 use super::message::{Message, MessageHeader, MessageReader, RESPONSE_HEADER_BYTES, put_failure};
+use super::progress::ProgressExchange;
 use super::registry::{InboundState, Registration};
 use super::request::Request;
 use super::rpc::{Payload, Pong};
@@ -77,6 +78,7 @@ pub(super) struct InboundConnection {
     /// The frame being processed and its arrival time.
     frame: Option<(MessageReader, Duration)>,
     out: FrameWriter,
+    progress: ProgressExchange,
     /// Responses waiting for the commit log watermark, tagged with their request ids.
     held_responses: HeldResponses<(u64, Option<Span>)>,
     completion_rx: Receiver<CompletedRequest>,
@@ -114,6 +116,7 @@ impl InboundConnection {
     ) -> Self {
         let (completion_tx, completion_rx) = bounded(COMPLETION_QUEUE_CAPACITY);
         InboundConnection {
+            progress: ProgressExchange::new(registration.state.peer.host_id),
             handler,
             registration,
             stream,
@@ -199,6 +202,10 @@ impl InboundConnection {
             match message {
                 Some(Message::Request(header, payload)) => {
                     self.handle(&header, payload, received_at)
+                }
+                Some(Message::Progress(progress)) => {
+                    self.progress.receive(&self.shared, progress);
+                    continue;
                 }
                 Some(Message::Response(..) | Message::Fragment(..)) => {
                     return Err(invalid_data("unexpected response on an inbound connection"));
@@ -475,6 +482,7 @@ impl InboundConnection {
 
     /// Writes as much as possible and returns whether the output is empty.
     fn write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
+        self.progress.append(&self.shared, &mut self.out);
         self.out.finish();
         while self.out.len() > 0 {
             match self.stream.poll_write(context, self.out.bytes()) {

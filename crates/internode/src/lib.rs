@@ -50,6 +50,7 @@ mod message;
 mod metrics;
 mod outbound;
 mod pending;
+mod progress;
 mod registry;
 mod request;
 mod responder;
@@ -82,6 +83,7 @@ pub use handshake::{Handshake, Hello, NodeIdentity, SUPPORTED_VERSIONS, VersionR
 pub use limits::Limits;
 pub use message::FORWARD_TARGETS_MAX;
 pub use metrics::{InternodeMetrics, VerbStats};
+pub use progress::{DurableProgress, ProgressTracker};
 pub use request::{Call, Callback, ForwardingInfo, ResponseCallback};
 pub use responder::{Caller, Responder, Served};
 pub use rpc::{Ack, BASE_LEVEL, Encoded, OneWay, Payload, Ping, Pong, Rpc};

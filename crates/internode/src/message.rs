@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! u32_be  length of the rest
-//! u8      kind: 1 one-way, 2 request, 3 response, 4 failure, 5 response fragment
+//! u8      kind: 1 one-way, 2 request, 3 response, 4 failure, 5 response fragment, 6 progress
 //! 1, 2  | u8 verb | u8 flags: 04 a span follows, 02 (kind 2 only) a forward list follows;
 //!       |   other bits are zero
 //!       | u32_be milliseconds from sending until the deadline
@@ -15,6 +15,7 @@
 //! 3     | u64_be request id | payload: the rest
 //! 4     | u64_be request id | u16_be code | text: the rest, UTF-8, at most 4096 bytes
 //! 5     | u64_be request id | payload: the rest; more fragments follow, the last as kind 3
+//! 6     | u64_be generation | u64_be commit log position | u64_be metadata epoch
 //! ```
 //!
 //! Deadlines are relative, so clocks are never compared across machines. A response echoes the
@@ -30,12 +31,14 @@ use helenus_telemetry::SpanContext;
 
 use super::error::Failure;
 use super::handshake::{put_address, read_address, read_host_id};
+use super::progress::DurableProgress;
 
 const ONE_WAY: u8 = 1;
 const REQUEST: u8 = 2;
 const RESPONSE: u8 = 3;
 const FAILURE: u8 = 4;
 const FRAGMENT: u8 = 5;
+const PROGRESS: u8 = 6;
 const FLAG_FORWARD: u8 = 2;
 const FLAG_TRACE: u8 = 4;
 const SPAN_RETAINED: u8 = 1;
@@ -102,6 +105,8 @@ pub(super) enum Message {
     Fragment(u64, Bytes),
     /// A response, or its final fragment.
     Response(u64, Result<Bytes, Failure>),
+    /// The sender's progress. It travels in both directions.
+    Progress(DurableProgress),
 }
 
 /// Appends a request or a one-way message.
@@ -165,6 +170,15 @@ pub(super) fn put_failure(out: &mut BytesMut, id: u64, failure: &Failure) {
     end_message(out, start);
 }
 
+/// Appends the sender's progress.
+pub(super) fn put_progress(out: &mut BytesMut, progress: DurableProgress) {
+    let start = begin_message(out, PROGRESS);
+    out.put_u64_be(progress.generation);
+    out.put_u64_be(progress.position);
+    out.put_u64_be(progress.epoch);
+    end_message(out, start);
+}
+
 fn begin_message(out: &mut BytesMut, kind: u8) -> usize {
     let start = out.len();
     out.put_u32_be(0);
@@ -174,8 +188,7 @@ fn begin_message(out: &mut BytesMut, kind: u8) -> usize {
 
 fn end_message(out: &mut BytesMut, start: usize) {
     let length = out.len().saturating_sub(start + LENGTH_BYTES);
-    let mut bytes = Vec::with_capacity(LENGTH_BYTES);
-    bytes.put_u32_be(u32::try_from(length).unwrap_or(u32::MAX));
+    let bytes = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
     if let Some(prefix) = out.get_mut(start..start + LENGTH_BYTES) {
         prefix.copy_from_slice(&bytes);
     }
@@ -256,6 +269,11 @@ fn parse(message: Bytes) -> Result<Message, CodecError> {
                 _ => Message::Response(id, Ok(payload)),
             })
         }
+        PROGRESS => Ok(Message::Progress(DurableProgress {
+            generation: reader.u64_be()?,
+            position: reader.u64_be()?,
+            epoch: reader.u64_be()?,
+        })),
         FAILURE => {
             let id = reader.u64_be()?;
             let code = reader.u16_be()?;
@@ -320,6 +338,7 @@ mod tests {
                 end_response(out, start);
             }
             Message::Response(id, Err(failure)) => put_failure(out, *id, failure),
+            Message::Progress(progress) => put_progress(out, *progress),
             Message::Fragment(id, payload) => put_response_fragment(out, *id, payload, false),
         }
     }
@@ -334,6 +353,7 @@ mod tests {
             forwarded_request(2),
             forwarded_request(16),
             Message::Response(9, Ok(Bytes::new())),
+            Message::Progress(DurableProgress { generation: 1, position: 2, epoch: 3 }),
             Message::Fragment(9, Bytes::from_static(b"partial")),
             Message::Response(10, Ok(Bytes::from_static(b"rows"))),
             Message::Response(11, Err(failure)),

@@ -20,6 +20,7 @@ use super::listener;
 use super::message::FORWARD_TARGETS_MAX;
 use super::metrics::{InternodeMetrics, VerbStats};
 use super::outbound::ReplyTo;
+use super::progress::ProgressTracker;
 use super::request::{Call, Callback, Request, ResponseFuture};
 use super::rpc::{BASE_LEVEL, Payload, Ping, Rpc};
 use super::shared::Shared;
@@ -219,6 +220,11 @@ impl Internode {
     /// Returns what handshakes have revealed about this node and its peers.
     pub fn admission(&self) -> &Admission {
         &self.shared.admission
+    }
+
+    /// Returns the record of how far this node and its peers have durably written.
+    pub fn progress(&self) -> &ProgressTracker {
+        &self.shared.progress
     }
 
     /// Sends a ping, and returns a future for whether `target` responds within `timeout`.

@@ -21,6 +21,7 @@ use super::handshake::{Hello, NodeIdentity, SUPPORTED_VERSIONS};
 use super::limits::Limits;
 use super::metrics::InternodeMetrics;
 use super::outbound::{EnqueueError, OutboundConnection, OutgoingMessage, ReplyTo};
+use super::progress::ProgressTracker;
 use super::registry::InboundRegistry;
 use super::request::{Request, ResponseFuture, ResponseSlot, TracedCallback};
 use super::verb::{Channel, Verb};
@@ -41,6 +42,7 @@ pub(super) struct Shared {
     /// Random id that distinguishes this process from a clone of the node.
     pub(super) instance: u64,
     pub(super) admission: Admission,
+    pub(super) progress: ProgressTracker,
     pub(super) limits: Limits,
     pub(super) metrics: Arc<InternodeMetrics>,
     pub(super) connections: RwLock<BTreeMap<(Target, Channel), Arc<OutboundConnection>>>,
@@ -77,6 +79,7 @@ impl Shared {
             identity: Mutex::new(identity),
             receive_memory: MemoryPool::new(limits.receive_bytes.max(frame_bytes_max)),
             admission: Admission::default(),
+            progress: ProgressTracker::default(),
             limits,
             metrics,
             connections: RwLock::default(),

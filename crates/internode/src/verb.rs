@@ -137,6 +137,8 @@ verbs! {
     Cdc = 34, "cdc", Normal;
     /// Waits until a node has published the changes that it has captured.
     CdcDrain = 35, "cdc_drain", Normal;
+    /// Exchanges the progress that two nodes have seen of each other, to detect a rollback.
+    SeenProgress = 36, "seen_progress", Urgent;
 }
 
 impl Verb {

@@ -21,6 +21,7 @@ use crate::handler::Peer;
 use crate::handshake::validate_welcome;
 use crate::message::{self, Message, MessageHeader, MessageReader};
 use crate::pending::PendingRequest;
+use crate::progress::ProgressExchange;
 use crate::shared::Shared;
 
 /// Write and read rounds per poll before yielding.
@@ -70,7 +71,8 @@ pub(super) async fn run(connection: Arc<OutboundConnection>) {
         Ok(Ok((stream, input, peer, lz4))) => {
             connection.on_connected(peer.clone());
             tracing::debug!(peer = %connection.target.address, channel = connection.channel.name(), "connected");
-            SocketTask::new(connection.clone(), stream, input, lz4).await
+            let progress = ProgressExchange::new(peer.host_id);
+            SocketTask::new(connection.clone(), stream, input, lz4, progress).await
         }
         Ok(Err(close_reason)) | Err(close_reason) => close_reason,
     };
@@ -150,7 +152,7 @@ async fn connect(connection: &OutboundConnection) -> Result<EstablishedConnectio
     let welcome = match response {
         Ok(Ok(welcome)) => welcome,
         Ok(Err(rejection)) => {
-            shared.admission.observe_rejection(&rejection);
+            shared.admission.observe_rejection(address, &rejection);
             return Err(CloseReason::Rejected(rejection));
         }
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
@@ -180,6 +182,7 @@ struct SocketTask {
     stream: Box<dyn Stream>,
     input: BytesMut,
     writer: FrameWriter,
+    progress: ProgressExchange,
     batch: Vec<OutgoingMessage>,
     /// Scratch buffers: the ids, results and matching requests of received responses.
     response_ids: Vec<u64>,
@@ -200,6 +203,7 @@ impl SocketTask {
         stream: Box<dyn Stream>,
         input: BytesMut,
         lz4: bool,
+        progress: ProgressExchange,
     ) -> Self {
         let idle_timeout = connection.shared.limits.idle_timeout;
         // Computed before the timer is created, so the timer cannot fire before it.
@@ -210,6 +214,7 @@ impl SocketTask {
             stream,
             input,
             writer: FrameWriter::new(lz4),
+            progress,
             batch: Vec::new(),
             response_ids: Vec::new(),
             results: Vec::new(),
@@ -246,6 +251,7 @@ impl SocketTask {
             message::put_request(self.writer.begin(), &header, &message.payload);
             self.writer.end();
         }
+        self.progress.append(&self.connection.shared, &mut self.writer);
         self.writer.finish();
         self.connection.increment_counters(
             &self.connection.counters.sent,
@@ -301,6 +307,9 @@ impl SocketTask {
                             self.response_ids.push(id);
                             self.results.push(Err(failure));
                         }
+                    }
+                    Message::Progress(progress) => {
+                        self.progress.receive(&self.connection.shared, progress);
                     }
                     Message::Request(..) => {
                         return Err(corruption_error(

@@ -155,6 +155,7 @@ fn documented_example_matches_encoding() {
             Message::Response(id, Err(failure)) => {
                 message::put_failure(writer.begin(), *id, failure)
             }
+            Message::Progress(_) => panic!("the example has no progress"),
             Message::Fragment(id, fragment) => {
                 message::put_response_fragment(writer.begin(), *id, fragment, false)
             }

@@ -1,0 +1,139 @@
+//! Records how far each peer has durably written, so that it can later detect a rollback of its disk.
+//!
+//! A node appends its [`DurableProgress`] to a frame that it sends anyway, if it has changed. The
+//! receiver of an acknowledgement therefore learns of the write that it covers.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use helenus_gossip::HostId;
+use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
+
+use super::frame::FrameWriter;
+use super::message;
+use super::shared::Shared;
+
+const PEERS_MAX: usize = 16_384;
+/// A peer asks for its earlier runs soon after it starts, so few are needed.
+const RUNS_PER_PEER_MAX: usize = 4;
+
+/// What one run of a node has written that survives a power loss.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct DurableProgress {
+    /// The gossip generation of the run.
+    #[n(0)]
+    pub generation: u64,
+    /// The durable position of the commit log.
+    #[n(1)]
+    pub position: u64,
+    /// An epoch that the metadata log contains.
+    #[n(2)]
+    pub epoch: u64,
+}
+
+#[derive(Default)]
+struct PeerRun {
+    generation: u64,
+    position: AtomicU64,
+    epoch: AtomicU64,
+}
+
+impl PeerRun {
+    fn advance(&self, progress: DurableProgress) {
+        self.position.fetch_max(progress.position, Ordering::Relaxed);
+        self.epoch.fetch_max(progress.epoch, Ordering::Relaxed);
+    }
+
+    fn progress(&self) -> DurableProgress {
+        DurableProgress {
+            generation: self.generation,
+            position: self.position.load(Ordering::Relaxed),
+            epoch: self.epoch.load(Ordering::Relaxed),
+        }
+    }
+}
+
+struct LocalRun {
+    generation: u64,
+    position: Box<dyn Fn() -> u64 + Send + Sync>,
+}
+
+/// The source of this node's progress, and the progress that its peers have reported.
+#[derive(Default)]
+pub struct ProgressTracker {
+    local: OnceLock<LocalRun>,
+    peers: Mutex<BTreeMap<HostId, Vec<Arc<PeerRun>>>>,
+}
+
+impl ProgressTracker {
+    /// Starts reporting this node's progress. `position` must not block. Later calls do nothing.
+    pub fn publish(&self, generation: u64, position: impl Fn() -> u64 + Send + Sync + 'static) {
+        self.local.get_or_init(|| LocalRun { generation, position: Box::new(position) });
+    }
+
+    /// Returns the progress of the last few runs of `host`.
+    pub fn reported_by(&self, host: &HostId) -> Vec<DurableProgress> {
+        self.peers.lock().get(host).into_iter().flatten().map(|run| run.progress()).collect()
+    }
+
+    /// Adds progress that `host` reported before this node restarted.
+    pub fn restore(&self, host: HostId, progress: DurableProgress) {
+        self.run(host, progress.generation).advance(progress);
+    }
+
+    fn run(&self, host: HostId, generation: u64) -> Arc<PeerRun> {
+        let mut peers = self.peers.lock();
+        if peers.len() >= PEERS_MAX {
+            peers.pop_first();
+        }
+        let runs = peers.entry(host).or_default();
+        if let Some(run) = runs.iter().find(|run| run.generation == generation) {
+            return run.clone();
+        }
+        if runs.len() >= RUNS_PER_PEER_MAX {
+            runs.remove(0);
+        }
+        let run = Arc::new(PeerRun { generation, ..PeerRun::default() });
+        runs.push(run.clone());
+        run
+    }
+}
+
+/// Sends and receives progress on one connection. Takes a lock only for the first report.
+pub(super) struct ProgressExchange {
+    peer: HostId,
+    peer_run: Option<Arc<PeerRun>>,
+    sent: DurableProgress,
+}
+
+impl ProgressExchange {
+    pub(super) fn new(peer: HostId) -> Self {
+        ProgressExchange { peer, peer_run: None, sent: DurableProgress::default() }
+    }
+
+    /// Appends this node's progress to the open frame. It never causes a write of its own.
+    pub(super) fn append(&mut self, shared: &Shared, out: &mut FrameWriter) {
+        if out.open_body_len() == 0 {
+            return;
+        }
+        let Some(local) = shared.progress.local.get() else { return };
+        let progress = DurableProgress {
+            generation: local.generation,
+            position: (local.position)(),
+            epoch: shared.admission.epoch(),
+        };
+        if progress != self.sent {
+            message::put_progress(out.begin(), progress);
+            out.end();
+            self.sent = progress;
+        }
+    }
+
+    pub(super) fn receive(&mut self, shared: &Shared, progress: DurableProgress) {
+        // A connection ends with the peer's process, so its generation is constant.
+        let find_run = || shared.progress.run(self.peer, progress.generation);
+        self.peer_run.get_or_insert_with(find_run).advance(progress);
+    }
+}
