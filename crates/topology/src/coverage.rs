@@ -108,8 +108,8 @@ pub fn regained_ranges(
 /// replication is per data center) and all live former replicas. An unreachable former replica keeps
 /// serving its own reads at ONE until it reconnects to a peer.
 ///
-/// Members that are being removed are presumed to serve no reads, and so is any member that is down
-/// while an operation is forced.
+/// A member that is down while an operation is forced is presumed to serve no reads. A removed member
+/// cannot acknowledge but may be running, so it must not form a quorum with others that have not.
 pub(crate) fn is_transition_complete(
     state: &ClusterState,
     has_acknowledged: impl Fn(&HostId) -> bool,
@@ -117,6 +117,7 @@ pub(crate) fn is_transition_complete(
 ) -> bool {
     let Some(before) = state.before_transition() else { return true };
     let is_forced = state.operations.active().any(|operation| operation.is_forced);
+    let may_serve_old_ring = |host: &HostId| !has_acknowledged(host) && (is_up(host) || !is_forced);
     let has_acknowledged = |host: &HostId| {
         has_acknowledged(host)
             || state.members.has_left(host)
@@ -133,7 +134,10 @@ pub(crate) fn is_transition_complete(
         let nodes = |numbers: &[NodeIndex]| old.resolve_nodes(numbers);
         let enough_acknowledged = |nodes: &[&ReplicaNode]| {
             let acknowledged = nodes.iter().filter(|node| has_acknowledged(&node.host_id));
-            nodes.is_empty() || acknowledged.count() > nodes.len() / 2
+            let acknowledged = acknowledged.count();
+            let unaware = nodes.iter().filter(|node| may_serve_old_ring(&node.host_id)).count();
+            acknowledged == nodes.len()
+                || acknowledged > nodes.len() / 2 && unaware <= nodes.len() / 2
         };
         old.end_tokens().chain(new.end_tokens()).all(|token| {
             let old_replicas = old.replicas(token);

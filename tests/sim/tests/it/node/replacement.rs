@@ -15,7 +15,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
-const ROWS: usize = 30;
+pub(super) const ROWS: usize = 30;
 const SPARE_IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 9, 1));
 /// Several times `cluster.replace_delay`.
 const LONG_WAIT: Duration = Duration::from_secs(40);
@@ -304,6 +304,27 @@ fn partitioned_node_stops_when_it_learns_of_its_replacement() {
     let message = cluster.await_failure(2);
     assert!(message.contains("Fenced") && message.contains("was replaced"), "{message}");
     [0, 1, new].into_iter().for_each(|node| assert_has_all_rows(&cluster, node));
+}
+
+/// Node 4 is removed while it runs, and is then partitioned together with another replica.
+#[test]
+fn removal_waits_until_the_removed_node_can_form_no_quorum() {
+    let cluster = populated_cluster(121, 5, 3);
+    let removed = host(&cluster, 4);
+    cluster.partition(&[4]);
+    cluster.run_for(Duration::from_secs(20));
+    let remove = RemoveNode { target: removed.to_string(), force: false };
+    let delay = Duration::from_millis(100);
+    cluster.set_latency(0, 3, Latency { min: delay, max: delay, ..Latency::default() });
+    cluster.admin_detached(0, remove).unwrap();
+    let is_in_transition = || cluster.node(0).metadata().state().transition.is_some();
+    cluster.run_until("ownership changes", is_in_transition);
+    cluster.partition(&[3, 4]);
+    cluster.run_for(Duration::from_secs(20));
+    // Until the transition ends, writes intersect every quorum of the previous replicas.
+    assert!(is_in_transition());
+    cluster.heal();
+    await_members(&cluster, &[0, 1, 2, 3]);
 }
 
 #[test]
