@@ -238,11 +238,13 @@ def test_hints_and_streaming_do_not_resurrect_truncated_data(nodes):
     down_node = nodes.members[2]
     down_node.kill()
     write(0, 500)
-    session.execute("TRUNCATE k.t")
-    write(500, 520)
+    with pytest.raises((Unavailable, NoHostAvailable)):
+        session.execute("TRUNCATE k.t")
     down_node.start()
     down_node.wait()
-    # Hints are delivered in order, so the last one implies all earlier ones.
+    # The truncation races with the delivery of the hints.
+    retry(lambda: session.execute("TRUNCATE k.t"), (Unavailable, NoHostAvailable))
+    write(500, 520)
     deadline = time.monotonic() + DEADLINE_SECONDS
     while counts(nodes, "k.t")[2] != 20:
         assert time.monotonic() < deadline, counts(nodes, "k.t")

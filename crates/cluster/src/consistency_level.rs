@@ -2,15 +2,14 @@
 //!
 //! Follows Cassandra's `ConsistencyLevel` and `ReplicaPlans`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cql_lite::wire::{Consistency, ErrorKind};
 
-use crate::placement::{Handoff, NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
+use crate::placement::{Handoff, NodeIndex, Placement, Replicas, ReplicationFactors};
 use crate::quorums::quorum;
 
 use helenus_common::error::{Error, Result};
-use helenus_gossip::HostId;
 
 /// Replica responses required to satisfy a consistency level.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -312,43 +311,6 @@ impl Placement {
             data_center.map_or_else(String::new, |data_center| format!(" in DC {data_center}"));
         Err(Error::new(kind, format!("Cannot achieve consistency level {name}{location}")))
     }
-}
-
-/// Checks that `is_available` holds for a majority of each range's replicas, and for a majority in
-/// each data center if replication is per data center.
-///
-/// # Errors
-///
-/// Returns Unavailable for the first range without a majority.
-pub fn check_majorities(
-    placement: &Placement,
-    is_available: impl Fn(&HostId) -> bool,
-) -> Result<()> {
-    let check = |replicas: &[&ReplicaNode], consistency| {
-        let alive = replicas.iter().filter(|node| is_available(&node.host_id)).count();
-        let required = replicas.len() / 2 + 1;
-        if replicas.is_empty() || alive >= required {
-            return Ok(());
-        }
-        let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let required = to_i32(required);
-        let alive = to_i32(alive);
-        let kind = ErrorKind::Unavailable { consistency, required, alive };
-        Err(Error::new(kind, format!("Cannot achieve consistency level {}", consistency.name())))
-    };
-    placement.ranges().iter().try_for_each(|range| {
-        let replicas = placement.resolve_nodes(&range.replicas.natural);
-        check(&replicas, Consistency::Quorum)?;
-        if let ReplicationFactors::Global(_) = placement.factors {
-            return Ok(());
-        }
-        let data_centers: BTreeSet<&str> =
-            replicas.iter().map(|node| node.data_center.as_str()).collect();
-        data_centers.into_iter().try_for_each(|data_center| {
-            let local = replicas.iter().copied().filter(|node| node.data_center == data_center);
-            check(&local.collect::<Vec<_>>(), Consistency::EachQuorum)
-        })
-    })
 }
 
 #[cfg(test)]

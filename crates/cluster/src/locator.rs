@@ -8,7 +8,6 @@ use helenus_gossip::HostId;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::KeyspaceId;
 
-use crate::consistency_level;
 use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider};
 use crate::state::ClusterState;
 use crate::transport::Liveness;
@@ -57,21 +56,6 @@ impl ReplicaLocator {
     /// Returns a signal that is notified when a peer may have gone up or down, if there is one.
     pub fn liveness_signal(&self) -> Option<&Signal> {
         self.liveness.as_ref()?.changed()
-    }
-
-    /// Checks that `is_available` holds for a majority of each range's replicas, and thus for at
-    /// least one member of every quorum.
-    ///
-    /// # Errors
-    ///
-    /// Returns Unavailable with the required and available counts of the first range that fails.
-    pub fn check_majorities(
-        &self,
-        state: &Arc<ClusterState>,
-        keyspace: KeyspaceId,
-        is_available: impl Fn(&HostId) -> bool,
-    ) -> Result<()> {
-        consistency_level::check_majorities(&*self.placement(state, keyspace)?, is_available)
     }
 
     /// Returns whether the member is considered up.

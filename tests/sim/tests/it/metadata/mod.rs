@@ -313,7 +313,7 @@ fn lagging_member_applies_truncation_from_snapshot() {
     assert_eq!(local_rows(), 1);
     cluster.crash(1);
     cluster.run_for(Duration::from_secs(20));
-    cluster.execute(2, "TRUNCATE k.t", Consistency::One).unwrap();
+    crate::node::commit_truncation(&cluster, 2);
     force_snapshots(&cluster);
     cluster.restart(1);
     let current = state(&cluster, 0);

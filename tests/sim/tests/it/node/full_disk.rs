@@ -95,7 +95,7 @@ fn schema_changes_apply_after_disk_space_is_freed() {
     cluster.disk(FULL_DISK_NODE).set_full(true);
     write_large(&cluster, 30..100);
     cluster.execute(0, "CREATE TABLE k.later (a int PRIMARY KEY)", QUORUM).unwrap();
-    cluster.execute(0, "TRUNCATE k.t", QUORUM).unwrap();
+    super::commit_truncation(&cluster, 0);
     for row in 0..20 {
         let index = [0, 2][row % 2];
         execute_fast(&cluster, index, &format!("INSERT INTO k.later (a) VALUES ({row})"), QUORUM);

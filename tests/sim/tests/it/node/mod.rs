@@ -19,11 +19,13 @@ mod slow_disk;
 mod streaming;
 mod tokens;
 mod tombstones;
+mod truncate;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use helenus_admin::{Compact, Decommission, Flush, NetStats, NetStatsReport, TableSelection};
+use helenus_cluster::error::MetadataError;
 use helenus_node::Node;
 use helenus_platform::murmur3;
 use helenus_sim::SimCluster;
@@ -63,6 +65,16 @@ pub(crate) fn insert_mutation(node: &Node, row: i32) -> Vec<u8> {
     let table = schema.table("k", "t").unwrap().id;
     mutation.table(table).row(&[ROW], &row.finish().unwrap());
     mutation.finish().unwrap()
+}
+
+/// Commits a truncation of `k.t`, as a TRUNCATE does that loses a node after it has started.
+pub(crate) fn commit_truncation(cluster: &SimCluster, node: usize) {
+    let node = cluster.node(node);
+    let table = node.metadata().schema().table("k", "t").unwrap().id;
+    cluster.block_on(async move {
+        let changes = vec![helenus_schema::Change::Truncate { table }.into()];
+        node.metadata().change::<MetadataError>(|_| Ok(changes.clone())).await.unwrap();
+    });
 }
 
 pub(crate) fn net_stats(cluster: &SimCluster, node: usize) -> NetStatsReport {

@@ -216,7 +216,7 @@ fn cluster_with_missed_truncation(seed: u64) -> (SimCluster, usize, usize) {
     let (lagging, follower) = ((leader + 1) % 3, (leader + 2) % 3);
     // The lagging node misses the truncation but can still reach the other follower.
     cluster.partition_one_way(leader, lagging);
-    cluster.execute(leader, "TRUNCATE k.t", Consistency::One).unwrap();
+    super::commit_truncation(&cluster, leader);
     (cluster, lagging, follower)
 }
 
