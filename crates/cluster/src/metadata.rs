@@ -23,6 +23,7 @@ mod propose;
 mod raft_driver;
 mod recovery;
 mod replace;
+mod rollback;
 mod shared;
 mod survey;
 
@@ -53,7 +54,7 @@ use super::error::{MembershipError, MetadataError};
 use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
 use super::metadata_log::MetadataLog;
 use super::operation_plan::transition_member;
-use super::raft::{Entry, HardState, Role, Snapshot};
+use super::raft::{Entry, HardState, Role, Snapshot, VoteFloor};
 use super::state::ClusterState;
 use super::transport::{Request, RequestBody, Response};
 
@@ -183,6 +184,7 @@ impl Metadata {
                 commit_timeouts: AtomicU64::new(0),
                 ack_timeouts: AtomicU64::new(0),
                 schema_changed_at: AtomicU64::new(0),
+                vote_floor: Mutex::default(),
                 address_overrides: Mutex::default(),
                 recovered_log: Mutex::new(Some((log, recovered))),
                 apply_queue: Mutex::default(),
@@ -341,6 +343,30 @@ impl Metadata {
     /// member is not.
     pub async fn recover(&self, lost: &[HostId]) -> Result<ChangeOutcome> {
         recovery::recover(&self.inner, lost).await
+    }
+
+    /// Returns the index of the last entry on disk, or after [`Metadata::start`] the applied epoch.
+    #[must_use]
+    pub fn recovered_index(&self) -> u64 {
+        match &*self.inner.recovered_log.lock() {
+            Some((_, recovered)) => recovered.log.last_index(),
+            None => self.epoch(),
+        }
+    }
+
+    /// Stops voting in elections until [`Metadata::catch_up_after_rollback`] allows it again.
+    pub fn suspend_voting(&self) {
+        *self.inner.vote_floor.lock() = VoteFloor::ABSTAIN;
+    }
+
+    /// Commits a request to repair all members. This node has then applied every entry that it
+    /// lost, and votes again.
+    ///
+    /// # Errors
+    ///
+    /// See [`Metadata::change`].
+    pub async fn catch_up_after_rollback(&self) -> Result<()> {
+        rollback::catch_up(&self.inner).await
     }
 
     /// Runs `action` on the latest state while no change can be applied.

@@ -87,6 +87,7 @@ impl RaftDriver {
                 }
                 (None, None) => Some(self.inbox.recv().await),
             };
+            self.raft.set_vote_floor(*self.inner.vote_floor.lock());
             let response = match input {
                 None => {
                     self.raft.tick(self.inner.clock.monotonic());

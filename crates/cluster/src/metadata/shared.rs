@@ -23,7 +23,7 @@ use crate::change::ProposalId;
 use crate::error::MetadataError;
 use crate::members::Member;
 use crate::metadata_log::{MetadataLog, Recovered};
-use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot};
+use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot, VoteFloor};
 use crate::state::ClusterState;
 use crate::transport::{
     Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
@@ -172,6 +172,8 @@ pub(super) struct Inner {
     /// Monotonic time of the last schema change, in milliseconds.
     pub(super) schema_changed_at: AtomicU64,
     // Individually locked.
+    /// Read by the Raft driver before each input.
+    pub(super) vote_floor: Mutex<VoteFloor>,
     /// Members whose current address differs from the one in the cluster state.
     pub(super) address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
     /// Taken by `start`.

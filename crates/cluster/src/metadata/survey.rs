@@ -13,6 +13,7 @@ use helenus_gossip::HostId;
 use super::propose::Proposer;
 use super::shared::{Inner, Input};
 use crate::error::MembershipError;
+use crate::raft::VoteFloor;
 use crate::transport::{MemberReport, RequestBody, Response};
 
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -59,6 +60,17 @@ impl Survey {
 
     pub(super) fn highest_term(&self) -> u64 {
         self.0.values().map(|report| report.term).max().unwrap_or(0)
+    }
+
+    /// Returns a bound for the Raft state that this member may have lost, if every majority that
+    /// included it has another member that responded.
+    pub(super) fn vote_floor(&self) -> Option<VoteFloor> {
+        let (_, report) = self.most_up_to_date()?;
+        let absent = report.config.voters.difference(&self.responders()).count();
+        if absent > 0 && absent + 1 >= report.config.majority() {
+            return None;
+        }
+        Some(VoteFloor { term: self.highest_term(), last_entry: report.last_entry })
     }
 
     /// Fails unless a majority of the latest known configuration responded.

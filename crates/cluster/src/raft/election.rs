@@ -12,6 +12,12 @@ impl Raft {
     /// Starts a pre-vote or an election.
     pub(super) fn campaign(&mut self, pre_vote: bool, now: Duration) {
         self.leader = None;
+        if (self.log.last_term(), self.log.last_index()) < self.vote_floor.last_entry {
+            return;
+        }
+        if self.hard_state.term < self.vote_floor.term {
+            self.become_follower(self.vote_floor.term, None, now);
+        }
         self.role = if pre_vote { Role::PreCandidate } else { Role::Candidate };
         if !pre_vote {
             self.hard_state =
@@ -107,7 +113,9 @@ impl Raft {
             .last_leader_contact
             .is_some_and(|contact_time| contact_time + self.timeouts.election > now);
         let has_leader = recent_contact || (self.role == Role::Leader && !self.is_sole_voter());
-        let is_up_to_date = candidate_last_entry >= (self.log.last_term(), self.log.last_index());
+        let is_up_to_date = candidate_last_entry >= (self.log.last_term(), self.log.last_index())
+            && candidate_last_entry >= self.vote_floor.last_entry
+            && term > self.vote_floor.term;
         if pre_vote {
             let granted = term > self.hard_state.term && !has_leader && is_up_to_date;
             let term = if granted { term } else { self.hard_state.term };

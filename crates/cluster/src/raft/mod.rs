@@ -85,6 +85,20 @@ pub struct HardState {
     pub voted_for: Option<HostId>,
 }
 
+/// An upper bound for the persistent state that a member has lost. It votes as if it had that state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct VoteFloor {
+    /// The member may have voted in any term up to this one.
+    pub term: u64,
+    /// The term and index of the last entry that it may have acknowledged.
+    pub last_entry: (u64, u64),
+}
+
+impl VoteFloor {
+    /// No bound is known, so the member neither votes nor campaigns.
+    pub const ABSTAIN: VoteFloor = VoteFloor { term: u64::MAX, last_entry: (u64::MAX, u64::MAX) };
+}
+
 /// State changed since it was last persisted. Write the fields in declaration order.
 #[derive(Debug, Default)]
 pub struct Unpersisted {
@@ -147,6 +161,7 @@ pub struct Raft {
     role: Role,
     leader: Option<HostId>,
     votes_granted: BTreeSet<HostId>,
+    vote_floor: VoteFloor,
     peers: BTreeMap<HostId, Progress>,
     last_leader_contact: Option<Duration>,
     /// The election timeout, or on a leader the time of the next quorum check.
@@ -197,6 +212,7 @@ impl Raft {
             role: Role::Follower,
             leader: None,
             votes_granted: BTreeSet::new(),
+            vote_floor: VoteFloor::default(),
             peers: BTreeMap::new(),
             last_leader_contact: None,
             deadline: Duration::ZERO,
@@ -251,6 +267,11 @@ impl Raft {
     /// Returns the effective configuration: the latest in the log, whether or not it is committed.
     pub fn config(&self) -> &Arc<Config> {
         self.log.config()
+    }
+
+    /// Restricts this member's votes, including those for itself.
+    pub fn set_vote_floor(&mut self, floor: VoteFloor) {
+        self.vote_floor = floor;
     }
 
     fn is_sole_voter(&self) -> bool {

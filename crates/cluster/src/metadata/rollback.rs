@@ -1,0 +1,42 @@
+//! Rejoining the Raft group after this node's disk was rolled back.
+//!
+//! The node may have forgotten votes and acknowledged entries, and so could help to elect a leader
+//! that lacks a committed entry. It abstains until it knows an upper bound for what it forgot.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::select;
+
+use super::propose::{COMMIT_TIMEOUT, Proposer};
+use super::shared::{Inner, Result};
+use super::survey::Survey;
+use crate::change::Change;
+use crate::raft::VoteFloor;
+use crate::state::ClusterState;
+
+const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) async fn catch_up(inner: &Inner) -> Result<()> {
+    let proposer = Proposer::new(inner)?;
+    let resume_voting = async {
+        while *inner.vote_floor.lock() == VoteFloor::ABSTAIN {
+            if let Some(floor) = Survey::run(inner, &proposer, &[]).await.vote_floor() {
+                *inner.vote_floor.lock() = floor;
+            }
+            proposer.context.runtime.sleep(SURVEY_INTERVAL).await;
+        }
+        std::future::pending().await
+    };
+    let at = inner.clock.wall_micros() / 1_000_000;
+    // The node may have lost hints for any member.
+    let plan = |state: &ClusterState| -> Result<Vec<Change>> {
+        let hosts = state.members.active().map(|member| member.host_id);
+        Ok(hosts.map(|host| Change::RepairNeeded { host, at }).collect())
+    };
+    let commit = pin!(proposer.commit(COMMIT_TIMEOUT, plan));
+    let (result, _) = select(commit, pin!(resume_voting)).await.factor_first();
+    result?;
+    *inner.vote_floor.lock() = VoteFloor::default();
+    Ok(())
+}
