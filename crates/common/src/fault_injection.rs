@@ -32,6 +32,8 @@ pub enum InjectedFault {
     ReplaceFromSingleReplica,
     /// Tombstones are purged after `gc_grace_seconds` even if no repair has covered them.
     PurgeBeforeRepair,
+    /// A node ignores that its peers have seen writes which its data directory lacks.
+    SkipRollbackCheck,
     /// A Paxos acceptor sends its promise without writing it to disk first.
     PromiseNotPersisted,
     /// A Paxos proposer ignores an accepted proposal that no acceptor has committed.

@@ -9,6 +9,8 @@ use helenus_platform::clock::Clock;
 use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token};
 use helenus_storage::{Engine, ErrorKind, TableOptions};
 
+use super::rollback::withdraw_tables;
+use super::run_history::RunHistory;
 use super::schema_events::schema_events;
 use super::snapshots::Snapshots;
 use helenus_cluster::identity::{IdentityError, IdentityFile};
@@ -29,6 +31,7 @@ pub(super) struct EngineApplier {
     /// Snapshots data before it is truncated or dropped, if `snapshot.auto_snapshot` is set.
     pub(super) auto_snapshots: Option<Arc<Snapshots>>,
     pub(super) identity: Arc<IdentityFile>,
+    pub(super) runs: Arc<RunHistory>,
     /// Publishes schema change events to clients, whichever node coordinated the change.
     pub(super) events: Arc<EventHub>,
     /// Pruned when tables are dropped.
@@ -106,6 +109,11 @@ impl Applier for EngineApplier {
         }
         let mut other_changes = changes.iter().filter(|change| !truncates_existing(change));
         other_changes.try_for_each(|change| self.apply_change(old_state, new_state, change))?;
+        if self.runs.is_catching_up() {
+            // The lost writes include those that followed a table's creation or truncation.
+            withdraw_tables(&self.engine, &new_state.schema)
+                .map_err(|error| self.engine_error("marking the tables incomplete", &error))?;
+        }
         set_repair_times(&self.engine, Some(old_state), new_state, &self.identity.get().host_id)
             .map_err(|error| self.engine_error("applying the repair history", &error))
     }

@@ -272,7 +272,9 @@ impl CorruptionRecovery {
         let mut backoff = REPAIR_BACKOFF;
         while !tasks.is_stopping() {
             let mut has_failed = false;
-            let tables = if engine.may_be_incomplete() { engine.tables() } else { Vec::new() };
+            // A repair on outdated metadata could be undone by a truncation that is replayed later.
+            let can_repair = engine.may_be_incomplete() && !self.store.runs.is_catching_up();
+            let tables = if can_repair { engine.tables() } else { Vec::new() };
             let is_incomplete = |table: &TableId| !engine.incomplete_ranges(*table).is_empty();
             for id in tables.into_iter().filter(is_incomplete) {
                 let Some((table, placement)) = self.store.table_placement(id) else { continue };

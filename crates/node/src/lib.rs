@@ -5,6 +5,7 @@
 //! IDENTITY    host id and cluster id                cluster/identity.rs
 //! metadata/   the metadata log                      cluster/metadata_log.rs
 //! REPAIR      the repair sequence number            topology/repair/state_file.rs
+//! RUNS        progress, to detect a rollback        node/run_history.rs
 //! snapshots/  snapshots by tag                      node/snapshots/
 //! admin.sock  the admin command socket              admin/socket.rs
 //! audit/      the audit log, if it is enabled       auth/audit/
@@ -47,6 +48,8 @@ mod remote_traces;
 mod replication;
 pub mod reports;
 mod request_history;
+mod rollback;
+mod run_history;
 mod schema_events;
 mod serve;
 mod serving;

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use helenus_auth::HashPool;
 use helenus_auth::audit::AuditLog;
 use helenus_backup::{BackupContext, BackupService};
@@ -176,6 +176,7 @@ impl Node {
                 let join = async {
                     shared.membership.join(|| replication.range_movements.progress()).await;
                     shared.membership.await_promotion().await;
+                    replication.rollback.await_catch_up().await;
                 };
                 let fence = match select(pin!(shared.membership.await_fence()), pin!(join)).await {
                     Either::Left((reason, _)) => Some(reason),
@@ -348,6 +349,7 @@ impl Node {
             virtual_tables: Arc::new(virtual_tables),
         };
         let status = ServingStatus {
+            runs: store.runs.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
             gossip,
@@ -450,8 +452,13 @@ impl Node {
         };
         let repair = &replication.repair;
         repair.register_verbs(&messaging.verbs);
+        let rollback = &replication.rollback;
+        rollback.register_verbs(&messaging.verbs);
         let is_current = async {
-            repair.check_directory().await.map_err(|error| OpenError::Cluster(error.to_string()))
+            let (result, ()) =
+                join(repair.check_directory(), rollback.check_with_peers(|_| true)).await;
+            result.map_err(|error| OpenError::Cluster(error.to_string()))?;
+            rollback.prepare().map_err(|error| OpenError::Cluster(error.to_string()))
         };
         membership.announce(messaging, &store.identity, self.config(), seeds, is_current).await?;
         self.start_local_services();
@@ -494,6 +501,7 @@ impl Node {
     fn start_local_services(&self) {
         let NodeServices { platform, config, store, membership, .. } = &*self.shared;
         let applier = Arc::new(EngineApplier {
+            runs: store.runs.clone(),
             engine: store.engine.clone(),
             auto_snapshots: config.snapshot.auto_snapshot.then(|| store.snapshots.clone()),
             identity: store.identity.clone(),

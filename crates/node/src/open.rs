@@ -143,6 +143,39 @@ pub(super) fn io_error(
     move |source| OpenError::Io { operation, path, source }
 }
 
+/// Atomically and durably replaces the file `name` in `dir`.
+pub(super) fn replace_file(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+    bytes: &[u8],
+) -> std::io::Result<()> {
+    let temporary = dir.join(format!("{name}.tmp"));
+    if disk.exists(&temporary)? {
+        disk.remove(&temporary)?;
+    }
+    let file = disk.create(&temporary)?;
+    file.write_all_at(0, bytes)?;
+    file.sync_data()?;
+    disk.rename(&temporary, &dir.join(name))?;
+    disk.sync_dir(dir)
+}
+
+/// Reads up to `bytes_max` bytes of a file, if it exists.
+pub(super) fn read_file(
+    disk: &dyn Disk,
+    path: &Path,
+    bytes_max: u64,
+) -> std::io::Result<Option<Vec<u8>>> {
+    if !disk.exists(path)? {
+        return Ok(None);
+    }
+    let file = disk.open(path)?;
+    let mut bytes = vec![0; file.len()?.min(bytes_max) as usize];
+    file.read_exact_at(0, &mut bytes)?;
+    Ok(Some(bytes))
+}
+
 /// A data directory locked by this process.
 pub(super) struct LockedDirectory {
     pub(super) lock: Box<dyn DiskLock>,

@@ -6,10 +6,12 @@ use std::sync::atomic::Ordering;
 
 use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
+use parking_lot::Mutex;
 
 use super::cluster::Messaging;
 use super::corruption::CorruptionRecovery;
 use super::failure_policy::FailureState;
+use super::rollback::RollbackRecovery;
 use super::store::LocalStore;
 use super::{OpenError, Platform};
 use crate::config::Config;
@@ -40,6 +42,7 @@ pub struct Replication {
     pub repair: Arc<RepairService>,
     /// The metrics of replicated reads.
     pub read_metrics: Arc<ReadMetrics>,
+    pub(crate) rollback: Arc<RollbackRecovery>,
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
     counter_leader: Arc<CounterLeader>,
@@ -50,6 +53,7 @@ pub struct Replication {
 
 impl Replication {
     /// Opens the hint store and constructs the services. Blocks on disk I/O.
+    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     pub(crate) fn new(
         platform: &Platform,
         config: &Config,
@@ -99,6 +103,17 @@ impl Replication {
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
         let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
         record_crash_losses(store, &hints);
+        let rollback = Arc::new(RollbackRecovery {
+            store: store.clone(),
+            internode: internode.clone(),
+            locator: locator.clone(),
+            paxos: paxos.clone(),
+            hints: hints.clone(),
+            tasks: tasks.clone(),
+            allow_stale_directory: config.repair.allow_stale_directory,
+            checked: Mutex::default(),
+            must_withdraw: Mutex::new(store.runs.is_catching_up()),
+        });
         let repair_context = RepairContext {
             data_dir: &config.data_dir,
             replica: replica.clone(),
@@ -137,6 +152,7 @@ impl Replication {
         });
         Ok(Replication {
             read_metrics,
+            rollback,
             engine: store.engine.clone(),
             corruption_recovery,
             hints,
@@ -173,6 +189,7 @@ impl Replication {
         tasks.spawn_worker("helenus-stream", self.range_movements.clone().run());
         tasks.spawn_background("helenus-repair", self.repair.clone().run());
         self.corruption_recovery.start(tasks);
+        tasks.spawn_worker("helenus-runs", self.rollback.clone().run());
         tasks.spawn_worker("helenus-batches", self.clone().replay_batchlog(tasks.clone()));
         tasks.spawn_worker("helenus-cleanup", self.range_movements.clone().run_cleanup());
         tasks.spawn("Paxos repair", self.range_movements.clone().run_paxos_repair());

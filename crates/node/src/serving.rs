@@ -8,10 +8,13 @@ use helenus_common::error::{Error, ErrorKind};
 use helenus_storage::Engine;
 
 use crate::failure_policy::FailureState;
+use crate::rollback;
+use crate::run_history::RunHistory;
 
 /// The conditions under which a node rejects all statements.
 pub(crate) struct ServingStatus {
     pub(crate) engine: Engine,
+    pub(crate) runs: Arc<RunHistory>,
     pub(crate) metadata: Arc<Metadata>,
     pub(crate) gossip: Option<GossipReader>,
     pub(crate) failure_state: Arc<FailureState>,
@@ -20,7 +23,7 @@ pub(crate) struct ServingStatus {
 impl ServingStatus {
     /// Returns whether the node accepts client statements.
     pub(crate) fn is_serving(&self) -> bool {
-        !self.engine.is_drained() && !self.has_stale_schema()
+        !self.engine.is_drained() && !self.runs.is_catching_up() && !self.has_stale_schema()
     }
 
     /// Returns whether a full disk prevents this node from applying a schema change that its peers
@@ -36,6 +39,9 @@ impl ServingStatus {
 
     /// Returns the error for a node that is not serving. Its kind makes drivers try another node.
     pub(crate) fn not_serving_error(&self) -> Error {
+        if self.runs.is_catching_up() {
+            return Error::new(ErrorKind::Bootstrapping, rollback::CATCHING_UP);
+        }
         let message = match (self.engine.is_drained(), self.failure_state.stop_reason()) {
             (false, _) => {
                 "The node's disk is full and it cannot apply schema changes: it serves no \

@@ -26,6 +26,7 @@ use crate::applier::{
 };
 use crate::config::{Config, DurabilityMode};
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
+use crate::run_history::RunHistory;
 use crate::snapshots::Snapshots;
 
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
@@ -55,6 +56,7 @@ pub struct LocalStore {
     /// The snapshots in the directory.
     pub snapshots: Arc<Snapshots>,
     pub(crate) outbox: Arc<Outbox>,
+    pub(crate) runs: Arc<RunHistory>,
     /// The thread pools.
     pub workers: Arc<Workers>,
     /// The long-running operations of every service.
@@ -82,6 +84,7 @@ impl LocalStore {
         let disk = platform.disk.clone();
         let dir = config.data_dir.clone();
         let DirectoryState { mut identity, metadata } = directory;
+        let runs = Arc::new(RunHistory::load(disk.clone(), config, &identity, &metadata)?);
         let stopped_cleanly = identity.stopped_cleanly;
         let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
         // Renew the counter id if local shards may have been lost (after a crash or skipped log
@@ -109,6 +112,7 @@ impl LocalStore {
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
 
         let engine = open_engine(platform, config, &identity, &metadata, applied_epoch)?;
+        runs.begin_run(config, identity.gossip_generation, &engine, &metadata)?;
         if has_pending_cleanup {
             identity.metadata_epoch = metadata.epoch();
             identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
@@ -162,6 +166,7 @@ impl LocalStore {
             previous_ceiling,
             snapshots,
             outbox,
+            runs,
             workers,
             task_registry: Arc::new(TaskRegistry::new(platform.clock.clone())),
             clock: platform.clock.clone(),

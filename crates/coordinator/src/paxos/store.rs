@@ -201,6 +201,8 @@ pub struct PaxosStore {
     bounds: RwLock<BTreeMap<KeyspaceId, Bounds>>,
     /// The highest timestamp that the fast path of a sole replica has written, striped by token.
     local_timestamps: Vec<AtomicI64>,
+    /// A `lost` bound for all keyspaces, including those that this node does not know yet.
+    distrusted: AtomicI64,
 }
 
 /// Reads a partition's state and the newest commit log position that it depends on. Returns `None`
@@ -235,7 +237,12 @@ fn bounds_key() -> PartitionKey {
 impl PaxosStore {
     pub(super) fn open(replica: LocalReplica, now_micros: i64) -> PaxosStore {
         let local_timestamps = (0..LOCAL_TIMESTAMP_STRIPES).map(|_| AtomicI64::new(0)).collect();
-        let store = PaxosStore { replica, bounds: RwLock::default(), local_timestamps };
+        let store = PaxosStore {
+            replica,
+            bounds: RwLock::default(),
+            local_timestamps,
+            distrusted: AtomicI64::new(Ballot::NONE.0),
+        };
         let mut all = BTreeMap::<KeyspaceId, Bounds>::new();
         let result = store.visit(Partitions::Single(bounds_key()), |_, _, row| {
             for_each_cell(row, |keyspace, column, ballot, _| {
@@ -271,6 +278,7 @@ impl PaxosStore {
     pub fn bounds(&self, state: &ClusterState, keyspace: KeyspaceId) -> Bounds {
         let mut bounds = self.bounds.read().get(&keyspace).copied().unwrap_or_default();
         bounds.raise(Column::Repaired, Ballot(state.paxos_repaired(keyspace)));
+        bounds.raise(Column::Lost, Ballot(self.distrusted.load(Ordering::SeqCst)));
         bounds
     }
 
@@ -435,6 +443,23 @@ impl PaxosStore {
         let options = TableOptions { dropped_columns: DroppedColumns::new(drops), ..options };
         self.replica.engine().alter_table(TABLE, options).map_err(ReplicaError::Write)?;
         Ok(has_changed)
+    }
+
+    /// Treats all votes up to now as possibly forgotten, until a Paxos repair has covered them.
+    pub fn distrust_votes(&self, now_micros: i64) {
+        self.distrusted.store(lost_bound(&Bounds::default(), now_micros).0, Ordering::SeqCst);
+    }
+
+    /// Makes [`Self::distrust_votes`] durable for the current keyspaces, and ends it for later ones.
+    /// Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine rejects a change.
+    pub async fn persist_distrust(&self, now_micros: i64) -> Result<()> {
+        self.recover_from_corruption(now_micros).await?;
+        self.distrusted.store(Ballot::NONE.0, Ordering::SeqCst);
+        Ok(())
     }
 
     /// Quarantines corrupt SSTables of the Paxos table. This node's votes then count only together

@@ -8,6 +8,7 @@
 //!         a node of the cluster that it belonged to before it lost its data
 //! ```
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,7 +22,7 @@ use helenus_platform::disk::Disk;
 use helenus_schema::KeyspaceKind;
 
 use crate::config::Config;
-use crate::open::{io_error, read_metadata};
+use crate::open::{io_error, read_file, read_metadata, replace_file};
 use crate::{OpenError, Platform};
 
 const FENCED_FILE: &str = "FENCED";
@@ -46,6 +47,14 @@ pub(super) fn fence_peers(internode: &Internode, state: &ClusterState, view: &Go
         };
         Some((host, Rejection { reason: Some(reason), text: fence.describe(host), epoch }))
     });
+    let lost = state.lost_members.iter().filter_map(|host| state.members.get(host));
+    let mut lost: BTreeSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
+    for member in state.members.active() {
+        if !state.lost_members.contains(&member.host_id) {
+            lost.remove(&member.internode_address);
+        }
+    }
+    internode.admission().set_lost_addresses(lost);
     internode.set_fenced(state.epoch, rejections.collect());
 }
 
@@ -204,27 +213,11 @@ fn move_entries(
 }
 
 fn write_marker(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    let temporary = dir.join(format!("{name}.tmp"));
-    if disk.exists(&temporary)? {
-        disk.remove(&temporary)?;
-    }
-    let file = disk.create(&temporary)?;
-    file.write_all_at(0, format!("{text}\n").as_bytes())?;
-    file.sync_data()?;
-    disk.rename(&temporary, &dir.join(name))?;
-    disk.sync_dir(dir)
+    replace_file(disk, dir, name, format!("{text}\n").as_bytes())
 }
 
 fn read_marker(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<String>, OpenError> {
     let path = dir.join(name);
-    let read = || -> io::Result<Option<String>> {
-        if !disk.exists(&path)? {
-            return Ok(None);
-        }
-        let file = disk.open(&path)?;
-        let mut bytes = vec![0; file.len()?.min(MARKER_BYTES_MAX) as usize];
-        file.read_exact_at(0, &mut bytes)?;
-        Ok(Some(String::from_utf8_lossy(&bytes).trim_end().to_owned()))
-    };
-    read().map_err(io_error("cannot read", &path))
+    let bytes = read_file(disk, &path, MARKER_BYTES_MAX).map_err(io_error("cannot read", &path))?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
 }

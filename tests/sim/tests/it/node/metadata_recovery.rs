@@ -80,6 +80,19 @@ fn partitioned_majority_stops_after_recovery() {
 }
 
 #[test]
+fn lost_majority_cannot_fence_a_survivor() {
+    let cluster = populated_cluster(134, 3, 3);
+    cluster.partition(&[2]);
+    cluster.run_for(Duration::from_secs(20));
+    recover(&cluster, 2, &[0, 1]).unwrap();
+    cluster.admin(0, RemoveNode { target: cluster.ip(2).to_string(), force: true }).unwrap();
+    cluster.heal();
+    cluster.run_for(Duration::from_secs(15));
+    assert!(cluster.is_serving(2));
+    cluster.restart(2);
+}
+
+#[test]
 fn two_node_cluster_replaces_wiped_node_after_recovery() {
     for (wiped, survivor) in [(0, 1), (1, 0)] {
         let cluster = populated_cluster(133, 2, 2);

@@ -15,6 +15,7 @@ mod repair;
 mod replacement;
 mod replication;
 mod roles;
+mod rollback;
 mod slow_disk;
 mod streaming;
 mod tokens;

@@ -1,0 +1,303 @@
+//! Detects that the data directory was restored from an old copy, and recovers from that.
+//!
+//! Peers remember the [`DurableProgress`] that this node has reported, which no crash can undo. Once
+//! per run, the node compares each member's record with its own history. If it lacks anything, it:
+//!
+//! 1. marks every table incomplete, distrusts its Raft and Paxos votes, and renews its counter id;
+//! 2. catches up with the metadata log, and rejects client statements meanwhile;
+//! 3. waits until the recovery of incomplete ranges has repaired every table.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use helenus_cluster::error::MetadataError;
+use helenus_cluster::identity::IdentityError;
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::members::Member;
+use helenus_common::health::Condition;
+use helenus_coordinator::hints::Hints;
+use helenus_coordinator::paxos::Paxos;
+use helenus_gossip::HostId;
+use helenus_internode::{BASE_LEVEL, DurableProgress, Internode, Rpc, Target, Verb, VerbRegistry};
+use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::any_notified;
+use helenus_replica::ReplicaError;
+use helenus_replica::outbox::QueueId;
+use helenus_schema::{KeyspaceKind, Schema, TableSource};
+use helenus_storage::Engine;
+use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
+
+use crate::run_history::RollbackPhase;
+use crate::store::LocalStore;
+
+/// Also bounds the progress of its peers that this node forgets in a crash.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delays startup when a peer is unreachable.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a starting node delays its clients, rather than rejecting their statements.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a node in [`RollbackPhase::CatchingUp`] does not serve.
+pub(crate) const CATCHING_UP: &str = "The node's data directory was restored from an old copy: it \
+    serves no requests until it has the current metadata. Start the other nodes or, if they are \
+    lost, start it once with --set repair.allow_stale_directory=true";
+const REPAIRING: &str = "the data directory was restored from an old copy, and is being repaired; \
+    `helenus tasks` shows what that waits for";
+
+/// The progress that the sender has seen of the receiver. The response is the reverse.
+#[derive(Encode, Decode)]
+struct SeenProgress {
+    #[n(0)]
+    runs: Vec<DurableProgress>,
+}
+
+impl Rpc for SeenProgress {
+    const VERB: Verb = Verb::SeenProgress;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = SeenProgress;
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RollbackError {
+    #[error("cannot write the file RUNS: {0}")]
+    History(#[from] std::io::Error),
+    #[error("cannot mark the tables incomplete: {0}")]
+    Engine(#[from] helenus_storage::Error),
+    #[error("cannot renew the counter id: {0}")]
+    Identity(#[from] IdentityError),
+    #[error("cannot catch up with the metadata log: {0}")]
+    Metadata(#[from] MetadataError),
+    #[error("cannot record the loss of Paxos state and captured changes: {0}")]
+    Replica(#[from] ReplicaError),
+}
+
+/// Marks all replicated tables incomplete. Blocks on disk I/O.
+pub(crate) fn withdraw_tables(engine: &Engine, schema: &Schema) -> helenus_storage::Result<()> {
+    for keyspace in schema.keyspaces().values() {
+        for table in keyspace.tables.values() {
+            if keyspace.kind == KeyspaceKind::User && table.source == TableSource::Stored {
+                engine.mark_incomplete(table.id)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// See the module documentation.
+pub(crate) struct RollbackRecovery {
+    pub(crate) store: Arc<LocalStore>,
+    pub(crate) internode: Arc<Internode>,
+    pub(crate) locator: Arc<ReplicaLocator>,
+    pub(crate) paxos: Arc<Paxos>,
+    pub(crate) hints: Arc<Hints>,
+    pub(crate) tasks: Supervisor,
+    /// Whether the operator accepts serving stale data.
+    pub(crate) allow_stale_directory: bool,
+    /// The members whose record this run has checked.
+    pub(crate) checked: Mutex<BTreeSet<HostId>>,
+    /// Whether a rollback is known that [`RollbackRecovery::withdraw`] has not handled yet.
+    pub(crate) must_withdraw: Mutex<bool>,
+}
+
+impl RollbackRecovery {
+    pub(crate) fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        for (host, runs) in self.store.runs.peers() {
+            for progress in runs {
+                self.internode.progress().restore(host, progress);
+            }
+        }
+        // Weak because the store holds the directory lock.
+        let recovery = Arc::downgrade(self);
+        verbs.serve(move |seen: SeenProgress, caller, responder| {
+            let Some(recovery) = recovery.upgrade() else { return responder.no_response() };
+            recovery.check(caller.peer.host_id, &seen);
+            responder.respond(recovery.seen_of(&caller.peer.host_id))
+        });
+    }
+
+    fn seen_of(&self, host: &HostId) -> SeenProgress {
+        SeenProgress { runs: self.internode.progress().reported_by(host) }
+    }
+
+    /// Exchanges records with the selected members, except those that have responded before.
+    pub(crate) async fn check_with_peers(&self, is_selected: impl Fn(&HostId) -> bool) {
+        let state = self.store.metadata.state();
+        let mut exchanges = Vec::new();
+        for member in state.members.active() {
+            let host = &member.host_id;
+            let is_peer = *host != self.store.metadata.host_id();
+            if is_peer && is_selected(host) && !self.checked.lock().contains(host) {
+                exchanges.push(self.exchange(member));
+            }
+        }
+        join_all(exchanges).await;
+    }
+
+    async fn exchange(&self, member: &Member) {
+        let host = member.host_id;
+        // The metadata of a stale node may have outdated addresses.
+        let address = self.internode.admission().last_address(host);
+        let address = address.unwrap_or(member.internode_address);
+        let target = Target { address, host_id: Some(host) };
+        let deadline = self.internode.deadline(EXCHANGE_TIMEOUT);
+        if let Ok(seen) = self.internode.call(&target, self.seen_of(&host), deadline, None).await {
+            self.check(host, &seen);
+            self.checked.lock().insert(host);
+        }
+    }
+
+    fn check(&self, peer: HostId, seen: &SeenProgress) {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::SkipRollbackCheck.is_active() {
+            return;
+        }
+        let phase = if self.allow_stale_directory {
+            RollbackPhase::Current
+        } else {
+            RollbackPhase::CatchingUp
+        };
+        // Locked first, so that whoever sees the new phase also sees the flag.
+        let mut must_withdraw = self.must_withdraw.lock();
+        if self.store.runs.detect_rollback(&seen.runs, phase) {
+            tracing::warn!(%peer, "the data directory lacks writes that a peer has seen it store");
+            *must_withdraw = true;
+        }
+    }
+
+    /// Acts on what is known so far. Call it before the node announces itself. Blocks on disk I/O.
+    pub(crate) fn prepare(&self) -> Result<(), RollbackError> {
+        self.withdraw()?;
+        if self.store.runs.phase() == RollbackPhase::Repairing {
+            self.store.health.raise(Condition::StaleData, REPAIRING.to_owned());
+        }
+        Ok(())
+    }
+
+    fn withdraw(&self) -> Result<(), RollbackError> {
+        if !*self.must_withdraw.lock() {
+            return Ok(());
+        }
+        let store = &self.store;
+        if store.runs.is_catching_up() {
+            store.health.raise(Condition::StaleData, CATCHING_UP.to_owned());
+            store.metadata.suspend_voting();
+            self.paxos.store.distrust_votes(store.clock.wall_micros());
+            store.runs.store()?;
+            let metadata = &store.metadata;
+            metadata.with_apply_paused(|state| withdraw_tables(&store.engine, &state.schema))?;
+        } else {
+            self.hints.record_lost(store.metadata.host_id());
+        }
+        store.renew_counter_id()?;
+        *self.must_withdraw.lock() = false;
+        Ok(())
+    }
+
+    /// Waits, with a timeout, until the node accepts client statements.
+    pub(crate) async fn await_catch_up(&self) {
+        let runs = &self.store.runs;
+        let caught_up = runs.phase_changed().wait_until(|| !runs.is_catching_up());
+        self.tasks.runtime().timeout(CATCH_UP_TIMEOUT, caught_up).await;
+    }
+
+    /// Runs until the node stops. Blocks on disk I/O.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let work = join(self.run_checks(), self.run_recovery());
+        // Either result means that the node is stopping.
+        let _ = self.tasks.unless_stopped(work).await;
+        if let Err(error) = self.store_progress() {
+            tracing::warn!(%error, "the latest progress of the peers is not stored");
+        }
+    }
+
+    async fn run_checks(&self) {
+        let liveness = self.locator.liveness_signal().unwrap_or(self.store.metadata.signal());
+        let mut next_store = Duration::ZERO;
+        let mut is_failing = false;
+        loop {
+            let changed = any_notified([liveness, self.store.metadata.signal()]);
+            let now = self.store.clock.monotonic();
+            if now >= next_store && self.has_peers() {
+                let result = self.store_progress();
+                if !is_failing && let Err(error) = &result {
+                    tracing::warn!(%error, "the progress of the peers is not stored, retrying");
+                }
+                is_failing = result.is_err();
+                next_store = now + POLL_INTERVAL;
+            }
+            self.check_with_peers(|host| self.locator.is_member_up(host)).await;
+            let delay = next_store.saturating_sub(self.store.clock.monotonic());
+            if self.tasks.wait(changed, self.has_peers().then_some(delay)).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    fn has_peers(&self) -> bool {
+        self.store.metadata.state().members.all().count() > 1
+    }
+
+    fn store_progress(&self) -> Result<(), RollbackError> {
+        if !self.has_peers() {
+            return Ok(());
+        }
+        let state = self.store.metadata.state();
+        let tracker = self.internode.progress();
+        let mut peers = BTreeMap::new();
+        for member in state.members.active() {
+            peers.insert(member.host_id, tracker.reported_by(&member.host_id));
+        }
+        let engine = self.store.engine.clone();
+        let generation = self.store.identity.get().gossip_generation;
+        let position = engine.durable_position().0;
+        let local = DurableProgress { generation, position, epoch: state.epoch };
+        self.store.runs.set_progress(local, peers);
+        self.store.runs.store()?;
+        // A run that peers know but the file does not would look like a rollback.
+        tracker.publish(generation, move || engine.durable_position().0);
+        Ok(())
+    }
+
+    async fn run_recovery(&self) {
+        let runs = &self.store.runs;
+        loop {
+            let changed = any_notified([runs.phase_changed()]);
+            let result = self.advance().await;
+            if let Err(error) = &result {
+                tracing::warn!(%error, "recovery from a rollback is waiting");
+            }
+            let has_work = result.is_err() || runs.phase() != RollbackPhase::Current;
+            if self.tasks.wait(changed, has_work.then_some(POLL_INTERVAL)).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn advance(&self) -> Result<(), RollbackError> {
+        let LocalStore { runs, engine, metadata, health, outbox, .. } = &*self.store;
+        let is_catching_up = runs.is_catching_up();
+        self.withdraw()?;
+        if is_catching_up {
+            metadata.catch_up_after_rollback().await?;
+            self.paxos.store.persist_distrust(self.store.clock.wall_micros()).await?;
+            for table in metadata.schema().tables().keys() {
+                outbox.append_resync(QueueId::changes(*table))?;
+            }
+            engine.sync_log()?;
+            runs.set_phase(RollbackPhase::Repairing);
+            health.raise(Condition::StaleData, REPAIRING.to_owned());
+            runs.store()?;
+        }
+        let is_complete = |table| engine.incomplete_ranges(table).is_empty();
+        if runs.phase() == RollbackPhase::Repairing && engine.tables().into_iter().all(is_complete)
+        {
+            runs.set_phase(RollbackPhase::Current);
+            health.clear(Condition::StaleData);
+            runs.store()?;
+        }
+        Ok(())
+    }
+}
