@@ -44,6 +44,8 @@ pub enum InjectedFault {
     SkipPostFilter,
     /// An aggregate omits a token range whose first node failed, instead of retrying it.
     SkipFailedAggregateRange,
+    /// A range read keeps no spare replica, and is not planned again if a replica fails.
+    IgnoreSickReplicas,
     /// A replica applies a hint without capturing its change.
     SkipCaptureOfHints,
     /// A change publisher drops one event from some of its batches.

@@ -13,6 +13,8 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_schema::Schema;
+use helenus_storage::model::TableId;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
 use crate::locks::{LockKey, PartitionGuard};
@@ -272,9 +274,21 @@ impl<U: Update> PendingUpdate<U> {
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
         let UpdateParams { consistency, write_type, now_seconds, tombstones_max, .. } = self.params;
+        // This node is the partition's only replica, or it updates only its own shards.
+        let is_local = matches!(write_type, WriteType::Cas | WriteType::Counter);
         loop {
             if let Some((read, rows)) = &mut self.current_read {
-                match rows.collect(coordinator, read, &self.meter, budget)? {
+                let status = rows.collect(coordinator, read, &self.meter, budget);
+                let depends_on_disk =
+                    matches!(status, Err(_) | Ok(Poll::Ready(ReadStatus::NeedsBlocks(_))));
+                if depends_on_disk && !is_local && self.meter.check().is_ok() {
+                    let schema = coordinator.metadata.schema();
+                    let params = read_params(&schema, read.table(), consistency)?;
+                    if coordinator.fail_over(context, read, params)? {
+                        continue;
+                    }
+                }
+                match status? {
                     Poll::Ready(ReadStatus::Done | ReadStatus::Stopped) => {}
                     Poll::Ready(ReadStatus::TombstoneLimit) => {
                         return Err(coordinator.too_many_tombstones(consistency));
@@ -298,23 +312,12 @@ impl<U: Update> PendingUpdate<U> {
                 None => self.selection.pop(now_seconds, tombstones_max),
             };
             let Some((keyspace, command)) = next else { break };
-            let read = match write_type {
-                // This node is the partition's only replica, or it updates only its own shards.
-                WriteType::Cas | WriteType::Counter => Read::local(keyspace, command),
-                _ => {
-                    let schema = coordinator.metadata.schema();
-                    let table = schema.table_by_id(command.table);
-                    let table = table.ok_or_else(|| Error::invalid("the table does not exist"))?;
-                    let params = ReadParams {
-                        consistency,
-                        speculative_retry: &table.options.speculative_retry,
-                        resume_point: None,
-                        rows_hint: u64::MAX,
-                        yield_per_page: false,
-                        deferred: false,
-                    };
-                    coordinator.read(context, keyspace, command, params)?
-                }
+            let read = if is_local {
+                Read::local(keyspace, command)
+            } else {
+                let schema = coordinator.metadata.schema();
+                let params = read_params(&schema, command.table, consistency)?;
+                coordinator.read(context, keyspace, command, params)?
             };
             let mut rows = PartitionRows::default();
             if self.condition.is_some() {
@@ -393,6 +396,23 @@ impl<U: Update> PendingUpdate<U> {
         let (output, write) = self.result.ok_or_else(|| Error::server("update has no result"))?;
         Ok(UpdateOutcome { update: self.update, rows: self.rows, output, write })
     }
+}
+
+fn read_params(
+    schema: &Schema,
+    table: TableId,
+    consistency: Consistency,
+) -> Result<ReadParams<'_>> {
+    let table = schema.table_by_id(table);
+    let table = table.ok_or_else(|| Error::invalid("the table does not exist"))?;
+    Ok(ReadParams {
+        consistency,
+        speculative_retry: &table.options.speculative_retry,
+        resume_point: None,
+        rows_hint: u64::MAX,
+        yield_per_page: false,
+        deferred: false,
+    })
 }
 
 /// Call it under the partition's lock, which keeps the result valid.

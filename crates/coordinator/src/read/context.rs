@@ -1,24 +1,18 @@
-//! State shared by all subreads of a read: request sending, the deadline, read repairs in flight,
-//! and the commit log position that the response must wait for.
+//! State shared by all subreads of a read: request sending, the deadline, and the commit log
+//! position that the response must wait for.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_gossip::HostId;
+use cql_lite::wire::Consistency;
 use helenus_storage::ReadTracker;
-use helenus_storage::model::{KeyspaceId, LogPosition, MutationRef};
+use helenus_storage::model::{KeyspaceId, LogPosition};
 use helenus_storage::replica::{PagingPosition, ScanCounts};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
 use helenus_common::context::RequestContext;
-use helenus_internode::{Callback, Encoded, Payload, RequestError, Rpc};
-use helenus_replica::mutation_message::{self, Mutation, MutationMessage};
-use helenus_replica::{ReplicaError, WriteOrigin, failure};
-
-/// The read pauses while more than this many bytes of read repair are unacknowledged.
-const READ_REPAIR_BYTES_IN_FLIGHT_MAX: usize = 4 << 20;
+use helenus_internode::{Callback, Encoded, Payload, Rpc};
 
 /// The work of a replica's page per millisecond of the timeout. A unit takes well under a
 /// microsecond, which leaves a margin for slow disks and busy replicas.
@@ -30,18 +24,6 @@ const PAGE_WORK_UNITS_MAX: u64 = 100_000;
 pub(super) fn page_work_max(timeout: Duration) -> u64 {
     let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     millis.saturating_mul(PAGE_WORK_UNITS_PER_MILLI).clamp(PAGE_WORK_UNITS_MIN, PAGE_WORK_UNITS_MAX)
-}
-
-/// A mutation that brings a stale replica up to date.
-struct ReadRepair {
-    payload: Encoded<Mutation>,
-    /// The stale replica.
-    replica: HostId,
-    /// The node that the mutation was last sent to.
-    recipient: HostId,
-    /// Fallback replicas, preferred first. Emitted rows must be on enough distinct replicas, so
-    /// each spare substitutes for at most one stale replica.
-    spares: Vec<ReadReplica>,
 }
 
 /// Per-read state shared by all its subreads.
@@ -59,8 +41,8 @@ pub(super) struct ReadContext {
     /// The read's full timeout.
     pub(super) timeout: Duration,
     speculation: SpeculativeRetryPolicy,
-    /// Resolves pending replicas.
-    planner: Option<Arc<dyn Planner>>,
+    /// See [`ReadOptions::planner`].
+    pub(super) planner: Option<(Arc<dyn Planner>, Consistency)>,
     /// Whether to yield to the caller after each page.
     pub(super) yield_per_page: bool,
     /// Statistics already recorded locally, consumed by the next local read.
@@ -77,13 +59,6 @@ pub(super) struct ReadContext {
     pub(super) has_continued: bool,
     /// The work of all rounds. Each counts with its busiest replica.
     pub(super) scanned: ScanCounts,
-    /// Unacknowledged read repairs by request tag.
-    read_repairs: BTreeMap<u32, ReadRepair>,
-    read_repair_bytes: usize,
-    /// Maps each substitute to the stale replica whose read repairs it takes.
-    substitutes: BTreeMap<HostId, HostId>,
-    /// Whether a read repair failed on every candidate.
-    pub(super) has_read_repair_failed: bool,
 }
 
 impl ReadContext {
@@ -100,7 +75,7 @@ impl ReadContext {
             request: options.request.clone(),
             timeout,
             speculation: options.speculation,
-            planner: options.planner.as_ref().map(|(planner, _)| planner.clone()),
+            planner: options.planner.clone(),
             yield_per_page: options.yield_per_page,
             tracker: options.tracker,
             deferred: options.deferred,
@@ -109,10 +84,6 @@ impl ReadContext {
             paused_at: None,
             has_continued: false,
             scanned: ScanCounts::default(),
-            read_repairs: BTreeMap::new(),
-            read_repair_bytes: 0,
-            substitutes: BTreeMap::new(),
-            has_read_repair_failed: false,
         }
     }
 
@@ -180,34 +151,11 @@ impl ReadContext {
         }
     }
 
-    /// Drains new responses, consuming read repair acknowledgements internally.
+    /// Drains new responses.
     pub(super) fn take_responses(&mut self) -> TaggedResponses {
         let mut received = self.responses.take();
         if self.has_send_failures() {
             received = self.send_failures.drain(..).chain(received).collect();
-        }
-        if self.read_repairs.is_empty() {
-            return received;
-        }
-        let mut rejected = Vec::new();
-        received.retain(|(tag, reply)| {
-            let ReplicaResponse::Remote(response) = reply else { return true };
-            let Some(read_repair) = self.read_repairs.remove(tag) else { return true };
-            self.read_repair_bytes -= read_repair.payload.len();
-            rejected
-                .extend(response.as_ref().err().map(|error| (read_repair, is_stale_plan(error))));
-            false
-        });
-        let now = self.now();
-        for (read_repair, is_plan_stale) in rejected {
-            self.services.latencies.mark_stale(&read_repair.recipient, now);
-            if is_plan_stale || !self.redirect_read_repair(read_repair) {
-                self.has_read_repair_failed = true;
-                self.services.metrics.read_repair_failures.increment();
-            }
-        }
-        if self.has_send_failures() {
-            received.extend(self.take_responses());
         }
         received
     }
@@ -217,115 +165,9 @@ impl ReadContext {
         !self.send_failures.is_empty()
     }
 
-    /// Sends a read repair to a replica, or applies it locally. Falls back to `spares` if the
-    /// replica rejects it. See [`MutationMessage::sources`] for `sources`.
-    pub(super) fn read_repair(
-        &mut self,
-        contact: &ReadReplica,
-        mutation: &[u8],
-        sources: &[[u8; 16]],
-        spares: Vec<ReadReplica>,
-    ) -> Result<(), ReplicaError> {
-        self.services.metrics.read_repairs.increment();
-        // Use the read's epoch: the data may predate a truncation that the replica has already
-        // applied.
-        let epoch = self.placement_epoch;
-        let payload = || {
-            let placement_epoch = epoch;
-            let write_epoch = epoch;
-            mutation_message::encode(&MutationMessage {
-                placement_epoch,
-                write_epoch,
-                paxos_ballot: None,
-                sources,
-                mutation,
-            })
-        };
-        self.repair_pending_replicas(mutation, sources, &payload);
-        let recipient = contact.host_id;
-        if !contact.is_self {
-            let read_repair =
-                ReadRepair { payload: payload(), replica: recipient, recipient, spares };
-            self.send_read_repair(contact, read_repair);
-            return Ok(());
-        }
-        match self.apply_read_repair(mutation, sources) {
-            Err(error) if error.is_disk_full() => {
-                let read_repair =
-                    ReadRepair { payload: payload(), replica: recipient, recipient, spares };
-                if self.redirect_read_repair(read_repair) { Ok(()) } else { Err(error) }
-            }
-            result => result,
-        }
-    }
-
-    fn apply_read_repair(
-        &mut self,
-        mutation: &[u8],
-        sources: &[[u8; 16]],
-    ) -> Result<(), ReplicaError> {
-        let replica = &self.services.replica;
-        let origin = WriteOrigin::ReadRepair;
-        let position =
-            replica.apply_read_repair(mutation, sources, self.placement_epoch, origin)?;
-        self.hold_until = self.hold_until.max(position);
-        Ok(())
-    }
-
-    /// Sends the read repair to pending replicas, possibly including this node, which may already
-    /// have streamed the partition. Does not wait.
-    fn repair_pending_replicas(
-        &mut self,
-        mutation: &[u8],
-        sources: &[[u8; 16]],
-        payload: &dyn Fn() -> Encoded<Mutation>,
-    ) {
-        let (Some(planner), Ok(parsed_mutation)) =
-            (self.planner.clone(), MutationRef::parse(mutation))
-        else {
-            return;
-        };
-        for replica in planner.pending_replicas(self.keyspace, parsed_mutation.key().token) {
-            if !replica.is_self {
-                drop(self.services.internode.send(&replica.target, payload()));
-                continue;
-            }
-            drop(self.apply_read_repair(mutation, sources));
-        }
-    }
-
-    /// Sends the read repair to the next eligible spare. Returns `false` if there is none.
-    fn redirect_read_repair(&mut self, mut read_repair: ReadRepair) -> bool {
-        let substitutes = &self.substitutes;
-        let is_free = |spare: &ReadReplica| {
-            substitutes.get(&spare.host_id).is_none_or(|replica| *replica == read_repair.replica)
-        };
-        let Some(index) = read_repair.spares.iter().position(is_free) else { return false };
-        let spare = read_repair.spares.remove(index);
-        self.substitutes.insert(spare.host_id, read_repair.replica);
-        read_repair.recipient = spare.host_id;
-        self.send_read_repair(&spare, read_repair);
-        true
-    }
-
-    fn send_read_repair(&mut self, contact: &ReadReplica, read_repair: ReadRepair) {
-        let tag = self.next_tag();
-        let payload = read_repair.payload.clone();
-        self.read_repair_bytes += payload.len();
-        self.read_repairs.insert(tag, read_repair);
-        let address = contact.target.address.ip();
-        self.request.trace_event(|| format!("Sending read repair to {address}"));
-        self.send(contact, payload, tag);
-    }
-
-    /// Returns whether any read repair is unacknowledged.
-    pub(super) fn has_pending_read_repairs(&self) -> bool {
-        !self.read_repairs.is_empty()
-    }
-
-    /// Returns whether the read must wait for acknowledgements before reading further.
-    pub(super) fn is_read_repair_backlogged(&self) -> bool {
-        self.read_repair_bytes > READ_REPAIR_BYTES_IN_FLIGHT_MAX
+    /// Returns whether a new plan would have a later placement epoch than `epoch`.
+    pub(super) fn has_epoch_after(&self, epoch: u64) -> bool {
+        self.planner.as_ref().is_some_and(|(planner, _)| planner.epoch() > epoch)
     }
 }
 
@@ -333,10 +175,4 @@ impl Drop for ReadContext {
     fn drop(&mut self) {
         self.responses.close();
     }
-}
-
-/// Returns whether the range moved or the table was truncated, so that no other planned replica
-/// should get the repair.
-fn is_stale_plan(error: &RequestError) -> bool {
-    matches!(error, RequestError::Failed(cause) if failure::requires_replan(cause))
 }

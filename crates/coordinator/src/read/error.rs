@@ -54,6 +54,11 @@ impl From<ReplicaError> for ReadError {
 }
 
 impl ReadError {
+    /// Returns the error for a read repair that too few replicas have acknowledged.
+    pub(super) fn read_repair_timeout(block_for: usize) -> ReadError {
+        ReadError::Timeout { received: block_for.saturating_sub(1), block_for, data_present: true }
+    }
+
     /// Converts to the client-facing error.
     #[must_use]
     pub fn into_error(self, consistency: Consistency) -> Error {

@@ -1,6 +1,7 @@
 //! Executes one subread of a read: fetches rounds of pages and reconciles them until the subread is
 //! exhausted or the sink stops.
 
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,13 +14,15 @@ use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use super::context::{ReadContext, page_work_max};
 use super::local::LocalRead;
+use super::read_repair::{ReadRepairs, RepairBatch};
+use super::replan::{REPLAN_POLL_INTERVAL, Remainder};
 use super::response_queue::RemoteResult;
 use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
 use helenus_internode::RequestError;
 use helenus_replica::ReplicaError;
 use helenus_replica::failure::{
-    ENGINE, INCOMPLETE, OVERLOADED, ReplicaFailure, reason, requires_replan,
+    ENGINE, INCOMPLETE, OVERLOADED, ReplicaFailure, STALE_RING, reason, requires_replan,
 };
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest};
 
@@ -38,6 +41,9 @@ pub(super) struct ReadExecutor {
     sources: Indexes,
     /// Contacts that are not inputs and have not failed.
     spares: Indexes,
+    /// The input and contact of each page that the reconciliation may still hold, once replicas
+    /// have diverged. Such a contact must not serve another input, or it would count twice.
+    held_pages: Vec<(usize, usize)>,
     /// Set once replicas diverge. Digests are no longer requested.
     has_diverged: bool,
     /// Present if replicas filter rows and their responses are reconciled.
@@ -112,6 +118,7 @@ impl ReadExecutor {
             contacts: ReplicaCandidates { block_for, ..contacts },
             base_command: base,
             reconciliation: merge,
+            held_pages: Vec::new(),
             has_diverged: false,
             protection,
             needed_pages: None,
@@ -153,6 +160,7 @@ impl ReadExecutor {
         self.reconciliation.set_purge_horizon(purge_horizon(&self.base_command.read, context));
         for (input, page) in pages.into_iter().enumerate() {
             self.charge_merge_cost(&page, 1);
+            self.held_pages.push((input, input));
             self.reconciliation.add_page(input, page)?;
         }
         Ok(())
@@ -247,6 +255,7 @@ impl ReadExecutor {
     pub(super) fn try_read(
         &mut self,
         context: &mut ReadContext,
+        read_repairs: &mut ReadRepairs,
         sink: &mut dyn Sink,
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>, ReadError> {
@@ -259,6 +268,7 @@ impl ReadExecutor {
                     return Ok(Poll::Ready(status));
                 }
                 self.speculate_on_slow_replicas(context);
+                self.reassign_redundant_replicas(context);
                 if self.local_read.is_some() {
                     continue;
                 }
@@ -268,7 +278,7 @@ impl ReadExecutor {
                 continue;
             }
             if let Some(needed_pages) = self.needed_pages.take() {
-                if context.is_read_repair_backlogged() {
+                if read_repairs.is_backlogged() {
                     self.needed_pages = Some(needed_pages);
                     return Ok(Poll::Pending);
                 }
@@ -296,7 +306,7 @@ impl ReadExecutor {
                     status = ReconcileStatus::Stopped;
                 }
             }
-            self.send_read_repairs(context)?;
+            self.send_read_repairs(context, read_repairs)?;
             match status {
                 ReconcileStatus::Done => return Ok(Poll::Ready(ReadStatus::Done)),
                 ReconcileStatus::Stopped => return Ok(Poll::Ready(ReadStatus::Stopped)),
@@ -327,9 +337,14 @@ impl ReadExecutor {
     /// Returns when to wake if no response arrives: at the next speculative retry if a spare
     /// exists. Otherwise, at the deadline if a local read is pending, since local reads have no
     /// timeout of their own.
-    pub(super) fn next_wakeup(&self, deadline: Duration) -> Option<Duration> {
+    pub(super) fn next_wakeup(&self, context: &ReadContext) -> Option<Duration> {
         let round = self.round.as_ref()?;
-        let speculate_at = round.next_speculation().filter(|_| !self.spares.is_empty());
+        if self.is_plan_stale {
+            return Some(context.now() + REPLAN_POLL_INTERVAL);
+        }
+        let deadline = context.request.deadline;
+        let has_spare = self.contacts.replicas.len() > self.contacts.block_for;
+        let speculate_at = round.next_speculation().filter(|_| has_spare);
         let is_pending_local = |request: &ReplicaPageRequest| {
             let contact = self.contacts.replicas.get(request.contact);
             matches!(request.state, RequestState::Pending)
@@ -346,14 +361,30 @@ impl ReadExecutor {
     /// Returns whether this is a range read that failed on a replica's storage. If it spans several
     /// token ranges, each of them may have replicas that were not candidates.
     pub(super) fn may_succeed_if_split(&self) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::IgnoreSickReplicas.is_active() {
+            return false;
+        }
         self.storage_failure.is_some()
             && matches!(self.base_command.read.partitions, Partitions::Range { .. })
     }
 
-    /// Returns the command and position to replan, unless rows may have been emitted.
-    pub(super) fn replan_request(&self) -> Option<(ReadCommand, Option<PagingPosition>)> {
-        let round = self.round.as_ref().filter(|_| !self.is_ownership_confirmed)?;
-        Some((self.command(), round.needed_pages.first()?.from.clone()))
+    /// Ends the subread before its current round, and sends the read repairs up to there. Returns
+    /// the command and position to replan, or `None` outside a round.
+    pub(super) fn abandon(
+        &mut self,
+        context: &mut ReadContext,
+        read_repairs: &mut ReadRepairs,
+    ) -> Result<Option<Remainder>, ReadError> {
+        let Some(page) = self.round.as_ref().and_then(|round| round.needed_pages.first()) else {
+            return Ok(None);
+        };
+        let from = page.from.clone();
+        if let Some(from) = &from {
+            self.reconciliation.stop_at(from);
+            self.send_read_repairs(context, read_repairs)?;
+        }
+        Ok(Some((self.command(), from)))
     }
 
     /// Returns the command with the client's column selection.
@@ -369,12 +400,6 @@ impl ReadExecutor {
         let block_for = self.contacts.block_for;
         let received = self.round.as_ref().map_or(0, |round| round.received(block_for));
         ReadError::Timeout { received, block_for, data_present: self.is_data_present() }
-    }
-
-    /// Returns the error for an unacknowledged read repair.
-    pub(super) fn read_repair_error(&self) -> ReadError {
-        let block_for = self.contacts.block_for;
-        ReadError::Timeout { received: block_for - 1, block_for, data_present: true }
     }
 
     fn is_data_present(&self) -> bool {
@@ -402,12 +427,16 @@ impl ReadExecutor {
             self.has_diverged = true;
             self.reconciliation.set_purge_horizon(purge_horizon(&self.base_command.read, context));
         }
+        for page in needed_pages.iter().filter(|page| page.only_partition.is_none()) {
+            self.held_pages.retain(|(input, _)| *input != page.replica);
+        }
         if let Some(protection) = self.protection.as_mut().filter(|_| !uses_digests) {
             needed_pages = protection.plan_round(needed_pages, block_for);
         }
         let inputs: Indexes =
             needed_pages.iter().map(|page_request| page_request.replica).collect();
-        self.round = Some(Round::new(needed_pages, uses_digests));
+        let has_groups = self.contacts.replicas.iter().any(|replica| replica.group > 0);
+        self.round = Some(Round::new(needed_pages, uses_digests, has_groups));
         (self.round_tombstones, self.round_scanned) = Default::default();
         let is_self = |input: &&usize| self.input_contact(**input).is_some_and(|c| c.is_self);
         let data_input = inputs.iter().find(is_self).or(inputs.first()).copied();
@@ -501,13 +530,49 @@ impl ReadExecutor {
 
     /// Requests the page for `input` from the next spare. Returns `false` if there is none.
     fn speculative_retry(&mut self, input: usize, context: &mut ReadContext) -> bool {
-        if self.spares.is_empty() {
+        let Some(index) = self.spares.iter().position(|spare| self.can_serve(*spare, input)) else {
+            if let Some(round) = &mut self.round
+                && !round.inputs_without_spare.contains(&input)
+            {
+                round.inputs_without_spare.push(input);
+            }
             return false;
-        }
-        let spare = self.spares.remove(0);
+        };
+        let spare = self.spares.remove(index);
         context.request.trace_event(|| "Retrying the read on another replica".to_owned());
         self.send_request(spare, input, ReadKind::Page, context);
         true
+    }
+
+    fn can_serve(&self, contact: usize, input: usize) -> bool {
+        let group = |replica: &ReadReplica| replica.group;
+        self.contacts.replicas.get(contact).map(group) == self.input_contact(input).map(group)
+            && !self.held_pages.iter().any(|(other, source)| *source == contact && *other != input)
+    }
+
+    /// Passes the replicas that lost a speculative retry to the inputs that found no spare. A
+    /// healthy replica that is briefly slow would otherwise use up the spare for a sick one.
+    fn reassign_redundant_replicas(&mut self, context: &mut ReadContext) {
+        while let Some((index, input)) = self.find_reassignment()
+            && let Some(round) = &mut self.round
+        {
+            let contact = round.requests.remove(index).contact;
+            round.inputs_without_spare.retain(|other| *other != input);
+            context.services.metrics.retries.increment();
+            self.send_request(contact, input, ReadKind::Page, context);
+        }
+    }
+
+    /// Returns the index of a redundant request, and an input that needs its replica.
+    fn find_reassignment(&self) -> Option<(usize, usize)> {
+        let round = self.round.as_ref()?;
+        let inputs = round.inputs_without_spare.iter().copied();
+        inputs.filter(|input| round.response(*input).is_none()).find_map(|input| {
+            let index = round.requests.iter().position(|request| {
+                round.is_redundant(request) && self.can_serve(request.contact, input)
+            })?;
+            Some((index, input))
+        })
     }
 
     fn speculate_on_slow_replicas(&mut self, context: &mut ReadContext) {
@@ -669,6 +734,7 @@ impl ReadExecutor {
         if matches!(error.code(), ENGINE | INCOMPLETE) {
             self.storage_failure = Some(error.to_string());
         }
+        self.is_plan_stale |= error.code() == STALE_RING;
         let is_overloaded = error.code() == OVERLOADED;
         self.local_error = Some(error);
         if self.speculative_retry(input, context) {
@@ -683,6 +749,12 @@ impl ReadExecutor {
         let Some(round) = &self.round else { return Ok(true) };
         let block_for = self.contacts.block_for;
         match round.status(block_for) {
+            // The remaining replicas may never respond, and a new plan does not depend on them.
+            RoundStatus::Waiting
+                if self.is_plan_stale && context.has_epoch_after(context.placement_epoch) =>
+            {
+                return Err(self.timeout_error());
+            }
             RoundStatus::Waiting => return Ok(false),
             RoundStatus::Failed(received) => return Err(self.failure_error(received)),
             RoundStatus::Matched(contacts, page) => {
@@ -714,7 +786,11 @@ impl ReadExecutor {
                     self.begin_round(needed_pages, context)?;
                     return Ok(true);
                 }
-                for (page_request, (_, page)) in requested_pages.iter().zip(pages) {
+                for (page_request, (contact, page)) in requested_pages.iter().zip(pages) {
+                    let held_page = (page_request.replica, contact);
+                    if self.has_diverged && !self.held_pages.contains(&held_page) {
+                        self.held_pages.push(held_page);
+                    }
                     self.charge_merge_cost(&page, 1);
                     self.reconciliation.add_page(page_request.replica, page)?;
                 }
@@ -796,7 +872,11 @@ impl ReadExecutor {
     }
 
     /// Sends stale replicas the emitted data that they lack.
-    fn send_read_repairs(&mut self, context: &mut ReadContext) -> Result<(), ReadError> {
+    fn send_read_repairs(
+        &mut self,
+        context: &mut ReadContext,
+        read_repairs: &mut ReadRepairs,
+    ) -> Result<(), ReadError> {
         if !self.has_diverged {
             return Ok(());
         }
@@ -804,17 +884,16 @@ impl ReadExecutor {
         let table = schema.table_by_id(self.base_command.read.table);
         let inputs = self.sources.iter().filter(|_| table.is_some_and(|t| t.has_change_log()));
         let sources = inputs.filter_map(|input| self.contacts.replicas.get(*input));
-        let sources: Vec<_> = sources.map(|replica| replica.host_id.0).collect();
-        for read_repair in self.reconciliation.take_read_repairs()? {
-            if let Some(contact) = self.input_contact(read_repair.replica) {
-                let spares =
-                    self.spares.iter().filter_map(|index| self.contacts.replicas.get(*index));
-                let spares = spares.filter(|spare| !spare.is_self).cloned().collect();
-                context.read_repair(contact, &read_repair.mutation, &sources, spares)?;
-            }
-        }
+        let batch = RepairBatch {
+            table: self.base_command.read.table,
+            candidates: Arc::new(self.contacts.clone()),
+            inputs: &self.inputs,
+            have_inputs_changed: self.sources.len() > self.inputs.len(),
+            sources: sources.map(|replica| replica.host_id.0).collect(),
+        };
+        read_repairs.send(context, &batch, self.reconciliation.take_read_repairs()?)?;
         if self.reconciliation.is_read_repair_incomplete() {
-            return Err(self.read_repair_error());
+            return Err(ReadError::read_repair_timeout(self.contacts.block_for));
         }
         Ok(())
     }

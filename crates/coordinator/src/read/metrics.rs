@@ -11,7 +11,7 @@ pub struct ReadMetrics {
     pub digest_mismatches: Arc<Counter>,
     /// Read repair mutations sent to stale replicas.
     pub read_repairs: Arc<Counter>,
-    /// Read repairs that no replica accepted.
+    /// Reads that failed because too few replicas accepted a read repair.
     pub read_repair_failures: Arc<Counter>,
     /// Spares contacted because a replica was slow.
     pub speculative_retries: Arc<Counter>,
@@ -38,8 +38,7 @@ impl ReadMetrics {
             ),
             read_repair_failures: counter(
                 "helenus_read_repairs_lost_total",
-                "Read repair mutations that no replica accepted. The read was replanned \
-                 or failed.",
+                "Reads that failed because too few replicas accepted a read repair.",
             ),
             speculative_retries: counter(
                 "helenus_read_speculations_total",

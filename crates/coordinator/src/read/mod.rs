@@ -10,6 +10,7 @@
 //!     LocalRead        reads the local replica's page            local.rs
 //!   ReadContext        sends requests, tracks the deadline       context.rs
 //!     ResponseQueue    collects responses                        response_queue.rs
+//!   ReadRepairs        brings emitted rows to enough replicas    read_repair.rs
 //!   ConcurrencyFactor  number of concurrent subreads             concurrency.rs
 //! Latencies            replica ordering and speculative retry    latency.rs
 //! ```
@@ -41,6 +42,7 @@ mod latency;
 mod local;
 mod metrics;
 mod plan;
+mod read_repair;
 mod replan;
 mod replicated;
 mod response_queue;
@@ -105,19 +107,22 @@ pub struct ReadReplica {
     pub target: Target,
     /// Whether the replica is this node.
     pub is_self: bool,
+    /// Only replicas of the same group can replace each other. At EACH_QUORUM each data center is a
+    /// group, and otherwise there is only group 0.
+    pub group: usize,
 }
 
 impl From<&ReplicaNode> for ReadReplica {
     fn from(node: &ReplicaNode) -> ReadReplica {
-        ReadReplica { host_id: node.host_id, target: node.target, is_self: node.is_self }
+        ReadReplica { host_id: node.host_id, target: node.target, is_self: node.is_self, group: 0 }
     }
 }
 
 /// The candidate replicas for one subread of a read.
 #[derive(Debug, Clone)]
 pub struct ReplicaCandidates {
-    /// Replicas in order of preference. Any `block_for` of them must satisfy the consistency level.
-    /// The first `block_for` are contacted and the rest are spares.
+    /// Replicas in order of preference. The first `block_for` satisfy the consistency level and are
+    /// contacted. The rest are spares.
     pub replicas: Vec<ReadReplica>,
     /// Number of responses required; at least one.
     pub block_for: usize,

@@ -46,7 +46,7 @@ pub struct ScanRange {
 struct PlanOptions {
     /// Whether this node's rank ignores its disk latency.
     prefer_local: bool,
-    /// Whether a range read gives up spare replicas in order to send fewer requests.
+    /// Whether a range read gives up all spare replicas but one in order to send fewer requests.
     merge_ranges: bool,
 }
 
@@ -291,8 +291,8 @@ impl Coordinator {
         Ok(groups)
     }
 
-    /// Merges adjacent ranges while their common replicas satisfy the consistency level. Without
-    /// `merge_ranges`, only ranges with the same replicas are merged.
+    /// Merges adjacent ranges while their common replicas include a spare. Without `merge_ranges`,
+    /// only ranges with the same replicas are merged.
     fn group_ranges(
         &self,
         placement: &Placement,
@@ -310,6 +310,7 @@ impl Coordinator {
                 nodes.extend(self.locator.alive(placement, &range.replicas.pending));
             }
             placement.ensure_available(consistency, block_for, &nodes)?;
+            nodes.retain(|index| placement.count_toward(block_for, &[*index]) > 0);
             nodes.sort_unstable();
             if let Some(ReplicaGroup {
                 partitions: Partitions::Range { end: previous_end, .. },
@@ -321,8 +322,8 @@ impl Coordinator {
                     .copied()
                     .filter(|node_index| nodes.contains(node_index))
                     .collect();
-                if (merge_ranges || *previous_nodes == nodes)
-                    && placement.is_satisfied(block_for, &common)
+                if *previous_nodes == nodes
+                    || merge_ranges && has_spare(placement, block_for, &common)
                 {
                     (*previous_end, *previous_nodes) = (end, common);
                     continue;
@@ -364,6 +365,19 @@ impl Planner for Coordinator {
         }
         Ok((subreads, state.required_epoch()))
     }
+}
+
+/// Returns whether `nodes` satisfy `block_for` without any one of them.
+fn has_spare(placement: &Placement, block_for: &BlockFor, nodes: &[NodeIndex]) -> bool {
+    #[cfg(feature = "fault-injection")]
+    if InjectedFault::IgnoreSickReplicas.is_active() {
+        return placement.is_satisfied(block_for, nodes);
+    }
+    let is_dispensable = |node: &NodeIndex| {
+        let others: NodeIndexes = nodes.iter().copied().filter(|other| other != node).collect();
+        placement.is_satisfied(block_for, &others)
+    };
+    !nodes.is_empty() && nodes.iter().all(is_dispensable)
 }
 
 fn is_local_range(placement: &Placement, range: &PlacedRange) -> bool {
@@ -429,25 +443,29 @@ fn order_candidates(
     let mut ranked: SmallVec<[_; 8]> =
         nodes.iter().map(|index| (sort_key(index), *index)).collect();
     ranked.sort_unstable();
-    nodes = ranked.iter().map(|(_, index)| *index).collect();
+    let nodes = ranked.iter().filter_map(|(_, index)| placement.node(*index));
+    let mut replicas = Vec::with_capacity(ranked.len());
     if let BlockFor::EachDc(counts) = block_for {
-        // Keep exactly as many as each data center needs. As in Cassandra there are no spares at
-        // this level, because one from another data center would not count.
-        let mut remaining = counts.clone();
-        let mut is_spare = |node_index: &NodeIndex| {
-            let name = placement.node(*node_index).map(|node| node.data_center.as_str());
-            match name.and_then(|name| remaining.get_mut(name)) {
-                Some(count) if *count > 0 => {
-                    *count -= 1;
-                    false
-                }
-                _ => true,
+        let mut spares = Vec::new();
+        for node in nodes {
+            let mut groups = counts.iter().enumerate();
+            let Some((group, (_, count))) =
+                groups.find(|(_, (name, _))| **name == node.data_center)
+            else {
+                continue;
+            };
+            let replica = ReadReplica { group, ..ReadReplica::from(node) };
+            if replicas.iter().filter(|other: &&ReadReplica| other.group == group).count() < *count
+            {
+                replicas.push(replica);
+            } else {
+                spares.push(replica);
             }
-        };
-        nodes.retain(|node_index| !is_spare(node_index));
+        }
+        replicas.append(&mut spares);
+    } else {
+        replicas.extend(nodes.map(ReadReplica::from));
     }
-    let replicas =
-        nodes.iter().filter_map(|index| placement.node(*index)).map(ReadReplica::from).collect();
     ReplicaCandidates { replicas, block_for: block_for.total() }
 }
 
@@ -557,13 +575,9 @@ mod tests {
             0,
             &|_| ReplicaRank::default(),
         );
-        let local_count =
-            each_quorum.replicas.iter().filter(|contact| contact.host_id.0[0] <= 3).count();
-        assert_eq!(
-            (local_count, each_quorum.replicas.len(), each_quorum.block_for),
-            (2, 4, 4),
-            "no spares"
-        );
+        let groups: Vec<usize> = each_quorum.replicas.iter().map(|replica| replica.group).collect();
+        assert_eq!(groups, [0, 0, 1, 1, 0, 1], "two quorums, then a spare for each");
+        assert_eq!(each_quorum.block_for, 4);
         let (ordered_hosts, block_for) = hosts(Consistency::Quorum, 0);
         assert_eq!((ordered_hosts, block_for), (vec![1, 2, 4, 3], 3));
         // A stale replica, even this node, ranks last within its data center.

@@ -3,30 +3,31 @@
 //! Replicas reject a read planned on a stale ring. The remainder is planned again once this node
 //! has observed the new owners.
 //!
-//! A range read merges adjacent token ranges until no spare replica remains. If a replica's data is
-//! corrupt or incomplete, the remainder is planned again with one subread per token range.
+//! A range read merges adjacent token ranges until one spare replica remains. If too many replicas'
+//! data is corrupt or incomplete, the remainder is planned again with one subread per token range.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use cql_lite::wire::Consistency;
 use helenus_storage::ReadCommand;
 use helenus_storage::replica::PagingPosition;
 
 use super::context::ReadContext;
 use super::executor::ReadExecutor;
-use super::{Planner, ReadError, Subread};
+use super::read_repair::ReadRepairs;
+use super::{ReadError, Subread};
 
 /// Interval for polling whether this node has observed the ring change.
 pub(super) const REPLAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) type Subreads = std::vec::IntoIter<Subread>;
 
+/// The command of an abandoned subread, and the position that it has reached.
+pub(super) type Remainder = (ReadCommand, Option<PagingPosition>);
+
 /// Replans the remainder of a read that replicas rejected as stale.
+#[derive(Default)]
 pub(super) struct Replanner {
-    planner: Option<(Arc<dyn Planner>, Consistency)>,
-    /// The rejected subread and its starting position.
-    rejected: Option<(ReadCommand, Option<PagingPosition>)>,
+    rejected: Option<Remainder>,
     /// Whether `rejected` must wait for a newer epoch.
     is_plan_stale: bool,
     /// Whether the read has been replanned, which splits it.
@@ -34,18 +35,20 @@ pub(super) struct Replanner {
 }
 
 impl Replanner {
-    pub(super) fn new(planner: Option<(Arc<dyn Planner>, Consistency)>) -> Replanner {
-        Replanner { planner, rejected: None, is_plan_stale: false, is_split: false }
-    }
-
-    /// Returns whether a failed subread should be replanned.
-    pub(super) fn should_replan(&mut self, subread: &ReadExecutor) -> bool {
+    /// Abandons a failed subread for replanning, or returns `error` if a new plan cannot help.
+    pub(super) fn on_failure(
+        &mut self,
+        subread: &mut ReadExecutor,
+        error: ReadError,
+        context: &mut ReadContext,
+        read_repairs: &mut ReadRepairs,
+    ) -> Result<(), ReadError> {
         self.is_plan_stale = subread.is_plan_stale();
         let should_split = !self.is_split && subread.may_succeed_if_split();
-        if self.planner.is_some() && (self.is_plan_stale || should_split) {
-            self.rejected = subread.replan_request();
+        if context.planner.is_some() && (self.is_plan_stale || should_split) {
+            self.rejected = subread.abandon(context, read_repairs)?;
         }
-        self.is_pending()
+        if self.is_pending() { Ok(()) } else { Err(error) }
     }
 
     /// Returns whether a rejected subread is waiting to be replanned.
@@ -64,7 +67,7 @@ impl Replanner {
         prefetched: impl Iterator<Item = ReadCommand>,
         remaining: &mut Subreads,
     ) -> Result<Option<(Subreads, Option<PagingPosition>)>, ReadError> {
-        let Some((planner, consistency)) = &self.planner else { return Ok(None) };
+        let Some((planner, consistency)) = &context.planner else { return Ok(None) };
         if self.is_plan_stale && planner.epoch() <= context.placement_epoch {
             return Ok(None);
         }

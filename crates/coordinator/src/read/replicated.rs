@@ -6,12 +6,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use helenus_storage::model::{LogPosition, PartitionKey, RowRef, Slice};
-use helenus_storage::replica::PagingPosition;
+use helenus_storage::replica::{PagingPosition, PartitionProgress};
 use helenus_storage::{Budget, Flow, ReadStatus, RecentWrites, Sink};
 
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
 use super::executor::ReadExecutor;
+use super::read_repair::ReadRepairs;
 use super::replan::{REPLAN_POLL_INTERVAL, Replanner, Subreads};
 use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::{ReadError, ReadOptions, ReadServices, Subread};
@@ -36,6 +37,8 @@ pub struct ReplicatedRead {
     is_subread_done: bool,
     /// The last partition emitted.
     last_partition: Option<PartitionKey>,
+    partition_state: PartitionState,
+    read_repairs: ReadRepairs,
     /// The highest tombstone count of the subreads before the active one.
     earlier_tombstones: u64,
     replanner: Replanner,
@@ -67,7 +70,9 @@ impl ReplicatedRead {
             is_subread_done: true,
             last_partition: None,
             earlier_tombstones: 0,
-            replanner: Replanner::new(options.planner),
+            replanner: Replanner::default(),
+            partition_state: PartitionState::Ended,
+            read_repairs: ReadRepairs::default(),
             wake_at: None,
         }
     }
@@ -77,6 +82,20 @@ impl ReplicatedRead {
         self.activate_next_subread();
         let subread = self.active_subread.as_mut();
         subread.map_or(Ok(()), |subread| subread.add_first_pages(pages, &self.context))
+    }
+
+    /// Takes over from a local read, which has observed the commit log up to `newest_position`, and
+    /// whose sink may be inside a partition.
+    pub(super) fn take_over(
+        &mut self,
+        open_partition: Option<&PartitionKey>,
+        newest_position: LogPosition,
+    ) {
+        self.context.hold_until = newest_position;
+        if let Some(key) = open_partition {
+            self.last_partition = Some(key.clone());
+            self.partition_state = PartitionState::Interrupted;
+        }
     }
 
     /// Advances without waiting and emits live rows to `sink`, like
@@ -108,15 +127,14 @@ impl ReplicatedRead {
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>, ReadError> {
         loop {
-            self.dispatch_responses();
-            if let Some(subread) =
-                self.active_subread.as_ref().filter(|_| self.context.has_read_repair_failed)
-            {
-                return Err(subread.read_repair_error());
+            self.read_repairs.check_timers(&mut self.context)?;
+            self.dispatch_responses()?;
+            if self.context.has_send_failures() {
+                continue;
             }
             match self.final_status {
                 None => {}
-                Some(_) if self.context.has_pending_read_repairs() => {
+                Some(_) if self.read_repairs.is_pending() => {
                     return Ok(self.pending_until(None));
                 }
                 Some(ReadStatus::Stopped) => return Ok(Poll::Ready(ReadStatus::Stopped)),
@@ -128,8 +146,6 @@ impl ReplicatedRead {
                 if self.context.now() >= self.context.request.deadline {
                     return Err(subread.timeout_error());
                 }
-                // Discard responses to the stale plan.
-                self.context.take_responses();
                 let prefetched = self.prefetched.iter().map(ReadExecutor::command);
                 let plan = self.replanner.replan(
                     &mut self.context,
@@ -142,6 +158,9 @@ impl ReplicatedRead {
                 self.prefetched.clear();
                 (self.remaining_subreads, self.resume_position, self.is_subread_done) =
                     (subreads, from, true);
+                if self.partition_state == PartitionState::Open {
+                    self.partition_state = PartitionState::Interrupted;
+                }
             }
             if self.is_subread_done && !self.activate_next_subread() {
                 self.final_status = Some(ReadStatus::Done);
@@ -151,12 +170,20 @@ impl ReplicatedRead {
             if self.context.now() >= self.context.request.deadline {
                 return Err(subread.timeout_error());
             }
-            let partition = &mut self.last_partition;
-            let rows = &mut self.concurrency.rows_emitted;
-            let mut tracking_sink = TrackingSink { sink, partition, rows };
-            let status = match subread.try_read(&mut self.context, &mut tracking_sink, budget) {
-                Err(_) if self.replanner.should_replan(subread) => continue,
-                status => status?,
+            let mut sink = TrackingSink {
+                sink,
+                partition: &mut self.last_partition,
+                state: &mut self.partition_state,
+                rows: &mut self.concurrency.rows_emitted,
+            };
+            let context = &mut self.context;
+            let status = match subread.try_read(context, &mut self.read_repairs, &mut sink, budget)
+            {
+                Ok(status) => sink.end_interrupted_partition(status, &mut context.paused_at),
+                Err(error) => {
+                    self.replanner.on_failure(subread, error, context, &mut self.read_repairs)?;
+                    continue;
+                }
             };
             match status {
                 Poll::Ready(ReadStatus::Done) => {
@@ -184,9 +211,8 @@ impl ReplicatedRead {
                         continue;
                     }
                     let subreads = self.active_subread.iter().chain(&self.prefetched);
-                    let wakeup = subreads
-                        .filter_map(|subread| subread.next_wakeup(self.context.request.deadline))
-                        .min();
+                    let wakeup =
+                        subreads.filter_map(|subread| subread.next_wakeup(&self.context)).min();
                     return Ok(self.pending_until(wakeup));
                 }
             }
@@ -209,7 +235,7 @@ impl ReplicatedRead {
     }
 
     /// Routes responses to their subreads and drops those that are no longer needed.
-    fn dispatch_responses(&mut self) {
+    fn dispatch_responses(&mut self) -> Result<(), ReadError> {
         for (tag, reply) in self.context.take_responses() {
             let mut subreads = self.active_subread.iter_mut().chain(&mut self.prefetched);
             match (subreads.find(|subread| subread.owns_request(tag)), reply) {
@@ -222,9 +248,13 @@ impl ReplicatedRead {
                 (None, ReplicaResponse::Local(Ok(local))) => {
                     local.record_abandoned(&self.context.services)
                 }
-                (None, _) => {}
+                (None, ReplicaResponse::Local(Err(_))) => {}
+                (None, ReplicaResponse::Remote(response)) => {
+                    self.read_repairs.on_response(&mut self.context, tag, &response)?;
+                }
             }
         }
+        Ok(())
     }
 
     /// Activates the next subread. Returns `false` if there is none.
@@ -259,7 +289,7 @@ impl ReplicatedRead {
     }
 
     fn pending_until(&mut self, wake_at: Option<Duration>) -> Poll<ReadStatus> {
-        self.wake_at = wake_at;
+        self.wake_at = wake_at.into_iter().chain(self.read_repairs.next_wakeup()).min();
         Poll::Pending
     }
 
@@ -317,15 +347,60 @@ impl ReplicatedRead {
     }
 }
 
-/// A sink adapter that records the current partition and counts rows.
+/// The sink's state in the last partition emitted.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PartitionState {
+    Ended,
+    Open,
+    /// Open, but started by a local read or by a subread that has been replanned.
+    Interrupted,
+}
+
+/// A sink adapter that records the current partition, counts rows, and hides that the read changed
+/// its source inside a partition.
 struct TrackingSink<'a> {
     sink: &'a mut dyn Sink,
     partition: &'a mut Option<PartitionKey>,
+    state: &'a mut PartitionState,
     rows: &'a mut u64,
+}
+
+impl TrackingSink<'_> {
+    /// Ends an interrupted partition that the subread has passed without finding another row.
+    /// Returns the subread's `status`, unless that stops the sink.
+    fn end_interrupted_partition(
+        &mut self,
+        status: Poll<ReadStatus>,
+        paused_at: &mut Option<PagingPosition>,
+    ) -> Poll<ReadStatus> {
+        if *self.state != PartitionState::Interrupted {
+            return status;
+        }
+        let is_paused_after = paused_at.as_ref().is_some_and(|position| {
+            position.progress == PartitionProgress::Complete
+                || self.partition.as_ref() != Some(&position.key)
+        });
+        let has_passed = is_paused_after || matches!(status, Poll::Ready(ReadStatus::Done));
+        if has_passed && self.end_partition() == Flow::Stop {
+            *paused_at = None;
+            return Poll::Ready(ReadStatus::Stopped);
+        }
+        status
+    }
 }
 
 impl Sink for TrackingSink<'_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
+        if *self.state == PartitionState::Interrupted {
+            if self.partition.as_ref() == Some(key) {
+                *self.state = PartitionState::Open;
+                return Flow::Continue;
+            }
+            if self.end_partition() == Flow::Stop {
+                return Flow::Stop;
+            }
+        }
+        *self.state = PartitionState::Open;
         *self.partition = Some(key.clone());
         self.sink.partition(key, static_row)
     }
@@ -336,6 +411,7 @@ impl Sink for TrackingSink<'_> {
     }
 
     fn end_partition(&mut self) -> Flow {
+        *self.state = PartitionState::Ended;
         self.sink.end_partition()
     }
 

@@ -60,6 +60,12 @@ pub(super) struct ReplicaPageRequest {
     pub(super) state: RequestState,
 }
 
+impl ReplicaPageRequest {
+    fn has_response(&self) -> bool {
+        matches!(self.state, RequestState::Page(_) | RequestState::Digest(_))
+    }
+}
+
 /// The requests for one page from each merge input.
 #[derive(Debug)]
 pub(super) struct Round {
@@ -67,6 +73,10 @@ pub(super) struct Round {
     pub(super) uses_digests: bool,
     pub(super) needed_pages: Vec<PageRequest>,
     pub(super) requests: SmallVec<[ReplicaPageRequest; 2]>,
+    /// Whether a response counts whichever input it was requested for.
+    pub(super) counts_any_response: bool,
+    /// Inputs whose replica failed or was slow when no spare was left.
+    pub(super) inputs_without_spare: Indexes,
 }
 
 /// Status of a round.
@@ -85,8 +95,43 @@ pub(super) enum RoundStatus {
 }
 
 impl Round {
-    pub(super) fn new(needed_pages: Vec<PageRequest>, uses_digests: bool) -> Round {
-        Round { uses_digests, needed_pages, requests: SmallVec::new() }
+    /// Creates a round. `has_groups` tells whether the replicas form several quorums.
+    pub(super) fn new(
+        needed_pages: Vec<PageRequest>,
+        uses_digests: bool,
+        has_groups: bool,
+    ) -> Round {
+        Round {
+            uses_digests,
+            needed_pages,
+            requests: SmallVec::new(),
+            counts_any_response: uses_digests && !has_groups,
+            inputs_without_spare: Indexes::new(),
+        }
+    }
+
+    /// Returns the request whose response serves `input`.
+    pub(super) fn response(&self, input: usize) -> Option<&ReplicaPageRequest> {
+        self.requests.iter().find(|request| request.input == input && request.has_response())
+    }
+
+    /// Returns whether another replica has made `request` unnecessary, and its own has not failed.
+    pub(super) fn is_redundant(&self, request: &ReplicaPageRequest) -> bool {
+        !self.counts_any_response
+            && !matches!(request.state, RequestState::Failed)
+            && self.response(request.input).is_some_and(|other| other.tag != request.tag)
+    }
+
+    fn counts(&self, request: &ReplicaPageRequest) -> bool {
+        request.has_response() && !self.is_redundant(request)
+    }
+
+    /// Returns whether an input whose replicas have all failed may yet take over one from another.
+    fn may_free_replica(&self) -> bool {
+        let states = self.requests.iter().map(|request| &request.state);
+        let usable = states.clone().filter(|state| !matches!(state, RequestState::Failed)).count();
+        usable >= self.needed_pages.len()
+            && states.into_iter().any(|state| matches!(state, RequestState::Pending))
     }
 
     /// Evaluates the round, given that `block_for` responses are required.
@@ -95,9 +140,7 @@ impl Round {
     }
 
     fn digest_status(&self, block_for: usize) -> RoundStatus {
-        let has_responded = |request: &&ReplicaPageRequest| {
-            matches!(request.state, RequestState::Page(_) | RequestState::Digest(_))
-        };
+        let has_responded = |request: &&ReplicaPageRequest| self.counts(request);
         let received = self.requests.iter().filter(has_responded).count();
         let pending = self
             .requests
@@ -112,10 +155,11 @@ impl Round {
             };
         }
         // At most `block_for - 1` digests are requested, so one of these responses is a page.
-        let page = self.requests.iter().find_map(|request| match &request.state {
-            RequestState::Page(page) => Some((request.contact, page)),
-            _ => None,
-        });
+        let page =
+            self.requests.iter().filter(has_responded).find_map(|request| match &request.state {
+                RequestState::Page(page) => Some((request.contact, page)),
+                _ => None,
+            });
         let Some((data_replica, page)) = page else { return RoundStatus::Failed(received) };
         let other_responses = self
             .requests
@@ -159,7 +203,7 @@ impl Round {
             }
         }
         let missing = self.needed_pages.len() - pages.len();
-        match (missing, has_failed) {
+        match (missing, has_failed && !self.may_free_replica()) {
             (0, _) => RoundStatus::Pages(pages),
             (_, true) => RoundStatus::Failed(block_for.saturating_sub(missing)),
             (_, false) => RoundStatus::Waiting,
@@ -169,10 +213,7 @@ impl Round {
     /// Returns the response count to report in an error.
     pub(super) fn received(&self, block_for: usize) -> usize {
         if self.uses_digests {
-            let has_responded = |request: &&ReplicaPageRequest| {
-                matches!(request.state, RequestState::Page(_) | RequestState::Digest(_))
-            };
-            self.requests.iter().filter(has_responded).count()
+            self.requests.iter().filter(|request| self.counts(request)).count()
         } else {
             let has_page = |page_request: &&PageRequest| {
                 let mut requests =

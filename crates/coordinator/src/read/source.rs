@@ -13,17 +13,16 @@ use helenus_common::fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::failure::describe_failures;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
-use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, RowRef, Slice};
+use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId};
 use helenus_storage::replica::{PagingPosition, ReplicaCommand, ScanCounts};
 use helenus_storage::{
-    BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, ReadTracker,
-    RecentWrites, RowSelection, Sink,
+    BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker, RowSelection, Sink,
 };
 use helenus_telemetry::Span;
 
 use super::context::page_work_max;
 use super::plan::{ReadPlan, parse_speculation};
-use super::{Planner, ReadError, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
+use super::{Planner, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::paxos::message::Partition;
 use crate::paxos::{Proposer, QuorumPages, TransactionKind};
 use crate::requests::Coordinator;
@@ -88,64 +87,9 @@ pub struct Read {
 #[expect(clippy::large_enum_variant, reason = "a local read does not allocate its cursor")]
 enum Source {
     Local(Cursor),
-    Replicas(Box<ReplicatedRead>, Handover),
+    Replicas(Box<ReplicatedRead>),
     /// A serial read that waits for its Paxos rounds.
     Paxos(BoxFuture<'static, Result<Box<ReplicatedRead>>>),
-}
-
-/// The state that a replicated read inherits from the local read it replaces.
-#[derive(Default)]
-struct Handover {
-    /// The partition that the sink has started but not ended.
-    open_partition: Option<PartitionKey>,
-    newest_position: LogPosition,
-}
-
-/// Hides from a sink that the read changed its source inside a partition.
-struct HandoverSink<'a> {
-    sink: &'a mut dyn Sink,
-    open_partition: &'a mut Option<PartitionKey>,
-}
-
-impl Sink for HandoverSink<'_> {
-    fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
-        match self.open_partition.take() {
-            Some(open) if open == *key => Flow::Continue,
-            Some(_) if self.sink.end_partition() == Flow::Stop => Flow::Stop,
-            _ => self.sink.partition(key, static_row),
-        }
-    }
-
-    fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
-        self.sink.row(position, row)
-    }
-
-    fn end_partition(&mut self) -> Flow {
-        self.sink.end_partition()
-    }
-
-    fn recent_writes(&mut self) -> Option<&mut RecentWrites> {
-        self.sink.recent_writes()
-    }
-}
-
-impl Handover {
-    fn try_read(
-        &mut self,
-        read: &mut ReplicatedRead,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-    ) -> std::result::Result<Poll<ReadStatus>, ReadError> {
-        if self.open_partition.is_none() {
-            return read.try_read(sink, budget);
-        }
-        let open_partition = &mut self.open_partition;
-        let status = read.try_read(&mut HandoverSink { sink, open_partition }, budget)?;
-        let is_stopped = matches!(status, Poll::Ready(ReadStatus::Done))
-            && self.open_partition.take().is_some()
-            && sink.end_partition() == Flow::Stop;
-        Ok(if is_stopped { Poll::Ready(ReadStatus::Stopped) } else { status })
-    }
 }
 
 impl Read {
@@ -184,8 +128,8 @@ impl Read {
                 sink,
                 budget,
             )?)),
-            Source::Replicas(read, handover) => {
-                let status = handover.try_read(read, sink, budget);
+            Source::Replicas(read) => {
+                let status = read.try_read(sink, budget);
                 status.map_err(|error| error.into_error(self.consistency))
             }
             Source::Paxos(_) => Ok(Poll::Pending),
@@ -196,9 +140,9 @@ impl Read {
     pub async fn readable(&mut self) {
         match &mut self.source {
             Source::Local(_) => {}
-            Source::Replicas(read, _) => read.readable().await,
+            Source::Replicas(read) => read.readable().await,
             Source::Paxos(rounds) => match rounds.await {
-                Ok(read) => self.source = Source::Replicas(read, Handover::default()),
+                Ok(read) => self.source = Source::Replicas(read),
                 Err(error) => {
                     self.source = Source::Paxos(Box::pin(std::future::ready(Err(error.clone()))));
                     self.pending_error = Some(error);
@@ -219,6 +163,10 @@ impl Read {
         matches!(self.command.partitions, Partitions::Range { .. })
     }
 
+    pub(crate) fn table(&self) -> TableId {
+        self.command.table
+    }
+
     pub(crate) fn into_command(self) -> ReadCommand {
         self.command
     }
@@ -228,7 +176,7 @@ impl Read {
     pub fn tombstones(&self) -> u64 {
         match &self.source {
             Source::Local(cursor) => cursor.threshold_tombstones(),
-            Source::Replicas(read, _) => read.tombstones(),
+            Source::Replicas(read) => read.tombstones(),
             Source::Paxos(_) => 0,
         }
     }
@@ -237,7 +185,7 @@ impl Read {
     pub fn scanned(&self) -> ScanCounts {
         match &self.source {
             Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
-            Source::Replicas(read, _) => read.scanned(),
+            Source::Replicas(read) => read.scanned(),
             Source::Paxos(_) => ScanCounts::default(),
         }
     }
@@ -252,7 +200,7 @@ impl Read {
     pub fn pause(&mut self) {
         match &mut self.source {
             Source::Local(cursor) => cursor.pause(),
-            Source::Replicas(read, _) => read.pause(),
+            Source::Replicas(read) => read.pause(),
             Source::Paxos(_) => {}
         }
     }
@@ -262,7 +210,7 @@ impl Read {
     pub fn paused_at(&self) -> Option<(PartitionKey, Option<Slice>)> {
         let paused_at = match &self.source {
             Source::Local(cursor) => cursor.paused_at()?,
-            Source::Replicas(read, _) => read.paused_at()?.clone(),
+            Source::Replicas(read) => read.paused_at()?.clone(),
             Source::Paxos(_) => return None,
         };
         let position = paused_at.last_position(self.command.reversed);
@@ -277,14 +225,14 @@ impl Read {
 
     /// Returns whether replicas have returned a page that did not complete the read.
     pub fn has_continued(&self) -> bool {
-        matches!(&self.source, Source::Replicas(read, _) if read.has_continued())
+        matches!(&self.source, Source::Replicas(read) if read.has_continued())
     }
 
     /// Resets the tombstone count, as if a new page had started.
     pub fn begin_page(&mut self) {
         match &mut self.source {
             Source::Local(cursor) => cursor.reset_tombstone_count(),
-            Source::Replicas(read, _) => read.begin_page(),
+            Source::Replicas(read) => read.begin_page(),
             Source::Paxos(_) => {}
         }
     }
@@ -293,7 +241,7 @@ impl Read {
     pub fn newest_position(&self) -> LogPosition {
         match &self.source {
             Source::Local(cursor) => cursor.newest_log_position(),
-            Source::Replicas(read, handover) => read.hold_until().max(handover.newest_position),
+            Source::Replicas(read) => read.hold_until(),
             Source::Paxos(_) => LogPosition::START,
         }
     }
@@ -302,7 +250,7 @@ impl Read {
     pub fn partition(&self) -> Option<&PartitionKey> {
         match &self.source {
             Source::Local(cursor) => cursor.partition(),
-            Source::Replicas(read, _) => read.partition(),
+            Source::Replicas(read) => read.partition(),
             Source::Paxos(_) => None,
         }
     }
@@ -352,7 +300,7 @@ impl Coordinator {
                 let from = params.paging_position(&command);
                 let tracker = ReadTracker::default();
                 let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
-                Source::Replicas(read, Handover::default())
+                Source::Replicas(read)
             }
             None => {
                 span = self.replica.trace_read(context, &command);
@@ -453,7 +401,7 @@ impl Coordinator {
         pages: QuorumPages,
     ) -> Result<Read> {
         let read = self.continue_from_pages(context, keyspace, &command, None, params, pages)?;
-        let source = Source::Replicas(read, Handover::default());
+        let source = Source::Replicas(read);
         Ok(Read {
             keyspace,
             consistency: params.consistency,
@@ -506,13 +454,11 @@ impl Coordinator {
         };
         // This may run outside a connection turn.
         let params = ReadParams { deferred: false, ..params };
-        let handover = Handover {
-            open_partition: cursor.open_partition().cloned(),
-            newest_position: cursor.newest_log_position(),
-        };
         let tracker = cursor.tracker();
-        let replicated = self.replicated_read(context, &command, from, params, plan, tracker)?;
-        read.source = Source::Replicas(replicated, handover);
+        let mut replicated =
+            self.replicated_read(context, &command, from, params, plan, tracker)?;
+        replicated.take_over(cursor.open_partition(), cursor.newest_log_position());
+        read.source = Source::Replicas(replicated);
         Ok(true)
     }
 

@@ -34,11 +34,7 @@ fn quorum_read_tolerates_one_faulty_replica() {
                 cluster.flush_or_compact();
             }
             let query = cluster.random_query();
-            // Adjacent ranges are merged as long as they share a quorum of replicas, which may
-            // leave a range read without a spare.
-            let has_spare = cluster.reference_node == 3 || query.cql.contains("WHERE p ");
-            let behavior = if has_spare { Flaky } else { Healthy };
-            cluster.set_behavior(&[cluster.random_index(cluster.reference_node)], behavior);
+            cluster.set_behavior(&[cluster.random_index(cluster.reference_node)], Flaky);
             let coordinator = cluster.random_index(cluster.machines.len());
             cluster.assert_reads_all_writes(coordinator, &query, Quorum);
         }
@@ -192,5 +188,33 @@ fn read_repair_uses_distinct_spares_for_two_full_disks() {
         for spare in [3, 4] {
             cluster.assert_reads_all_writes(spare, &query, NodeLocal);
         }
+    }
+}
+
+#[test]
+fn read_repair_of_a_scan_avoids_a_replica_that_cannot_write() {
+    let cluster = ReadCluster::new(9, 5, 3);
+    for (row, behavior) in [DropWrites, RejectWrites].into_iter().enumerate() {
+        for key in 0..20 {
+            let cql = format!("INSERT INTO TABLE (p, a, b) VALUES ({key}, {row}, 0)");
+            cluster.write_statement(&[0, 2, 3, 4], &cql);
+        }
+        // Unlike node 0, this coordinator has not seen node 1 miss a write.
+        let coordinator = 2 + row;
+        cluster.set_behavior(&[1], behavior);
+        cluster.assert_reads_all_writes(coordinator, &cluster.full_scan(), Quorum);
+        assert!(cluster.read_repairs(coordinator) > 0);
+    }
+}
+
+/// With `ALWAYS`, the first replica takes the only spare, whichever one turns out to need it.
+#[test]
+fn speculation_on_a_healthy_replica_does_not_use_up_the_spare() {
+    let cluster = ReadCluster::new(10, 3, 3);
+    cluster.ddl("ALTER TABLE k.t WITH speculative_retry = 'ALWAYS'");
+    for round in 0..60 {
+        cluster.write_to_majority();
+        cluster.set_behavior(&[round % 3], Flaky);
+        cluster.assert_reads_all_writes(cluster.reference_node, &cluster.full_scan(), Quorum);
     }
 }

@@ -110,13 +110,22 @@ impl Deref for ReadCluster {
 
 impl ReadCluster {
     fn new(seed: u64, data_nodes: usize, replication_factor: usize) -> Self {
+        Self::with_timeout(seed, data_nodes, replication_factor, READ_TIMEOUT)
+    }
+
+    fn with_timeout(
+        seed: u64,
+        data_nodes: usize,
+        replication_factor: usize,
+        timeout: Duration,
+    ) -> Self {
         let random = SeededRandom::new(seed ^ 0x5eed);
         let cluster = SimCluster::new(seed, data_nodes + 1).configure(|node, config| {
             config.data_center = if node < data_nodes { "data" } else { "outside" }.to_owned();
             config.cache.file_cache_size.bytes =
                 if random.next_bool(0.5) { 4 << 10 } else { 64 << 10 };
-            config.timeouts.read = READ_TIMEOUT;
-            config.timeouts.range = READ_TIMEOUT;
+            config.timeouts.read = timeout;
+            config.timeouts.range = timeout;
             // The tests depend on replicas that stay stale until they are read.
             config.repair.enabled = false;
         });

@@ -1,11 +1,13 @@
-//! A replicated read resumes correctly after any yield, and after a cancelled wait.
+//! A replicated read resumes correctly after any yield, a cancelled wait and a ring change.
 
 use std::task::Poll;
+use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use futures_util::FutureExt;
+use helenus_admin::Decommission;
 use helenus_common::context::RequestContext;
-use helenus_coordinator::read::ReadParams;
+use helenus_coordinator::read::{Read, ReadParams};
 use helenus_storage::model::{Entry, PartitionBound, PartitionKey, RowRef};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
@@ -36,13 +38,13 @@ impl Sink for Transcript {
     }
 
     fn end_partition(&mut self) -> Flow {
+        self.0.push("end".to_owned());
         Flow::Continue
     }
 }
 
-/// Scans `k.t` at `ALL` through node 0 with `units` of work per step, cancelling every wait once.
-/// Returns the rows and the number of yields.
-fn scan(cluster: &ReadCluster, units: u64) -> (Vec<String>, usize) {
+/// Plans a scan of `k.t` at `ALL` through node 0.
+fn open_scan(cluster: &ReadCluster, yield_per_page: bool) -> Read {
     let services = cluster.node(0).services().clone();
     let coordinator = services.coordinator.clone();
     let schema = services.metadata.schema();
@@ -55,16 +57,32 @@ fn scan(cluster: &ReadCluster, units: u64) -> (Vec<String>, usize) {
         speculative_retry: "NEVER",
         resume_point: None,
         rows_hint: 5,
-        yield_per_page: false,
+        yield_per_page,
         deferred: false,
     };
     let context = RequestContext::new(services.clock.wall_micros());
-    let mut read = coordinator.read(&context, keyspace, command, params).unwrap();
+    coordinator.read(&context, keyspace, command, params).unwrap()
+}
+
+/// Returns the rows of a scan with `units` of work per step, and the number of yields.
+fn scan(cluster: &ReadCluster, units: u64) -> (Vec<String>, usize) {
+    let (_, rows, yields) = advance(cluster, open_scan(cluster, false), units, usize::MAX);
+    (rows, yields)
+}
+
+/// Runs `read` until it ends or has yielded `yields_max` times, cancelling every wait once.
+fn advance(
+    cluster: &ReadCluster,
+    mut read: Read,
+    units: u64,
+    yields_max: usize,
+) -> (Read, Vec<String>, usize) {
+    let coordinator = cluster.node(0).services().coordinator.clone();
     cluster.block_on(async move {
         let (mut transcript, mut yields) = (Transcript::default(), 0);
-        loop {
+        while yields < yields_max {
             match read.try_read(&coordinator, &mut transcript, &mut Budget::new(units)).unwrap() {
-                Poll::Ready(ReadStatus::Done) => return (transcript.0, yields),
+                Poll::Ready(ReadStatus::Done) => break,
                 Poll::Ready(ReadStatus::Yield) => yields += 1,
                 Poll::Ready(status) => panic!("unexpected {status:?}"),
                 Poll::Pending => {
@@ -74,6 +92,7 @@ fn scan(cluster: &ReadCluster, units: u64) -> (Vec<String>, usize) {
                 }
             }
         }
+        (read, transcript.0, yields)
     })
 }
 
@@ -91,6 +110,34 @@ fn small_budgets_and_cancelled_waits_do_not_change_the_result() {
             assert_eq!(rows, scan(&cluster, u64::MAX).0, "seed {seed}, {units} units");
             let query = cluster.full_scan();
             cluster.assert_reads_all_writes(1, &query, Consistency::NodeLocal);
+        }
+    }
+}
+
+/// Replicas reject first the read repairs of the old plan, and after cleanup also its reads.
+#[test]
+fn scan_continues_inside_a_partition_after_a_ring_change() {
+    let cluster = ReadCluster::with_timeout(11, 4, 3, Duration::from_secs(600));
+    for key in 0..4 {
+        cluster
+            .write_statement(&[0, 1, 2, 3], &format!("UPDATE TABLE SET s = 's' WHERE p = {key}"));
+        for row in 0..20 {
+            let cql = format!("INSERT INTO TABLE (p, a, b) VALUES ({key}, {row}, 0)");
+            cluster.write_statement(&[0, 1 + row % 2, 3], &cql);
+        }
+    }
+    let scans =
+        [1, 1, 2, 3, 4].map(|pages| advance(&cluster, open_scan(&cluster, true), u64::MAX, pages));
+    // The node owns no range of this keyspace, so the replicas of the old plan stay up.
+    cluster.ddl("DROP KEYSPACE reference");
+    cluster.admin(cluster.reference_node, Decommission { force: true }).unwrap();
+    for (read, mut rows, _) in scans {
+        assert_ne!(rows.last().unwrap(), "end");
+        rows.extend(advance(&cluster, read, u64::MAX, usize::MAX).1);
+        assert_eq!(rows.len(), 4 * 22);
+        assert_eq!(rows, scan(&cluster, u64::MAX).0);
+        for node in (0..4).map(|node| cluster.node(node)) {
+            node.services().replica.reject_reads_before(node.metadata().state().ownership_epoch);
         }
     }
 }
