@@ -15,7 +15,6 @@ use super::locks::PartitionLocks;
 use super::paxos::Paxos;
 use super::read::ReadServices;
 use super::timestamps::TimestampGenerator;
-use super::write::SlowForwarders;
 use crate::config::Timeouts;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
@@ -81,7 +80,6 @@ pub struct Coordinator {
     pub(super) locks: PartitionLocks,
     /// Replica placement and liveness.
     pub(super) locator: Arc<ReplicaLocator>,
-    pub(super) slow_forwarders: Arc<SlowForwarders>,
     /// Client writes that wait for memtable space.
     pub(super) write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
@@ -121,7 +119,6 @@ impl Coordinator {
             address: services.address,
             locks: PartitionLocks::new(),
             locator,
-            slow_forwarders: Arc::default(),
             write_queue: services.write_queue,
             has_deferred_writes: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),

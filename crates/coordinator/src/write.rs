@@ -37,7 +37,6 @@ use helenus_internode::{Callback, ResponseCallback};
 use helenus_replica::mutation_message::{self, MutationMessage};
 
 use cross_dc::CrossDcSender;
-pub(super) use cross_dc::SlowForwarders;
 use plan::WritePlan;
 use response_handler::{
     HandlerState, MUTATIONS_MAX, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
@@ -700,7 +699,6 @@ impl Coordinator {
         let cross_dc = CrossDcSender {
             internode,
             random: &*self.random,
-            slow_forwarders: &self.slow_forwarders,
             handler,
             now: self.clock.monotonic(),
             deadline,

@@ -139,6 +139,8 @@ verbs! {
     CdcDrain = 35, "cdc_drain", Normal;
     /// Exchanges the progress that two nodes have seen of each other, to detect a rollback.
     SeenProgress = 36, "seen_progress", Urgent;
+    /// Tests whether a replica can complete a write, and how quickly.
+    HealthProbe = 37, "health_probe", Normal;
 }
 
 impl Verb {

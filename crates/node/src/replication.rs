@@ -43,6 +43,7 @@ pub struct Replication {
     /// The metrics of replicated reads.
     pub read_metrics: Arc<ReadMetrics>,
     pub(crate) rollback: Arc<RollbackRecovery>,
+    reads: Arc<ReadServices>,
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
     counter_leader: Arc<CounterLeader>,
@@ -85,10 +86,10 @@ impl Replication {
             clock: clock.clone(),
             runtime: runtime.clone(),
             workers: store.workers.clone(),
+            locator: services.locator.clone(),
             latencies: Arc::default(),
             metrics: ReadMetrics::new(registry),
         });
-        let read_metrics = reads.metrics.clone();
         let replica = services.replica.clone();
         let locator = services.locator.clone();
         let paxos = services.paxos.clone();
@@ -99,7 +100,12 @@ impl Replication {
             clock: clock.clone(),
             tasks: tasks.clone(),
         };
-        let peers = Peers { internode: internode.clone(), liveness, reads, hints: hints.clone() };
+        let peers = Peers {
+            internode: internode.clone(),
+            liveness,
+            reads: reads.clone(),
+            hints: hints.clone(),
+        };
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
         let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
         record_crash_losses(store, &hints);
@@ -151,8 +157,9 @@ impl Replication {
             policy: config.failure_policies.disk,
         });
         Ok(Replication {
-            read_metrics,
             rollback,
+            read_metrics: reads.metrics.clone(),
+            reads,
             engine: store.engine.clone(),
             corruption_recovery,
             hints,
@@ -179,11 +186,13 @@ impl Replication {
     /// Starts serving the replica verbs and spawns the background tasks. Called once.
     pub(crate) fn start(self: &Arc<Self>, tasks: &Supervisor, verbs: &VerbRegistry) {
         self.replica.register_verbs(verbs);
+        self.reads.register_verbs(verbs);
         self.counter_leader.register_verbs(verbs);
         self.paxos.register_verbs(verbs);
         self.hints.register_verbs(verbs);
         self.range_movements.register_verbs(verbs);
         self.streams.register_verbs(verbs);
+        tasks.spawn("health probes", self.reads.clone().run_probes(tasks.clone()));
         tasks.spawn("stream session expiry", self.streams.clone().run());
         tasks.spawn_worker("helenus-hints", self.hints.clone().run());
         tasks.spawn_worker("helenus-stream", self.range_movements.clone().run());

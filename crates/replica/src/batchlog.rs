@@ -140,13 +140,17 @@ fn invalid_id() -> ReplicaError {
     ReplicaError::malformed("batchlog message", "invalid batch id")
 }
 
-/// Removes a batch from the batchlog.
+/// Removes a batch from the batchlog, and returns the commit log position of the deletion.
 ///
 /// # Errors
 ///
 /// Fails if `id` is malformed or the engine rejects the write. The batch is then replayed, which is
 /// idempotent.
-pub fn remove(replica: &LocalReplica, id: &[u8], now_micros: i64) -> Result<(), ReplicaError> {
+pub fn remove(
+    replica: &LocalReplica,
+    id: &[u8],
+    now_micros: i64,
+) -> Result<LogPosition, ReplicaError> {
     if id.len() != ID_BYTES {
         return Err(invalid_id());
     }
@@ -155,7 +159,7 @@ pub fn remove(replica: &LocalReplica, id: &[u8], now_micros: i64) -> Result<(), 
     let deletion = Deletion::new(i64::MAX - 1, now_micros.div_euclid(1_000_000).max(0));
     mutation.table(TABLE).partition_deletion(deletion);
     let mutation = mutation.finish().map_err(ReplicaError::Write)?;
-    replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: false }).map(drop)
+    replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: false })
 }
 
 /// The id and encoded entry of a batch.

@@ -1,4 +1,8 @@
-//! Per-node read latency tracking, used to order replicas and time speculative retries.
+//! The health of each node as this coordinator observes it, which orders every choice of a peer and
+//! times speculative retries.
+//!
+//! Client requests supply latencies and failures, whose effect expires. They also trigger health
+//! probes (`probe.rs`), whose verdict lasts until later probes revise it.
 //!
 //! Lock-free except when a node is first seen. Concurrent updates for one node may lose samples,
 //! which is harmless.
@@ -11,6 +15,9 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
 use helenus_platform::histogram::Histogram;
+use helenus_platform::signal::Signal;
+
+use super::probe::{FAILING, ProbeState};
 
 /// Samples required before percentiles are used.
 const SAMPLES_MIN: u64 = 20;
@@ -48,10 +55,35 @@ pub enum SpeculativeRetryPolicy {
     Never,
 }
 
-/// Read latencies of all contacted nodes.
+/// The order of preference among equally close nodes; lower is better.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ReplicaRank {
+    /// 0 for a healthy node. It grows with the evidence that the node is slow or failing.
+    pub sickness: u8,
+    /// Whether the node has recently missed a write.
+    pub is_stale: bool,
+    /// Its read latency, in powers of two.
+    pub latency: u32,
+}
+
+impl ReplicaRank {
+    /// Returns whether the node is slow or failing.
+    pub fn is_sick(self) -> bool {
+        self.sickness > 0
+    }
+
+    /// Returns whether the node is worse than a healthy one in another data center.
+    pub fn is_failing(self) -> bool {
+        self.sickness >= FAILING
+    }
+}
+
+/// The observed health of all contacted nodes.
 #[derive(Default)]
 pub struct LatencyTracker {
     hosts: ArcSwap<BTreeMap<HostId, Arc<HostLatency>>>,
+    /// Notified when a health probe ends.
+    pub(super) probe_ended: Signal,
 }
 
 impl std::fmt::Debug for LatencyTracker {
@@ -73,9 +105,10 @@ struct HostLatency {
     last_sample_at: AtomicU64,
     /// Monotonic time until which the node ranks as stale, in microseconds.
     stale_until: AtomicU64,
+    probes: Arc<ProbeState>,
 }
 
-fn micros(duration: Duration) -> u64 {
+pub(super) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
@@ -137,27 +170,44 @@ impl LatencyTracker {
     /// Affects ranking only. In the histogram it would delay speculation for the very nodes that
     /// need it.
     pub fn record_failure(&self, host_id: &HostId, elapsed: Duration, now: Duration) {
-        self.with_host(host_id, |host| host.update_mean(elapsed.max(FAILURE_PENALTY), now));
+        self.with_host(host_id, |host| {
+            host.update_mean(elapsed.max(FAILURE_PENALTY), now);
+            host.probes.suspect();
+        });
     }
 
     /// Marks a node that missed a write or rejected a read repair, and would therefore cause digest
     /// mismatches.
     pub fn mark_stale(&self, host_id: &HostId, now: Duration) {
         let until = micros(now + STALE_PENALTY_DURATION);
-        self.with_host(host_id, |host| host.stale_until.store(until, Ordering::Relaxed));
+        self.with_host(host_id, |host| {
+            host.stale_until.store(until, Ordering::Relaxed);
+            host.probes.suspect();
+        });
     }
 
-    fn with_host(&self, host_id: &HostId, record: impl Fn(&HostLatency)) {
-        if let Some(host) = self.hosts.load().get(host_id) {
-            return record(host);
+    pub(super) fn probes(&self, host_id: &HostId) -> Arc<ProbeState> {
+        self.with_host(host_id, |host| host.probes.clone())
+    }
+
+    /// Returns the mean of a node's recent read latencies in microseconds, if it has any.
+    pub(super) fn mean_micros(&self, host_id: &HostId, now: Duration) -> Option<u64> {
+        self.with_host(host_id, |host| {
+            (!host.is_expired(now)).then(|| host.mean.load(Ordering::Relaxed))
+        })
+    }
+
+    fn with_host<T>(&self, host_id: &HostId, access: impl FnOnce(&HostLatency) -> T) -> T {
+        loop {
+            if let Some(host) = self.hosts.load().get(host_id) {
+                return access(host);
+            }
+            self.hosts.rcu(|hosts| {
+                let mut hosts = BTreeMap::clone(hosts);
+                hosts.entry(*host_id).or_default();
+                hosts
+            });
         }
-        let host = Arc::new(HostLatency::default());
-        record(&host);
-        self.hosts.rcu(|hosts| {
-            let mut hosts = BTreeMap::clone(hosts);
-            hosts.entry(*host_id).or_insert_with(|| host.clone());
-            hosts
-        });
     }
 
     /// Drops the statistics of nodes for which `is_member` returns `false`.
@@ -169,17 +219,17 @@ impl LatencyTracker {
         });
     }
 
-    /// Returns the sort key for equally close replicas; lower is better.
+    /// Returns a node's rank, without regard to the conditions that it gossips.
     ///
-    /// Stale nodes sort last, and the rest by latency in powers of two. Latencies below the floor
-    /// rank equally, so that the fastest node does not attract all reads. A node without recent
-    /// samples ranks as fast.
-    pub fn rank(&self, host_id: &HostId, now: Duration) -> (bool, u32) {
+    /// Latencies below the floor rank equally, so that the fastest node does not attract all reads.
+    /// A node without recent samples ranks as fast.
+    pub fn rank(&self, host_id: &HostId, now: Duration) -> ReplicaRank {
         let hosts = self.hosts.load();
-        let Some(host) = hosts.get(host_id) else { return (false, 0) };
+        let Some(host) = hosts.get(host_id) else { return ReplicaRank::default() };
         let is_stale = host.stale_until.load(Ordering::Relaxed) > micros(now);
         let score = if host.is_expired(now) { 0 } else { host.score.load(Ordering::Relaxed) };
-        (is_stale, (score / LATENCY_FLOOR_MICROS).checked_ilog2().map_or(0, |power| power + 1))
+        let latency = (score / LATENCY_FLOOR_MICROS).checked_ilog2().map_or(0, |power| power + 1);
+        ReplicaRank { sickness: host.probes.sickness(), is_stale, latency }
     }
 
     /// Returns the speculative retry delay for a node, or `None` if speculation is disabled.
@@ -208,7 +258,12 @@ impl LatencyTracker {
     /// Returns the node's latency at `percent`, clamped between `DELAY_MIN` and half the timeout.
     fn percentile_delay(&self, host_id: &HostId, percent: f64, timeout: Duration) -> Duration {
         let hosts = self.hosts.load();
-        let measured = hosts.get(host_id).and_then(|host| host.percentile(percent));
+        let host = hosts.get(host_id);
+        // A scan that was planned earlier would wait for the node in each of its ranges.
+        if host.is_some_and(|host| host.probes.sickness() >= FAILING) {
+            return DELAY_MIN;
+        }
+        let measured = host.and_then(|host| host.percentile(percent));
         measured.unwrap_or(DELAY_DEFAULT).max(DELAY_MIN).min(timeout / 2)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helenus_telemetry::{Counter, Registry};
+use helenus_telemetry::{Counter, Gauge, Registry};
 
 /// Counters shared by all replicated reads.
 #[derive(Debug)]
@@ -21,6 +21,10 @@ pub struct ReadMetrics {
     pub timeouts: Arc<Counter>,
     /// Reads for which too many replicas failed.
     pub failures: Arc<Counter>,
+    /// Health probes sent.
+    pub probes: Arc<Counter>,
+    /// Live peers that this coordinator avoids.
+    pub sick_peers: Arc<Gauge>,
 }
 
 impl ReadMetrics {
@@ -55,6 +59,12 @@ impl ReadMetrics {
             failures: counter(
                 "helenus_read_failures_total",
                 "Reads for which too many replicas failed.",
+            ),
+            probes: counter("helenus_health_probes_total", "Health probes sent to peers."),
+            sick_peers: registry.gauge(
+                "helenus_sick_peers",
+                "Live peers that this coordinator avoids because they fail or are slow.",
+                Vec::new(),
             ),
         })
     }

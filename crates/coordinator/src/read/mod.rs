@@ -13,6 +13,7 @@
 //!   ReadRepairs        brings emitted rows to enough replicas    read_repair.rs
 //!   ConcurrencyFactor  number of concurrent subreads             concurrency.rs
 //! Latencies            replica ordering and speculative retry    latency.rs
+//!   HealthProbe        confirms sickness and recovery            probe.rs
 //! ```
 //!
 //! A read is split into *subreads*: keys or token ranges that share replicas. Each subread is read
@@ -42,6 +43,7 @@ mod latency;
 mod local;
 mod metrics;
 mod plan;
+mod probe;
 mod read_repair;
 mod replan;
 mod replicated;
@@ -53,6 +55,7 @@ mod task;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::ReplicaNode;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
@@ -66,9 +69,10 @@ use helenus_internode::{Internode, Target};
 use helenus_replica::{LocalReplica, Workers};
 
 pub use error::ReadError;
-pub use latency::{LatencyTracker, SpeculativeRetryPolicy};
+pub use latency::{LatencyTracker, ReplicaRank, SpeculativeRetryPolicy};
 pub use metrics::ReadMetrics;
 pub use plan::ScanRange;
+pub(crate) use probe::Verification;
 pub use replicated::ReplicatedRead;
 pub use source::{Read, ReadParams, ResumePoint};
 pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished, pool_error};
@@ -86,7 +90,9 @@ pub struct ReadServices {
     pub runtime: Arc<dyn Runtime>,
     /// Thread pools for local reads that need disk I/O.
     pub workers: Arc<Workers>,
-    /// Read latencies of all nodes, including this one.
+    /// The liveness and gossiped conditions of members.
+    pub locator: Arc<ReplicaLocator>,
+    /// The observed health of all nodes, including this one.
     pub latencies: Arc<LatencyTracker>,
     /// Metrics shared by all reads.
     pub metrics: Arc<ReadMetrics>,

@@ -12,7 +12,10 @@ use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
 use helenus_storage::{Partitions, ReadCommand};
 use smallvec::SmallVec;
 
-use super::{Planner, ReadParams, ReadReplica, ReplicaCandidates, SpeculativeRetryPolicy, Subread};
+use super::{
+    Planner, ReadParams, ReadReplica, ReplicaCandidates, ReplicaRank, SpeculativeRetryPolicy,
+    Subread,
+};
 use crate::requests::Coordinator;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
@@ -61,8 +64,8 @@ type ReplicaGroups = SmallVec<[ReplicaGroup; 1]>;
 impl Coordinator {
     /// Splits the token range of an aggregate query by replica set, in token order.
     ///
-    /// Replicas in other data centers and those that have missed writes are listed only if there
-    /// are no others. Until all members support partial aggregates, no replicas are listed.
+    /// Replicas that are sick, have missed writes or are in other data centers are listed only if
+    /// there are no others. Until all members support partial aggregates, no replicas are listed.
     ///
     /// # Errors
     ///
@@ -98,9 +101,10 @@ impl Coordinator {
             let mut ranked: Vec<_> = (group.nodes.iter())
                 .filter_map(|index| {
                     let node = placement.node(*index)?;
-                    let (is_stale, latency) = self.replica_rank(node, now);
-                    let order = (latency, !node.is_self, mix(affinity, *index));
-                    Some(((!node.is_local_dc, is_stale), order, node))
+                    let rank = self.replica_rank(node, now);
+                    let tier = (rank.is_failing(), !node.is_local_dc, rank.sickness, rank.is_stale);
+                    let order = (rank.latency, !node.is_self, mix(affinity, *index));
+                    Some((tier, order, node))
                 })
                 .collect();
             ranked.sort_unstable_by_key(|(tier, order, _)| (*tier, *order));
@@ -109,6 +113,13 @@ impl Coordinator {
             Some(ScanRange { start, end, replicas })
         };
         Ok(groups.into_iter().filter_map(to_range).collect())
+    }
+
+    /// Records that a replica has not answered a step of an aggregate within `elapsed`.
+    pub fn record_slow_replica(&self, replica: &ReadReplica, elapsed: Duration) {
+        if let Some(peers) = self.peers() {
+            peers.reads.latencies.record_failure(&replica.host_id, elapsed, self.clock.monotonic());
+        }
     }
 
     /// Plans a replicated read to replace a local one.
@@ -169,7 +180,12 @@ impl Coordinator {
         let is_incomplete = self.replica.engine().is_incomplete(command.table, &command.partitions)
             && self.peers().is_some()
             && consistency != Consistency::NodeLocal;
-        if is_all_local && !is_incomplete {
+        let is_impaired = || {
+            !placement.is_local_only()
+                && consistency != Consistency::NodeLocal
+                && self.locator.conditions(&self.metadata.host_id()).impairs_reads()
+        };
+        if is_all_local && !is_incomplete && !is_impaired() {
             return Ok(None);
         }
         let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete };
@@ -197,7 +213,7 @@ impl Coordinator {
         };
         let now = self.clock.monotonic();
         let rank = |node: &ReplicaNode| match self.replica_rank(node, now) {
-            (is_stale, _) if prefer_local && node.is_self => (is_stale, 0),
+            rank if prefer_local && node.is_self => ReplicaRank { latency: 0, ..rank },
             rank => rank,
         };
         let to_subread = |group: ReplicaGroup| {
@@ -217,10 +233,12 @@ impl Coordinator {
         let now = self.clock.monotonic();
         voters.sort_by_cached_key(|index| {
             let node = placement.node(*index)?;
+            let rank = self.replica_rank(node, now);
             Some((
                 !node.is_self,
+                rank.is_failing(),
                 !node.is_local_dc,
-                self.replica_rank(node, now),
+                rank,
                 mix(token as u64, *index),
             ))
         });
@@ -228,19 +246,19 @@ impl Coordinator {
 
     fn replica_rank(&self, node: &ReplicaNode, now: Duration) -> ReplicaRank {
         let Some(peers) = self.peers() else { return ReplicaRank::default() };
-        let (is_stale, latency) = peers.reads.latencies.rank(&node.host_id, now);
+        let mut rank = peers.reads.rank(&node.host_id, now);
         if node.is_self {
-            (is_stale, latency.saturating_sub(LOCAL_RANK_BONUS))
-        } else {
-            (is_stale, latency)
+            rank.latency = rank.latency.saturating_sub(LOCAL_RANK_BONUS);
         }
+        rank
     }
 
     /// Returns whether recent local disk latency makes peers preferable.
     fn is_local_disk_slow(&self, placement: &Placement) -> bool {
         let local = placement.local_index().and_then(|local| placement.node(local));
         !placement.is_local_only()
-            && local.is_some_and(|local| self.replica_rank(local, self.clock.monotonic()).1 > 0)
+            && local
+                .is_some_and(|local| self.replica_rank(local, self.clock.monotonic()).latency > 0)
     }
 
     /// Returns whether one response suffices and this node is a replica of `key`.
@@ -419,11 +437,8 @@ fn mix(affinity: u64, node_index: NodeIndex) -> u64 {
     hash ^ (hash >> 31)
 }
 
-/// Whether a node has missed writes, and its latency rank.
-type ReplicaRank = (bool, u32);
-
-/// Orders the replicas that count toward the consistency level: local data center first, then up to
-/// date before stale, fast before slow, this node before peers, and finally by `affinity`.
+/// Orders the replicas that count toward the consistency level: failing ones last, otherwise the
+/// local data center first, then by rank, this node before peers, and finally by `affinity`.
 fn order_candidates(
     placement: &Placement,
     block_for: &BlockFor,
@@ -436,8 +451,14 @@ fn order_candidates(
     }
     let sort_key = |node_index: &NodeIndex| {
         let node = placement.node(*node_index)?;
-        let (is_stale, latency) = rank(node);
-        Some((!node.is_local_dc, is_stale, latency, !node.is_self, mix(affinity, *node_index)))
+        let rank = rank(node);
+        Some((
+            rank.is_failing(),
+            !node.is_local_dc,
+            rank,
+            !node.is_self,
+            mix(affinity, *node_index),
+        ))
     };
     // Ranks change concurrently, so each is read once.
     let mut ranked: SmallVec<[_; 8]> =
@@ -564,7 +585,11 @@ mod tests {
         };
         // The local nodes rank equally, and node 4 is the faster remote one.
         let hosts = |consistency, stale| {
-            ordered(consistency, &|host| (host == stale, u32::from(host == 3)))
+            ordered(consistency, &|host| ReplicaRank {
+                sickness: 0,
+                is_stale: host == stale,
+                latency: u32::from(host == 3),
+            })
         };
         assert_eq!(hosts(Consistency::LocalQuorum, 0), (vec![1, 2], 2));
         assert_eq!(hosts(Consistency::EachQuorum, 0).1, 4);
@@ -582,7 +607,10 @@ mod tests {
         assert_eq!((ordered_hosts, block_for), (vec![1, 2, 4, 3], 3));
         // A stale replica, even this node, ranks last within its data center.
         assert_eq!(hosts(Consistency::Quorum, 1).0[..2], [2, 1]);
-        let slow_local = ordered(Consistency::Quorum, &|host| (false, u32::from(host == 1)));
+        let slow_local = ordered(Consistency::Quorum, &|host| ReplicaRank {
+            latency: u32::from(host == 1),
+            ..ReplicaRank::default()
+        });
         assert_eq!(slow_local.0[..2], [2, 1]);
     }
 

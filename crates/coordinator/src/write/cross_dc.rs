@@ -6,14 +6,11 @@
 //! the remaining time, and that result is final. A replica may therefore receive a write twice,
 //! which is idempotent.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
-use helenus_gossip::HostId;
 use helenus_platform::random::Random;
-use parking_lot::{Mutex, MutexGuard};
 
 use super::response_handler::{RemoteResult, WriteResponseHandler, decode_tag, encode_tag};
 use helenus_internode::{
@@ -25,8 +22,6 @@ use helenus_replica::mutation_message::Mutation;
 /// Replicas that have not responded within this fraction of the remaining timeout are contacted
 /// directly.
 const FORWARD_TIMEOUT_DIVISOR: u32 = 4;
-/// A slow forwarder is avoided for this long.
-const SLOW_FORWARDER_PENALTY: Duration = Duration::from_secs(10);
 
 /// Removes the remote replicas from `numbers` and groups them by data center.
 pub(super) fn take_remote_groups(
@@ -53,52 +48,10 @@ pub(super) fn take_remote_groups(
     groups
 }
 
-/// Recently slow forwarders and the time until which each is avoided.
-#[derive(Debug, Default)]
-pub(crate) struct SlowForwarders(Mutex<BTreeMap<HostId, Duration>>);
-
-impl SlowForwarders {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, Duration>> {
-        self.0.lock()
-    }
-
-    fn record(&self, host: HostId, now: Duration) {
-        self.lock().insert(host, now + SLOW_FORWARDER_PENALTY);
-    }
-
-    /// Picks a random forwarder, preferring those that were not slow.
-    fn choose(
-        &self,
-        placement: &Placement,
-        group: &[NodeIndex],
-        random: &dyn Random,
-        now: Duration,
-    ) -> Option<NodeIndex> {
-        let mut slow_forwarders = self.lock();
-        slow_forwarders.retain(|_, until| *until > now);
-        let is_slow = |node_index: &&NodeIndex| {
-            placement
-                .node(**node_index)
-                .is_some_and(|node| slow_forwarders.contains_key(&node.host_id))
-        };
-        let healthy_count = group.iter().filter(|node_index| !is_slow(node_index)).count();
-        let pick = |count: usize| usize::try_from(random.below(count as u64)).unwrap_or_default();
-        match healthy_count {
-            0 => group.get(pick(group.len().max(1))).copied(),
-            _ => group
-                .iter()
-                .filter(|node_index| !is_slow(node_index))
-                .nth(pick(healthy_count))
-                .copied(),
-        }
-    }
-}
-
 /// Sends a write to remote data centers.
 pub(super) struct CrossDcSender<'a> {
     pub(super) internode: &'a Arc<Internode>,
     pub(super) random: &'a dyn Random,
-    pub(super) slow_forwarders: &'a Arc<SlowForwarders>,
     pub(super) handler: &'a Arc<WriteResponseHandler>,
     pub(super) now: Duration,
     pub(super) deadline: Duration,
@@ -116,10 +69,12 @@ impl CrossDcSender<'_> {
         group: &[NodeIndex],
         request: &Encoded<Mutation>,
     ) -> bool {
-        let chosen = self.slow_forwarders.choose(placement, group, self.random, self.now);
-        let Some((forwarder, node)) = chosen.and_then(|n| Some((n, placement.node(n)?))) else {
-            return false;
-        };
+        let nodes = group.iter().filter_map(|index| Some((*index, placement.node(*index)?)));
+        let chosen = nodes.min_by_key(|(_, node)| {
+            let rank = self.handler.reads.rank(&node.host_id, self.now);
+            (rank.sickness, rank.is_stale, self.random.next_u64())
+        });
+        let Some((forwarder, node)) = chosen else { return false };
         let forwarded_replicas = group.iter().filter(|node_index| **node_index != forwarder);
         let to_forward_target = |node_index: &NodeIndex| {
             Some((placement.node(*node_index)?.target, encode_tag(index, *node_index)))
@@ -133,7 +88,6 @@ impl CrossDcSender<'_> {
         let callback = Arc::new(ForwardedWriteHandler {
             handler: self.handler.clone(),
             internode: self.internode.clone(),
-            slow_forwarders: self.slow_forwarders.clone(),
             forwarder,
             deadline: self.deadline,
         });
@@ -155,7 +109,6 @@ impl CrossDcSender<'_> {
 struct ForwardedWriteHandler {
     handler: Arc<WriteResponseHandler>,
     internode: Arc<Internode>,
-    slow_forwarders: Arc<SlowForwarders>,
     forwarder: NodeIndex,
     deadline: Duration,
 }
@@ -178,8 +131,8 @@ impl ForwardedWriteHandler {
                 && mutation.waiting.contains(&self.forwarder)
                 && let Some(forwarder) = mutation.placement.node(self.forwarder)
             {
-                self.slow_forwarders
-                    .record(forwarder.host_id, self.internode.deadline(Duration::ZERO));
+                let reads = &self.handler.reads;
+                reads.latencies.mark_stale(&forwarder.host_id, reads.clock.monotonic());
             }
             (node.target, mutation.payload.clone())
         };

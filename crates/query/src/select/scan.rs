@@ -523,7 +523,8 @@ impl Attempts {
         let mut untried = nodes.iter();
         let mut failed_peers = Vec::new();
         loop {
-            if let Some(node) = untried.next() {
+            let latest = untried.next();
+            if let Some(node) = latest {
                 if untried.len() + 1 < nodes.len() {
                     self.services.aggregate_metrics.retries.increment();
                 }
@@ -559,7 +560,12 @@ impl Attempts {
                     failed_peers.retain(|peer| Some(*peer) != peer_id(node));
                     return StepOutcome { split, result, failed_peers };
                 }
-                None => self.context.trace_event(|| "Partial aggregate is slow, retrying".into()),
+                None => {
+                    self.context.trace_event(|| "Partial aggregate is slow, retrying".into());
+                    if let Some(Some(peer)) = latest {
+                        self.services.coordinator.record_slow_replica(peer, SPECULATION_DELAY);
+                    }
+                }
             }
         }
     }

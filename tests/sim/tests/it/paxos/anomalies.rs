@@ -167,8 +167,11 @@ fn failed_batch_reports_every_conditional_row() {
 fn unavailable_write_has_no_effect() {
     let script = Script::new();
     for (stopped, commit) in [(2, Consistency::All), (1, Consistency::One)] {
+        let host_id = script.cluster.node(stopped).identity().host_id;
         script.cluster.stop(stopped);
-        script.sleep(Duration::from_secs(1));
+        // The announcement of the shutdown may be lost.
+        let is_down = || !script.cluster.node(0).liveness().is_up(&host_id);
+        script.cluster.run_until("the node is marked down", is_down);
         let error = script.execute(0, KEY, &insert(1), commit).unwrap_err();
         assert!(matches!(error.kind, ErrorKind::Unavailable { .. }), "{error:?}");
     }
