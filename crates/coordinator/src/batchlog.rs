@@ -1,7 +1,7 @@
 //! The batchlog, which makes a logged batch atomic across nodes.
 //!
 //! Before sending a logged batch's mutations, the coordinator stores them on two other nodes (or
-//! locally, if it is alone in its data center). The copies are removed once enough replicas have
+//! locally, if too few of them are healthy). The copies are removed once enough replicas have
 //! acknowledged. If the coordinator dies or gives up in between, the batchlog replicas replay the
 //! mutations later. As in Cassandra, batches are not isolated: reads may observe part of one.
 //!
@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
@@ -23,7 +24,13 @@ use helenus_replica::batchlog::{BatchRemove, BatchStore};
 use helenus_replica::{LocalReplica, ReplicaError, WriteWaitQueue, batchlog};
 
 use crate::error::CoordinatorError;
+use crate::read::ReadServices;
 use helenus_cluster::placement::{self, ReplicaNode};
+
+/// The number of nodes that store a batch, if the data center has that many live peers.
+const COPIES: usize = 2;
+/// Another node is asked to store a batch after this fraction of the timeout without a response.
+const SPECULATION_DIVISOR: u32 = 8;
 
 /// Stores, removes and transfers batchlog entries across the cluster.
 pub struct Batchlog<'a> {
@@ -31,98 +38,130 @@ pub struct Batchlog<'a> {
     pub(crate) write_queue: &'a WriteWaitQueue,
     pub(crate) internode: &'a Internode,
     pub(crate) liveness: &'a dyn Liveness,
+    /// The health of peers.
+    pub(crate) reads: &'a ReadServices,
     pub(crate) clock: &'a dyn Clock,
     pub(crate) random: &'a dyn Random,
     /// Time allowed for storing an entry.
     pub(crate) timeout: Duration,
 }
 
-/// A stored batch and the nodes that hold it.
+/// A stored batch and the nodes that may hold it.
 pub(crate) struct LoggedBatch {
     id: [u8; 16],
     replicas: Vec<ReplicaNode>,
 }
 
 impl Batchlog<'_> {
-    /// Stores a batch on two peers in the local data center, or on one if no second is available.
-    ///
-    /// As in Cassandra, the batch is stored locally if this node is alone in its data center, or if
-    /// no peer is up and the consistency level is ANY.
+    /// Stores a batch on two nodes of the local data center, or on one if fewer than two peers are
+    /// up there. This node stands in for a peer that is down, sick or does not respond.
     pub(crate) async fn store(
         &self,
         context: &RequestContext,
         state: &ClusterState,
         records: &[&[u8]],
         write_epoch: u64,
-        consistency: Consistency,
     ) -> Result<LoggedBatch, Error> {
         let id = self.random.uuid_v4();
         let entry = batchlog::encode(self.clock.wall_micros(), write_epoch, records);
         let payload = BatchStore::encode(&id, &entry);
         let mut candidates = self.ranked_peers(state);
         candidates.retain(|node| node.is_local_dc);
-        if !candidates.is_empty() {
-            let replicas = self.store_on_peers(context, candidates, payload).await?;
-            return Ok(LoggedBatch { id, replicas });
-        }
         let nodes = placement::nodes(state, &self.replica.metadata().host_id());
-        let is_alone = !nodes.iter().any(|node| node.is_local_dc && !node.is_self);
-        if !is_alone && consistency != Consistency::Any {
-            let consistency = Consistency::One;
-            let kind = ErrorKind::Unavailable { consistency, required: 1, alive: 0 };
-            return Err(Error::new(kind, "Cannot achieve consistency level ONE"));
+        let local = nodes.iter().find(|node| node.is_self).cloned();
+        if candidates.is_empty() {
+            self.store_locally(&payload).await?;
+            return Ok(LoggedBatch { id, replicas: local.into_iter().collect() });
         }
-        let write = || batchlog::store(self.replica, &payload);
+        let block_for = candidates.len().min(COPIES);
+        if let Some(local) = local {
+            let now = self.clock.monotonic();
+            let is_healthy = |node: &&ReplicaNode| !self.reads.rank(&node.host_id, now).is_sick();
+            let healthy_count = candidates.iter().take_while(is_healthy).count();
+            candidates.insert(healthy_count, local);
+        }
+        let replicas = self.store_copies(context, &candidates, block_for, &payload).await?;
+        Ok(LoggedBatch { id, replicas })
+    }
+
+    async fn store_locally(&self, payload: &Encoded<BatchStore>) -> Result<(), ReplicaError> {
+        let write = || batchlog::store(self.replica, payload);
         let deadline = self.clock.monotonic() + self.timeout;
         let store_future =
             self.write_queue.retry(payload.len(), deadline, ReplicaError::is_memtable_full, write);
-        self.replica.wait_until_logged(store_future.await?).await?;
-        Ok(LoggedBatch { id, replicas: nodes.iter().filter(|n| n.is_self).cloned().collect() })
+        self.replica.wait_until_logged(store_future.await?).await
     }
 
-    async fn store_on_peers(
+    async fn store_on<'n>(
         &self,
         context: &RequestContext,
-        candidates: Vec<ReplicaNode>,
-        payload: Encoded<BatchStore>,
+        node: &'n ReplicaNode,
+        payload: &Encoded<BatchStore>,
+        deadline: Duration,
+    ) -> (&'n ReplicaNode, Result<(), RequestError>) {
+        if node.is_self {
+            let result = self.store_locally(payload).await;
+            return (node, result.map_err(|error| RequestError::Failed(error.into())));
+        }
+        let address = node.target.address.ip();
+        context.trace_event(|| format!("Sending BATCH_STORE message to {address}"));
+        let response =
+            self.internode.call(&node.target, payload.clone(), deadline, context.trace.as_ref());
+        (node, response.await.map(drop))
+    }
+
+    /// Stores a batch on `block_for` of `candidates`, asking the next one after each failure or
+    /// silence. Returns the nodes that may hold it.
+    async fn store_copies(
+        &self,
+        context: &RequestContext,
+        candidates: &[ReplicaNode],
+        mut block_for: usize,
+        payload: &Encoded<BatchStore>,
     ) -> Result<Vec<ReplicaNode>, Error> {
         let deadline = context.deadline.min(self.internode.deadline(self.timeout));
-        let send = |node: &ReplicaNode| {
-            let address = node.target.address.ip();
-            context.trace_event(|| format!("Sending BATCH_STORE message to {address}"));
-            self.internode.call(&node.target, payload.clone(), deadline, context.trace.as_ref())
-        };
-        let mut candidates = candidates.into_iter();
-        let requests: Vec<_> =
-            candidates.by_ref().take(2).map(|node| (send(&node), node)).collect();
-        let mut block_for = requests.len();
+        let mut untried = candidates.iter();
+        let mut requests = FuturesUnordered::new();
+        let mut holders = Vec::with_capacity(block_for);
         let mut stored = Vec::with_capacity(block_for);
-        let mut rejections = 0;
-        for (response, node) in requests {
-            match response.await {
-                Ok(_) => stored.push(node),
-                Err(RequestError::Failed(failure)) if failure.code >= Failure::FIRST_VERB_CODE => {
-                    rejections += 1
-                }
-                Err(_) => {}
+        let mut requests_to_send = block_for;
+        loop {
+            for node in untried.by_ref().take(requests_to_send) {
+                requests.push(self.store_on(context, node, payload, deadline));
+                holders.push(node.clone());
             }
-        }
-        // Treat a peer that rejects the batch (full disk, for example) as down and try the next.
-        while rejections > 0 {
-            match candidates.next() {
-                Some(node) if send(&node).await.is_ok() => {
-                    stored.push(node);
-                    rejections -= 1;
+            let delay = self.timeout / SPECULATION_DIVISOR;
+            let response = self.reads.runtime.timeout(delay, requests.next()).await;
+            let now = self.clock.monotonic();
+            requests_to_send = 1;
+            match response {
+                Some(Some((node, Ok(())))) => {
+                    stored.push(node.host_id);
+                    requests_to_send = 0;
                 }
-                Some(_) => {}
+                Some(Some((node, Err(error)))) => {
+                    self.reads.latencies.record_failure(&node.host_id, Duration::ZERO, now);
+                    // A node that rejects the batch (full disk, for example) is treated as down.
+                    if let RequestError::Failed(failure) = error
+                        && failure.code >= Failure::FIRST_VERB_CODE
+                    {
+                        holders.retain(|holder| holder.host_id != node.host_id);
+                        block_for = block_for.min(holders.len() + untried.len()).max(1);
+                    }
+                }
+                Some(None) => break,
                 None => {
-                    block_for = (block_for - rejections).max(1);
-                    break;
+                    for node in holders.iter().filter(|node| !stored.contains(&node.host_id)) {
+                        self.reads.latencies.record_failure(&node.host_id, Duration::ZERO, now);
+                    }
                 }
             }
-        }
-        if stored.len() >= block_for {
-            return Ok(stored);
+            if stored.len() >= block_for {
+                return Ok(holders);
+            }
+            if now >= deadline {
+                break;
+            }
         }
         // Any node that stored the batch will replay it, so it may still be applied.
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
@@ -190,17 +229,22 @@ impl Batchlog<'_> {
     }
 
     /// Returns live peers in order of preference as batchlog replicas: local data center first,
-    /// then not leaving, then in another rack.
+    /// then healthy, then not leaving, then in another rack.
     fn ranked_peers(&self, state: &ClusterState) -> Vec<ReplicaNode> {
         let local_host = self.replica.metadata().host_id();
         let nodes = placement::nodes(state, &local_host);
         let rack = state.members.get(&local_host).map(|local| &local.rack);
         let live_peers = nodes.iter().filter(|n| !n.is_self && self.liveness.is_up(&n.host_id));
+        let now = self.clock.monotonic();
         let ranked = live_peers.filter_map(|node| {
             let member = state.members.get(&node.host_id)?;
             let is_leaving = matches!(member.state, MemberState::Leaving | MemberState::LeftRing);
             let is_same_rack = Some(&member.rack) == rack;
-            Some(((!node.is_local_dc, is_leaving, is_same_rack, self.random.next_u64()), node))
+            let sickness = self.reads.rank(&node.host_id, now).sickness;
+            Some((
+                (!node.is_local_dc, sickness, is_leaving, is_same_rack, self.random.next_u64()),
+                node,
+            ))
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_by_key(|(rank, _)| *rank);

@@ -447,12 +447,13 @@ impl Coordinator {
     ///
     /// Fails on a standalone node.
     pub fn batchlog(&self) -> std::result::Result<Batchlog<'_>, CoordinatorError> {
-        let Peers { internode, liveness, .. } = self.require_peers()?;
+        let Peers { internode, liveness, reads, .. } = self.require_peers()?;
         Ok(Batchlog {
             replica: &self.replica,
             write_queue: &self.write_queue,
             internode,
             liveness: &**liveness,
+            reads,
             clock: &*self.clock,
             random: &*self.random,
             timeout: self.timeouts.write,
@@ -478,8 +479,7 @@ impl Coordinator {
             let WriteOptions { consistency, write_type: kind, .. } = options;
             // Check availability first: a batch rejected as unavailable must never be replayed.
             let counts = coordinator.check_replicas(&state, &records, consistency)?;
-            let logged_batch =
-                batchlog.store(&context, &state, &records, write_epoch, consistency).await?;
+            let logged_batch = batchlog.store(&context, &state, &records, write_epoch).await?;
             let write = || coordinator.write_to_replicas(&context, &records, write_epoch, options);
             let write_result = coordinator.await_memtable_space(&records, kind, write).await;
             drop(locks);

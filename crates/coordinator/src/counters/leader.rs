@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Weak};
 
-use cql_lite::wire::WriteType;
+use cql_lite::wire::{ErrorKind, WriteType};
 use helenus_storage::Budget;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
@@ -17,8 +17,7 @@ use crate::error::CoordinatorError;
 use crate::read::SMALL_BUDGET_UNITS;
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
-use crate::update::{Update, UpdateParams, UpdateStart};
-use crate::write::WriteStart;
+use crate::update::{Update, UpdateOutcome, UpdateParams, UpdateStart};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Encoded, Failure, VerbRegistry};
@@ -103,6 +102,11 @@ impl CounterLeader {
             // Another replica must lead.
             return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch }.into());
         }
+        if request.may_decline
+            && !coordinator.can_reach_replicas(request.mutation, request.consistency).await?
+        {
+            return Err(Error::overloaded("the counter leader cannot reach enough replicas").into());
+        }
         // The message's deadline does not apply: once the local shard is written, replicating it
         // is useful even if the sender has stopped waiting.
         let context =
@@ -115,7 +119,14 @@ impl CounterLeader {
             now_seconds: context.timestamp_micros.div_euclid(1_000_000),
             tombstones_max: self.tombstones_max,
         };
-        Ok(coordinator.apply_as_leader(&context, request.mutation, params).await?)
+        match coordinator.apply_as_leader(&context, request.mutation, params).await {
+            Ok(outcome) => Ok(outcome.write?.outcome().await?),
+            // The local read failed. Overloaded tells the sender that nothing was applied.
+            Err(error) if request.may_decline && *error.kind == ErrorKind::Server => {
+                Err(Error::overloaded(error.message).into())
+            }
+            Err(error) => Err(error.into()),
+        }
     }
 }
 
@@ -127,7 +138,7 @@ impl Coordinator {
         records: Vec<Vec<u8>>,
         params: UpdateParams,
         budget: &mut Budget,
-    ) -> Result<UpdateStart<CounterUpdate, WriteStart>> {
+    ) -> Result<UpdateStart<CounterUpdate>> {
         let mut selection = ReadSelection::default();
         for record in &records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
@@ -142,28 +153,22 @@ impl Coordinator {
         }
         let update = CounterUpdate { records, counter_id: self.counter_id.clone() };
         let params = UpdateParams { write_type: WriteType::Counter, ..params };
-        Ok(match self.update(context, selection, update, params, budget)? {
-            UpdateStart::Ready(updated) => UpdateStart::Ready(updated.write?),
-            UpdateStart::Deferred(update) => UpdateStart::Deferred(update),
-        })
+        self.update(context, selection, update, params, budget)
     }
 
-    /// Adds the deltas in `record` to the local shards and waits for the consistency level.
+    /// Adds the deltas in `record` to the local shards and starts to replicate them. After an error,
+    /// nothing was written.
     pub(super) async fn apply_as_leader(
         self: &Arc<Self>,
         context: &RequestContext,
         record: &[u8],
         params: UpdateParams,
-    ) -> Result<Option<LogPosition>> {
+    ) -> Result<UpdateOutcome<CounterUpdate>> {
         let mut budget = Budget::new(SMALL_BUDGET_UNITS);
-        let write =
-            match self.start_as_leader(context, vec![record.to_vec()], params, &mut budget)? {
-                UpdateStart::Ready(write) => write,
-                UpdateStart::Deferred(update) => {
-                    update.complete(self, context, &mut ()).await?.write?
-                }
-            };
-        write.outcome().await
+        match self.start_as_leader(context, vec![record.to_vec()], params, &mut budget)? {
+            UpdateStart::Ready(outcome) => Ok(outcome),
+            UpdateStart::Deferred(update) => update.complete(self, context, &mut ()).await,
+        }
     }
 }
 

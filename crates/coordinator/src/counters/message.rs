@@ -1,8 +1,8 @@
 //! Wire format of a counter update forwarded to its leader ([`Verb::CounterMutation`]):
 //!
 //! ```text
-//! u8 version (1) | u64 LE placement epoch | u16 LE consistency level |
-//! mutation (storage)
+//! u8 version (2) | u64 LE placement epoch | u16 LE consistency level |
+//! u8 whether the leader may decline (0 or 1) | mutation (storage)
 //! ```
 //!
 //! Each delta is encoded as an unassigned shard ([`unassigned_counter_id`]) whose count is the
@@ -23,8 +23,8 @@ use helenus_common::encoding::DecodeError;
 use helenus_common::error::Error;
 use helenus_internode::{BASE_LEVEL, Encoded, Payload, Rpc, Verb};
 
-const VERSION: u8 = 1;
-const HEADER_LEN: usize = 11;
+const VERSION: u8 = 2;
+const HEADER_LEN: usize = 12;
 const FRAME_VERSION: ProtocolVersion = ProtocolVersion::V5;
 
 /// Returns the id of shards that no leader has applied yet.
@@ -40,6 +40,8 @@ pub struct CounterMutation<'a> {
     pub placement_epoch: u64,
     /// Consistency level of the write.
     pub consistency: Consistency,
+    /// Whether the leader should leave the update to another if it doubts that it can complete it.
+    pub may_decline: bool,
     /// Serialized mutation with unassigned shards.
     pub mutation: &'a [u8],
 }
@@ -57,6 +59,7 @@ impl<'a> CounterMutation<'a> {
         payload.put_u8(VERSION);
         payload.put_u64_le(self.placement_epoch);
         payload.put_u16_le(self.consistency as u16);
+        payload.put_u8(self.may_decline.into());
         payload.put_slice(self.mutation);
         Encoded::from_bytes(payload)
     }
@@ -68,14 +71,19 @@ impl<'a> CounterMutation<'a> {
     /// Fails on an unknown version, an invalid consistency level or truncated input.
     pub fn decode(payload: &'a [u8]) -> Result<CounterMutation<'a>, CodecError> {
         let mut reader = Reader::new(payload);
-        let invalid_request = reader.error("counter mutation version 1");
+        let invalid_request = reader.error("counter mutation version 2");
         if reader.u8()? != VERSION {
             return Err(invalid_request);
         }
         let placement_epoch = reader.u64_le()?;
         let code = reader.u16_le()?;
+        let may_decline = match reader.u8()? {
+            0 => false,
+            1 => true,
+            _ => return Err(invalid_request),
+        };
         let consistency = Consistency::decode(code).map_err(|_| invalid_request)?;
-        Ok(CounterMutation { placement_epoch, consistency, mutation: reader.rest() })
+        Ok(CounterMutation { placement_epoch, consistency, may_decline, mutation: reader.rest() })
     }
 }
 
@@ -132,12 +140,13 @@ mod tests {
         let request = CounterMutation {
             placement_epoch: 7,
             consistency: Consistency::LocalQuorum,
+            may_decline: true,
             mutation: b"mutation",
         };
         let payload = request.encode();
         assert_eq!(CounterMutation::decode(&payload).unwrap(), request);
         assert!(CounterMutation::decode(&payload[..10]).is_err());
-        for (offset, byte) in [(0, 2), (9, 99)] {
+        for (offset, byte) in [(0, 1), (9, 99), (11, 2)] {
             let mut corrupted = payload.to_vec();
             corrupted[offset] = byte;
             assert!(CounterMutation::decode(&corrupted).is_err(), "byte {offset}");

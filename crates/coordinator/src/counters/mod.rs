@@ -8,6 +8,7 @@
 //! As in Cassandra, counter updates are not idempotent, and one that timed out may or may not have
 //! been applied. An update is retried only if no leader can have applied it.
 
+mod candidates;
 mod leader;
 mod local_id;
 mod message;
@@ -17,19 +18,20 @@ use std::sync::Arc;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use futures_util::future::join_all;
 use helenus_replica::storage_error;
-use helenus_storage::model::{LogPosition, MutationRef, Token};
+use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::{Budget, Partitions};
 
 pub use leader::{CounterLeader, CounterUpdate};
 pub use local_id::LocalCounterId;
 pub use message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 
+use self::candidates::{ChosenLeader, LeaderCandidates};
 use super::requests::Coordinator;
 use super::update::{UpdateParams, UpdateStart};
 use super::write::{
     CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, WriteStart, indeterminate_error,
 };
-use helenus_cluster::placement::{Placement, ReplicaNode};
+use helenus_cluster::placement::ReplicaNode;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::RequestError;
@@ -56,7 +58,10 @@ impl Coordinator {
                 return Ok(UpdateStart::Ready(WriteStart::Pending(write)));
             }
         }
-        self.start_as_leader(context, records, params, budget)
+        Ok(match self.start_as_leader(context, records, params, budget)? {
+            UpdateStart::Ready(outcome) => UpdateStart::Ready(outcome.write?),
+            UpdateStart::Deferred(update) => UpdateStart::Deferred(update),
+        })
     }
 
     /// Returns whether this node leads counter updates for the partition.
@@ -111,15 +116,13 @@ impl Coordinator {
         for _ in 0..REPLAN_ATTEMPTS_MAX {
             let state = self.metadata.state();
             let placement = self.locator.placement(&state, mutation.keyspace())?;
-            let request = CounterMutation {
-                placement_epoch: state.required_epoch(),
-                consistency,
-                mutation: record,
-            };
             if self.is_counter_leader(&mutation)? {
-                return Box::pin(self.apply_as_leader(context, record, params)).await;
+                let outcome = Box::pin(self.apply_as_leader(context, record, params)).await?;
+                return outcome.write?.outcome().await;
             }
-            let leaders = self.leader_candidates(&placement, mutation.key().token);
+            let token = mutation.key().token;
+            let mut leaders =
+                LeaderCandidates::new(&peers.reads, &*self.random, &placement, token, consistency);
             let block_for = || self.initial_response_counts(&[record], consistency).block_for;
             if leaders.is_empty() {
                 let required = block_for();
@@ -130,18 +133,23 @@ impl Coordinator {
                 );
                 return Err(Error::new(kind, message));
             }
-            let payload = request.encode();
-            for leader in leaders {
+            let placement_epoch = state.required_epoch();
+            while let Some(ChosenLeader { node: leader, may_decline }) = leaders.choose().await {
+                let request =
+                    CounterMutation { placement_epoch, consistency, may_decline, mutation: record };
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
                 let deadline =
                     context.deadline.min(peers.internode.deadline(self.timeouts.counter_write));
                 let trace = context.trace.as_ref();
-                match peers.internode.call(&leader.target, payload.clone(), deadline, trace).await {
+                match peers.internode.call(&leader.target, request.encode(), deadline, trace).await
+                {
+                    Ok(LeaderResponse(Err(error))) if may_decline && is_unapplied(&error) => {}
                     Ok(LeaderResponse(result)) => return result.map(|()| None),
                     Err(error) if was_not_applied(&error) => {}
                     Err(error) => {
-                        return Err(to_client_error(&leader, &error, consistency, block_for()));
+                        peers.reads.latencies.mark_stale(&leader.host_id, self.clock.monotonic());
+                        return Err(to_client_error(leader, &error, consistency, block_for()));
                     }
                 }
             }
@@ -150,17 +158,12 @@ impl Coordinator {
         }
         Err(Error::overloaded("no replica is accepting the counter update; try again"))
     }
+}
 
-    /// Returns live remote replicas in the order to try: local data center first, otherwise random.
-    fn leader_candidates(&self, placement: &Placement, token: Token) -> Vec<ReplicaNode> {
-        let alive = self.locator.alive(placement, &placement.replicas(token.0).natural);
-        let nodes = alive.into_iter().filter_map(|number| placement.node(number));
-        let nodes = nodes.filter(|node| !node.is_self);
-        let mut nodes: Vec<(bool, u64, &ReplicaNode)> =
-            nodes.map(|node| (!node.is_local_dc, self.random.next_u64(), node)).collect();
-        nodes.sort_by_key(|(is_remote, tie_breaker, _)| (*is_remote, *tie_breaker));
-        nodes.into_iter().map(|(.., node)| node.clone()).collect()
-    }
+/// Returns whether a leader's error guarantees that nothing was applied.
+fn is_unapplied(error: &Error) -> bool {
+    use ErrorKind::{Bootstrapping, Overloaded, Unavailable};
+    matches!(*error.kind, Unavailable { .. } | Overloaded | Bootstrapping)
 }
 
 /// Combines the results of several counter updates.
@@ -171,10 +174,6 @@ fn combine_results(
     results: Vec<Result<Option<LogPosition>>>,
     counts: ResponseCounts,
 ) -> Result<Option<LogPosition>> {
-    let is_unapplied = |error: &Error| {
-        use ErrorKind::{Bootstrapping, Overloaded, Unavailable};
-        matches!(*error.kind, Unavailable { .. } | Overloaded | Bootstrapping)
-    };
     let any_may_be_applied =
         results.iter().any(|result| result.as_ref().err().is_none_or(|e| !is_unapplied(e)));
     let mut last_position = None;

@@ -7,6 +7,7 @@ use helenus_replica::storage_error;
 use helenus_storage::model::MutationRef;
 
 use super::response_handler::to_i32;
+use crate::read::Verification;
 use crate::requests::Coordinator;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndexes, Placement, Replicas};
@@ -69,6 +70,42 @@ impl Coordinator {
             block_for = block_for.max(to_i32(plan.block_for.total()));
         }
         Ok(ResponseCounts { consistency, received: 0, block_for })
+    }
+
+    /// Returns whether enough replicas of `record` have just passed a health probe from this node.
+    pub(crate) async fn can_reach_replicas(
+        &self,
+        record: &[u8],
+        consistency: Consistency,
+    ) -> Result<bool> {
+        let WritePlan { placement, alive, block_for, .. } =
+            self.plan_write(&self.metadata.state(), record, consistency, false)?;
+        let reads = &self.require_peers()?.reads;
+        let now = self.clock.monotonic();
+        for index in &alive {
+            if let Some(node) = placement.node(*index)
+                && !node.is_self
+                && block_for.total() > 1
+                && placement.count_toward(&block_for, &[*index]) > 0
+            {
+                reads.probe(node, now);
+            }
+        }
+        let decide = |now| {
+            let mut passed = NodeIndexes::new();
+            let mut is_in_progress = false;
+            for index in &alive {
+                let node = placement.node(*index)?;
+                let verification = reads.verification(&node.host_id, now);
+                is_in_progress |= verification == Verification::InProgress;
+                if node.is_self || verification == Verification::Passed {
+                    passed.push(*index);
+                }
+            }
+            let is_satisfied = placement.is_satisfied(&block_for, &passed);
+            (is_satisfied || !is_in_progress).then_some(is_satisfied)
+        };
+        Ok(reads.wait_for_probes(decide).await.unwrap_or(false))
     }
 
     /// Returns the response counts of a write with no acknowledgements under the current ring.

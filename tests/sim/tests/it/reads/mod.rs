@@ -31,7 +31,7 @@ use helenus_sim::SimCluster;
 use crate::node::{compact, flush, net_stats};
 use workload::{COLUMNS, Query};
 
-/// Time after which a coordinator's replica scores expire.
+/// Time after which a coordinator ranks a recovered replica like any other.
 const REPLICA_SCORE_TTL: Duration = Duration::from_secs(11);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
