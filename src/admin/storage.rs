@@ -100,7 +100,7 @@ pub(crate) enum StorageCommand {
         /// Limit in MiB/s; 0 disables throttling
         mib_per_second: u32,
     },
-    /// Verify SSTables in full and report corrupt files
+    /// Verify SSTables and index files in full and report corrupt files
     #[command(
         after_help = "Runs in the background while the node serves requests. Memtables are not checked. \
         Exits with 1 if corruption is found.\n\nExamples:\n  helenus verify\n  helenus \
@@ -232,6 +232,9 @@ fn write_scrub(out: Out<'_>, report: ScrubReport) -> io::Result<()> {
     let verified = report.sstables_verified;
     let rewritten = report.rewritten.len();
     writeln!(out, "Verified {verified} SSTables and rewrote {rewritten}.")?;
+    for error in report.corrupt_index_files {
+        writeln!(out, "Rebuilding an index file: {error}")?;
+    }
     for file in report.rewritten {
         let lost = file.rows_lost.map_or("all".to_owned(), |rows| rows.to_string());
         writeln!(out, "{}: salvaged {} rows, lost {lost}", file.table, file.rows_salvaged)?;

@@ -53,12 +53,13 @@ pub enum AdminError {
     #[error("streaming is unavailable: internode messaging is disabled on this node")]
     StreamingUnavailable,
     #[error(
-        "{} of {verified} SSTables are corrupt; those with other replicas are recovered \
+        "{corrupt} of {verified} SSTables are corrupt; those with other replicas are recovered \
          automatically; restore the rest from a backup or run `helenus scrub`:\n{}",
-        details.len(),
         details.join("\n")
     )]
-    CorruptSsTables { verified: usize, details: Vec<String> },
+    CorruptSsTables { corrupt: usize, verified: usize, details: Vec<String> },
+    #[error("index files are corrupt or missing; no data was lost, but check the disk:\n{0}")]
+    CorruptIndexFiles(String),
     #[error("no member is in data center {0}; `helenus status` lists the data centers")]
     UnknownDataCenter(String),
     #[error(

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failed salvage. An I/O error that outlasts it is treated as permanent.
 const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 const REPAIR_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(5));
-/// Allows for tombstones that the other replicas purge before the repair reaches them.
+/// Allows for tombstones that the other replicas purge by timeout before the repair reaches them.
 const PURGE_MARGIN_SECONDS: i64 = 24 * 3600;
 
 /// Inclusive token ranges.

@@ -260,6 +260,13 @@ impl Engine {
         &self.inner.discarded_index_files
     }
 
+    /// Describes each index file that the table's last [verification](Engine::verify) found corrupt
+    /// or missing. Background jobs rebuild them.
+    pub fn corrupt_index_files(&self, table: TableId) -> Vec<String> {
+        let Ok(table) = self.inner.tables.get(table) else { return Vec::new() };
+        table.compactions().index_errors.clone()
+    }
+
     /// Returns the state of an index.
     ///
     /// # Errors

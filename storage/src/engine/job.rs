@@ -85,7 +85,7 @@ impl Job {
             JobState::Flush(job) => job.step(&self.inner, budget),
             JobState::Compaction(job) => job.step(&self.inner, budget),
             JobState::IndexBuild(job) => job.step(&self.inner, budget),
-            JobState::Verification(job) => job.step(),
+            JobState::Verification(job) => job.step(self.inner.manifest.directory().disk.as_ref()),
         }
     }
 }

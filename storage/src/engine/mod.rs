@@ -573,8 +573,8 @@ impl Engine {
         self.inner.tables.load().values().flat_map(|table| table.corrupt_sstables()).collect()
     }
 
-    /// Requests background verification of every byte of a table's SSTables. Corruption is reported
-    /// by [`Engine::corrupt_sstables`].
+    /// Requests background verification of every byte of a table's SSTables and index files.
+    /// Corruption is reported by [`Engine::corrupt_sstables`] and [`Engine::corrupt_index_files`].
     pub fn verify(&self, table: TableId) -> Result<()> {
         self.inner.lifecycle.check_not_closed()?;
         let table = self.inner.tables.get(table)?;

@@ -187,8 +187,9 @@ impl Quarantine {
 
     fn advance(&mut self) -> Result<bool> {
         let Some(file) = &self.file else { return Ok(false) };
+        let disk = self.inner.manifest.directory().disk.as_ref();
         match &mut self.stage {
-            Stage::Verify(progress) => match file.verify_step(progress) {
+            Stage::Verify(progress) => match file.verify_step_on(disk, progress) {
                 Ok(true) => {}
                 Ok(false) => {
                     self.table.corruption.remove_where(|id| *id == self.id);
@@ -236,7 +237,7 @@ impl Quarantine {
     ///
     /// Lost data within the inclusive ranges `replicated` is marked incomplete, and other losses
     /// are accepted. Other replicas may purge tombstones with a deletion time below
-    /// `purge_horizon`.
+    /// `purge_horizon`, and those that a repair has covered.
     ///
     /// # Errors
     ///
@@ -270,6 +271,9 @@ impl Quarantine {
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         // The copy inherits the unfinished cleanups of the original.
         let inherited = inner.manifest.state().cleanup_ranges_in_sstable(table.id, self.id);
+        // The ranges may stay incomplete for longer than any grace period. No repair that starts in
+        // that time covers them, so only the earlier ones let other replicas purge.
+        let purge_horizon = purge_horizon.max(table.repairs.latest_start());
         let shadowed = self.possibly_shadowed(&view, &incomplete, purge_horizon);
         let copies = files.iter().map(|file| file.id()).collect();
         let mut has_cleanup = false;

@@ -15,9 +15,11 @@ use std::sync::Arc;
 use helenus_platform::disk::Disk;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{EngineInner, Table, TableView};
-use crate::error::{Error, ErrorKind, Result};
-use crate::model::{LogPosition, TableId};
+use super::{Engine, EngineInner, Table, TableView};
+use crate::compaction::DataBounds;
+use crate::error::{Error, ErrorKind, ErrorLocation, Result};
+use crate::model::{LogPosition, TableId, Token};
+use crate::sstable::{file_name, missing_file};
 
 /// A hard link to an SSTable in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,6 +30,11 @@ pub struct SnapshotFile {
     pub path: PathBuf,
     /// File size in bytes.
     pub bytes: u64,
+    /// The inclusive token range that the file may have data in.
+    pub tokens: (Token, Token),
+    /// Path of the table's own link.
+    source: PathBuf,
+    is_missing: bool,
 }
 
 /// A snapshot in progress. Call [`Snapshot::poll`] until it completes.
@@ -47,6 +54,20 @@ pub(super) struct PendingTableSnapshot {
 impl PendingTableSnapshot {
     fn result(&self) -> MutexGuard<'_, Option<Result<Vec<SnapshotFile>>>> {
         self.result.lock()
+    }
+}
+
+impl Engine {
+    /// Records an error in reading a snapshot's file as if a read of its table had found it, and
+    /// returns the error with the table's name and path.
+    pub fn report_snapshot_error(&self, file: &SnapshotFile, error: Error) -> Error {
+        match *error.location() {
+            ErrorLocation::File { offset: Some(offset), .. } => {
+                self.inner.tables.report_error(error.at_file(&file.source, Some(offset)))
+            }
+            // A failure to open the link says nothing about the contents.
+            _ => error.at_file(&file.source, None),
+        }
     }
 }
 
@@ -107,6 +128,16 @@ impl Snapshot {
     /// Fails if a table was truncated or dropped, a flush failed, or a file could not be linked.
     /// The snapshot is then unusable.
     pub fn poll(&self) -> Option<Result<Vec<SnapshotFile>>> {
+        let result = self.poll_with_missing()?;
+        if let Some(file) = result.iter().flatten().find(|file| file.is_missing) {
+            return Some(Err(missing_file(&file.source)));
+        }
+        Some(result)
+    }
+
+    /// Like [`Snapshot::poll`], but also returns the SSTables that are missing from the disk. Their
+    /// links do not exist.
+    pub fn poll_with_missing(&self) -> Option<Result<Vec<SnapshotFile>>> {
         let mut files = Vec::new();
         for (table, table_snapshot) in &self.table_snapshots {
             match &*table_snapshot.result() {
@@ -152,7 +183,7 @@ impl Table {
                 view.flushing.iter().any(|handle| handle.start < table_snapshot.position);
             if !is_pending {
                 *table_snapshot.result() =
-                    Some(link_sstables(disk, self.id, &table_snapshot.dir, &view));
+                    Some(link_sstables(disk, self, &table_snapshot.dir, &view));
             }
             is_pending
         });
@@ -169,20 +200,32 @@ impl Table {
 
 fn link_sstables(
     disk: &dyn Disk,
-    table: TableId,
+    table: &Table,
     dir: &Path,
     view: &TableView,
 ) -> Result<Vec<SnapshotFile>> {
-    let readable = view.sstables().iter().map(|file| (file.id(), file.path(), file.file_bytes()));
+    let readable = view
+        .sstables()
+        .iter()
+        .map(|file| (file.id(), file.path(), file.file_bytes(), DataBounds::from_sstable(file)));
     // Include unreadable files, since they may still be recoverable.
     let unreadable = view.unreadable.iter();
-    let unreadable = unreadable.map(|file| (file.id, file.path.as_path(), file.file_bytes));
+    let unreadable =
+        unreadable.map(|file| (file.id, file.path.as_path(), file.file_bytes, file.bounds()));
     let mut files = Vec::with_capacity(view.sstables().len());
-    for (id, from, bytes) in readable.chain(unreadable) {
-        let path = dir.join(crate::sstable::file_name(id));
-        disk.hard_link(from, &path)
-            .map_err(|error| Error::io("linking an SSTable into a snapshot", from, error))?;
-        files.push(SnapshotFile { table, path, bytes });
+    for (id, from, bytes, bounds) in readable.chain(unreadable) {
+        let path = dir.join(file_name(id));
+        let is_missing = match disk.hard_link(from, &path) {
+            Ok(()) => false,
+            Err(_) if matches!(disk.exists(from), Ok(false)) => true,
+            Err(error) => return Err(Error::io("linking an SSTable into a snapshot", from, error)),
+        };
+        if is_missing {
+            table.corruption.record(&missing_file(from), view.sstables());
+        }
+        let tokens = (bounds.token_min, bounds.token_max);
+        let source = from.to_owned();
+        files.push(SnapshotFile { table: table.id, path, bytes, tokens, source, is_missing });
     }
     disk.sync_dir(dir).map_err(|e| Error::io("syncing a snapshot's directory", dir, e))?;
     Ok(files)

@@ -155,6 +155,8 @@ pub(crate) struct CompactionState {
     /// Unfinished compaction requests. The first is in progress.
     pub(crate) requested: VecDeque<CompactionRequest>,
     pub(crate) verification: VerificationState,
+    /// The errors that the last verification found in index files.
+    pub(crate) index_errors: Vec<String>,
     pub(crate) index_build: IndexBuildState,
     /// Monotonic time of the last check for fully expired SSTables.
     pub(crate) last_expired_check: Option<Duration>,

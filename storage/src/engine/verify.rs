@@ -1,11 +1,14 @@
-//! Background verification of a table's SSTables. Corruption is recorded as if a read had detected
-//! it.
+//! Background verification of a table's SSTables and their index files. Corruption is recorded as
+//! if a read had detected it.
 
 use std::sync::Arc;
 
+use helenus_platform::disk::Disk;
+
 use super::registry::TableRegistry;
 use super::{JobStep, Table};
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::index::IndexFile;
 use crate::sstable::{SsTable, Verification};
 
 /// Verification state of a table.
@@ -22,7 +25,10 @@ pub(crate) enum VerificationState {
 pub(super) struct VerifyJob {
     table: Arc<Table>,
     remaining: Vec<Arc<SsTable>>,
+    /// The index file of the last of `remaining`, once that SSTable is verified.
+    index_file: Option<Arc<IndexFile>>,
     progress: Verification,
+    index_errors: Vec<String>,
 }
 
 impl VerifyJob {
@@ -35,32 +41,58 @@ impl VerifyJob {
             }
             *state = VerificationState::Running;
             let remaining = table.view.load().sstables().to_vec();
-            Some(VerifyJob { table: table.clone(), remaining, progress: Verification::default() })
+            Some(VerifyJob {
+                table: table.clone(),
+                remaining,
+                index_file: None,
+                progress: Verification::default(),
+                index_errors: Vec::new(),
+            })
         })
     }
 
-    /// Verifies the next chunk of the current SSTable.
-    pub(super) fn step(&mut self) -> Result<JobStep> {
-        let Some(file) = self.remaining.last().filter(|_| !self.table.is_dropped()) else {
+    /// Verifies the next chunk of the current file.
+    pub(super) fn step(&mut self, disk: &dyn Disk) -> Result<JobStep> {
+        let Some(base) = self.remaining.last().filter(|_| !self.table.is_dropped()).cloned() else {
             return Ok(JobStep::Done);
         };
-        match file.verify_step(&mut self.progress) {
+        let file = self.index_file.as_ref().map_or(&base, |file| &file.sstable);
+        match file.verify_step_on(disk, &mut self.progress) {
             Ok(true) => return Ok(JobStep::Again),
             Ok(false) => {}
             // Record the corruption and continue with the remaining files.
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Io) => {
-                self.table.corruption.record(&error, self.table.view.load().sstables());
+                self.record(&base, error);
             }
             Err(error) => return Err(error.in_table(self.table.name())),
         }
-        self.remaining.pop();
         self.progress = Verification::default();
+        self.index_file = if self.index_file.is_none() { base.index_file() } else { None };
+        if self.index_file.is_none() {
+            self.remaining.pop();
+        }
         Ok(JobStep::Again)
+    }
+
+    /// Records an error in the current file, unless that file is no longer in use.
+    fn record(&mut self, base: &SsTable, error: Error) {
+        let view = self.table.view.load();
+        let Some(file) = &self.index_file else {
+            self.table.corruption.record(&error, view.sstables());
+            return;
+        };
+        let is_attached = base.index_file().is_some_and(|current| Arc::ptr_eq(&current, file));
+        if is_attached && view.contains(base.id()) {
+            self.index_errors.push(error.to_string());
+            file.fail(error);
+        }
     }
 }
 
 impl Drop for VerifyJob {
     fn drop(&mut self) {
-        self.table.compactions().verification = VerificationState::Idle;
+        let mut state = self.table.compactions();
+        state.index_errors = std::mem::take(&mut self.index_errors);
+        state.verification = VerificationState::Idle;
     }
 }

@@ -49,9 +49,10 @@ pub use format::stats::SsTableStats;
 pub(crate) use large_rows::ReadReservation;
 pub use options::{BLOCK_BYTES, BLOOM_FP_CHANCE, WriterOptions};
 pub(crate) use salvage::{SalvageReader, Salvaged};
+pub use salvage::{SalvagedCopy, salvage};
 pub use table::{SsTable, file_name};
-pub(crate) use verify::Verification;
 pub use verify::verify;
+pub(crate) use verify::{Verification, missing_file};
 pub use writer::{ROW_BYTES_MAX, SsTableWriter, UNFINISHED_SUFFIX};
 
 pub(crate) use table::parse_file_name;

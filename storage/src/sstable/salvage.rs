@@ -5,15 +5,60 @@
 //! stream that deletes nothing that the original did not.
 
 use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
+use helenus_platform::disk::Disk;
 
 use super::block::BlockRef;
+use super::cache::BlockCache;
 use super::format::data_block::{DataBlock, EntryBody};
+use super::options::WriterOptions;
 use super::table::SsTable;
+use super::writer::SsTableWriter;
 use crate::error::{Error, Result};
-use crate::model::{Deletion, PartitionHeader, PartitionKey, RowRef, Slice, Token, Unfiltered};
+use crate::model::{
+    Deletion, PartitionHeader, PartitionKey, RowRef, Slice, SsTableId, Token, Unfiltered,
+};
+
+/// The result of [`salvage`].
+#[derive(Debug)]
+pub struct SalvagedCopy {
+    /// The new file, which belongs to no table.
+    pub file: Arc<SsTable>,
+    /// The inclusive token ranges in which data was unreadable.
+    pub lost: Vec<(Token, Token)>,
+}
+
+/// Copies the readable blocks of the SSTable at `path` to a new one in `dir`. Blocks on disk I/O.
+///
+/// # Errors
+///
+/// Fails if the file cannot be opened or the copy cannot be written. A partial copy may remain.
+pub fn salvage(disk: &Arc<dyn Disk>, path: &Path, dir: &Path) -> Result<SalvagedCopy> {
+    let cache = BlockCache::new(0);
+    let original = SsTable::open(disk.as_ref(), path, &cache)?;
+    // The copy must not pass for the original.
+    let id = SsTableId(original.id().0.map(|byte| !byte));
+    let options = WriterOptions::new(original.header().table);
+    let mut writer = SsTableWriter::create(disk, dir, id, options)?;
+    let mut reader = SalvageReader::new(original);
+    let mut has_more = true;
+    while has_more {
+        let mut elements = Vec::new();
+        // The reader records an unreadable block as lost.
+        has_more = reader.read_block(&mut elements).unwrap_or(true);
+        for element in &elements {
+            match element {
+                Salvaged::PartitionStart(header) => writer.start_partition(header)?,
+                Salvaged::Item(item) => writer.push(item)?,
+                Salvaged::PartitionEnd => writer.end_partition()?,
+            }
+        }
+    }
+    Ok(SalvagedCopy { file: writer.finish(&cache)?, lost: reader.lost })
+}
 
 /// An element of the salvaged stream.
 pub(crate) enum Salvaged {

@@ -26,6 +26,11 @@ pub fn verify(disk: &dyn Disk, path: &Path) -> Result<()> {
     SsTable::open(disk, path, &BlockCache::new(0))?.verify()
 }
 
+/// Returns the error for a file that was deleted while it was in use.
+pub(crate) fn missing_file(path: &Path) -> Error {
+    Error::corrupt("missing file").at_file(path, None)
+}
+
 /// Running state of the block scan.
 #[derive(Default)]
 struct ScanState {
@@ -56,6 +61,23 @@ impl SsTable {
         let mut progress = Verification::default();
         while self.verify_step(&mut progress)? {}
         Ok(())
+    }
+
+    /// Like [`SsTable::verify_step`], but the last step also fails if the file has been deleted. It
+    /// stays readable only until it is closed.
+    pub(crate) fn verify_step_on(
+        &self,
+        disk: &dyn Disk,
+        progress: &mut Verification,
+    ) -> Result<bool> {
+        if self.verify_step(progress)? {
+            return Ok(true);
+        }
+        match disk.exists(self.path()) {
+            Ok(true) => Ok(false),
+            Ok(false) => Err(missing_file(self.path())),
+            Err(error) => Err(Error::io("checking whether a file exists", self.path(), error)),
+        }
     }
 
     /// Verifies the next index block and its data blocks, about a megabyte. Returns whether more

@@ -25,6 +25,8 @@ pub struct ScrubReport {
     pub sstables_verified: usize,
     /// The corrupt SSTables that were rewritten.
     pub rewritten: Vec<ScrubbedSsTable>,
+    /// The errors in index files, which are being rebuilt.
+    pub corrupt_index_files: Vec<String>,
     /// For each `keyspace.table`, the ranges that were waiting for a repair but have no other
     /// replica, and are now served as they are.
     pub accepted_ranges: Vec<(String, Vec<(i64, i64)>)>,
@@ -51,8 +53,8 @@ pub(crate) fn token_pairs(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
     ranges.iter().map(|(first, last)| (first.0, last.0)).collect()
 }
 
-/// Verifies the SSTables of each table in full, as a task. Returns their number, or an error
-/// that lists the corrupt ones.
+/// Verifies the SSTables and index files of each table in full, as a task. Returns the number of
+/// SSTables, or an error that lists the corrupt files.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Verify(pub TableSelection);
 
@@ -78,6 +80,7 @@ async fn verify_tables(
     let engine = &node.store.engine;
     let mut sstable_count = 0;
     let mut details = Vec::new();
+    let mut index_details = Vec::new();
     task.set_total(tables.len() as u64, "tables");
     for table in tables {
         begin_table(task, table)?;
@@ -89,12 +92,20 @@ async fn verify_tables(
         let name = format!("{}.{}", table.keyspace, table.name);
         let quarantined = quarantined_before..engine.quarantined_count(table.id);
         details.extend(quarantined.map(|_| format!("  an SSTable of {name}, now quarantined")));
+        for error in engine.corrupt_index_files(table.id) {
+            index_details.push(format!("  an index file of {name}, now being rebuilt: {error}"));
+        }
         task.advance(1);
     }
+    let corrupt = details.len();
+    details.append(&mut index_details);
     if details.is_empty() {
         return Ok(sstable_count);
     }
-    Err(AdminError::CorruptSsTables { verified: sstable_count, details })
+    if corrupt == 0 {
+        return Err(AdminError::CorruptIndexFiles(details.join("\n")));
+    }
+    Err(AdminError::CorruptSsTables { corrupt, verified: sstable_count, details })
 }
 
 /// Rewrites the corrupt SSTables of each table without their unreadable blocks, as a task.
@@ -127,6 +138,7 @@ async fn scrub(node: &ManagedServices, tables: &[Arc<Table>], task: &Task) -> Re
         report.sstables_verified += files().len();
         let verification = task.unless_cancelled(node.maintenance.verify(table.id)).await;
         verification.ok_or(RecoveryError::Cancelled)??;
+        report.corrupt_index_files.extend(store.engine.corrupt_index_files(table.id));
         let corrupt_files = store.engine.corrupt_sstables().into_iter();
         for file in corrupt_files.filter(|file| file.table == table.id) {
             let path = file.path.display().to_string();

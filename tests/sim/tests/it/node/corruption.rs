@@ -3,10 +3,14 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{Quarantine, Scrub, ScrubReport, TableSelection};
+use helenus_admin::{
+    Compact, Quarantine, Repair, Scrub, ScrubReport, Snapshot, TableSelection, Verify,
+};
+use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;
+use helenus_storage::TableSpan;
 
-use super::{flush, sstable};
+use super::{compact, flush, sstable};
 
 const SCAN: &str = "SELECT a, b FROM k.t";
 const ROWS: usize = 120;
@@ -43,7 +47,7 @@ fn is_incomplete(cluster: &SimCluster, node: usize) -> bool {
     !node.engine().incomplete_ranges(table).is_empty()
 }
 
-fn await_recovery(cluster: &SimCluster, node: usize) {
+pub(super) fn await_recovery(cluster: &SimCluster, node: usize) {
     cluster.run_until("the node is complete", || {
         cluster.node(node).engine().corrupt_sstables().is_empty() && !is_incomplete(cluster, node)
     });
@@ -149,4 +153,105 @@ fn scrub_salvages_rows_where_there_is_no_other_replica() {
     assert!((1..20).contains(&lost) && scrubbed.repairing_ranges.is_empty(), "{report:?}");
     assert_eq!(cluster.count_rows(0, SCAN, Consistency::One), ROWS - lost);
     assert_eq!(scrub(&cluster, 0).rewritten, []);
+}
+
+fn quarantined_count(cluster: &SimCluster, node: usize) -> u64 {
+    cluster.node(node).engine().metrics().sstables_quarantined.get()
+}
+
+#[test]
+fn background_work_that_finds_corruption_starts_the_recovery() {
+    let cluster = setup(3, 3, 1);
+    let stream = || {
+        let streams = cluster.node(1).stream_service().unwrap().clone();
+        let source = cluster.node(0).identity().host_id;
+        let table = cluster.node(0).metadata().schema().table("k", "t").unwrap().id;
+        let task = cluster.node(1).task_registry().start("test", String::new());
+        let fetch = async move { streams.fetch(source, table, &[TableSpan::ALL], &task).await };
+        cluster.block_on(fetch).unwrap_err();
+    };
+    let finders: [(&str, &dyn Fn()); 5] = [
+        ("verify", &|| drop(cluster.admin(0, Verify(TableSelection::default())))),
+        ("repair", &|| drop(cluster.admin(1, Repair::default()))),
+        ("compaction", &|| drop(cluster.admin(0, Compact::default()))),
+        ("streaming", &stream),
+        ("an index build", &|| cluster.ddl("CREATE INDEX ON k.t (b)")),
+    ];
+    for (name, find) in finders {
+        let count = quarantined_count(&cluster, 0);
+        compact(&cluster, 0);
+        corrupt(&cluster, 0);
+        find();
+        cluster.run_until(&format!("{name} finds it"), || quarantined_count(&cluster, 0) > count);
+        await_recovery(&cluster, 0);
+    }
+    assert_eq!(cluster.count_rows(0, SCAN, Consistency::NodeLocal), ROWS);
+}
+
+#[test]
+fn deleted_sstable_is_rewritten_from_its_open_handle() {
+    let cluster = setup(1, 1, 1);
+    let snapshot = || cluster.admin(0, Snapshot { tag: None, names: Vec::new() });
+    let verify = || cluster.admin(0, Verify(TableSelection::default()));
+    for find in [&snapshot as &dyn Fn() -> _, &verify] {
+        cluster.disk(0).remove(&sstable(&cluster, 0, "t").0).unwrap();
+        find().unwrap_err();
+        assert_eq!(cluster.node(0).engine().corrupt_sstables().len(), 1);
+        assert_eq!(scrub(&cluster, 0).rewritten[0].rows_lost, Some(0));
+    }
+    cluster.restart(0);
+    assert_eq!(cluster.count_rows(0, SCAN, Consistency::One), ROWS);
+}
+
+#[test]
+fn verify_and_scrub_rebuild_corrupt_and_deleted_index_files() {
+    let cluster = setup(1, 1, 1);
+    cluster.ddl("CREATE INDEX ON k.t (b)");
+    let (base, _) = sstable(&cluster, 0, "t");
+    let path = base.with_file_name("index").join(base.file_name().unwrap());
+    let verify = || cluster.admin(0, Verify(TableSelection::default()));
+    let await_build = |count| {
+        let built = || cluster.node(0).engine().metrics().index_files_built.get();
+        cluster.run_until("the index is built", || built() == count);
+        verify().unwrap();
+    };
+    await_build(1);
+
+    let bytes = cluster.disk(0).open(&path).unwrap().len().unwrap();
+    cluster.disk(0).flip_bit(&path, bytes * 4).unwrap();
+    let error = verify().unwrap_err();
+    assert!(error.contains(path.to_str().unwrap()), "{error}");
+    await_build(2);
+
+    cluster.disk(0).remove(&path).unwrap();
+    let report = cluster.admin(0, Scrub(TableSelection::default())).unwrap();
+    assert_eq!(report["corrupt_index_files"].as_array().unwrap().len(), 1, "{report}");
+    await_build(3);
+    assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t WHERE b = 7", Consistency::One), 1);
+    assert_eq!(quarantined_count(&cluster, 0), 0);
+}
+
+#[test]
+fn tombstone_that_peers_purge_during_the_recovery_resurrects_nothing() {
+    let cluster = setup(3, 3, 1);
+    let (rows_file, _) = sstable(&cluster, 0, "t");
+    cluster.execute(0, "DELETE FROM k.t WHERE a = 7", Consistency::All).unwrap();
+    cluster.nodes().for_each(|node| flush(&cluster, node));
+    cluster.run_for(Duration::from_secs(2));
+    cluster.admin(0, Repair::default()).unwrap();
+
+    cluster.partition(&[0]);
+    let files = cluster.disk(0).list(rows_file.parent().unwrap()).unwrap();
+    let file = files.into_iter().min_by_key(|file| file.len).unwrap();
+    cluster.disk(0).flip_bit(&rows_file.with_file_name(&file.name), file.len * 4).unwrap();
+    cluster.admin(0, Quarantine { files: vec![file.name] }).unwrap();
+    cluster.run_for(Duration::from_secs(15));
+    // This has the effect of waiting for ten days.
+    cluster.execute(1, "ALTER TABLE k.t WITH gc_grace_seconds = 1", Consistency::One).unwrap();
+    compact(&cluster, 1);
+    compact(&cluster, 2);
+
+    cluster.heal();
+    await_recovery(&cluster, 0);
+    assert_eq!(cluster.count_rows(0, SCAN, Consistency::NodeLocal), ROWS - 1);
 }
