@@ -192,6 +192,9 @@ fn contents(backup: &ListedBackup) -> String {
 fn write_backup(out: Out<'_>, summary: BackupSummary, url: &str) -> io::Result<()> {
     writeln!(out, "Created backup {}: {}", summary.backup.name, contents(&summary.backup))?;
     writeln!(out, "Uploaded {} to {url}", format_size(summary.uploaded_bytes))?;
+    for error in &summary.corrupt_files {
+        writeln!(out, "Warning: used other replicas for a corrupt SSTable on {error}")?;
+    }
     summary.skipped_nodes.iter().try_for_each(|node| writeln!(out, "Warning: skipped {node}"))
 }
 

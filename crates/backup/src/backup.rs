@@ -15,7 +15,8 @@ use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::File;
 use helenus_platform::signal::wait_for;
 use helenus_schema::{Keyspace, KeyspaceKind, Table};
-use helenus_storage::sstable::{BlockCache, SsTable};
+use helenus_storage::model::Token;
+use helenus_storage::sstable::{BlockCache, SsTable, salvage};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -33,6 +34,9 @@ use crate::store::{self, Store};
 const ATTEMPTS_MAX: usize = 5;
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: u64 = 1 << 20;
+const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
+/// Number of corrupt files that a node names in its result. It logs all of them.
+const CORRUPT_FILES_MAX: usize = 20;
 /// The end of an SSTable holds the checksums of its sections.
 const TAIL_BYTES: u64 = 1024;
 const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,6 +54,8 @@ pub struct BackupSummary {
     pub uploaded_bytes: u64,
     /// The nodes that did not take part, each with the reason.
     pub skipped_nodes: Vec<String>,
+    /// The errors in SSTables whose unreadable ranges the backup has only from other replicas.
+    pub corrupt_files: Vec<String>,
 }
 
 fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
@@ -109,16 +115,19 @@ async fn coordinate_with_lease(
         let members: Vec<Arc<Member>> = flushed.succeeded.into_iter().map(|(m, _)| m).collect();
         manifest.nodes =
             members.iter().map(|m| NodeEntry::new(&state, m.host_id, &tables)).collect();
-        check_coverage(&manifest, &tables, &skipped_nodes)?;
+        check_coverage(&manifest, &tables, &skipped_nodes, &[])?;
 
         let upload = Step::Upload { url: url.to_owned(), epoch: state.required_epoch() };
         let uploads = steps::run(runner, &members, |_| upload.clone(), Some(lease), task).await?;
         skipped_nodes.extend(uploads.failures);
         manifest.nodes.clear();
         let mut newer_epoch = None;
-        for (_, output) in uploads.succeeded {
+        let mut corrupt_files = Vec::new();
+        for (member, output) in uploads.succeeded {
             match output {
-                StepOutput::Uploaded { node, uploaded_bytes: bytes } => {
+                StepOutput::Uploaded { node, uploaded_bytes: bytes, file_errors } => {
+                    let address = steps::address(&member);
+                    corrupt_files.extend(file_errors.iter().map(|e| format!("{address}: {e}")));
                     manifest.nodes.push(node);
                     uploaded_bytes = bytes.saturating_add(uploaded_bytes);
                 }
@@ -131,33 +140,38 @@ async fn coordinate_with_lease(
             metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
             continue;
         }
-        check_coverage(&manifest, &tables, &skipped_nodes)?;
+        check_coverage(&manifest, &tables, &skipped_nodes, &corrupt_files)?;
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
         for reason in &skipped_nodes {
             tracing::warn!(backup = name, reason, "a node did not take part in the backup");
         }
         tracing::info!(backup = name, url, uploaded_bytes, "backup complete");
         let backup = ListedBackup::from(&manifest);
-        return Ok(BackupSummary { backup, uploaded_bytes, skipped_nodes });
+        return Ok(BackupSummary { backup, uploaded_bytes, skipped_nodes, corrupt_files });
     }
     Err(BackupError::ClusterChanged)
 }
 
-/// Checks the manifest's coverage. The error starts with the node `failures` that caused the gap.
-fn check_coverage(manifest: &Manifest, tables: &[Arc<Table>], failures: &[String]) -> Result<()> {
-    if failures.is_empty() {
+/// Checks the manifest's coverage. The error starts with the failures that caused the gap.
+fn check_coverage(
+    manifest: &Manifest,
+    tables: &[Arc<Table>],
+    skipped_nodes: &[String],
+    corrupt_files: &[String],
+) -> Result<()> {
+    let causes = [skipped_nodes, corrupt_files].concat();
+    if causes.is_empty() {
         let remedy = "No backup was created. Wait for rebuilds and corruption repairs to end";
         return manifest.check_coverage(tables, remedy);
     }
-    let result = manifest.check_coverage(tables, "No backup was created");
-    result.map_err(|error| BackupError::NodesFailed(format!("{}\n{error}", failures.join("\n"))))
-}
-
-fn with_scrub_remedy(error: BackupError) -> BackupError {
-    if !error.is_corruption() {
-        return error;
-    }
-    BackupError::Rejected(format!("{error}; run `helenus scrub` on that node, then back up again"))
+    let remedy = if corrupt_files.is_empty() {
+        "No backup was created"
+    } else {
+        "No backup was created. Wait for the corrupt files to be recovered or, if they have no \
+         other replica, run `helenus scrub` on their nodes"
+    };
+    let result = manifest.check_coverage(tables, remedy);
+    result.map_err(|error| BackupError::NodesFailed(format!("{}\n{error}", causes.join("\n"))))
 }
 
 /// Checks that every file is in the repository, writes the manifest and returns its size.
@@ -238,6 +252,9 @@ pub(crate) async fn flush(
 }
 
 /// Snapshots every table as of the metadata at `epoch`, and uploads the new SSTables.
+///
+/// The unreadable ranges of a corrupt file are marked incomplete, so that a restore takes none of
+/// this node's data in them: the lost blocks may have held tombstones.
 pub(crate) async fn upload(
     context: &BackupContext,
     throttle: &UploadThrottle,
@@ -255,17 +272,33 @@ pub(crate) async fn upload(
     let existing = store.list(&prefix).await?;
     let uploader = Uploader { context, throttle, store: &*store, prefix, existing, task };
     let mut entries = BTreeMap::<u32, Vec<FileEntry>>::new();
+    let mut file_errors = Vec::new();
+    let mut completed_bytes = 0;
     for file in &files {
         check_cancelled(task)?;
-        let entry = uploader.upload(file).await.map_err(with_scrub_remedy)?;
-        entries.entry(file.table.0).or_default().push(entry);
+        let table_entries = entries.entry(file.table.0).or_default();
+        match uploader.upload(&file.path).await {
+            Ok(entry) => table_entries.push(entry),
+            Err(BackupError::Engine(error)) => {
+                let error = context.engine.report_snapshot_error(file, error);
+                tracing::warn!(%error, "backing up only the readable part of an SSTable");
+                if file_errors.len() < CORRUPT_FILES_MAX {
+                    file_errors.push(error.to_string());
+                }
+                let lost = uploader.upload_readable_part(file, table_entries).await?;
+                node.mark_incomplete(file.table, &lost);
+            }
+            Err(error) => return Err(error),
+        }
+        completed_bytes += file.bytes;
+        task.set_completed(completed_bytes);
         // Free the space early if compaction has replaced the file.
         drop(context.disk.remove(&file.path));
     }
     for table in &mut node.tables {
         table.files = entries.remove(&table.id).unwrap_or_default();
     }
-    Ok(StepOutput::Uploaded { node, uploaded_bytes: task.status().bytes })
+    Ok(StepOutput::Uploaded { node, uploaded_bytes: task.status().bytes, file_errors })
 }
 
 /// Links the SSTables into `dir`. Returns `None` if the tables or the ring changed after `epoch`.
@@ -327,7 +360,8 @@ async fn await_links(
     task: &Task,
 ) -> Result<Vec<SnapshotFile>> {
     task.set_waiting(Some("memtables to be flushed".to_owned()));
-    let linked = wait_for([context.engine.work_signal(JobKind::Flush)], || snapshot.poll());
+    let linked =
+        wait_for([context.engine.work_signal(JobKind::Flush)], || snapshot.poll_with_missing());
     let files = task.unless_cancelled(linked).await.ok_or(BackupError::Cancelled)?;
     task.set_waiting(None);
     Ok(files?)
@@ -366,57 +400,112 @@ struct Uploader<'a> {
 }
 
 impl Uploader<'_> {
-    /// Uploads `file` as `<id>-<tail checksum>-<file checksum>.sst`, unless the object exists.
+    /// Uploads the readable blocks of `file`, adds them to `entries` and returns the lost ranges.
+    async fn upload_readable_part(
+        &self,
+        file: &SnapshotFile,
+        entries: &mut Vec<FileEntry>,
+    ) -> Result<Vec<(Token, Token)>> {
+        let dir = self.context.temporary_dir()?;
+        match salvage(&self.context.disk, &file.path, &dir.path) {
+            Ok(copy) => {
+                if copy.file.stats().keys.is_some() {
+                    entries.push(self.upload(copy.file.path()).await?);
+                }
+                Ok(copy.lost)
+            }
+            Err(error) => {
+                tracing::warn!(%error, "omitting the whole SSTable from the backup");
+                Ok(vec![file.tokens])
+            }
+        }
+    }
+
+    /// Returns whether an existing object may be reused.
+    async fn is_intact(&self, key: &str, bytes: u64, expected_crc: u32) -> Result<bool> {
+        if !self.context.config.verify_reused {
+            return Ok(true);
+        }
+        let completed = self.task.status().completed;
+        let error = match self.checksum(key, bytes).await {
+            Ok(crc) if crc == expected_crc => return Ok(true),
+            Ok(_) => BackupError::corrupt(self.store.location(key), "checksum mismatch"),
+            Err(error) => error,
+        };
+        check_cancelled(self.task)?;
+        tracing::warn!(%error, "replacing an object in the backup repository");
+        self.task.set_completed(completed);
+        Ok(false)
+    }
+
+    async fn checksum(&self, key: &str, bytes: u64) -> Result<u32> {
+        let mut crc = Crc32::new();
+        for offset in (0..bytes).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
+            let length = DOWNLOAD_CHUNK_BYTES.min(bytes - offset);
+            self.throttle.admit(self.context, length, self.task).await?;
+            crc.update(&self.store.get(key, offset..offset + length).await?);
+            self.task.advance(length);
+        }
+        Ok(crc.finish())
+    }
+
+    /// Uploads an SSTable as `<id>-<tail checksum>-<file checksum>.sst`, unless an intact object
+    /// exists. Fails with [`BackupError::Engine`] if the local file is unreadable.
     ///
     /// The tail checksum distinguishes files with the same id, which a node creates if its disk is
-    /// rolled back. The file checksum is in the name so that a reused file need not be read.
-    async fn upload(&self, file: &SnapshotFile) -> Result<FileEntry> {
+    /// rolled back. The file checksum is in the name so that reuse does not read the local file.
+    async fn upload(&self, path: &Path) -> Result<FileEntry> {
         let context = self.context;
         let task = self.task;
-        let sstable = SsTable::open(&*context.disk, &file.path, &BlockCache::new(0))?;
+        let sstable = SsTable::open(&*context.disk, path, &BlockCache::new(0))?;
+        let sstable = &*sstable;
+        let file_bytes = sstable.file_bytes();
         let tokens =
             sstable.stats().keys.as_ref().map(|(first, last)| (first.token.0, last.token.0));
-        let entry = |path, crc| FileEntry { path, bytes: file.bytes, crc32: Some(crc), tokens };
-        let failed = |error| BackupError::store("read", file.path.display(), error);
-        let source = context.disk.open(&file.path).map_err(failed)?;
-        let tail = read_chunk(&*source, file, file.bytes.saturating_sub(TAIL_BYTES))?;
+        let entry = |path, crc| FileEntry { path, bytes: file_bytes, crc32: Some(crc), tokens };
+        let failed = |error| helenus_storage::Error::io("opening an SSTable", path, error);
+        let source = context.disk.open(path).map_err(failed)?;
+        let tail = read_chunk(&*source, sstable, file_bytes.saturating_sub(TAIL_BYTES))?;
         let stem = format!("{}/{}-{:08x}-", self.prefix, sstable.id(), crc32(&tail));
         let candidates = self.existing.range(stem.clone()..);
         for (key, bytes) in candidates.take_while(|(key, _)| key.starts_with(&stem)) {
             let crc = key.strip_prefix(&stem).and_then(|rest| rest.strip_suffix(".sst"));
             if let Some(crc) = crc.and_then(|crc| u32::from_str_radix(crc, 16).ok())
-                && *bytes == file.bytes
+                && *bytes == file_bytes
+                && self.is_intact(key, file_bytes, crc).await?
             {
-                task.advance(file.bytes);
                 return Ok(entry(key.clone(), crc));
             }
         }
         // The checksum would otherwise vouch for a file that is already corrupt.
         sstable.verify()?;
-        let offsets = (0..file.bytes).step_by(CHUNK_BYTES as usize);
+        let offsets = (0..file_bytes).step_by(CHUNK_BYTES as usize);
         let mut crc = Crc32::new();
         for offset in offsets.clone() {
             check_cancelled(task)?;
-            crc.update(&read_chunk(&*source, file, offset)?);
+            crc.update(&read_chunk(&*source, sstable, offset)?);
         }
         let crc = crc.finish();
         let source = &*source;
         let key = format!("{stem}{crc:08x}.sst");
         let chunks = futures_util::stream::iter(offsets).then(|offset| async move {
-            let chunk = read_chunk(source, file, offset)?;
+            let chunk = read_chunk(source, sstable, offset)?;
             let bytes = chunk.len() as u64;
             self.throttle.admit(context, bytes, task).await?;
             task.advance(bytes);
             task.add_bytes(bytes);
             Ok(chunk)
         });
-        self.store.put(&key, file.bytes, Box::pin(chunks)).await?;
+        self.store.put(&key, file_bytes, Box::pin(chunks)).await?;
         Ok(entry(key, crc))
     }
 }
 
-fn read_chunk(source: &dyn File, file: &SnapshotFile, offset: u64) -> Result<Bytes> {
-    let mut chunk = vec![0; (file.bytes - offset).min(CHUNK_BYTES) as usize];
-    let read = source.read_exact_at(offset, &mut chunk);
-    read.map(|()| chunk.into()).map_err(|e| BackupError::store("read", file.path.display(), e))
+fn read_chunk(source: &dyn File, sstable: &SsTable, offset: u64) -> Result<Bytes> {
+    let path = sstable.path();
+    let mut chunk = vec![0; (sstable.file_bytes() - offset).min(CHUNK_BYTES) as usize];
+    source.read_exact_at(offset, &mut chunk).map_err(|error| {
+        helenus_storage::Error::io("reading an SSTable", path, error).at_file(path, Some(offset))
+    })?;
+    Ok(chunk.into())
 }

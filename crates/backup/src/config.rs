@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Custom, Number, Rate, Time};
+use helenus_common::config::format::{Custom, Number, Rate, Switch, Time};
 use helenus_common::config::key;
 use helenus_common::config::units::{DAY, MIB, SECOND, TIB};
 use helenus_common::config_section;
@@ -21,6 +21,8 @@ config_section! {
         keep: usize = 7 => key("backup.keep", Number(1, 100_000)),
         /// Limit on the rate at which this node uploads backups; 0 means unlimited.
         throughput: u64 = 64 * MIB => key("backup.throughput", Rate(0, TIB)),
+        /// Reads each file that a backup reuses, within backup.throughput, and replaces a corrupt one.
+        verify_reused: bool = true => key("backup.verify_reused", Switch),
     }
 }
 

@@ -27,7 +27,7 @@ use helenus_platform::codec::CodecError;
 use helenus_platform::disk::Disk;
 use helenus_schema::{Change, Keyspace, KeyspaceDefinition, Schema, Table};
 use helenus_storage::Engine;
-use helenus_storage::model::TableId;
+use helenus_storage::model::{TableId, Token};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -407,6 +407,12 @@ impl NodeEntry {
         for table in &mut self.tables {
             let incomplete = engine.incomplete_ranges(TableId(table.id));
             table.incomplete.extend(incomplete.iter().map(|(first, last)| (first.0, last.0)));
+        }
+    }
+
+    pub(crate) fn mark_incomplete(&mut self, id: TableId, tokens: &[(Token, Token)]) {
+        for table in self.tables.iter_mut().filter(|table| table.id == id.0) {
+            table.incomplete.extend(tokens.iter().map(|(first, last)| (first.0, last.0)));
         }
     }
 

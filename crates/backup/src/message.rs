@@ -58,6 +58,9 @@ pub(crate) enum StepOutput {
         node: NodeEntry,
         #[n(1)]
         uploaded_bytes: u64,
+        /// Describes SSTables that were not uploaded in full.
+        #[n(2)]
+        file_errors: Vec<String>,
     },
     /// Nothing was uploaded, because the node's schema or ring is newer than the coordinator's.
     #[n(2)]

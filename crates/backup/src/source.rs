@@ -210,7 +210,7 @@ pub(crate) async fn verify(
                 corrupt.push(CorruptCopy { host_id, table, error });
             } else if error.is_corruption() {
                 return Err(BackupError::Rejected(format!(
-                    "{error}; move it elsewhere so that later backups do not reuse it"
+                    "{error}; take a new backup with backup.verify_reused enabled"
                 )));
             } else {
                 return Err(error);

@@ -13,7 +13,8 @@ use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 use serde_json::Value;
 
-use super::{compact, flush};
+use super::corruption::await_recovery;
+use super::{compact, flush, sstable};
 
 const URL: &str = "/shared/backups";
 
@@ -509,4 +510,64 @@ fn schedule_keeps_the_newest_backups_and_survives_the_scheduler() {
     cluster.run_for(Duration::from_secs(90));
     let after = list(&cluster, (scheduler + 1) % 3);
     assert!(after.len() == 2 && after.iter().all(|backup| backup["nodes"] == 2), "{after:?}");
+}
+
+#[test]
+fn backup_omits_only_the_corrupt_ranges_and_starts_the_recovery() {
+    let cluster = start(26, 3, &shared_disk());
+    cluster.create_keyspace("k", 3);
+    for table in ["t", "u", "w"] {
+        let options = "compression = {'enabled': false}";
+        cluster.ddl(&format!("CREATE TABLE k.{table} (a int PRIMARY KEY, v text) WITH {options}"));
+    }
+    for key in 0..60 {
+        run(&cluster, &format!("INSERT INTO k.t (a, v) VALUES ({key}, '{key:04000}')"));
+    }
+    run(&cluster, "INSERT INTO k.u (a) VALUES (1)");
+    run(&cluster, "INSERT INTO k.w (a) VALUES (1)");
+    cluster.run_for(Duration::from_secs(1));
+    // Every replica of `t` loses a different block.
+    for node in cluster.nodes() {
+        flush(&cluster, node);
+        let (path, bytes) = sstable(&cluster, node, "t");
+        cluster.disk(node).flip_bit(&path, bytes * (1 + 3 * node as u64)).unwrap();
+    }
+    cluster.disk(1).flip_bit(&sstable(&cluster, 1, "u").0, 0).unwrap();
+    cluster.disk(2).remove(&sstable(&cluster, 2, "w").0).unwrap();
+
+    let summary = backup(&cluster).unwrap();
+    assert_eq!(summary["corrupt_files"].as_array().unwrap().len(), 5, "{summary}");
+    for (node, files) in [1, 2, 2].into_iter().enumerate() {
+        await_recovery(&cluster, node);
+        assert_eq!(cluster.node(node).engine().metrics().sstables_quarantined.get(), files);
+    }
+    restore(&cluster, renamed("k", "copy")).unwrap();
+    assert_eq!(["copy.t", "copy.u", "copy.w"].map(|table| count(&cluster, table)), [60, 1, 1]);
+}
+
+#[test]
+fn backup_fails_if_the_only_replica_is_corrupt() {
+    let cluster = start(27, 1, &shared_disk());
+    populate(&cluster, 1);
+    flush(&cluster, 0);
+    let (path, bytes) = sstable(&cluster, 0, "t");
+    cluster.disk(0).flip_bit(&path, bytes * 2).unwrap();
+    assert_fails(backup(&cluster), "helenus scrub");
+    assert!(list(&cluster, 0).is_empty());
+}
+
+#[test]
+fn corrupt_object_is_replaced_instead_of_reused() {
+    let shared = shared_disk();
+    let cluster = start(28, 1, &shared);
+    populate(&cluster, 1);
+    backup(&cluster).unwrap();
+    let path = files(&*shared, "/shared/backups/sstables").remove(0);
+    shared.open_write(&path).unwrap().write_all_at(200, b"damage").unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    backup(&cluster).unwrap();
+    for listed in list(&cluster, 0) {
+        let name = listed["name"].as_str().map(str::to_owned);
+        cluster.admin(0, command(BackupAction::Verify { name })).unwrap();
+    }
 }
