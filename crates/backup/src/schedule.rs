@@ -1,7 +1,8 @@
 //! Scheduled backups with retention, configured by `backup.url`, `backup.interval` and `backup.keep`.
 //!
-//! The live member with the lowest host id takes them. The repository records when the last one was
-//! taken, so the schedule survives restarts and a change of that member.
+//! The live member with the lowest host id takes them, preferably one with a healthy disk. The
+//! repository records when the last one was taken, so the schedule survives restarts and a change of
+//! that member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,7 +68,8 @@ fn is_scheduler(context: &BackupContext) -> bool {
     let normal = state.members.active().filter(|member| member.state == MemberState::Normal);
     let live =
         normal.map(|member| member.host_id).filter(|host| context.locator.is_member_up(host));
-    live.min() == Some(context.metadata.host_id())
+    let first = live.min_by_key(|host| (context.locator.conditions(host).impairs_writes(), *host));
+    first == Some(context.metadata.host_id())
 }
 
 /// `latest` caches the name and start time of this cluster's latest backup.

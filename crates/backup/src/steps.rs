@@ -13,6 +13,7 @@ use std::time::Duration;
 use futures_util::future::{Either, join_all, select};
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
+use helenus_common::health::Condition;
 use helenus_common::task::{Task, TaskId};
 use helenus_internode::{Failure, Target, VerbRegistry};
 use helenus_platform::backoff::Backoff;
@@ -30,6 +31,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which the coordinator retries a node that is up but does not respond.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time without progress after which a node with a stalled or failed disk fails its step.
+const DISK_FAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The same for any node of a backup, which may hang on the repository. Verifying a large file and
+/// waiting for compactions report no progress.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Time without a request after which a node cancels a step.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each step occupies a thread.
@@ -187,6 +193,43 @@ pub(crate) fn unexpected_output() -> BackupError {
     BackupError::NodesFailed("a node returned the output of another step".to_owned())
 }
 
+/// Detects a node that responds, but whose step is stuck. Times are monotonic.
+struct ProgressWatch {
+    completed: u64,
+    progressed_at: Duration,
+    healthy_at: Duration,
+}
+
+impl ProgressWatch {
+    /// Records a status, and returns the reason to stop waiting, if any.
+    fn observe(
+        &mut self,
+        context: &BackupContext,
+        member: &Member,
+        step: &Step,
+        completed: u64,
+    ) -> Option<&'static str> {
+        let now = context.clock.monotonic();
+        if completed != self.completed {
+            self.completed = completed;
+            self.progressed_at = now;
+        }
+        let conditions = context.locator.conditions(&member.host_id);
+        if !conditions.contains(Condition::DiskStalled)
+            && !conditions.contains(Condition::DiskFailed)
+        {
+            self.healthy_at = now;
+        }
+        if now > self.progressed_at.max(self.healthy_at) + DISK_FAULT_TIMEOUT {
+            return Some("its disk has stalled or failed; see `helenus status`");
+        }
+        if !step.needs_every_node() && now > self.progressed_at + NO_PROGRESS_TIMEOUT {
+            return Some("it makes no progress; check its disk and its access to the repository");
+        }
+        None
+    }
+}
+
 /// The coordinator's side of one step.
 struct StepDriver<'a> {
     runner: &'a Arc<StepRunner>,
@@ -257,6 +300,8 @@ impl StepDriver<'_> {
     ) -> Option<std::result::Result<StepOutput, String>> {
         let context = &self.runner.context;
         let mut responded_at = context.clock.monotonic();
+        let mut watch =
+            ProgressWatch { completed: 0, progressed_at: responded_at, healthy_at: responded_at };
         let mut backoff = Backoff::up_to(POLL_INTERVAL);
         let outcome = loop {
             if self.task.is_cancelled() || self.is_aborted.load(Ordering::SeqCst) {
@@ -269,9 +314,13 @@ impl StepDriver<'_> {
                 Ok(status) => {
                     backoff.reset();
                     responded_at = context.clock.monotonic();
+                    let completed = status.progress.completed;
                     self.report(member, |latest| *latest = status.progress);
                     if let Some(outcome) = status.outcome {
                         break Some(outcome);
+                    }
+                    if let Some(reason) = watch.observe(context, member, &step, completed) {
+                        break Some(Err(reason.to_owned()));
                     }
                 }
                 Err(error) if context.clock.monotonic() > responded_at + UNREACHABLE_TIMEOUT => {

@@ -335,6 +335,11 @@ impl CorruptionRecovery {
             let mut sources: Vec<HostId> =
                 peers.filter(|host| self.locator.is_member_up(host)).collect();
             sources.sort_unstable();
+            let mut available = sources.clone();
+            available.retain(|host| self.repair.is_available(host));
+            if !available.is_empty() && !range.may_miss_write(&placement.factors, &available) {
+                sources = available;
+            }
             if !range.is_local {
                 by_sources.entry((Vec::new(), false)).or_default().push(range.tokens);
             } else if !range.has_peers() {
@@ -347,7 +352,12 @@ impl CorruptionRecovery {
                 by_sources.entry((sources, has_all_peers)).or_default().push(range.tokens);
             }
         }
-        for ((sources, has_all_peers), tokens) in by_sources {
+        // The first failure ends the attempt, so ranges that need a sick source come last.
+        let mut groups = Vec::from_iter(by_sources);
+        groups.sort_by_cached_key(|((sources, _), _)| {
+            sources.iter().any(|host| !self.repair.is_available(host))
+        });
+        for ((sources, has_all_peers), tokens) in groups {
             match self.repair.pull(table, &tokens, &sources, task).await {
                 // Replicas that lost the same range would wait for each other forever. The union of
                 // all copies is everything that is left.

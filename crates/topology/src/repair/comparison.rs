@@ -351,8 +351,8 @@ impl Comparison<'_> {
             let spans = TableSpan::normalize(batch.iter().map(|leaf| leaf.span.clone()));
             let start = self.service.clock().monotonic();
             let bytes = if target == self.service.host_id() {
-                self.guard(self.service.fetch(source, table, &spans, will_record, self.task))
-                    .await?
+                let fetch = self.service.fetch(source, table, &spans, will_record, self.task);
+                self.guard(self.service.while_available(&source, false, fetch)).await?
             } else {
                 let response = self.call(&target, Request::Fetch { table, will_record, spans });
                 let Response::Fetched { bytes } = response.await? else {

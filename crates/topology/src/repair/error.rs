@@ -23,11 +23,13 @@ pub enum RepairError {
     Stopping,
     #[error("replica {0} is down")]
     ReplicaDown(String),
+    #[error("replica {0} is up but does not respond: check its disk and its link to this node")]
+    ReplicaUnresponsive(String),
     #[error(
-        "cannot repair {table}: replica {peer} is down; restart, replace or remove it, or use \
+        "cannot repair {table}: replica {peer} {reason}; restart, replace or remove it, or use \
          --force to synchronize the live replicas only"
     )]
-    ReplicaRequired { table: String, peer: String },
+    ReplicaRequired { table: String, peer: String, reason: &'static str },
     #[error("the token ring changed during the repair: run it again")]
     RingChanged,
     #[error("the table was dropped during the repair")]

@@ -55,7 +55,8 @@ pub struct RepairResponse {
 /// The fields that precede every request and response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Header {
-    /// The sender's [`required_epoch`](helenus_cluster::state::ClusterState::required_epoch).
+    /// The sender's [`required_epoch`](helenus_cluster::state::ClusterState::required_epoch),
+    /// or its current epoch in a `Prepare`.
     #[n(0)]
     pub(super) epoch: u64,
     /// The *receiver's* repair sequence number according to the sender's metadata.

@@ -6,6 +6,7 @@
 //! | `participant` | The requests that every replica serves |
 //! | `session` | Runs jobs (`job`) and records them in the repair history |
 //! | `scheduler` | Decides which jobs are due |
+//! | `availability` | Decides which replicas can take part |
 //! | `missed_writes` | Reports replicas whose hints were lost |
 //!
 //! # Stale data directories
@@ -16,6 +17,7 @@
 //! higher number than its own must stop. It may not have caught up with the log, so every repair
 //! message carries the receiver's number, and a starting node exchanges one with each peer.
 
+mod availability;
 mod comparison;
 mod error;
 mod job;
@@ -28,12 +30,11 @@ mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures_util::future::{Either, join, join_all, select};
+use futures_util::future::{join_all, join3};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
@@ -55,6 +56,7 @@ use helenus_telemetry::{Counter, Registry};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
+use self::availability::UnresponsivePeers;
 use self::comparison::{Comparison, Mode};
 pub use self::error::RepairError;
 use self::error::Result;
@@ -90,7 +92,7 @@ pub struct RepairScope {
     pub token_range: Option<(i64, i64)>,
     /// Limits the repair to these replicas and this node.
     pub hosts: Option<BTreeSet<HostId>>,
-    /// Omits down replicas instead of failing.
+    /// Omits the replicas that are not [available](RepairService::is_available) instead of failing.
     pub force: bool,
     /// Only measures the differences.
     pub is_preview: bool,
@@ -196,6 +198,7 @@ pub struct RepairService {
     reported_sequence: AtomicU64,
     sequence_reported: Signal,
     first_seen: Mutex<BTreeMap<TableId, FirstSeen>>,
+    unresponsive: UnresponsivePeers,
 }
 
 impl std::fmt::Debug for RepairService {
@@ -239,6 +242,7 @@ impl RepairService {
             reported_sequence: AtomicU64::new(0),
             sequence_reported: Signal::new(),
             first_seen: Mutex::default(),
+            unresponsive: UnresponsivePeers::default(),
         };
         service.track_tables();
         for table in service.first_seen.lock().values_mut() {
@@ -255,7 +259,11 @@ impl RepairService {
                 drop(Scheduler::new(&self).run().await);
             }
         };
-        join(missed_writes::run(&self), scheduler).await;
+        let probes = async {
+            // Ends only on shutdown.
+            let _ = self.supervisor.unless_stopped(self.probe_unresponsive_peers()).await;
+        };
+        join3(missed_writes::run(&self), scheduler, probes).await;
         // No job starts after this, so nothing writes to the directory once it is unlocked.
         drop(self.running_work.write());
     }
@@ -288,23 +296,31 @@ impl RepairService {
         let participants = |job: &RepairJob| -> BTreeSet<HostId> {
             let is_selected = |host: &HostId| {
                 scope.hosts.as_ref().is_none_or(|hosts| hosts.contains(host))
-                    && (!scope.force || self.is_up(host))
+                    && (!scope.force || self.is_available(host))
             };
             let replicas = job.replicas.iter().copied();
             replicas.filter(|host| *host == self.host_id() || is_selected(host)).collect()
         };
         for job in &jobs {
-            if let Some(down) = participants(job).iter().find(|host| !self.is_up(host)) {
-                let table = table_name(&job.table);
-                let peer = self.describe(down);
-                return Err(RepairError::ReplicaRequired { table, peer });
+            for host in participants(job) {
+                if let Some(reason) = self.lasting_fault(&host) {
+                    let table = table_name(&job.table);
+                    let peer = self.describe(&host);
+                    return Err(RepairError::ReplicaRequired { table, peer, reason });
+                }
             }
         }
         let mode = if scope.is_preview { Mode::Preview } else { Mode::Synchronize };
         let mut session = RepairSession::new(self, state, task, &jobs, mode, None);
         let mut outcome = Ok(());
         for job in &jobs {
-            outcome = session.repair(job, &participants(job)).await.map(drop);
+            let hosts = participants(job);
+            outcome = session.repair(job, &hosts).await.map(drop);
+            // The failure may have revealed a replica that `force` omits.
+            let remaining = participants(job);
+            if outcome.is_err() && remaining.len() < hosts.len() {
+                outcome = session.repair(job, &remaining).await.map(drop);
+            }
             if outcome.is_ok() && session.is_commit_due() {
                 outcome = session.commit().await;
             }
@@ -494,11 +510,13 @@ impl RepairService {
         if *host == self.host_id() {
             return Ok((self.serve(*host, request).await?, 0));
         }
-        let down = self.liveness_signal().wait_until(|| !self.is_up(host));
-        match select(pin!(down), pin!(self.request(host, request))).await {
-            Either::Left(_) => Err(RepairError::ReplicaDown(self.describe(host))),
-            Either::Right((result, _)) => result,
-        }
+        let needs_writes = !matches!(request, Request::Digest { .. });
+        self.while_available(host, needs_writes, self.request(host, request)).await
+    }
+
+    fn target(&self, host: &HostId) -> Option<Target> {
+        let address = self.metadata().state().members.get(host)?.internode_address;
+        Some(Target { address, host_id: Some(*host) })
     }
 
     fn liveness_signal(&self) -> &Signal {
@@ -510,7 +528,12 @@ impl RepairService {
             Request::Fetch { .. } => FETCH_TIMEOUT,
             _ => REQUEST_TIMEOUT,
         };
-        let request = RepairRequest { header: self.header_for(host), body };
+        let mut header = self.header_for(host);
+        if matches!(body, Request::Prepare { .. }) {
+            // Streaming needs the current epoch, so detect a replica that lags before comparing.
+            header.epoch = self.metadata().epoch();
+        }
+        let request = RepairRequest { header, body };
         let (response, message_bytes) = self.call_peer(host, request, timeout).await?;
         self.check_sequence(response.header.recorded_sequence)?;
         Ok((response.body, message_bytes))
@@ -533,10 +556,8 @@ impl RepairService {
         R: Rpc<Response = Encoded<T>> + Payload,
         T: Payload,
     {
-        let address =
-            self.metadata().state().members.get(host).map(|member| member.internode_address);
-        let address = address.ok_or_else(|| RepairError::ReplicaDown(self.describe(host)))?;
-        let target = Target { address, host_id: Some(*host) };
+        let target =
+            self.target(host).ok_or_else(|| RepairError::ReplicaDown(self.describe(host)))?;
         let request = Encoded::new(request);
         let request_bytes = request.len();
         let response =

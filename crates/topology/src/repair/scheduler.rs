@@ -1,6 +1,6 @@
 //! Scheduled repair: periodic, and prompt after a replica has missed writes.
 //!
-//! The first live natural replica of a range coordinates its repair, so the nodes need no leases.
+//! The first available natural replica of a range coordinates its repair, so nodes need no leases.
 //! Each node runs one throttled session at a time. Due times derive from the replicated repair
 //! history, so a restart neither loses nor repeats work.
 
@@ -100,7 +100,11 @@ impl<'a> Scheduler<'a> {
                 let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
                 let deadline = self.now() + wait;
                 service.supervisor.sleep(PLAN_INTERVAL_MIN).await?;
-                let signals = [service.metadata().signal(), service.liveness_signal()];
+                let signals = [
+                    service.metadata().signal(),
+                    service.liveness_signal(),
+                    &service.unresponsive.changed,
+                ];
                 let changed = wait_for(signals, || (self.inputs() != inputs).then_some(()));
                 service.supervisor.wait(changed, Some(deadline.saturating_sub(self.now()))).await?;
                 continue;
@@ -122,7 +126,7 @@ impl<'a> Scheduler<'a> {
     fn inputs(&self) -> (u64, bool, Vec<bool>) {
         let service = self.service;
         let state = self.service.metadata().state();
-        let liveness = state.members.active().map(|member| service.is_up(&member.host_id));
+        let liveness = state.members.active().map(|member| service.is_available(&member.host_id));
         (state.epoch, service.metadata().raft_status().leader.is_some(), liveness.collect())
     }
 
@@ -142,13 +146,14 @@ impl<'a> Scheduler<'a> {
             // Repairing a pending replica would duplicate its streams.
             ranges.retain(|range| {
                 range.pending.is_empty()
-                    && range.natural.iter().find(|host| service.is_up(host)) == Some(&local_host)
+                    && range.natural.iter().find(|host| service.is_available(host))
+                        == Some(&local_host)
             });
             for table in stored_tables(keyspace) {
                 let period = self.period(table);
                 for job in jobs(service, table, &ranges) {
                     let (live, down): (BTreeSet<HostId>, _) =
-                        job.replicas.iter().partition(|host| service.is_up(host));
+                        job.replicas.iter().partition(|host| service.is_available(host));
                     let mut due_in = self.periodic_wait(state, &job, period);
                     if due_in <= 0.0 {
                         blockers.extend(down.iter().map(|host| (*host, table)));
@@ -234,6 +239,7 @@ impl<'a> Scheduler<'a> {
         for (host, table) in blockers {
             tracing::warn!(
                 peer = self.service.describe(host),
+                reason = self.service.unavailability(host),
                 table = table_name(table),
                 "a down replica blocks repair, and therefore tombstone purging: restart, replace \
                  or remove it"
@@ -254,7 +260,11 @@ impl<'a> Scheduler<'a> {
         let mut failure = None;
         for job in jobs {
             let start = self.now();
-            let live = job.replicas.iter().copied().filter(|host| service.is_up(host)).collect();
+            let live: BTreeSet<HostId> =
+                job.replicas.iter().copied().filter(|host| service.is_available(host)).collect();
+            if !live.contains(&service.host_id()) {
+                break;
+            }
             let result = session.repair(job, &live).await;
             let is_success = matches!(result, Ok(true));
             runs.push((job, live, start..self.now(), is_success));

@@ -16,6 +16,7 @@ mod replacement;
 mod replication;
 mod roles;
 mod rollback;
+mod sick_participant;
 mod sick_replica;
 mod slow_disk;
 mod streaming;
