@@ -252,10 +252,12 @@ fn record_crash_losses(store: &LocalStore, hints: &Hints) {
     if store.may_have_lost_writes.load(Ordering::SeqCst) {
         hints.record_lost(store.metadata.host_id());
     }
-    if store.may_have_lost_hints {
-        // A target with stored hints was probably receiving more at the time of the crash.
-        for target in hints.backlog().keys() {
-            hints.record_lost(*target);
+    let state = store.metadata.state();
+    if store.may_have_lost_hints && state.members.active().count() > 1 {
+        // Unflushed hints leave no trace of their targets. This node is included, because recovery
+        // cannot always tell a corrupt last commit log group from a torn write.
+        for member in state.members.active() {
+            hints.record_lost(member.host_id);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Anti-entropy repair: comparison, recording, scheduling and stale data directories.
 
 use std::ops::Range;
+use std::path::Path;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -9,6 +10,7 @@ use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_common::task::TaskState;
 use helenus_node::config::{Config, DurabilityMode};
+use helenus_platform::disk::Disk;
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
@@ -409,6 +411,39 @@ fn scheduler_repairs_after_power_loss_in_periodic_mode() {
     cluster.restart(2);
     assert_eq!(row_counts(&cluster), [20, 20, 0]);
     cluster.run_until("the replica is repaired", || row_counts(&cluster) == [20; 3]);
+}
+
+#[test]
+fn scheduler_repairs_after_a_crash_loses_unflushed_hints() {
+    let cluster = start(25, 3, TABLE, |_| {});
+    cluster.stop(2);
+    insert(&cluster, 0, 0..1);
+    cluster.restart(0);
+    assert!(cluster.node(0).hints().unwrap().backlog().is_empty());
+    cluster.start(2);
+    cluster.await_all_up();
+    cluster.run_until("the replica is repaired", || row_counts(&cluster) == [1; 3]);
+}
+
+#[test]
+fn scheduler_repairs_a_corrupt_commit_log_group_that_looks_torn() {
+    let cluster = start(26, 3, TABLE, |_| {});
+    let insert = "INSERT INTO k.t (p, c, v) VALUES (1, 1, 'last group')";
+    cluster.execute(0, insert, Consistency::All).unwrap();
+    cluster.crash(2);
+    let dir = Path::new("/data/engine/log");
+    for entry in cluster.disk(2).list(dir).unwrap() {
+        let file = cluster.disk(2).open_write(&dir.join(entry.name)).unwrap();
+        let mut bytes = vec![0; entry.len as usize];
+        file.read_exact_at(0, &mut bytes).unwrap();
+        if let Some(offset) = bytes.windows(10).position(|window| window == b"last group") {
+            file.write_all_at(offset as u64, &[0; 10]).unwrap();
+        }
+    }
+    cluster.start(2);
+    cluster.await_serving([2]);
+    assert_eq!(row_counts(&cluster), [1, 1, 0]);
+    cluster.run_until("the replica is repaired", || row_counts(&cluster) == [1; 3]);
 }
 
 #[test]
