@@ -128,7 +128,10 @@ fn replayable_mutations(
         batch.records.iter().filter_map(|record| gc_grace.smallest_grace_seconds(record));
     let age_seconds = now_micros.saturating_sub(batch.created_micros) / 1_000_000;
     if grace_periods.min().is_some_and(|grace| age_seconds >= grace)
-        || batch.records.iter().any(|r| gc_grace.expired_before_raise(r, batch.created_micros))
+        || batch
+            .records
+            .iter()
+            .any(|r| gc_grace.outlived_previous_grace(r, batch.created_micros, now_micros))
     {
         return None;
     }
@@ -205,8 +208,8 @@ mod tests {
         assert_eq!(replayed(59), Some(vec![short_grace_table, long_grace_table]));
         assert_eq!(replayed(60), None);
 
-        // Raising the grace period extends the batch's life only if it has not expired yet.
-        for (raised_at_seconds, is_replayed) in [(59, true), (60, false)] {
+        // Raising the grace period affects only later batches.
+        for (raised_at_seconds, is_replayed) in [(-1, true), (59, false), (60, false)] {
             let previous = state.schema.table_by_id(short_grace_table).unwrap();
             let mut raised = helenus_schema::Table::clone(previous);
             raised.options.gc_grace_seconds = 3600;

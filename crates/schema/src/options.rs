@@ -166,6 +166,26 @@ pub struct TableOptions {
     /// expired under an earlier, shorter `gc_grace_seconds`. This is not a CQL option.
     #[n(22)]
     pub expired_until_micros: Option<i64>,
+    /// The shorter `gc_grace_seconds` that still applies to older hints and logged batches. This is
+    /// not a CQL option.
+    #[n(23)]
+    pub previous_grace: Option<PreviousGrace>,
+}
+
+/// A table's `gc_grace_seconds` before it was raised.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct PreviousGrace {
+    #[n(0)]
+    seconds: i32,
+    #[n(1)]
+    raised_at_micros: i64,
+}
+
+impl PreviousGrace {
+    /// Returns the creation time up to which mutations have outlived this grace period.
+    fn expired_until(self, now_micros: i64) -> i64 {
+        now_micros.saturating_sub(i64::from(self.seconds) * 1_000_000).min(self.raised_at_micros)
+    }
 }
 
 fn text_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
@@ -205,6 +225,7 @@ impl Default for TableOptions {
             speculative_retry: "99p".to_owned(),
             tombstone_gc: TombstoneGc::Repair,
             expired_until_micros: None,
+            previous_grace: None,
         }
     }
 }
@@ -222,13 +243,33 @@ impl TableOptions {
             || compaction::engine_options(&self.compaction).only_purge_repaired
     }
 
-    /// Keeps the hints and logged batches that have expired under `previous` from reviving if
-    /// these options raise `gc_grace_seconds`. The tombstones that shadow them may be gone.
+    /// Makes existing hints and logged batches expire as under `previous` if these options raise
+    /// `gc_grace_seconds`. A replica purges by the old value until it applies the change.
+    ///
+    /// Later ones are safe: purging their tombstones takes a repair, which follows the change in
+    /// the metadata log.
     pub fn preserve_expiry(&mut self, previous: &TableOptions, now_micros: i64) {
-        if self.gc_grace_seconds > previous.gc_grace_seconds {
-            let until = now_micros.saturating_sub(i64::from(previous.gc_grace_seconds) * 1_000_000);
-            self.expired_until_micros = previous.expired_until_micros.max(Some(until));
+        if self.gc_grace_seconds <= previous.gc_grace_seconds {
+            return;
         }
+        let mut grace =
+            PreviousGrace { seconds: previous.gc_grace_seconds, raised_at_micros: now_micros };
+        if let Some(earlier) = previous.previous_grace
+            && earlier.expired_until(now_micros) < earlier.raised_at_micros
+        {
+            // Some mutations from before the earlier raise have yet to expire.
+            grace.seconds = grace.seconds.min(earlier.seconds);
+            grace.raised_at_micros = now_micros.max(earlier.raised_at_micros);
+        }
+        self.expired_until_micros = previous.expired_until(now_micros);
+        self.previous_grace = Some(grace);
+    }
+
+    /// Returns the creation time up to which hints and logged batches have outlived an earlier
+    /// `gc_grace_seconds`. Times are in microseconds since the Unix epoch.
+    pub fn expired_until(&self, now_micros: i64) -> Option<i64> {
+        let until = self.previous_grace.map(|grace| grace.expired_until(now_micros));
+        until.max(self.expired_until_micros)
     }
 
     /// Returns the options that the storage engine acts on.

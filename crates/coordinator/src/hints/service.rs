@@ -177,12 +177,17 @@ impl GcGraceLookup for SchemaGcGrace {
         min_grace
     }
 
-    fn expired_before_raise(&self, mutation: &[u8], created_micros: i64) -> bool {
+    fn outlived_previous_grace(
+        &self,
+        mutation: &[u8],
+        created_micros: i64,
+        now_micros: i64,
+    ) -> bool {
         let Ok(mutation) = MutationRef::parse(mutation) else { return false };
         mutation
             .tables()
             .filter_map(|update| self.0.table_by_id(update.ok()?.table()))
-            .filter_map(|table| table.options.expired_until_micros)
+            .filter_map(|table| table.options.expired_until(now_micros))
             .any(|until| created_micros <= until)
     }
 }

@@ -66,8 +66,13 @@ pub trait GcGraceLookup {
     /// Older hints are not delivered, because tombstones that shadow them may have been purged.
     fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64>;
 
-    /// Returns whether the mutation expired before a table's `gc_grace_seconds` was raised.
-    fn expired_before_raise(&self, _mutation: &[u8], _created_micros: i64) -> bool {
+    /// Returns whether the mutation has outlived a `gc_grace_seconds` that was since raised.
+    fn outlived_previous_grace(
+        &self,
+        _mutation: &[u8],
+        _created_micros: i64,
+        _now_micros: i64,
+    ) -> bool {
         false
     }
 }
@@ -628,7 +633,7 @@ fn is_expired(
 ) -> bool {
     let age = now_micros.saturating_sub(created_micros) / 1_000_000;
     grace.smallest_grace_seconds(mutation).is_none_or(|grace| age >= grace)
-        || grace.expired_before_raise(mutation, created_micros)
+        || grace.outlived_previous_grace(mutation, created_micros, now_micros)
 }
 
 fn file_name(target: HostId, sequence: u64) -> String {

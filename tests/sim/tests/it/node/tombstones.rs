@@ -86,3 +86,35 @@ fn single_replica_purges_by_timeout() {
     delete_rows(&cluster);
     assert_eq!([0, 1, 2].map(|node| tombstones_after_compaction(&cluster, node)), [0; 3]);
 }
+
+#[test]
+fn hint_resurrects_nothing_on_a_node_that_missed_a_longer_grace_period() {
+    let cluster = SimCluster::new(72, 4).configure(|_, config| config.repair.enabled = false);
+    let cluster = cluster.start_all();
+    cluster.create_keyspace("k", 3);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY) WITH gc_grace_seconds = 40");
+    cluster.run_for(Duration::from_secs(10));
+    // Node 3 keeps hints for node 2 while the rows are deleted and repaired.
+    cluster.stop(2);
+    for row in 0..ROWS {
+        let insert = format!("INSERT INTO k.t (a) VALUES ({row})");
+        cluster.execute(3, &insert, Consistency::Quorum).unwrap();
+    }
+    cluster.stop(3);
+    cluster.restart(2);
+    cluster.run_for(Duration::from_secs(3));
+    delete_rows(&cluster);
+    cluster.admin(2, Repair { force: true, ..Repair::default() }).unwrap();
+
+    cluster.partition(&[2]);
+    cluster.restart(3);
+    cluster.run_for(Duration::from_secs(10));
+    cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 3600");
+    let before = tombstones_after_compaction(&cluster, 2);
+    cluster.run_for(Duration::from_secs(25));
+    assert!(tombstones_after_compaction(&cluster, 2) < before);
+
+    cluster.heal();
+    cluster.run_until("no hints remain", || cluster.node(3).hints().unwrap().backlog().is_empty());
+    assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
+}
