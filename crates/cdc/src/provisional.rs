@@ -55,8 +55,9 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                         // A streamed file has only acknowledged writes, but a coordinator's read
                         // repair can have its own unsynced ones.
                         let may_be_lost = move |entry: &OutboxEntry<'_>| {
+                            let is_read_repair = entry.is_oversized || !entry.mutation.is_empty();
                             entry.captured_micros < restarted_at
-                                && (recovery == Recovery::LostWrites || !entry.mutation.is_empty())
+                                && (recovery == Recovery::LostWrites || is_read_repair)
                         };
                         promote(service, queue, pending, may_be_lost).await?;
                     }

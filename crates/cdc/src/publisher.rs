@@ -370,7 +370,7 @@ impl BatchReader {
             return Ok(());
         }
         self.generation = generation;
-        let entry = OutboxEntry { generation, captured_micros, mutation: &[] };
+        let entry = OutboxEntry { generation, captured_micros, mutation: &[], is_oversized: false };
         encoder.add_signal(Operation::Truncate, self.schema.change_id(generation, &[]), &entry)
     }
 

@@ -36,6 +36,8 @@ type Result<T> = std::result::Result<T, ReplicaError>;
 pub const TABLE: TableId = OUTBOX.id;
 const COLUMN: ColumnId = ColumnId(1);
 const VERSION: u8 = 1;
+/// Set in the version byte for [`OutboxEntry::is_oversized`].
+const OVERSIZED: u8 = 0x80;
 /// The marker byte of an ascending clustering component.
 const COMPONENT: u8 = 0x40;
 /// Sequence numbers are never reused, so all entries and all deletions can share a timestamp.
@@ -105,12 +107,14 @@ pub struct OutboxEntry<'a> {
     /// A mutation of the base table alone. Empty if the table changed in a way that the log does
     /// not describe, so that consumers must take a new snapshot.
     pub mutation: &'a [u8],
+    /// Whether `mutation` is empty because it was too large to capture.
+    pub is_oversized: bool,
 }
 
 impl<'a> OutboxEntry<'a> {
     fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(self.mutation.len() + 19);
-        value.put_u8(VERSION);
+        value.put_u8(if self.is_oversized { VERSION | OVERSIZED } else { VERSION });
         value.put_varint(self.generation);
         value.put_i64_le(self.captured_micros);
         value.put_bytes(self.mutation);
@@ -120,12 +124,14 @@ impl<'a> OutboxEntry<'a> {
     fn decode(value: &'a [u8]) -> std::result::Result<OutboxEntry<'a>, CodecError> {
         let mut reader = Reader::new(value);
         let bad_version = reader.error("outbox entry version 1");
-        if reader.u8()? != VERSION {
+        let version = reader.u8()?;
+        let is_oversized = version & OVERSIZED != 0;
+        if version & !OVERSIZED != VERSION {
             return Err(bad_version);
         }
         let generation = reader.varint()?;
         let captured_micros = reader.i64_le()?;
-        Ok(OutboxEntry { generation, captured_micros, mutation: reader.rest() })
+        Ok(OutboxEntry { generation, captured_micros, mutation: reader.rest(), is_oversized })
     }
 }
 
@@ -249,7 +255,7 @@ impl Outbox {
         let mut capture = self.new_capture();
         // Coordinators reject such a write, unless it is a read repair or predates the log.
         let copies = sources.map_or(1, <[_]>::len);
-        let is_too_large = record_bytes(&state, mutations, copies) > self.engine.write_bytes_max();
+        let is_oversized = record_bytes(&state, mutations, copies) > self.engine.write_bytes_max();
         for bytes in mutations {
             let parsed = MutationRef::parse(bytes)?;
             for update in parsed.tables() {
@@ -265,9 +271,9 @@ impl Outbox {
                     None => None,
                 };
                 let mutation =
-                    if is_too_large { &[] } else { filtered.as_deref().unwrap_or(bytes) };
+                    if is_oversized { &[] } else { filtered.as_deref().unwrap_or(bytes) };
                 let captured_micros = self.clock.wall_micros();
-                let entry = OutboxEntry { generation, captured_micros, mutation };
+                let entry = OutboxEntry { generation, captured_micros, mutation, is_oversized };
                 let Some(sources) = sources else {
                     capture.add(QueueId::changes(table), &entry)?;
                     continue;
@@ -299,7 +305,12 @@ impl Outbox {
     /// See [`Outbox::append`].
     pub fn append_resync(&self, id: QueueId) -> Result<Option<LogPosition>> {
         let captured_micros = self.clock.wall_micros();
-        let entry = |generation| OutboxEntry { generation, captured_micros, mutation: &[] };
+        let entry = |generation| OutboxEntry {
+            generation,
+            captured_micros,
+            mutation: &[],
+            is_oversized: false,
+        };
         let entry = generation(&self.metadata.state(), id.table).map(entry);
         entry.map(|entry| self.append(id, &entry)).transpose()
     }

@@ -390,6 +390,31 @@ fn read_repair_is_published_if_its_source_loses_the_write() {
 }
 
 #[test]
+fn oversized_read_repair_requires_a_resync_if_its_source_crashes() {
+    let table = "CREATE TABLE k.t (a int PRIMARY KEY, v text, w text) WITH cdc = true";
+    let cluster = start(without_hints(3), 3, table);
+    InjectedFault::StallChangePublisher.scope(|| {
+        cluster.stop(1);
+        cluster.stop(2);
+        for column in ["v", "w"] {
+            let update = format!("UPDATE k.t SET {column} = '{}' WHERE a = 7", "x".repeat(10_000));
+            cluster.execute(0, &update, Consistency::One).unwrap();
+        }
+        cluster.start(1);
+        cluster.start(2);
+        cluster.await_all_up();
+        cluster.execute(0, "SELECT * FROM k.t WHERE a = 7", Consistency::All).unwrap();
+        cluster.crash(0);
+    });
+    cluster.run_for(Duration::from_secs(1));
+    cluster.start(0);
+    cluster.await_all_up();
+    cluster.run_for(PUBLISH_TIME);
+    let events = events(&cluster, 1, "generation timestamp v w");
+    assert!(events.iter().any(|event| event == "operation=17"), "{events:?}");
+}
+
+#[test]
 fn forced_decommission_leaves_without_a_quorum_for_the_log() {
     let cluster = start(SimCluster::new(1, 2), 2, SIMPLE_TABLE);
     InjectedFault::StallChangePublisher.scope(|| {
