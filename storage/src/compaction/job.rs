@@ -325,7 +325,8 @@ fn purge_policy_fn<'a>(
     let options = table.options.load();
     let past_grace =
         if is_suspended { i64::MIN } else { now.saturating_sub(options.gc_grace_seconds) };
-    let now = now.saturating_sub(shared.options.expiry_margin_seconds);
+    let margin = shared.options.expiry_margin_seconds;
+    let now = if is_suspended { i64::MIN } else { now.saturating_sub(margin) };
     move |key| {
         let min_overlap_timestamp = if shared.skips_overlap_check() {
             None

@@ -33,6 +33,7 @@ struct ClockState {
     /// The reading at which the current jump was first observed.
     jump_observed_at: Option<ClockReading>,
     jumps: u64,
+    is_suspended_by_owner: bool,
 }
 
 /// The time to use for purge decisions.
@@ -40,7 +41,7 @@ struct ClockState {
 pub(crate) struct PurgeTime {
     /// Seconds since the Unix epoch; never ahead of the trusted time.
     pub(crate) seconds: i64,
-    /// Whether purging is suspended because of a clock jump.
+    /// Whether purging is suspended because the clock is in doubt.
     pub(crate) is_suspended: bool,
 }
 
@@ -78,6 +79,7 @@ impl TrustedClock {
             },
             jump_observed_at: is_suspect.then_some(now),
             jumps: u64::from(is_suspect),
+            is_suspended_by_owner: false,
         };
         TrustedClock { clock, jump_max_seconds, state: Mutex::new(state) }
     }
@@ -98,7 +100,7 @@ impl TrustedClock {
         // A clock that is far behind does not become the reference, or its correction would look
         // like a jump.
         state.jump_observed_at = None;
-        PurgeTime { seconds: now.wall, is_suspended: false }
+        PurgeTime { seconds: now.wall, is_suspended: state.is_suspended_by_owner }
     }
 
     fn is_stable_since_jump(&self, state: &mut ClockState, now: ClockReading) -> bool {
@@ -123,6 +125,11 @@ impl TrustedClock {
         let mut state = self.lock();
         state.last_trusted = ClockReading::now(self.clock.as_ref());
         state.jump_observed_at = None;
+    }
+
+    /// Suspends purging whatever the clock shows, or ends that.
+    pub(crate) fn suspend(&self, is_suspended: bool) {
+        self.lock().is_suspended_by_owner = is_suspended;
     }
 
     /// Returns the number of jumps detected.

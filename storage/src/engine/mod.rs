@@ -592,6 +592,12 @@ impl Engine {
         table.is_ok_and(|table| table.compactions().verification != VerificationState::Idle)
     }
 
+    /// Sets whether new compactions keep all tombstones and expired cells, because the caller doubts
+    /// the clock.
+    pub fn suspend_purging(&self, is_suspended: bool) {
+        self.inner.purge_clock.suspend(is_suspended);
+    }
+
     /// Accepts the current wall clock time, which resumes tombstone purging after a clock jump.
     pub fn accept_clock_jump(&self) {
         self.inner.purge_clock.trust();
