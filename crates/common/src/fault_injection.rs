@@ -34,6 +34,8 @@ pub enum InjectedFault {
     PurgeBeforeRepair,
     /// A node ignores that its peers have seen writes which its data directory lacks.
     SkipRollbackCheck,
+    /// A node trusts its system clock, whatever it shows.
+    SkipClockCheck,
     /// A Paxos acceptor sends its promise without writing it to disk first.
     PromiseNotPersisted,
     /// A Paxos proposer ignores an accepted proposal that no acceptor has committed.

@@ -44,6 +44,11 @@ impl TimestampGenerator {
         }
     }
 
+    /// Continues from the current time, even if later timestamps have been issued.
+    pub fn reset(&self) {
+        self.last.store(self.clock.wall_micros(), Ordering::Relaxed);
+    }
+
     /// Returns the highest timestamp issued so far, or the floor.
     pub fn last(&self) -> i64 {
         self.last.load(Ordering::Relaxed)

@@ -3,6 +3,7 @@
 //! The sections declared here belong to the node's own services, to the libraries that it
 //! constructs, and to the programs that run it.
 
+mod clock;
 mod cluster;
 mod listen;
 mod memory;
@@ -27,6 +28,7 @@ use helenus_query::config::GuardrailConfig;
 use helenus_topology::config::RepairConfig;
 use helenus_transport::config::LimitsConfig;
 
+pub use clock::ClockConfig;
 pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
 pub use listen::{HttpConfig, ListenConfig};
 pub use storage::{
@@ -60,6 +62,8 @@ config_section! {
         failure_policies: FailurePolicies => Nested,
         /// The `[cluster]` section.
         cluster: ClusterConfig => Nested,
+        /// The `[clock]` section.
+        clock: ClockConfig => Nested,
         /// The `[listen]` section.
         listen: ListenConfig => Nested,
         /// The `[timeouts]` section.

@@ -21,8 +21,8 @@ use cql_lite::wire::{
     StatementSource, Values,
 };
 use helenus_platform::memory::MemoryPermit;
-use helenus_platform::meter::Meter;
-use helenus_platform::runtime::Supervisor;
+use helenus_platform::meter::{Meter, WorkClass};
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::Signal;
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine};
@@ -43,6 +43,7 @@ use helenus_transport::{
     overloaded_error,
 };
 
+use crate::clock::SETTLE_TIME;
 use crate::managed::{AdminHandler, REMOTE_STATEMENT};
 use crate::serving::ServingStatus;
 use audited::{AUDITED_CHANGES_MAX, StatementAudit, UncancellableChange};
@@ -272,10 +273,33 @@ impl Handler for RequestHandler {
         }
     }
 
-    fn run_expensive(&self, client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
-        if let Err(error) = self.workers().expensive().submit(client.into(), job) {
-            tracing::debug!(%client, %error, "cannot queue an expensive request");
+    fn admission_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        let status = &self.shared.status;
+        if !status.clock.is_suspect() || !status.waits_for_clock() {
+            return None;
         }
+        let clock = status.clock.clone();
+        let runtime = self.shared.tasks.runtime().clone();
+        Some(Box::pin(async move {
+            runtime.timeout(2 * SETTLE_TIME, clock.wait_until_trusted()).await;
+        }))
+    }
+
+    fn run_expensive(&self, client: SocketAddr, job: Box<dyn FnOnce() + Send>) {
+        let workers = self.shared.workers.clone();
+        let submit = move || {
+            if let Err(error) = workers.expensive().submit(client.into(), job) {
+                tracing::debug!(%client, %error, "cannot queue an expensive request");
+            }
+        };
+        let Some(delay) = self.admission_delay() else { return submit() };
+        // A connection has one such job at a time, which bounds these tasks.
+        let delayed = Box::pin(async move {
+            delay.await;
+            submit();
+        });
+        let tasks = &self.shared.tasks;
+        tasks.spawn("delayed request", tasks.cancel_on_stop(delayed));
     }
 
     fn watermark(&self) -> Position {
@@ -385,6 +409,9 @@ impl RequestHandler {
     where
         F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution>,
     {
+        let Some(now_micros) = self.shared.status.clock.checked_micros() else {
+            return self.delay_or_reject_for_clock(connection, out);
+        };
         let context = RequestContext {
             driver_timeout: connection.client.driver_timeout,
             origin: Some(connection.client.address),
@@ -392,7 +419,7 @@ impl RequestHandler {
             trace: connection.observation.span.clone(),
             class: connection.class,
             account: connection.memory.map(|memory| memory.client().clone()),
-            ..RequestContext::new(self.services().clock.wall_micros())
+            ..RequestContext::new(now_micros)
         };
         // If the previous request was rejected for lack of memory, any large one will be too. Limit
         // the budget so that such a request fails before doing much work. The small budget still
@@ -557,6 +584,21 @@ impl RequestHandler {
         let schema = self.metadata().schema();
         let prepared = self.plan(client, &schema, keyspace, text, trace, meter)?;
         self.shared.state.statements.put(prepared, &client.identity, schema.epoch)
+    }
+
+    #[cold]
+    fn delay_or_reject_for_clock(
+        &self,
+        connection: &mut ConnectionContext<'_>,
+        out: &mut ResponseWriter<'_>,
+    ) -> HandlerOutcome {
+        let status = &self.shared.status;
+        if connection.class == WorkClass::Inline && status.waits_for_clock() {
+            // The restart waits for the clock, and keeps the order of the connection's writes.
+            connection.needs_restart = true;
+            return HandlerOutcome::RESPONDED;
+        }
+        self.reject(out, status.suspect_clock_error())
     }
 
     fn reject_or_restart(

@@ -29,6 +29,7 @@
 mod applier;
 mod audit;
 mod backup_host;
+mod clock;
 mod cluster;
 mod compaction_boost;
 pub mod config;

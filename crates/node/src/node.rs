@@ -35,8 +35,9 @@ use helenus_transport::{Clients, EventHub, ServerMetrics};
 use crate::Platform;
 use crate::applier::EngineApplier;
 use crate::backup_host::NodeBackupHost;
+use crate::clock::GuardedClock;
 use crate::cluster::{
-    Addresses, ClockSkews, ClusterWatcher, InternalAddresses, Membership, Messaging,
+    Addresses, ClockMonitor, ClockSkews, ClusterWatcher, InternalAddresses, Membership, Messaging,
     ShutdownReason, fencing, follow_seed_names, open_member,
 };
 use crate::config::{Config, Seed};
@@ -100,9 +101,13 @@ impl Node {
     pub fn open(platform: Platform, config: Config) -> Result<Node, OpenError> {
         let registry = Arc::<Registry>::default();
         let tls = tls::start(&platform, &config, &registry)?;
+        let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
+        let platform = Platform { clock: clock.clone(), ..platform };
         let addresses = Addresses::from_config(&config, None);
         let store = open_standalone(&platform, &config, &addresses)
-            .and_then(|(lock, directory)| LocalStore::open(&platform, &config, lock, directory))
+            .and_then(|(lock, directory)| {
+                LocalStore::open(&platform, &clock, &config, lock, directory)
+            })
             .map_err(|error| explain_write_denied(&config.data_dir, error))?;
         store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
         let password = superuser::first_password(&config.auth, &*platform.disk, &store.metadata)
@@ -152,10 +157,20 @@ impl Node {
             let dir = config.data_dir.clone();
             let explain_error = |error| explain_write_denied(&dir, error);
             let registry = Arc::<Registry>::default();
+            // TLS keeps the system clock: the node needs its peers to learn a better time.
             let tls = tls::start(&platform, &config, &registry)?;
+            let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
+            let platform = Platform { clock: clock.clone(), ..platform };
             let internode_network = tls.internode_network(network.clone());
-            let open_result =
-                open_member(&platform, &internode_network, &config, &registry, &mut on_wait).await;
+            let open_result = open_member(
+                &platform,
+                &clock,
+                &internode_network,
+                &config,
+                &registry,
+                &mut on_wait,
+            )
+            .await;
             let (store, addresses, cluster) = open_result.map_err(explain_error)?;
             store.wait_for_timestamp_ceiling(platform.runtime.as_ref()).await;
             store.reserve_first_timestamps().inspect_err(|_| store.close_after_failed_start())?;
@@ -177,6 +192,7 @@ impl Node {
                     shared.membership.join(|| replication.range_movements.progress()).await;
                     shared.membership.await_promotion().await;
                     replication.rollback.await_catch_up().await;
+                    node.clock_monitor().compare_with_peers().await;
                 };
                 let fence = match select(pin!(shared.membership.await_fence()), pin!(join)).await {
                     Either::Left((reason, _)) => Some(reason),
@@ -350,6 +366,7 @@ impl Node {
         };
         let status = ServingStatus {
             runs: store.runs.clone(),
+            clock: store.guarded_clock.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
             gossip,
@@ -475,11 +492,6 @@ impl Node {
             let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
             tasks.spawn("seed names", task);
         }
-        let skews = managed.clock_skews.clone();
-        tasks.spawn(
-            "clock skew",
-            skews.monitor(membership.clone(), store.clock.clone(), tasks.clone()),
-        );
         messaging.verbs.set_tracer(self.tracer().clone());
         replication.start(tasks, &messaging.verbs);
         helenus_query::register_verbs(self.services(), &messaging.verbs);
@@ -520,6 +532,7 @@ impl Node {
             local_member: local_member(config, &self.identity(), &membership.addresses),
             raft_timeouts: RaftTimeouts::default(),
         });
+        self.clock_monitor().start(&self.shared.tasks);
         self.shared.maintenance.start(config.commit_log.sync);
         self.shared.managed.backups.start();
         let tasks = &self.shared.tasks;
@@ -532,6 +545,14 @@ impl Node {
             membership: membership.clone(),
         };
         watcher.start(&self.shared.tasks);
+    }
+
+    fn clock_monitor(&self) -> ClockMonitor {
+        ClockMonitor {
+            store: self.shared.store.clone(),
+            membership: self.shared.membership.clone(),
+            skews: self.shared.managed.clock_skews.clone(),
+        }
     }
 
     /// Starts serving clients on `address`.

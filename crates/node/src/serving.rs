@@ -7,12 +7,14 @@ use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind};
 use helenus_storage::Engine;
 
+use crate::clock::{GuardedClock, VOTERS_MIN};
 use crate::failure_policy::FailureState;
 use crate::rollback;
 use crate::run_history::RunHistory;
 
 /// The conditions under which a node rejects all statements.
 pub(crate) struct ServingStatus {
+    pub(crate) clock: Arc<GuardedClock>,
     pub(crate) engine: Engine,
     pub(crate) runs: Arc<RunHistory>,
     pub(crate) metadata: Arc<Metadata>,
@@ -21,6 +23,18 @@ pub(crate) struct ServingStatus {
 }
 
 impl ServingStatus {
+    /// Returns whether statements wait for a suspect clock instead of being rejected. A small
+    /// cluster trusts the clock again within seconds, and may have no other node to try.
+    pub(crate) fn waits_for_clock(&self) -> bool {
+        self.gossip.is_none() || self.metadata.state().members.active().count() < VOTERS_MIN
+    }
+
+    /// Returns the error for a suspect clock. Its kind makes drivers try another node.
+    pub(crate) fn suspect_clock_error(&self) -> Error {
+        let reason = self.clock.describe_suspicion();
+        Error::new(ErrorKind::Bootstrapping, format!("The node serves no requests: {reason}"))
+    }
+
     /// Returns whether the node accepts client statements.
     pub(crate) fn is_serving(&self) -> bool {
         !self.engine.is_drained() && !self.runs.is_catching_up() && !self.has_stale_schema()

@@ -24,6 +24,7 @@ use crate::Platform;
 use crate::applier::{
     cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, set_repair_times,
 };
+use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
 use crate::run_history::RunHistory;
@@ -63,6 +64,8 @@ pub struct LocalStore {
     pub(crate) task_registry: Arc<TaskRegistry>,
     /// The wall and monotonic clocks.
     pub clock: Arc<dyn Clock>,
+    /// The same clock, with its checks.
+    pub(crate) guarded_clock: Arc<GuardedClock>,
     /// Whether acknowledged writes may have been lost before this run.
     pub(crate) may_have_lost_writes: AtomicBool,
     /// Whether the previous run may have ended with unflushed hints.
@@ -77,6 +80,7 @@ impl LocalStore {
     /// Records the start of a run in the identity, then opens the engine. Blocks on disk I/O.
     pub(crate) fn open(
         platform: &Platform,
+        guarded_clock: &Arc<GuardedClock>,
         config: &Config,
         locked_dir: LockedDirectory,
         directory: DirectoryState,
@@ -107,6 +111,9 @@ impl LocalStore {
             // No peer can have seen a later generation. A node with peers records the announced
             // generation after the shadow round instead.
             identity.announced_generation = identity.gossip_generation;
+        }
+        if config.clock.reset_timestamps {
+            identity.timestamp_ceiling = identity.timestamp_ceiling.min(now);
         }
         let previous_ceiling = identity.timestamp_ceiling;
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
@@ -170,6 +177,7 @@ impl LocalStore {
             workers,
             task_registry: Arc::new(TaskRegistry::new(platform.clock.clone())),
             clock: platform.clock.clone(),
+            guarded_clock: guarded_clock.clone(),
             may_have_lost_writes: AtomicBool::new(may_have_lost_writes),
             may_have_lost_hints: !stopped_cleanly,
             opened_at: locked_dir.started_at,
@@ -193,18 +201,27 @@ impl LocalStore {
     /// Waits until the clock has passed the previous run's timestamps. Until then, this node's writes
     /// would shadow later ones that a client or another node stamps.
     pub(crate) async fn wait_for_timestamp_ceiling(&self, runtime: &dyn Runtime) {
-        let lead = self.previous_ceiling.saturating_sub(self.clock.wall_micros());
-        let Ok(lead @ 1..) = u64::try_from(lead) else { return };
-        let lead = Duration::from_micros(lead);
+        let lead = self.timestamp_lead();
+        if !lead.is_zero() && lead <= CEILING_WAIT_MAX {
+            runtime.sleep(lead).await;
+        }
+    }
+
+    fn timestamp_lead(&self) -> Duration {
+        let lead = self.timestamps.last().saturating_sub(self.clock.wall_micros());
+        Duration::from_micros(u64::try_from(lead).unwrap_or(0))
+    }
+
+    /// Logs a warning if the clock has been set back behind this node's timestamps.
+    pub(crate) fn warn_if_timestamps_are_ahead(&self) {
+        let lead = self.timestamp_lead();
         if lead > CEILING_WAIT_MAX {
             tracing::warn!(
                 seconds = lead.as_secs(),
-                "the clock is behind the timestamps that this node has issued, so its writes will \
-                 shadow later ones until it catches up; check NTP"
+                "this node has issued timestamps in the future, so its writes shadow later ones \
+                 until the clock catches up; if the clock is right, see docs/clocks.md"
             );
-            return;
         }
-        runtime.sleep(lead).await;
     }
 
     /// Durably raises the ceiling if the clock is behind it. The first timestamps then continue
@@ -213,18 +230,20 @@ impl LocalStore {
         if self.clock.wall_micros() >= self.previous_ceiling {
             return Ok(());
         }
+        self.warn_if_timestamps_are_ahead();
         let ceiling = self.previous_ceiling.saturating_add(CEILING_AHEAD_MICROS);
         let result = self.identity.update(|identity| identity.timestamp_ceiling = ceiling);
         result.map_err(OpenError::Identity)
     }
 
-    /// Durably raises the upper bound for generated timestamps if they are close to it. Blocks on
-    /// disk I/O.
+    /// Durably raises the upper bound for generated timestamps if they are close to it, or lowers
+    /// it if they have been reset. Blocks on disk I/O.
     pub(crate) fn renew_timestamp_ceiling(&self) -> Result<(), IdentityError> {
         let last_timestamp = self.timestamps.last();
         let margin = self.identity.get().timestamp_ceiling.saturating_sub(last_timestamp);
+        let is_adequate = (CEILING_RENEW_MARGIN_MICROS..=CEILING_AHEAD_MICROS).contains(&margin);
         // A run that issues no timestamp keeps the ceiling, so that a crash loop does not raise it.
-        if last_timestamp == self.previous_ceiling || margin >= CEILING_RENEW_MARGIN_MICROS {
+        if last_timestamp == self.previous_ceiling || is_adequate {
             return Ok(());
         }
         self.identity

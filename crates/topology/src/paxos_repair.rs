@@ -428,7 +428,7 @@ pub(crate) async fn repair_before_transition_ends(
         tracing::warn!(
             seconds,
             "Paxos ballots are in the future because a clock was ahead: plain writes \
-             cannot overwrite conditional ones until then"
+             cannot overwrite conditional ones until then; see docs/clocks.md"
         );
     }
     session.repair(bounds).await

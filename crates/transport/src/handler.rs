@@ -78,6 +78,13 @@ pub trait Handler: Send + Sync {
         false
     }
 
+    /// Returns a bounded wait without which the next statement would be rejected, if there is one.
+    ///
+    /// Only callers that cannot restart a request need it; see [`ConnectionContext::needs_restart`].
+    fn admission_delay(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
     /// Runs `job`, which dispatches an expensive request of `client`, on a thread that serves no
     /// connections. Dropping the job closes the connection.
     fn run_expensive(&self, _client: SocketAddr, job: Box<dyn FnOnce() + Send>) {

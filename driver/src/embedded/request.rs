@@ -79,6 +79,9 @@ impl Embedded {
             return Err(panic_error(panic.clone()));
         }
         let handler = self.handler.as_ref();
+        if let Some(delay) = handler.admission_delay() {
+            self.wait(timeout, delay).await?;
+        }
         let started_at = self.clock.monotonic();
         let (dispatched, observation) = self.dispatch(handler, call);
         let (frame, keyspace) = match dispatched {

@@ -1,109 +1,208 @@
-//! Clock skew detection.
+//! Compares the system clock with those of the peers, and acts on a suspect one.
 //!
-//! The highest timestamp wins conflicting writes, so a node with a slow clock loses acknowledged
-//! writes. Skew is measured with pings, reported and logged.
+//! The highest timestamp wins conflicting writes, so a slow clock loses acknowledged writes and a
+//! fast one shadows later ones. docs/clocks.md gives the rules.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
+use helenus_common::health::Condition;
 use helenus_gossip::HostId;
+use helenus_internode::{Internode, Ping, Target};
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Supervisor;
 use parking_lot::Mutex;
 
 use super::Membership;
-use helenus_internode::{Internode, Ping, Target};
+use crate::clock::{VOTERS_MIN, origin};
+use crate::store::LocalStore;
 
-const PROBE_INTERVAL: Duration = Duration::from_secs(60);
-const INITIAL_DELAY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Applies while a majority confirms the clock. Otherwise every check probes the peers.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// Kept short, since a long round trip makes the measurement imprecise.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// Half a second is far more than the skew between NTP-synchronized clocks.
-const WARN_THRESHOLD_MICROS: i64 = 500_000;
+const WARN_THRESHOLD_MICROS: u64 = 500_000;
+/// The timestamp ceiling is kept this recent, so that the next start can check its clock against it.
+const CEILING_AGE_MAX_MICROS: i64 = 3600 * 1_000_000;
 
-/// Offsets of peer clocks from the local clock in microseconds, by host id.
+/// The offsets of the peers' system clocks from the local one.
 #[derive(Debug, Default)]
-pub struct ClockSkews(Mutex<BTreeMap<HostId, i64>>);
+pub struct ClockSkews(Mutex<BTreeMap<HostId, Skew>>);
 
 impl ClockSkews {
-    /// Returns the latest measurement for each peer that responded.
+    /// Returns the latest offset in microseconds of each peer that responded; positive if the peer
+    /// is ahead.
     pub fn all(&self) -> BTreeMap<HostId, i64> {
-        self.0.lock().clone()
+        self.0.lock().iter().map(|(host_id, skew)| (*host_id, skew.offset_micros)).collect()
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Skew {
+    offset_micros: i64,
+    /// Whether the offset merits a warning, however asymmetric the network delay.
+    is_large: bool,
+}
+
+/// One measurement of a peer's clock.
+#[derive(Clone, Copy, Debug)]
+struct ClockSample {
+    /// See [`crate::clock`].
+    origin: i64,
+    error_max: Duration,
+}
+
+impl ClockSample {
+    fn new(sent_at: Duration, peer_micros: i64, round_trip: Duration) -> ClockSample {
+        let error_max = round_trip / 2;
+        ClockSample { origin: origin(peer_micros, sent_at + error_max), error_max }
     }
 
-    /// Periodically measures the clock skew of every live member.
-    pub(crate) async fn monitor(
-        self: Arc<Self>,
-        membership: Arc<Membership>,
-        clock: Arc<dyn Clock>,
-        tasks: Supervisor,
-    ) {
-        let Some(internode) = membership.internode() else {
-            debug_assert!(false, "only a node with messaging runs this task");
-            return;
-        };
-        let local_id = membership.metadata.host_id();
-        let mut was_skewed = BTreeMap::new();
-        let mut delay = INITIAL_DELAY;
-        while tasks.sleep(delay).await.is_ok() {
-            delay = PROBE_INTERVAL;
-            let state = membership.metadata.state();
-            let mut skews = BTreeMap::new();
-            for member in state.members.active().filter(|member| member.host_id != local_id) {
-                if tasks.is_stopping() {
-                    return;
-                }
-                let host_id = member.host_id;
-                let target = Target { address: member.internode_address, host_id: Some(host_id) };
-                if !membership.liveness.is_up(&host_id) {
-                    continue;
-                }
-                let Some(sample) = probe(internode, clock.as_ref(), &target).await else {
-                    continue;
-                };
-                skews.insert(host_id, sample.offset);
-                let is_skewed = sample.min_skew >= WARN_THRESHOLD_MICROS;
-                if is_skewed != was_skewed.insert(host_id, is_skewed).unwrap_or(false) {
-                    log_skew_change(host_id, &target, sample, is_skewed);
+    fn skew(self, local_origin: i64) -> Skew {
+        let offset_micros = self.origin.saturating_sub(local_origin);
+        let threshold = WARN_THRESHOLD_MICROS + self.error_max.as_micros() as u64;
+        Skew { offset_micros, is_large: offset_micros.unsigned_abs() >= threshold }
+    }
+}
+
+async fn probe(internode: &Internode, clock: &dyn Clock, target: Target) -> Option<ClockSample> {
+    let sent_at = clock.monotonic();
+    let pong = internode.call(&target, Ping, internode.deadline(PING_TIMEOUT), None).await.ok()?;
+    let round_trip = clock.monotonic().saturating_sub(sent_at);
+    // A process that was paused may see the response after its deadline.
+    (round_trip <= PING_TIMEOUT).then(|| ClockSample::new(sent_at, pong.wall_micros, round_trip))
+}
+
+/// Pings `addresses`, and returns the clock origins of the nodes that respond.
+pub(super) async fn probe_addresses(
+    internode: &Internode,
+    clock: &dyn Clock,
+    addresses: &[SocketAddr],
+) -> BTreeMap<SocketAddr, i64> {
+    let mut probes = Vec::new();
+    for address in addresses {
+        probes.push(probe(internode, clock, Target { address: *address, host_id: None }));
+    }
+    let samples = join_all(probes).await;
+    let samples = addresses.iter().zip(samples);
+    samples.filter_map(|(address, sample)| Some((*address, sample?.origin))).collect()
+}
+
+/// Decides which time the node trusts, and owns [`Condition::SuspectClock`].
+pub(crate) struct ClockMonitor {
+    pub(crate) store: Arc<LocalStore>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) skews: Arc<ClockSkews>,
+}
+
+impl ClockMonitor {
+    /// Applies the result of the checks at startup, and spawns the periodic ones.
+    pub(crate) fn start(self, tasks: &Supervisor) {
+        self.check_locally();
+        let runtime = tasks.runtime().clone();
+        let run = async move {
+            let clock = &self.store.guarded_clock;
+            let mut next_probe = Duration::ZERO;
+            loop {
+                runtime.sleep(CHECK_INTERVAL).await;
+                self.check_locally();
+                if clock.is_suspect() || !clock.has_majority() || clock.monotonic() >= next_probe {
+                    self.compare_with_peers().await;
+                    next_probe = clock.monotonic() + PROBE_INTERVAL;
                 }
             }
-            was_skewed.retain(|host_id, _| state.members.get(host_id).is_some());
-            *self.0.lock() = skews;
+        };
+        tasks.spawn("clock monitor", tasks.cancel_on_stop(Box::pin(run)));
+    }
+
+    /// Returns whether the cluster is too small to outvote a clock. A joining node cannot tell until
+    /// its metadata includes it.
+    fn is_small_cluster(&self) -> bool {
+        let members = self.store.metadata.state().members.active().count();
+        self.membership.internode().is_none()
+            || members < VOTERS_MIN && self.membership.local_state().is_some()
+    }
+
+    fn check_locally(&self) {
+        let LocalStore { guarded_clock: clock, health, engine, .. } = &*self.store;
+        if self.is_small_cluster() {
+            clock.trust_if_settled();
+        } else {
+            clock.follow_adjustments();
+        }
+        let is_suspect = clock.is_suspect();
+        engine.suspend_purging(is_suspect);
+        if is_suspect {
+            health.raise(Condition::SuspectClock, clock.describe_suspicion());
+        } else if health.conditions().contains(Condition::SuspectClock) {
+            health.clear(Condition::SuspectClock);
+            if self.is_small_cluster() {
+                self.store.warn_if_timestamps_are_ahead();
+            }
+        }
+    }
+
+    /// Measures the clock of every live member, and trusts the time of the majority.
+    pub(crate) async fn compare_with_peers(&self) {
+        let Some(internode) = self.membership.internode() else { return };
+        let clock = &self.store.guarded_clock;
+        let state = self.store.metadata.state();
+        let mut peers = Vec::new();
+        let mut probes = Vec::new();
+        for member in state.members.active() {
+            let host_id = member.host_id;
+            if host_id != self.store.metadata.host_id() && self.membership.liveness.is_up(&host_id)
+            {
+                let target = Target { address: member.internode_address, host_id: Some(host_id) };
+                peers.push((host_id, member.internode_address));
+                probes.push(probe(internode, clock.as_ref(), target));
+            }
+        }
+        let samples = join_all(probes).await;
+        clock.count_votes(samples.iter().flatten().map(|sample| sample.origin));
+        if clock.has_majority() && !self.is_small_cluster() {
+            self.align_timestamps();
+        }
+        self.check_locally();
+
+        let local_origin = clock.system_origin();
+        let mut skews = self.skews.0.lock();
+        let previous = std::mem::take(&mut *skews);
+        for ((host_id, address), sample) in peers.into_iter().zip(samples) {
+            let Some(sample) = sample else { continue };
+            let skew = sample.skew(local_origin);
+            if skew.is_large != previous.get(&host_id).is_some_and(|skew| skew.is_large) {
+                log_skew_change(host_id, address, skew);
+            }
+            skews.insert(host_id, skew);
+        }
+    }
+
+    /// Moves the timestamp generator, and so its ceiling, to a time that a majority has confirmed.
+    fn align_timestamps(&self) {
+        let LocalStore { guarded_clock: clock, timestamps, .. } = &*self.store;
+        let last = timestamps.last();
+        if clock.is_far_ahead(last) {
+            tracing::warn!(
+                last_timestamp = last,
+                "this node has issued timestamps in the future, and now returns to the cluster's \
+                 time; rows that have them cannot be overwritten: see docs/clocks.md"
+            );
+            timestamps.reset();
+        } else if clock.wall_micros().saturating_sub(last) > CEILING_AGE_MAX_MICROS {
+            timestamps.next();
         }
     }
 }
 
-/// One measurement of a peer's clock, in microseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct SkewSample {
-    /// Estimated offset; positive if the peer is ahead.
-    offset: i64,
-    /// Lower bound on the absolute offset, however asymmetric the network delay.
-    min_skew: i64,
-}
-
-/// Estimates skew from the local send time, the peer's clock reading and the round-trip time, all
-/// in microseconds.
-fn estimate_skew(sent_at: i64, peer_time: i64, round_trip: i64) -> SkewSample {
-    let offset = peer_time.saturating_sub(sent_at.saturating_add(round_trip / 2));
-    let min_skew = offset.saturating_abs().saturating_sub(round_trip / 2).max(0);
-    SkewSample { offset, min_skew }
-}
-
-async fn probe(internode: &Internode, clock: &dyn Clock, target: &Target) -> Option<SkewSample> {
-    let deadline = internode.deadline(PING_TIMEOUT);
-    let sent_at = clock.wall_micros();
-    let started_at = clock.monotonic();
-    let pong = internode.call(target, Ping, deadline, None).await.ok()?;
-    let round_trip = clock.monotonic().saturating_sub(started_at);
-    Some(estimate_skew(sent_at, pong.wall_micros, i64::try_from(round_trip.as_micros()).ok()?))
-}
-
-fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skewed: bool) {
-    let peer = target.address;
-    let ahead_ms = sample.offset / 1000;
-    if is_skewed {
+fn log_skew_change(host_id: HostId, peer: SocketAddr, skew: Skew) {
+    let ahead_ms = skew.offset_micros / 1000;
+    if skew.is_large {
         tracing::warn!(
             %peer,
             %host_id,
@@ -120,15 +219,19 @@ fn log_skew_change(host_id: HostId, target: &Target, sample: SkewSample, is_skew
 mod tests {
     use super::*;
 
+    fn skew(sent_at: u64, peer_micros: i64, round_trip: u64) -> Skew {
+        let sent_at = Duration::from_micros(sent_at);
+        ClockSample::new(sent_at, peer_micros, Duration::from_micros(round_trip)).skew(0)
+    }
+
     #[test]
     fn network_delay_is_not_counted_as_skew() {
-        let in_sync = estimate_skew(1_000_000, 1_000_200, 400);
-        assert_eq!(in_sync, SkewSample { offset: 0, min_skew: 0 });
-        let fast = estimate_skew(1_000_000, 3_000_200, 400);
-        assert_eq!(fast, SkewSample { offset: 2_000_000, min_skew: 1_999_800 });
-        let slow = estimate_skew(5_000_000, 4_000_000, 1_000_000);
-        assert_eq!(slow, SkewSample { offset: -1_500_000, min_skew: 1_000_000 });
-        assert_eq!(estimate_skew(0, 400_000, 1_000_000).min_skew, 0);
-        assert_eq!(estimate_skew(i64::MAX, i64::MIN, 2).min_skew, i64::MAX - 1);
+        assert_eq!(skew(1_000_000, 1_000_200, 400), Skew { offset_micros: 0, is_large: false });
+        let fast = skew(1_000_000, 3_000_200, 400);
+        assert_eq!(fast, Skew { offset_micros: 2_000_000, is_large: true });
+        let slow = skew(5_000_000, 4_000_000, 1_000_000);
+        assert_eq!(slow, Skew { offset_micros: -1_500_000, is_large: true });
+        assert!(!skew(0, 1_400_000, 1_000_000).is_large);
+        assert!(skew(1, i64::MIN, 2).is_large);
     }
 }

@@ -92,6 +92,9 @@ impl Messaging {
             internode: internode.clone(),
             config: helenus_gossip::Config {
                 previous_cluster_id: cluster_id,
+                // A node that started with a wrong clock must still gossip. Its later generations
+                // continue from the stored one, so a high one blocks nothing.
+                generation_ahead_max: u64::MAX,
                 ..helenus_gossip::Config::new(&config.cluster_name)
             },
             host_id,

@@ -25,6 +25,7 @@ mod topology_events;
 mod watch;
 
 pub use addresses::Addresses;
+pub(crate) use clock_skew::ClockMonitor;
 pub use clock_skew::ClockSkews;
 pub use membership::{Membership, MembershipCommandError, ShutdownReason};
 pub(super) use messaging::Messaging;

@@ -13,9 +13,11 @@ use helenus_platform::net::Network;
 use helenus_telemetry::Registry;
 
 use super::addresses::Seeds;
+use super::clock_skew::probe_addresses;
 use super::discovery::Discovery;
 use super::membership::peer_addresses;
 use super::{Addresses, Messaging, authentication, discovery, fencing};
+use crate::clock::{GuardedClock, ReportedClock, VOTERS_MIN};
 use crate::config::Config;
 use crate::open::{
     LockedDirectory, init_cluster, lock_directory, prepare_empty_directory, read_metadata,
@@ -38,6 +40,7 @@ type ClusterConnection = (Messaging, Vec<SocketAddr>);
 /// is not open yet. Returns no connection for a standalone node.
 pub(crate) async fn open_member(
     platform: &Platform,
+    clock: &Arc<GuardedClock>,
     network: &Arc<dyn Network>,
     config: &Config,
     registry: &Registry,
@@ -54,9 +57,11 @@ pub(crate) async fn open_member(
     let needs_peers = former_peer.is_some()
         || authentication::is_isolated(config)
             && has_other_seeds(platform, network.as_ref(), config, &addresses).await;
+    let messaging_platform =
+        Platform { clock: Arc::new(ReportedClock(clock.clone())), ..platform.clone() };
     let listen = |host_id, cluster_id| {
         Messaging::listen(
-            platform,
+            &messaging_platform,
             network.clone(),
             config,
             &addresses,
@@ -95,9 +100,10 @@ pub(crate) async fn open_member(
                 fencing::finish_rejoin(disk, dir)?;
             }
             let seeds = discovery.resolve_seeds().await.addresses;
+            let contacts = gossip_contacts(seeds, &directory.metadata, &addresses);
+            compare_clock_with_seeds(clock, &messaging, &contacts).await;
             let lock = LockedDirectory { started_at: platform.clock.monotonic(), ..lock };
-            let store = LocalStore::open(platform, config, lock, directory)?;
-            let contacts = gossip_contacts(seeds, &store.metadata, &addresses);
+            let store = LocalStore::open(platform, clock, config, lock, directory)?;
             return Ok((store, addresses, Some((messaging, contacts))));
         }
     };
@@ -108,7 +114,8 @@ pub(crate) async fn open_member(
     let listen = listen(host_id, Some(cluster_id));
     // Opening the engine can take minutes. Peers must see meanwhile that this node is alive, and a
     // fenced node must not touch its files.
-    let connection = connect(platform, config, &addresses, &directory.metadata, listen).await?;
+    let connection =
+        connect(platform, clock, config, &addresses, &directory.metadata, listen).await?;
     if let Some(error) = provisional_fence {
         let Some((messaging, _)) = &connection else { return Err(error) };
         if !is_accepted_by_member(messaging, &directory.metadata).await {
@@ -116,12 +123,30 @@ pub(crate) async fn open_member(
         }
         fencing::clear_fence(disk, dir)?;
     }
-    let store = LocalStore::open(platform, config, lock, directory)?;
+    let store = LocalStore::open(platform, clock, config, lock, directory)?;
     if let Some((messaging, contacts)) = &connection {
         let result = check_with_peers(platform, config, &addresses, &store, messaging, contacts);
         result.await.inspect_err(|_| store.close_after_failed_start())?;
+        if !clock.has_majority() && store.metadata.state().members.active().count() >= VOTERS_MIN {
+            clock.check_downtime(store.timestamps.last());
+        }
     }
     Ok((store, addresses, connection))
+}
+
+/// Checks the clock of a new node, which does not know the other members yet.
+async fn compare_clock_with_seeds(
+    clock: &GuardedClock,
+    messaging: &Messaging,
+    seeds: &[SocketAddr],
+) {
+    let origins = probe_addresses(&messaging.internode, clock, seeds).await;
+    clock.count_votes(origins.values().copied());
+    if !clock.has_majority()
+        && let Some(earliest) = origins.into_values().min()
+    {
+        clock.trust_if_earlier(earliest);
+    }
 }
 
 /// Returns whether any seed is not known to be this node.
@@ -149,9 +174,11 @@ fn gossip_contacts(
     seeds
 }
 
-/// Starts listening as an existing member, and contacts the peers to learn whether it is fenced.
+/// Starts listening as an existing member, and contacts the peers to learn whether it is fenced
+/// and whether its clock is right.
 async fn connect(
     platform: &Platform,
+    clock: &GuardedClock,
     config: &Config,
     addresses: &Addresses,
     metadata: &Metadata,
@@ -175,11 +202,10 @@ async fn connect(
         Seeds::resolve(config, addresses, messaging.network.as_ref(), &platform.runtime).await;
     let contacts = gossip_contacts(seeds.addresses, metadata, addresses);
     fencing::fence_peers(&messaging.internode, &metadata.state(), &messaging.gossip.view());
-    let ping = |address: &SocketAddr| {
-        messaging.internode.ping(&Target { address: *address, host_id: None }, PING_TIMEOUT)
-    };
-    let pings: Vec<_> = contacts.iter().map(ping).collect();
-    join_all(pings).await;
+    let origins = probe_addresses(&messaging.internode, clock, &contacts).await;
+    // A seed may be another address of a member, which must not vote twice.
+    let peers = peer_addresses(metadata);
+    clock.count_votes(peers.iter().filter_map(|peer| origins.get(peer).copied()));
     check_fence(platform, config, &messaging)?;
     // A node with the wrong secret must not become ready, or a rolling restart would continue.
     messaging.check_authenticated(contacts.len() / 2 + 1)?;

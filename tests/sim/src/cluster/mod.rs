@@ -303,6 +303,10 @@ impl Options {
         config.cluster.stream.throughput = self.stream_bytes_per_second;
         config.cluster.send_queue.bytes = SEND_QUEUE_BYTES;
         config.repair.enabled = self.repair_scheduler;
+        if self.workload == Workload::Transactions && !self.seed.is_multiple_of(5) {
+            // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
+            config.clock.max_offset = Duration::ZERO;
+        }
         if self.workload == Workload::Deletions {
             config.cluster.hints.window = GC_GRACE - Duration::from_secs(2);
             config.cluster.replace_delay = Duration::from_secs(2);

@@ -3,6 +3,7 @@
 mod aggregates;
 mod backup;
 mod cdc;
+mod clocks;
 mod corruption;
 mod counter_recovery;
 mod ddl;

@@ -91,6 +91,8 @@ impl Script {
             config.timeouts.write = REQUEST_TIMEOUT;
             config.timeouts.read = REQUEST_TIMEOUT;
             config.repair.enabled = false;
+            // Scripts choose ballots by stepping clocks, and Paxos must be safe with any.
+            config.clock.max_offset = Duration::ZERO;
             config.cluster.replace_delay = Duration::from_secs(2);
             configure(node, config);
         });

@@ -1,0 +1,21 @@
+//! The `[clock]` section.
+
+use std::time::Duration;
+
+use helenus_common::config::format::{Switch, Time};
+use helenus_common::config::key;
+use helenus_common::config::units::{HOUR, SECOND};
+use helenus_common::config_section;
+
+config_section! {
+    /// The checks of the system clock.
+    pub struct ClockConfig {
+        /// Largest jump of the system clock, or offset from most other nodes, that the node
+        /// tolerates. Beyond it, the node executes no statements. Values below 1s count as 1s, and
+        /// 0 disables the checks.
+        max_offset: Duration = 5 * SECOND => key("clock.max_offset", Time(Duration::ZERO, HOUR)),
+        /// Issue timestamps from the current time, even if the node has issued later ones. Set it
+        /// for one start, after correcting a clock that was ahead.
+        reset_timestamps: bool = false => key("clock.reset_timestamps", Switch),
+    }
+}

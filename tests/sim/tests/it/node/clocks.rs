@@ -1,0 +1,301 @@
+//! Wrong clocks: jumps, offsets, and the remedies of docs/clocks.md.
+
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, ErrorKind};
+use helenus_common::fault_injection::InjectedFault;
+use helenus_common::health::Condition;
+use helenus_platform::clock::Clock;
+use helenus_platform::random::Random;
+use helenus_sim::SimCluster;
+
+use super::{compact, flush};
+
+const SECOND: Duration = Duration::from_secs(1);
+const SECOND_MICROS: i64 = 1_000_000;
+const HOUR_MICROS: i64 = 3600 * SECOND_MICROS;
+const YEAR_MICROS: i64 = 365 * 24 * HOUR_MICROS;
+
+fn start(nodes: usize) -> SimCluster {
+    let cluster = SimCluster::new(crate::seeds(1).start, nodes);
+    let cluster = cluster.configure(|_, config| config.repair.enabled = false).start_all();
+    cluster.await_all_up();
+    create_schema(&cluster);
+    cluster
+}
+
+fn create_schema(cluster: &SimCluster) {
+    cluster.create_keyspace("k", cluster.machines.len());
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int)");
+}
+
+fn step(cluster: &SimCluster, node: usize, micros: i64) {
+    cluster.machines[node].group.step_wall_clock(micros);
+}
+
+fn step_all(cluster: &SimCluster, micros: i64) {
+    for node in cluster.nodes() {
+        step(cluster, node, micros);
+    }
+}
+
+fn is_suspect(cluster: &SimCluster, node: usize) -> bool {
+    cluster.node(node).managed().store.health.conditions().contains(Condition::SuspectClock)
+}
+
+#[track_caller]
+fn await_trusted(cluster: &SimCluster) {
+    cluster.run_for(SECOND);
+    cluster.run_until("no clock is suspect", || !cluster.nodes().any(|n| is_suspect(cluster, n)));
+}
+
+#[track_caller]
+fn run(cluster: &SimCluster, node: usize, cql: &str) {
+    cluster.execute(node, cql, Consistency::All).unwrap();
+}
+
+#[track_caller]
+fn assert_rejects(cluster: &SimCluster, node: usize, offset_micros: i64) {
+    let direction = if offset_micros > 0 { "s ahead of" } else { "s behind" };
+    for cql in ["INSERT INTO k.t (a) VALUES (0)", "SELECT a FROM k.t"] {
+        let error = cluster.execute(node, cql, Consistency::One).unwrap_err();
+        assert_eq!(error.kind, ErrorKind::Bootstrapping);
+        assert!(error.message.contains(direction), "{}", error.message);
+    }
+}
+
+/// Returns by how much the plain and conditional writes of all nodes miss the true time plus
+/// `offset_micros` at most.
+#[track_caller]
+fn timestamp_error(cluster: &SimCluster, offset_micros: i64) -> i64 {
+    let mut error_max = 0;
+    for node in cluster.nodes() {
+        for condition in ["", "IF NOT EXISTS"] {
+            let key = cluster.random.below(1 << 30);
+            run(cluster, node, &format!("INSERT INTO k.t (a, v) VALUES ({key}, 1) {condition}"));
+            let select = format!("SELECT WRITETIME(v) FROM k.t WHERE a = {key}");
+            let rows = cluster.execute(node, &select, Consistency::All).unwrap();
+            let bytes = rows.iter().next().unwrap()[0].unwrap().try_into().unwrap();
+            let error = i64::from_be_bytes(bytes) - cluster.clock.wall_micros() - offset_micros;
+            error_max = error_max.max(error.abs());
+        }
+    }
+    error_max
+}
+
+/// Sets one clock a year ahead for two seconds, then restarts that node and adds another. Returns
+/// the lasting effects.
+fn damage_of_excursion() -> Vec<&'static str> {
+    let mut cluster = start(3);
+    step(&cluster, 1, YEAR_MICROS);
+    for cql in ["INSERT INTO k.t (a) VALUES (1)", "INSERT INTO k.t (a) VALUES (2) IF NOT EXISTS"] {
+        if cluster.execute(1, cql, Consistency::Quorum).is_err() {
+            run(&cluster, 0, cql);
+        }
+    }
+    cluster.run_for(2 * SECOND);
+    step(&cluster, 1, -YEAR_MICROS);
+    cluster.restart(1);
+    let new_node = cluster.add_machine(0);
+    cluster.start(new_node);
+    cluster.await_all_up();
+    cluster.run_until("the join ends", || cluster.node(0).metadata().state().transition.is_none());
+
+    let mut damage = Vec::new();
+    run(&cluster, 0, "DELETE FROM k.t WHERE a IN (1, 2)");
+    if cluster.count_rows(0, "SELECT a FROM k.t", Consistency::All) > 0 {
+        damage.push("rows cannot be deleted");
+    }
+    if timestamp_error(&cluster, 0) > SECOND_MICROS {
+        damage.push("new timestamps are wrong");
+    }
+    damage
+}
+
+#[test]
+fn excursion_leaves_no_damage() {
+    assert_eq!(damage_of_excursion(), [""; 0]);
+}
+
+#[test]
+fn skipped_clock_check_is_detected() {
+    assert_eq!(InjectedFault::SkipClockCheck.scope(damage_of_excursion).len(), 2);
+}
+
+#[test]
+fn suspect_node_remains_a_replica() {
+    let cluster = start(3);
+    cluster.create_keyspace("sole", 1);
+    cluster.ddl("CREATE TABLE sole.c (a int PRIMARY KEY, n counter)");
+    run(&cluster, 0, "INSERT INTO k.t (a) VALUES (100) USING TTL 600");
+    // One of them is the metadata leader.
+    for (node, offset) in [YEAR_MICROS, -YEAR_MICROS, 6 * SECOND_MICROS].into_iter().enumerate() {
+        let other = (node + 1) % 3;
+        step(&cluster, node, offset);
+        assert_rejects(&cluster, node, offset);
+        cluster.run_for(12 * SECOND);
+        assert_rejects(&cluster, node, offset);
+        assert!(cluster.nodes().all(|n| is_suspect(&cluster, n) == (n == node)));
+        run(&cluster, other, &format!("CREATE TABLE k.t{node} (a int PRIMARY KEY)"));
+        for key in 0..8 {
+            run(&cluster, other, &format!("UPDATE sole.c SET n = n + 1 WHERE a = {key}"));
+            run(&cluster, other, &format!("UPDATE k.t SET v = {node} WHERE a = {key} IF v != 9"));
+        }
+        flush(&cluster, node);
+        compact(&cluster, node);
+        step(&cluster, node, -offset);
+        let select = "SELECT a FROM k.t WHERE a = 100";
+        assert_eq!(cluster.count_rows(node, select, Consistency::All), 1);
+        await_trusted(&cluster);
+    }
+    assert!(timestamp_error(&cluster, 0) < SECOND_MICROS);
+}
+
+#[test]
+fn suspect_node_purges_nothing() {
+    let cluster = start(3);
+    cluster.create_keyspace("sole", 1);
+    cluster.ddl("CREATE TABLE sole.t (a int PRIMARY KEY) WITH gc_grace_seconds = 2");
+    for key in 0..30 {
+        run(&cluster, 0, &format!("DELETE FROM sole.t WHERE a = {key}"));
+    }
+    let tombstones_after_compaction = || {
+        flush(&cluster, 1);
+        compact(&cluster, 1);
+        let table = cluster.node(1).metadata().schema().table("sole", "t").unwrap().id;
+        cluster.node(1).engine().table_stats(table).unwrap().tombstones
+    };
+    step(&cluster, 1, 60 * SECOND_MICROS);
+    cluster.run_for(5 * SECOND);
+    assert!(tombstones_after_compaction() > 0);
+    step(&cluster, 1, -60 * SECOND_MICROS);
+    await_trusted(&cluster);
+    assert_eq!(tombstones_after_compaction(), 0);
+}
+
+#[test]
+fn drifting_clock_is_outvoted() {
+    let cluster = start(3);
+    cluster.machines[2].group.set_drift(-400_000);
+    cluster.run_until("the clock is suspect", || is_suspect(&cluster, 2));
+    assert_rejects(&cluster, 2, -1);
+    cluster.machines[2].group.reset_clock();
+    await_trusted(&cluster);
+    assert!(timestamp_error(&cluster, 0) < SECOND_MICROS);
+}
+
+#[test]
+fn node_that_starts_with_a_wrong_clock_is_suspect() {
+    let mut cluster = start(3);
+    let mut cases = vec![(1, 2 * YEAR_MICROS), (2, -HOUR_MICROS)];
+    for offset in [2 * YEAR_MICROS, -2 * YEAR_MICROS] {
+        let node = cluster.add_machine(0);
+        cases.push((node, offset));
+    }
+    for (node, offset) in cases {
+        cluster.crash(node);
+        step(&cluster, node, offset);
+        cluster.start_with_seeds(node, &[0]);
+        cluster.await_serving([node]);
+        assert_rejects(&cluster, node, offset);
+        let now = cluster.clock.wall_micros();
+        assert!((cluster.node(node).platform().clock.wall_micros() - now).abs() < SECOND_MICROS);
+        let generation = cluster.node(node).identity().gossip_generation as i64;
+        assert!(generation <= now / SECOND_MICROS + 1);
+        step(&cluster, node, -offset);
+    }
+    cluster.await_all_up();
+    assert!(timestamp_error(&cluster, 0) < SECOND_MICROS);
+}
+
+#[test]
+fn long_downtime_needs_the_confirmation_of_a_peer() {
+    let cluster = start(3);
+    for node in cluster.nodes() {
+        cluster.run_until("the time is recorded", || {
+            cluster.node(node).identity().timestamp_ceiling > 0
+        });
+    }
+    for node in cluster.nodes() {
+        cluster.crash(node);
+    }
+    step_all(&cluster, YEAR_MICROS);
+    cluster.restart(0);
+    assert_rejects(&cluster, 0, YEAR_MICROS);
+    cluster.restart(1);
+    cluster.run_until("both are trusted", || !is_suspect(&cluster, 0) && !is_suspect(&cluster, 1));
+}
+
+#[test]
+fn step_of_all_clocks_is_accepted_unless_it_is_brief() {
+    for nodes in [1, 2, 3] {
+        let cluster = start(nodes);
+        step_all(&cluster, YEAR_MICROS);
+        let mut client = cluster.connect(0);
+        let insert = cluster.spawn(async move {
+            client.execute("INSERT INTO k.t (a) VALUES (1)", Default::default()).await.unwrap()
+        });
+        cluster.run_for(2 * SECOND);
+        step_all(&cluster, -YEAR_MICROS);
+        cluster.run_until("the insert completes", || insert.get().is_some());
+        assert_eq!(insert.get().unwrap().is_ok(), nodes < 3);
+        assert!(timestamp_error(&cluster, 0) < SECOND_MICROS);
+
+        // A suspended machine resumes. In a small cluster, no statement fails.
+        step_all(&cluster, 8 * HOUR_MICROS);
+        if nodes == 3 {
+            await_trusted(&cluster);
+        }
+        assert!(timestamp_error(&cluster, 8 * HOUR_MICROS) < SECOND_MICROS);
+    }
+}
+
+#[test]
+fn offset_between_two_nodes_only_warns() {
+    let cluster = start(2);
+    step(&cluster, 1, HOUR_MICROS);
+    cluster.await_log(0, "clock skew detected");
+    await_trusted(&cluster);
+    for node in cluster.nodes() {
+        run(&cluster, node, "INSERT INTO k.t (a) VALUES (1)");
+    }
+}
+
+/// Follows "Recover from timestamps in the future", after all clocks were wrong for some time.
+#[test]
+fn guide_recovers_from_timestamps_in_the_future() {
+    for nodes in [1, 3] {
+        let mut cluster = start(nodes);
+        step_all(&cluster, YEAR_MICROS);
+        await_trusted(&cluster);
+        run(&cluster, 0, "INSERT INTO k.t (a, v) VALUES (1, 1)");
+        run(&cluster, 0, "INSERT INTO k.t (a, v) VALUES (2, 2) IF NOT EXISTS");
+        cluster.run_until("the Paxos bound is in the future", || {
+            let state = cluster.node(0).metadata().state();
+            state.paxos_repaired(state.schema.keyspace("k").unwrap().id) > 0
+        });
+
+        step_all(&cluster, -YEAR_MICROS);
+        await_trusted(&cluster);
+        cluster.await_log(0, "timestamps in the future");
+        if nodes < 3 {
+            cluster.machines[0].config.clock.reset_timestamps = true;
+            cluster.restart(0);
+        }
+        cluster.run_for(SECOND);
+        let ceiling = cluster.node(0).identity().timestamp_ceiling;
+        assert!(ceiling < cluster.clock.wall_micros() + 2 * SECOND_MICROS);
+
+        let rows = cluster.execute(0, "SELECT JSON * FROM k.t", Consistency::All).unwrap();
+        assert!(timestamp_error(&cluster, 0) > YEAR_MICROS / 2);
+        cluster.ddl("DROP KEYSPACE k");
+        create_schema(&cluster);
+        for row in rows.iter() {
+            let json = String::from_utf8_lossy(row[0].unwrap());
+            run(&cluster, 0, &format!("INSERT INTO k.t JSON '{json}'"));
+        }
+        run(&cluster, 0, "DELETE FROM k.t WHERE a = 2");
+        assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", Consistency::All), 1);
+        assert!(timestamp_error(&cluster, 0) < SECOND_MICROS);
+    }
+}
