@@ -15,6 +15,7 @@ use threshold::{Microseconds, OFF, ThresholdKeys, maximum, minimum};
 /// The maximum is Cassandra's.
 const COUNT: Number = Number(1, i32::MAX as u64);
 const SIZE: Size = Size(1, TIB);
+const HOUR_MICROS: u64 = 3600 * 1_000_000;
 
 config_section! {
     /// Guardrail settings. Sizes are in bytes, and timestamp offsets in microseconds.
@@ -86,8 +87,8 @@ config_section! {
             "guardrails.sai_vector_term_size_fail_threshold",
             SIZE,
         ),
-        /// Offset of USING TIMESTAMP into the future.
-        maximum_timestamp: Threshold = Threshold::OFF => maximum(
+        /// Offset of a client's timestamp into the future.
+        maximum_timestamp: Threshold = Threshold::new(HOUR_MICROS, OFF) => maximum(
             "guardrails.maximum_timestamp_warn_threshold",
             "guardrails.maximum_timestamp_fail_threshold",
             Microseconds,
@@ -235,12 +236,11 @@ impl GuardrailConfig {
             || !self.read_consistency_levels_disallowed.is_empty()
     }
 
-    /// Returns whether a modification must be checked before execution.
+    /// Returns whether a modification must be checked for more than a timestamp in the future.
     #[must_use]
     pub fn checks_writes(&self) -> bool {
         !self.user_timestamps_enabled
             || !self.read_before_write_list_operations_enabled
-            || self.maximum_timestamp.is_enabled()
             || self.minimum_timestamp.is_enabled()
             || !self.write_consistency_levels_warned.is_empty()
             || !self.write_consistency_levels_disallowed.is_empty()

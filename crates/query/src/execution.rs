@@ -10,7 +10,7 @@ use crate::authorize::{authorize_batch, authorize_statement};
 use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
 use crate::describe;
-use crate::guardrails::statement::{check_modifications, check_select};
+use crate::guardrails::statement::{check_maximum_timestamp, check_modifications, check_select};
 use crate::masks::ColumnMasks;
 use crate::modify::{self, ModifyPlan, WriteRequest, WriteStatement};
 use crate::prepared::{Plan, Prepared};
@@ -145,7 +145,11 @@ fn start_write(
         let now = context.timestamp_micros;
         check_modifications(services, statements, timestamp, options, now, request.meter, writer)?;
     }
-    let timestamp = timestamp.or(options.timestamp).unwrap_or_else(|| services.timestamps.next());
+    let timestamp = timestamp.or(options.timestamp);
+    if let Some(warning) = check_maximum_timestamp(request, statements, timestamp)? {
+        writer.warn(warning);
+    }
+    let timestamp = timestamp.unwrap_or_else(|| services.timestamps.next());
     let batch = batch.map(|batch| batch.kind);
     WriteRequest { request, statements, batch, timestamp, masks }.start(budget, writer)
 }

@@ -4,6 +4,7 @@ use cql_lite::wire::{Consistency, QueryOptions, ResponseWriter};
 
 use crate::config::GuardrailConfig;
 use crate::modify::{ModifyPlan, WriteStatement, timestamp_value};
+use crate::request::Request;
 use crate::select::SelectPlan;
 use crate::services::Services;
 use crate::term::Environment;
@@ -167,7 +168,7 @@ pub(crate) fn check_modifications(
         let Some(timestamp) = timestamp else { continue };
         let feature = "User provided timestamps (USING TIMESTAMP)";
         USER_TIMESTAMPS.ensure_enabled(limits.user_timestamps_enabled, feature)?;
-        if let Some(w) = check_timestamp(limits, &plan.table, timestamp, now)? {
+        if let Some(w) = check_minimum_timestamp(limits, &plan.table, timestamp, now)? {
             writer.warn(w);
         }
     }
@@ -184,33 +185,57 @@ fn check_list_operations(limits: &GuardrailConfig, plan: &ModifyPlan) -> Result<
     })
 }
 
-/// Checks a client timestamp in microseconds. Returns at most one warning.
-fn check_timestamp(
+/// Checks the highest timestamp that the client has chosen for `statements`. `default_timestamp` is
+/// that of the batch or the request, in microseconds.
+#[inline]
+pub(crate) fn check_maximum_timestamp(
+    request: &Request<'_>,
+    statements: &[WriteStatement<'_>],
+    default_timestamp: Option<i64>,
+) -> Result<Option<String>> {
+    let now = request.context.timestamp_micros;
+    let mut highest = now;
+    let mut name = "";
+    for WriteStatement { plan, bindings } in statements {
+        let mut timestamp = default_timestamp;
+        // Execution reports an invalid term, in the same order as Cassandra.
+        if let Some(term) = &plan.timestamp
+            && let Ok(Some(value)) = timestamp_value(term, &request.environment(bindings))
+        {
+            timestamp = Some(value);
+        }
+        if let Some(timestamp) = timestamp
+            && timestamp > highest
+        {
+            highest = timestamp;
+            name = &plan.table.name;
+        }
+    }
+    let threshold = request.services.guardrails.limits.maximum_timestamp;
+    MAXIMUM_TIMESTAMP.check_max(threshold, highest.abs_diff(now), |violation| {
+        let latest = now.saturating_add_unsigned(violation.threshold());
+        format!(
+            "The modification to table {name} has a timestamp {highest} after the maximum \
+             allowable {} threshold {latest}",
+            violation.severity()
+        )
+    })
+}
+
+fn check_minimum_timestamp(
     limits: &GuardrailConfig,
     table: &Table,
     timestamp: i64,
     now: i64,
 ) -> Result<Option<String>> {
-    let micros_in_future = u64::try_from(timestamp.saturating_sub(now)).unwrap_or(0);
     let micros_in_past = u64::try_from(now.saturating_sub(timestamp)).unwrap_or(0);
     let name = &table.name;
-    let future_warning =
-        MAXIMUM_TIMESTAMP.check_max(limits.maximum_timestamp, micros_in_future, |violation| {
-            let latest = now.saturating_add_unsigned(violation.threshold());
-            format!(
-                "The modification to table {name} has a timestamp {timestamp} after the maximum \
-             allowable {} threshold {latest}",
-                violation.severity()
-            )
-        })?;
-    let past_warning =
-        MINIMUM_TIMESTAMP.check_max(limits.minimum_timestamp, micros_in_past, |violation| {
-            let earliest = now.saturating_sub_unsigned(violation.threshold());
-            format!(
-                "The modification to table {name} has a timestamp {timestamp} before the minimum \
+    MINIMUM_TIMESTAMP.check_max(limits.minimum_timestamp, micros_in_past, |violation| {
+        let earliest = now.saturating_sub_unsigned(violation.threshold());
+        format!(
+            "The modification to table {name} has a timestamp {timestamp} before the minimum \
              allowable {} threshold {earliest}",
-                violation.severity()
-            )
-        })?;
-    Ok(future_warning.or(past_warning))
+            violation.severity()
+        )
+    })
 }

@@ -341,6 +341,17 @@ fn modification_guardrails_are_enforced() {
 }
 
 #[test]
+fn timestamp_far_in_the_future_warns_by_default() {
+    let node = node(&[]);
+    node.run("CREATE TABLE t (k int PRIMARY KEY)").unwrap();
+    let limit = node.services.clock.wall_micros() + 3_600_000_000;
+    let write =
+        |timestamp: i64| format!("INSERT INTO t (k) VALUES (1) USING TIMESTAMP {timestamp}");
+    assert_eq!(warnings(&node, &write(limit)), [""; 0]);
+    assert_eq!(warnings(&node, &write(limit + 1)).len(), 1);
+}
+
+#[test]
 fn timestamp_bounds_are_enforced() {
     let node = node(&[
         ("maximum_timestamp_warn_threshold", "1s"),

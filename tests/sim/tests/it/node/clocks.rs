@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cql_lite::wire::{Consistency, ErrorKind};
+use cql_lite::wire::{Consistency, ErrorKind, QueryOptions};
 use helenus_common::fault_injection::InjectedFault;
 use helenus_common::health::Condition;
 use helenus_platform::clock::Clock;
@@ -259,6 +259,20 @@ fn offset_between_two_nodes_only_warns() {
     for node in cluster.nodes() {
         run(&cluster, node, "INSERT INTO k.t (a) VALUES (1)");
     }
+}
+
+#[test]
+fn guardrail_covers_the_timestamp_of_a_driver() {
+    let cluster = SimCluster::new(1, 1).configure(|_, config| {
+        config.set("guardrails.maximum_timestamp_fail_threshold", "1d").unwrap();
+    });
+    let cluster = cluster.start_all();
+    create_schema(&cluster);
+    let timestamp = Some(cluster.clock.wall_micros() + YEAR_MICROS);
+    let options = QueryOptions { timestamp, ..QueryOptions::default() };
+    let error = cluster.execute_with(0, "INSERT INTO k.t (a) VALUES (1)", options).unwrap_err();
+    assert!(error.message.contains("maximum_timestamp"), "{}", error.message);
+    cluster.execute_with(0, "INSERT INTO k.t (a) VALUES (1) USING TIMESTAMP 1", options).unwrap();
 }
 
 /// Follows "Recover from timestamps in the future", after all clocks were wrong for some time.
