@@ -10,7 +10,7 @@ use helenus_replica::storage_error;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
     ColumnId, ColumnSet, Entry, KeyspaceId, LARGE_ROW_BYTES, LogPosition, MutationRef,
-    PartitionKey, PositionRange, RowRef, TableId,
+    PartitionKey, PositionRange, RowRef, Slice, TableId, TableUpdateRef, position,
 };
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RecentWrites, Sink};
 
@@ -76,6 +76,56 @@ impl ReadSelection {
         let ((table, key), (keyspace, rows)) = self.0.first_key_value()?;
         Some((*keyspace, rows.command(*table, key.clone(), now_seconds, tombstones_max)))
     }
+
+    /// Returns the read of all that the `mutation` of a conditional update overwrites or deletes, or
+    /// `None` if this selection includes that. Collect it with [`PartitionRows::for_overwritten`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mutation is malformed.
+    pub(crate) fn overwritten(
+        &self,
+        mutation: &[u8],
+        now_seconds: i64,
+    ) -> Result<Option<ReadCommand>> {
+        // A conditional update reads and writes one partition of one table.
+        let updates = MutationRef::parse(mutation).map_err(storage_error)?.tables();
+        for (((table, key), (_, rows)), update) in self.0.iter().zip(updates) {
+            let update = update.map_err(storage_error)?;
+            if !rows.includes(&update) {
+                let mut command =
+                    ReadCommand::new(*table, Partitions::Single(key.clone()), now_seconds);
+                command.slices = written_slices(&update).map_err(storage_error)?;
+                return Ok(Some(command));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the disjoint, ascending slices that `update` writes or deletes.
+fn written_slices(update: &TableUpdateRef<'_>) -> helenus_storage::Result<Vec<PositionRange>> {
+    if !update.partition_deletion().is_none() {
+        return Ok(vec![PositionRange::full()]);
+    }
+    let mut ranges = Vec::new();
+    for row in update.rows() {
+        ranges.push(row_range(row?.0));
+    }
+    for range in update.range_tombstones() {
+        let (start, end, _) = range?;
+        ranges.push(PositionRange::new(Slice::copy(start), Slice::copy(end)));
+    }
+    ranges.sort_by(|a, b| a.start.cmp(&b.start));
+    let mut slices: Vec<PositionRange> = Vec::new();
+    for range in ranges {
+        match slices.last_mut() {
+            Some(last) if range.end <= last.end => {}
+            Some(last) if range.start <= last.end => last.end = range.end,
+            _ => slices.push(range),
+        }
+    }
+    Ok(slices)
 }
 
 /// The rows read for a [`ReadSelection`].
@@ -85,6 +135,7 @@ pub struct SelectedRows {
     bytes: usize,
     newest_position: LogPosition,
     memory: Option<MemoryPermit>,
+    has_overwritten_data: bool,
 }
 
 impl SelectedRows {
@@ -97,7 +148,20 @@ impl SelectedRows {
     ) {
         self.bytes += rows.rows.values().chain(&rows.static_row).map(Vec::len).sum::<usize>();
         self.newest_position = self.newest_position.max(position);
-        self.partitions.insert((table, key), rows);
+        let id = (table, key);
+        if rows.is_overwritten_data
+            && let Some(selected) = self.partitions.get_mut(&id)
+        {
+            selected.recent_writes = rows.recent_writes;
+            self.has_overwritten_data = true;
+        } else {
+            self.partitions.insert(id, rows);
+        }
+    }
+
+    /// Returns whether the result of [`ReadSelection::overwritten`] has been inserted.
+    pub(crate) fn has_overwritten_data(&self) -> bool {
+        self.has_overwritten_data
     }
 
     /// Keeps the memory that `meter` reserved for reading these rows until they are dropped.
@@ -168,6 +232,16 @@ impl RowSelection {
         self.first_row = true;
     }
 
+    fn includes(&self, update: &TableUpdateRef<'_>) -> bool {
+        // Without clustering columns, this row is the whole partition.
+        if self.rows.contains([position::ROW].as_slice()) {
+            return true;
+        }
+        update.partition_deletion().is_none()
+            && update.range_tombstones().next().is_none()
+            && update.rows().all(|row| row.is_ok_and(|(position, _)| self.rows.contains(position)))
+    }
+
     /// Builds the read command, which scans at most `tombstones_max` tombstones.
     fn command(
         &self,
@@ -207,6 +281,8 @@ pub struct PartitionRows {
     pub rows: BTreeMap<Vec<u8>, Vec<u8>>,
     /// For a conditional update, the data that may shadow its write.
     recent_writes: Option<RecentWrites>,
+    /// Whether only `recent_writes` is collected.
+    is_overwritten_data: bool,
 }
 
 impl PartitionRows {
@@ -214,6 +290,11 @@ impl PartitionRows {
     pub(crate) fn for_conditional_update(earliest: i64) -> PartitionRows {
         let recent_writes = Some(RecentWrites::since(earliest));
         PartitionRows { recent_writes, ..PartitionRows::default() }
+    }
+
+    /// Like [`Self::for_conditional_update`], but keeps no rows, because a deleted range may be large.
+    pub(crate) fn for_overwritten(earliest: i64) -> PartitionRows {
+        PartitionRows { is_overwritten_data: true, ..Self::for_conditional_update(earliest) }
     }
 
     /// Advances `read` without blocking, and adds its rows.
@@ -273,6 +354,9 @@ struct RowCollector<'a> {
 
 impl Sink for RowCollector<'_> {
     fn partition(&mut self, _: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
+        if self.partition.is_overwritten_data {
+            return Flow::Continue;
+        }
         let static_row = static_row.map(|row| row.bytes());
         if self.meter.allocate(static_row.map_or(0, <[u8]>::len)).is_err() {
             return Flow::Stop;
@@ -282,6 +366,9 @@ impl Sink for RowCollector<'_> {
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
+        if self.partition.is_overwritten_data {
+            return Flow::Continue;
+        }
         if self.meter.allocate(row.bytes().len()).is_err() {
             return Flow::Stop;
         }

@@ -227,7 +227,7 @@ impl<U: Update> PendingUpdate<U> {
             let UpdateParams { now_seconds, tombstones_max, .. } = self.params;
             if self.locks.is_none()
                 && let Some((partition, consistency)) = self.condition.take()
-                && let Some((_, command)) = self.selection.pop(now_seconds, tombstones_max)
+                && let Some((_, command)) = self.selection.peek(now_seconds, tombstones_max)
             {
                 let proposer = Proposer::new(
                     coordinator,
@@ -236,7 +236,7 @@ impl<U: Update> PendingUpdate<U> {
                     consistency,
                     TransactionKind::Write,
                 );
-                return proposer.write(command, self.update, self.params).await;
+                return proposer.write(command, &self.selection, self.update, self.params).await;
             }
             let status = std::mem::replace(&mut self.status, Poll::Pending);
             self = coordinator.complete_read(context, self, status, monitor).await?;
@@ -327,9 +327,14 @@ impl<U: Update> PendingUpdate<U> {
             }
             self.current_read = Some((read, rows));
         }
-        self.rows.retain_memory(&self.meter);
+        if !self.rows.has_overwritten_data() {
+            self.rows.retain_memory(&self.meter);
+        }
         if self.condition.is_some() {
             self.write_conditional(coordinator, context)?;
+            if self.current_read.is_some() {
+                return self.read_and_write(coordinator, context, budget);
+            }
         } else {
             let (mutations, output) = self.update.apply(&self.rows, self.params.timestamp)?;
             self.result = Some((output, self.write(coordinator, context, &mutations)));
@@ -338,7 +343,8 @@ impl<U: Update> PendingUpdate<U> {
     }
 
     /// Submits a conditional write with a timestamp above the data that it replaces. If the clock
-    /// has not reached that yet, releases the lock and sets `retry_delay` instead.
+    /// has not reached that yet, releases the lock and sets `retry_delay` instead. If some of that
+    /// data has not been read, sets `current_read` instead.
     fn write_conditional(
         &mut self,
         coordinator: &Arc<Coordinator>,
@@ -349,6 +355,15 @@ impl<U: Update> PendingUpdate<U> {
             let timestamp =
                 coordinator.sole_replica_timestamp(partition, self.earliest_timestamp)?;
             let (mutations, output) = self.update.apply(&self.rows, timestamp)?;
+            if let Some(mutation) = mutations.first()
+                && !self.rows.has_overwritten_data()
+                && let Some(command) =
+                    self.selection.overwritten(mutation, self.params.now_seconds)?
+            {
+                let rows = PartitionRows::for_overwritten(self.earliest_timestamp);
+                self.current_read = Some((Read::local(partition.keyspace, command), rows));
+                break;
+            }
             let conflict = match mutations.first() {
                 Some(mutation) => self.rows.shadowing_timestamp(mutation, timestamp)?,
                 None => None,

@@ -29,7 +29,7 @@ use super::store::Scope;
 use crate::locks::PartitionGuard;
 use crate::read::{Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS};
 use crate::requests::Coordinator;
-use crate::selection::{PartitionRows, SelectedRows};
+use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
 use crate::update::{Update, UpdateOutcome, UpdateParams};
 use crate::write::{CATCH_UP_TIMEOUT, WriteOptions, WriteStart, indeterminate_error};
 
@@ -219,7 +219,7 @@ impl Proposer {
         Ok(prepared.pages)
     }
 
-    /// Applies `update` to the rows that `command` reads, as the partition's next value.
+    /// Applies `update` to the rows that `command` reads for `selection`, as the partition's next value.
     ///
     /// # Errors
     ///
@@ -227,6 +227,7 @@ impl Proposer {
     pub(crate) async fn write<U: Update>(
         mut self,
         command: ReadCommand,
+        selection: &ReadSelection,
         mut update: U,
         params: UpdateParams,
     ) -> Result<UpdateOutcome<U>> {
@@ -235,7 +236,10 @@ impl Proposer {
             self.coordinator.check_open()?;
             self.wait_for_turn().await?;
             loop {
-                match self.try_write(&command, &mut update, params, &mut candidates).await {
+                match self
+                    .try_write(&command, selection, &mut update, params, &mut candidates)
+                    .await
+                {
                     Ok(outcome) => return Ok(outcome),
                     Err(interruption) => Box::pin(self.recover(interruption)).await?,
                 }
@@ -259,6 +263,7 @@ impl Proposer {
     async fn try_write<U: Update>(
         &mut self,
         command: &ReadCommand,
+        selection: &ReadSelection,
         update: &mut U,
         params: UpdateParams,
         candidates: &mut Vec<Candidate<U>>,
@@ -280,7 +285,7 @@ impl Proposer {
         // No candidate has been chosen, and the next proposal supersedes the remaining ones.
         candidates.retain(|candidate| candidate.proposal.origin > decided);
         let origin = ballot.unwrap_or_default();
-        let rows = self.read_rows(command, pages, origin).await?;
+        let mut rows = self.read_rows(command, pages, origin).await?;
         let (mut mutations, output) = update.apply(&rows, origin.0)?;
         let mutation = Bytes::from(mutations.pop().unwrap_or_default());
         if mutation.is_empty() {
@@ -289,6 +294,9 @@ impl Proposer {
             return Ok((origin, Candidate { proposal, rows, output }));
         }
         self.check_committable(&electorate, &mutation, mutations.is_empty(), params.consistency)?;
+        if let Some(overwritten) = selection.overwritten(&mutation, params.now_seconds)? {
+            Box::pin(self.read_overwritten(overwritten, origin, &mut rows)).await?;
+        }
         if let Some(timestamp) = rows.shadowing_timestamp(&mutation, origin.0)? {
             self.release(&electorate, ballot, history);
             return Err(Interruption::Shadowed(timestamp));
@@ -513,31 +521,47 @@ impl Proposer {
         pages: QuorumPages,
         ballot: Ballot,
     ) -> Result<SelectedRows> {
-        let params = ReadParams {
-            consistency: self.consistency,
-            speculative_retry: "99p",
-            resume_point: None,
-            rows_hint: u64::MAX,
-            yield_per_page: false,
-            deferred: false,
-        };
-        let coordinator = &self.coordinator;
-        let context = &self.context;
+        let params = read_params(self.consistency);
         let Partition { keyspace, table, key } = &self.partition;
-        let read = coordinator.read_pages(context, *keyspace, command.clone(), params, pages)?;
-        let mut task = Box::new(RowsRead {
-            read,
-            partition: PartitionRows::for_conditional_update(ballot.0),
-            meter: Meter::new(WorkClass::Exempt, context.account.clone()),
-        });
-        let status =
-            task.advance(coordinator, context, &mut (), &mut Budget::new(SMALL_BUDGET_UNITS))?;
+        let read = self.coordinator.read_pages(
+            &self.context,
+            *keyspace,
+            command.clone(),
+            params,
+            pages,
+        )?;
         let RowsRead { read, partition, meter } =
-            *coordinator.complete_read(context, task, status, &mut ()).await?;
+            *self.collect(read, PartitionRows::for_conditional_update(ballot.0)).await?;
         let mut rows = SelectedRows::default();
         rows.insert(*table, key.clone(), partition, read.newest_position());
         rows.retain_memory(&meter);
         Ok(rows)
+    }
+
+    /// Adds the data that may shadow a value to `rows`. Only plain writes can be newer than the
+    /// ballot, so a quorum read suffices.
+    async fn read_overwritten(
+        &self,
+        command: ReadCommand,
+        ballot: Ballot,
+        rows: &mut SelectedRows,
+    ) -> Result<()> {
+        let params = read_params(write_quorum(self.consistency));
+        let Partition { keyspace, table, key } = &self.partition;
+        let read = self.coordinator.read(&self.context, *keyspace, command, params)?;
+        let RowsRead { read, partition, .. } =
+            *self.collect(read, PartitionRows::for_overwritten(ballot.0)).await?;
+        rows.insert(*table, key.clone(), partition, read.newest_position());
+        Ok(())
+    }
+
+    async fn collect(&self, read: Read, partition: PartitionRows) -> Result<Box<RowsRead>> {
+        let Proposer { coordinator, context, .. } = self;
+        let meter = Meter::new(WorkClass::Exempt, context.account.clone());
+        let mut task = Box::new(RowsRead { read, partition, meter });
+        let status =
+            task.advance(coordinator, context, &mut (), &mut Budget::new(SMALL_BUDGET_UNITS))?;
+        coordinator.complete_read(context, task, status, &mut ()).await
     }
 
     fn proposal(
@@ -774,6 +798,17 @@ impl Proposer {
             }
             _ => {}
         }
+    }
+}
+
+fn read_params(consistency: Consistency) -> ReadParams<'static> {
+    ReadParams {
+        consistency,
+        speculative_retry: "99p",
+        resume_point: None,
+        rows_hint: u64::MAX,
+        yield_per_page: false,
+        deferred: false,
     }
 }
 

@@ -170,7 +170,7 @@ const SET_STATIC: &str = "UPDATE sim.t SET s = 1 WHERE p = $ IF s != 5";
 const MAP_UPDATE: &str = "UPDATE sim.t SET m[2] = 2 WHERE p = $ AND c = 1";
 
 /// A plain write, a conditional one that it would shadow, a column, and its value after both.
-const CONFLICTS: [(&str, &str, &str, &str); 17] = [
+const CONFLICTS: [(&str, &str, &str, &str); 20] = [
     ("DELETE FROM sim.t WHERE p = $ AND c = 1", INSERT, "v", "1"),
     ("DELETE FROM sim.t WHERE p = $ AND c > 0", INSERT, "v", "1"),
     ("DELETE FROM sim.t WHERE p = $", INSERT, "v", "1"),
@@ -210,6 +210,30 @@ const CONFLICTS: [(&str, &str, &str, &str); 17] = [
          DELETE FROM sim.t WHERE p = $; APPLY BATCH",
         "s",
         "",
+    ),
+    // The conditions of the rest do not read the row.
+    (
+        ROW_INSERT,
+        "BEGIN BATCH DELETE w FROM sim.t WHERE p = $ AND c = 0 IF w = null; \
+         DELETE FROM sim.t WHERE p = $ AND c < 5; APPLY BATCH",
+        "v",
+        "",
+    ),
+    (
+        ROW_INSERT,
+        "BEGIN BATCH DELETE w FROM sim.t WHERE p = $ AND c = 0 IF w = null; \
+         DELETE FROM sim.t WHERE p = $; APPLY BATCH",
+        "v",
+        "",
+    ),
+    (
+        "BEGIN BATCH INSERT INTO sim.t (p, c) VALUES ($, 0) USING TIMESTAMP 1; \
+         DELETE FROM sim.t WHERE p = $ AND c = 1; APPLY BATCH",
+        "BEGIN BATCH UPDATE sim.t SET s = 1 WHERE p = $ IF s = null; \
+         DELETE FROM sim.t WHERE p = $ AND c = 0; \
+         INSERT INTO sim.t (p, c, v) VALUES ($, 1, 1); APPLY BATCH",
+        "v",
+        "1",
     ),
 ];
 
