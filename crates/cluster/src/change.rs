@@ -126,6 +126,20 @@ pub enum Change {
         #[n(0)]
         table: TableId,
     },
+    /// [Suspends](crate::suspension) a member that has ranges to stream, and drops its checkpoints.
+    #[n(45)]
+    SuspendReceiver {
+        /// The member.
+        #[n(0)]
+        host: HostId,
+    },
+    /// Ends a member's suspension. It streams all its pending ranges from the start.
+    #[n(46)]
+    AdmitReceiver {
+        /// The member.
+        #[n(0)]
+        host: HostId,
+    },
 }
 
 impl From<helenus_schema::Change> for Change {

@@ -1,7 +1,9 @@
 //! Streaming checkpoints: the token ranges that each receiver has durably streamed.
 //!
-//! A checkpoint is valid for as long as the range keeps the same current and future replicas. The
-//! receiver has then been sent every write since, and its sources are still the required ones.
+//! A checkpoint is valid for as long as the range keeps the same current and future replicas, and
+//! the receiver is not suspended. It has then been sent every write since, and its sources are
+//! still the required ones.
+//!
 //! Checkpoints live in the metadata log because it sees every ring change, while a receiver may skip
 //! some through a snapshot.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
@@ -75,6 +77,11 @@ impl Checkpoints {
     pub(super) fn add(&mut self, checkpoint: &StreamingCheckpoint) {
         let tokens = self.tokens.entry(checkpoint.key).or_default();
         *tokens = merge_tokens(tokens.iter().chain(&checkpoint.tokens).copied());
+    }
+
+    /// Drops the checkpoints of a member's range movements.
+    pub(super) fn discard(&mut self, host: &HostId) {
+        self.tokens.retain(|key, _| key.host != *host || key.rebuild.is_some());
     }
 
     /// Drops the checkpoints that the change from `before` to `after` invalidates.

@@ -130,14 +130,34 @@ impl Placement {
                 .copied()
                 .filter(|node_index| contacted.contains(node_index));
             let outgoing: Vec<NodeIndex> = outgoing.collect();
-            let next_block_for = self
+            let mut next_block_for = self
                 .add_pending_replicas(self.block_for_with(next_factors, consistency), &outgoing);
+            // A suspended replica will stream the write from a quorum of the current replicas, so
+            // it counts toward the new quorum without a response.
+            for node_index in replicas.suspended.iter().filter(|index| !contacted.contains(index)) {
+                self.waive_response(&mut next_block_for, *node_index);
+            }
             // If the new replication cannot meet the consistency level, writes are rejected only
             // once it takes effect.
             let next_block_for = self.cap_to_replicas(next_block_for, replicas);
             block_for = self.combine(block_for, next_block_for, replicas);
         }
         block_for
+    }
+
+    fn waive_response(&self, block_for: &mut BlockFor, node_index: NodeIndex) {
+        let Some(node) = self.node(node_index) else {
+            debug_assert!(false, "a replica is in its placement");
+            return;
+        };
+        let count = match block_for {
+            BlockFor::Any(count) => Some(count),
+            BlockFor::LocalDc(count) => node.is_local_dc.then_some(count),
+            BlockFor::EachDc(counts) => counts.get_mut(&node.data_center),
+        };
+        if let Some(count) = count {
+            *count = count.saturating_sub(1);
+        }
     }
 
     /// Caps the requirement at the number of natural and pending replicas.

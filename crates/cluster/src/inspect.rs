@@ -104,6 +104,8 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::StreamingComplete { host, ring_epoch } => {
             emit(&format!("    member {host} finished streaming for ring epoch {ring_epoch}"));
         }
+        Change::SuspendReceiver { host } => emit(&format!("    receiver {host} suspended")),
+        Change::AdmitReceiver { host } => emit(&format!("    receiver {host} admitted")),
         Change::ReplicationChangeComplete { keyspace } => {
             emit(&format!("    keyspace {keyspace:?} completed its replication change"));
         }

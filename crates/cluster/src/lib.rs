@@ -30,5 +30,6 @@ mod replica_node;
 pub mod replica_repairs;
 pub mod ring;
 pub mod state;
+pub mod suspension;
 mod topology_snapshot;
 pub mod transport;

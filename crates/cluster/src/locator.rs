@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use cql_lite::wire::Consistency;
 use helenus_common::error::{Error, Result};
 use helenus_common::health::Conditions;
 use helenus_gossip::HostId;
 use helenus_platform::signal::Signal;
 use helenus_storage::model::KeyspaceId;
 
-use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider};
+use crate::consistency_level::BlockFor;
+use crate::placement::{NodeIndex, NodeIndexes, Placement, PlacementProvider, Replicas};
 use crate::state::ClusterState;
 use crate::transport::Liveness;
 
@@ -56,6 +58,37 @@ impl ReplicaLocator {
     /// Returns a signal that is notified when a peer may have gone up or down, if there is one.
     pub fn liveness_signal(&self) -> Option<&Signal> {
         self.liveness.as_ref()?.changed()
+    }
+
+    /// Returns whether `host` is up and has not reported that it cannot store writes.
+    pub fn is_member_writable(&self, host: &HostId) -> bool {
+        self.is_member_up(host) && !self.conditions(host).impairs_writes()
+    }
+
+    /// Returns the replicas to contact for a write or a Paxos round, and the responses required.
+    #[inline]
+    pub fn write_targets(
+        &self,
+        placement: &Placement,
+        replicas: &Replicas,
+        consistency: Consistency,
+    ) -> (NodeIndexes, BlockFor) {
+        let mut alive = self.alive(placement, &replicas.natural);
+        alive.extend(self.alive(placement, &replicas.pending));
+        // Contacting an outgoing or suspended replica raises the requirement, so omit the sick
+        // replicas if the others suffice.
+        if !replicas.outgoing.is_empty() || !replicas.suspended.is_empty() {
+            let mut writable = alive.clone();
+            writable.retain(|index| {
+                placement.node(*index).is_some_and(|node| self.is_member_writable(&node.host_id))
+            });
+            let block_for = placement.block_for_write(consistency, replicas, &writable);
+            if placement.is_satisfied(&block_for, &writable) {
+                return (writable, block_for);
+            }
+        }
+        let block_for = placement.block_for_write(consistency, replicas, &alive);
+        (alive, block_for)
     }
 
     /// Returns whether the member is considered up.

@@ -294,8 +294,22 @@ impl Metadata {
     ///
     /// Fails if the metadata service is not running.
     pub async fn applied_by(&self, epoch: u64) -> Result<BTreeSet<HostId>> {
+        let hosts = self.state().members.active().map(|member| member.host_id).collect();
+        self.applied_among(epoch, &hosts).await
+    }
+
+    /// Like [`Metadata::applied_by`], but asks only `hosts`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata service is not running.
+    pub async fn applied_among(
+        &self,
+        epoch: u64,
+        hosts: &BTreeSet<HostId>,
+    ) -> Result<BTreeSet<HostId>> {
         let proposer = Proposer::new(&self.inner)?;
-        Ok(proposer.applied_by(epoch).await)
+        Ok(proposer.applied_by(epoch, hosts).await)
     }
 
     /// Moves a member to the lifecycle state `state`.

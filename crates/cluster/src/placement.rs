@@ -60,6 +60,9 @@ pub struct Replicas {
     /// The subset of `natural` that must first stream from peers, because too many of the remaining
     /// replicas may have missed a write (`quorums.rs`).
     pub catching_up: Vec<NodeIndex>,
+    /// Future replicas that must stream the range, but are [suspended](crate::suspension). They are
+    /// not among the [`Replicas::streaming_targets`].
+    pub suspended: Vec<NodeIndex>,
 }
 
 /// The transfer of a range from one replica to a pending one that takes its place in every quorum.
@@ -76,6 +79,20 @@ impl Replicas {
     pub fn streaming_targets(&self) -> impl Iterator<Item = NodeIndex> + '_ {
         let pending = self.pending.iter().filter(|node_index| !self.former.contains(node_index));
         pending.chain(&self.catching_up).copied()
+    }
+
+    /// Stops treating `target` as a streaming target. If it `was_replica` before the ownership
+    /// transition, it may still serve reads, and so keeps receiving writes.
+    fn suspend(&mut self, target: NodeIndex, was_replica: bool) {
+        self.suspended.push(target);
+        if self.natural.contains(&target) {
+            self.catching_up.retain(|node_index| *node_index != target);
+        } else if was_replica {
+            self.former.push(target);
+        } else {
+            self.pending.retain(|node_index| *node_index != target);
+            self.added.retain(|node_index| *node_index != target);
+        }
     }
 }
 
@@ -267,8 +284,15 @@ impl Placement {
                 added,
                 outgoing,
                 catching_up,
+                suspended: Vec::new(),
             };
+            // Suspending one receiver must not change the sources of another.
             range_replicas.handoff = self.handoff(&range_replicas);
+            for target in NodeIndexes::from_iter(range_replicas.streaming_targets()) {
+                if self.node(target).is_some_and(|node| state.suspended.contains(&node.host_id)) {
+                    range_replicas.suspend(target, previous.contains(&target));
+                }
+            }
             let shared =
                 interned.entry(range_replicas.clone()).or_insert_with(|| Arc::new(range_replicas));
             replicas.push(shared.clone());
@@ -448,7 +472,8 @@ impl PlacementProvider {
             return cache;
         }
         let same_members = cache.source_state.as_ref().is_some_and(|cached| {
-            Arc::ptr_eq(&cached.members, &state.members) || cached.members == state.members
+            (Arc::ptr_eq(&cached.members, &state.members) || cached.members == state.members)
+                && cached.suspended == state.suspended
         });
         let mut by_keyspace = BTreeMap::new();
         for keyspace in state.schema.keyspaces().values() {

@@ -64,6 +64,8 @@ pub struct ClusterState {
     pub previous_replication: Arc<BTreeMap<KeyspaceId, Replication>>,
     /// The ring epoch for which each member has completed streaming.
     pub streamed_epochs: Arc<BTreeMap<HostId, u64>>,
+    /// The members that are [suspended](crate::suspension) from their range movements.
+    pub suspended: Arc<BTreeSet<HostId>>,
     /// The topology operations in progress, and the most recent finished ones.
     pub operations: Arc<Operations>,
     /// The ranges that the receivers of those operations have streamed.
@@ -106,6 +108,7 @@ impl ClusterState {
             transition: None,
             previous_replication: Arc::default(),
             streamed_epochs: Arc::default(),
+            suspended: Arc::default(),
             operations: Arc::default(),
             checkpoints: Arc::default(),
             repairs: Arc::default(),
@@ -128,6 +131,11 @@ impl ClusterState {
     /// it is leaving, transferred its batchlog and hints.
     pub fn has_finished_streaming(&self, host: &HostId) -> bool {
         self.streamed_epochs.get(host).is_some_and(|epoch| *epoch >= self.ring_epoch)
+    }
+
+    /// Returns whether an operation has yet to change the ring or a keyspace's replication.
+    pub fn has_range_movements(&self) -> bool {
+        self.ring != self.pending_ring || !self.previous_replication.is_empty()
     }
 
     /// Returns whether the keyspace, table or role that `resource` names exists.
@@ -222,6 +230,7 @@ impl ClusterState {
         let mut checkpoints = Checkpoints::clone(&new_state.checkpoints);
         checkpoints.invalidate(&self.topology(), &new_state.topology(), &new_state.operations);
         new_state.checkpoints = Arc::new(checkpoints);
+        new_state.prune_receivers();
         let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
         recent_proposals.push_back((epoch, id));
         while recent_proposals.len() > RECENT_PROPOSALS_MAX {
@@ -229,6 +238,22 @@ impl ClusterState {
         }
         new_state.recent_proposals = Arc::new(recent_proposals);
         Ok(new_state)
+    }
+
+    fn prune_receivers(&mut self) {
+        let is_moving = self.has_range_movements();
+        Arc::make_mut(&mut self.suspended).retain(|host| is_moving && !self.members.has_left(host));
+    }
+
+    fn suspend(&mut self, host: HostId) {
+        Arc::make_mut(&mut self.suspended).insert(host);
+        Arc::make_mut(&mut self.checkpoints).discard(&host);
+        self.ring_epoch = self.epoch;
+    }
+
+    fn admit(&mut self, host: &HostId) {
+        Arc::make_mut(&mut self.suspended).remove(host);
+        self.ring_epoch = self.epoch;
     }
 
     fn topology(&self) -> TopologySnapshot<'_> {
@@ -297,6 +322,8 @@ impl ClusterState {
                 Change::RangesStreamed(checkpoint) => {
                     Arc::make_mut(&mut new_state.checkpoints).add(checkpoint);
                 }
+                Change::SuspendReceiver { host } => new_state.suspend(*host),
+                Change::AdmitReceiver { host } => new_state.admit(host),
                 Change::Repaired { tables, tokens, repaired_at } => {
                     Arc::make_mut(&mut new_state.repairs).record(tables, tokens, *repaired_at);
                 }
@@ -462,6 +489,7 @@ impl ClusterState {
         state.set_members(members)?;
         state.previous_replication = Arc::default();
         state.streamed_epochs = Arc::default();
+        state.suspended = Arc::default();
         state.operations = Arc::default();
         state.checkpoints = Arc::default();
         state.repairs = Arc::default();
@@ -504,6 +532,7 @@ impl ClusterState {
         changes.extend(self.roles.as_changes().into_iter().map(Change::Role));
         changes.extend(self.members.all().map(|member| Change::PutMember(Member::clone(member))));
         changes.extend(self.operations.all().cloned().map(Change::PutOperation));
+        changes.extend(self.suspended.iter().map(|&host| Change::SuspendReceiver { host }));
         changes.extend(self.checkpoints.iter().map(Change::RangesStreamed));
         changes.extend(self.repairs.as_changes());
         changes.extend(self.replica_repairs.as_changes());

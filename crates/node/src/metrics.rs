@@ -461,6 +461,13 @@ impl NodeMetrics {
         );
         let managed = self.managed.clone();
         registry.callback(
+            "helenus_topology_receivers_suspended",
+            "Nodes that are suspended from streaming their future ranges.",
+            MetricKind::Gauge,
+            move || unlabeled(managed.store.metadata.state().suspended.len() as f64),
+        );
+        let managed = self.managed.clone();
+        registry.callback(
             "helenus_stream_sessions_ranges_remaining",
             "Token ranges that remain to be streamed to this node.",
             MetricKind::Gauge,

@@ -15,7 +15,6 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan::transition_member;
-use helenus_cluster::placement::Placement;
 use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
@@ -50,10 +49,8 @@ pub(crate) fn completion_changes(
             .any(|(op, _)| op.is_forced && matches!(op.kind, OperationKind::RemoveNode { .. }));
         let skipped =
             if is_forced_removal { down_receivers(state, is_up) } else { BTreeSet::new() };
-        let has_streamed =
-            |host: &HostId| state.has_finished_streaming(host) || skipped.contains(host);
         if next_state.ring.members().is_empty()
-            || !new_replicas_have_data(state, &next_state, has_streamed)
+            || !new_replicas_have_data(state, &next_state, &skipped)
         {
             continue;
         }
@@ -123,19 +120,12 @@ pub(crate) fn empty_target_data_center(
         .filter(|_| !operation.is_forced)
 }
 
-/// Returns the normal members that are down and have ranges left to stream.
+/// Returns the normal members that are suspended and down.
 fn down_receivers(state: &ClusterState, is_up: &impl Fn(&HostId) -> bool) -> BTreeSet<HostId> {
-    let mut hosts = BTreeSet::new();
-    for keyspace in user_keyspaces(state) {
-        let placement = Placement::new(state, keyspace, &HostId::NIL);
-        let targets =
-            placement.end_tokens().flat_map(|t| placement.replicas(t).streaming_targets());
-        hosts.extend(targets.filter_map(|index| placement.node(index)).map(|node| node.host_id));
-    }
+    let mut hosts = BTreeSet::clone(&state.suspended);
     hosts.retain(|host| {
         state.members.get(host).is_some_and(|member| member.state == MemberState::Normal)
             && !is_up(host)
-            && !state.has_finished_streaming(host)
     });
     hosts
 }
@@ -147,6 +137,7 @@ mod tests {
         altered_state, member, network_topology_strategy, simple_strategy, state,
     };
     use helenus_cluster::members::Member;
+    use helenus_cluster::placement::Placement;
 
     fn apply(state: &ClusterState, changes: &[Change]) -> ClusterState {
         let state = state.with_changes(state.epoch + 1, ProposalId([2; 16]), changes).unwrap();

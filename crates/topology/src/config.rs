@@ -14,6 +14,10 @@ config_section! {
         /// long streaming waits for a replica that is down before it uses the other replicas.
         bootstrap_timeout: Duration = 10 * MINUTE
             => key("cluster.bootstrap_timeout", Time(SECOND, 7 * DAY)),
+        /// How long a node that gains ranges may be unresponsive, or unable to write, before
+        /// requests stop waiting for it. It then has to stream those ranges from the start.
+        pending_replica_timeout: Duration = 15 * SECOND
+            => key("cluster.pending_replica_timeout", Time(SECOND, 7 * DAY)),
     }
 }
 

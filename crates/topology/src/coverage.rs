@@ -20,11 +20,11 @@ pub(crate) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<
 
 /// Returns whether every replica in `after` is either an up-to-date replica in `before` or has
 /// finished streaming the range. A receiver that may have streamed from the giver alone must displace
-/// that replica and no other.
+/// that replica and no other. The suspended members in `skipped` are exempt.
 pub(crate) fn new_replicas_have_data(
     before: &ClusterState,
     after: &ClusterState,
-    has_streamed: impl Fn(&HostId) -> bool,
+    skipped: &BTreeSet<HostId>,
 ) -> bool {
     let local_host = HostId::NIL;
     user_keyspaces(after).all(|keyspace| {
@@ -47,10 +47,14 @@ pub(crate) fn new_replicas_have_data(
             let stale = stale_replicas((&old.factors, &old_nodes), (&new.factors, &new_nodes));
             let streaming_targets: Vec<NodeIndex> = replicas.streaming_targets().collect();
             let streaming_targets = old.resolve_nodes(&streaming_targets);
+            let mut skipped_nodes = old.resolve_nodes(&replicas.suspended);
+            skipped_nodes.retain(|node| skipped.contains(&node.host_id));
             new_nodes.iter().all(|replica| {
                 let is_replica = |node: &&ReplicaNode| node.host_id == replica.host_id;
                 old_nodes.iter().any(is_replica) && !stale.iter().any(is_replica)
-                    || streaming_targets.iter().any(is_replica) && has_streamed(&replica.host_id)
+                    || streaming_targets.iter().any(is_replica)
+                        && before.has_finished_streaming(&replica.host_id)
+                    || skipped_nodes.iter().any(is_replica)
             })
         })
     })

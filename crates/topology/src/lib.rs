@@ -13,6 +13,7 @@ mod paxos_repair;
 mod progress_barrier;
 mod range_movement;
 mod receiver;
+mod receiver_monitor;
 mod repair;
 mod sources;
 mod stream;

@@ -214,6 +214,12 @@ impl OperationProgress {
         let down = needed.find(|host| {
             !is_up(host) && !state.members.has_left(host) && !state.members.is_being_removed(host)
         });
+        let suspended = progress.receivers.intersection(&state.suspended).next().map(|host| {
+            format!(
+                "{} to respond and accept writes; `helenus status` shows its condition",
+                address(state, host)
+            )
+        });
         let has_streamed = progress.receivers.is_empty();
         let empty_target = empty_target_data_center(state, operation).map(|name| {
             format!(
@@ -237,7 +243,7 @@ impl OperationProgress {
                 let node = address(state, host);
                 Some(format!("{node} to hand over its hints, batchlog and captured changes"))
             }
-            _ if !has_streamed => progress.waiting.take(),
+            _ if !has_streamed => progress.waiting.take().or(suspended),
             (.., OperationKind::Rebuild { .. }) => None,
             _ if state.transition.is_some() => Some(transition_reason(state, operation, &is_up)),
             _ => {

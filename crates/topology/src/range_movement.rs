@@ -111,6 +111,7 @@ pub struct RangeMovementDriver {
     receiver: RangeReceiver,
     cleanup: Cleanup,
     bootstrap_timeout: Duration,
+    pending_replica_timeout: Duration,
 }
 
 impl std::fmt::Debug for RangeMovementDriver {
@@ -187,6 +188,7 @@ impl RangeMovementDriver {
             coordinator,
             hints,
             bootstrap_timeout,
+            pending_replica_timeout: config.pending_replica_timeout,
         }
     }
 
@@ -252,6 +254,15 @@ impl RangeMovementDriver {
     /// time.
     pub async fn run_leader(self: Arc<Self>) {
         crate::driver::run(&self.context, &self.paxos_repair, self.bootstrap_timeout).await;
+    }
+
+    /// Suspends and admits receivers while this node is the metadata leader, until stopped.
+    ///
+    /// Runs separately from [`RangeMovementDriver::run_leader`], which may be waiting for the node
+    /// that has failed.
+    pub async fn run_receiver_monitor(self: Arc<Self>) {
+        let monitor = crate::receiver_monitor::run(&self.context, self.pending_replica_timeout);
+        let _ = self.context.tasks.unless_stopped(monitor).await;
     }
 
     /// Runs periodic Paxos repairs while this node is the metadata leader, until stopped.
@@ -328,7 +339,11 @@ impl RangeMovementDriver {
         let Some(member) = state.members.get(&host).filter(|_| !metadata.has_left()) else {
             return Ok(Step::Idle);
         };
-        let is_moving = matches!(member.state, MemberState::Joining | MemberState::Leaving);
+        let is_moving = match member.state {
+            MemberState::Joining => !state.suspended.contains(&host),
+            MemberState::Leaving => true,
+            _ => false,
+        };
         if !state.has_finished_streaming(&host) && (is_moving || self.is_receiver(state)) {
             if self.receive(state, None).await? {
                 if member.state == MemberState::Leaving {

@@ -42,10 +42,11 @@ impl<'a> RangeReplicas<'a> {
         nodes.iter().filter_map(|index| self.placement.node(*index)).any(|n| n.host_id == *host)
     }
 
-    /// Returns the members that stream this range on behalf of `operation`.
+    /// Returns the members that stream this range on behalf of `operation`, also suspended ones.
     pub(crate) fn receivers(&self, operation: &TopologyOperation) -> Vec<&'a ReplicaNode> {
         let replicas = self.replicas;
-        let targets: Vec<NodeIndex> = replicas.streaming_targets().collect();
+        let mut targets: Vec<NodeIndex> = replicas.streaming_targets().collect();
+        targets.extend(&replicas.suspended);
         let is_affected = match &operation.kind {
             OperationKind::Rebuild { host, keyspace, .. } => {
                 let mut nodes = self.placement.resolve_nodes(&replicas.natural);

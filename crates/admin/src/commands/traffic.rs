@@ -306,7 +306,8 @@ fn range_movements(
         let placement = locator.placement(state, keyspace.id)?;
         let mut targets: BTreeMap<u16, (usize, BTreeSet<u16>)> = BTreeMap::new();
         for range in placement.ranges() {
-            for pending in range.replicas.streaming_targets() {
+            let suspended = range.replicas.suspended.iter().copied();
+            for pending in range.replicas.streaming_targets().chain(suspended) {
                 let (range_count, sources) = targets.entry(pending).or_default();
                 *range_count += 1;
                 sources

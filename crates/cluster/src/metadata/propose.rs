@@ -16,6 +16,7 @@ use crate::change::{Change, ProposalId, decode_payload, encode_payload};
 use crate::error::MetadataError;
 use crate::raft::{Config, ENTRY_BYTES_MAX};
 use crate::state::{ClusterState, schema_changes};
+use crate::suspension::suspend_new_receivers;
 use crate::transport::{RequestBody, Response};
 
 /// Time allowed for a change to commit.
@@ -101,18 +102,25 @@ struct ValidatedChanges {
     new_state: ClusterState,
 }
 
-/// Encodes `changes` and applies them to a copy of `state`. Returns `None` if there are none.
+/// Encodes `changes`, with the suspensions that they imply, and applies them to a copy of `state`.
+/// Returns `None` if there are none.
 fn validate(
     state: &ClusterState,
     id: ProposalId,
-    changes: &[Change],
+    mut changes: Vec<Change>,
 ) -> Result<Option<ValidatedChanges>> {
     if changes.is_empty() {
         return Ok(None);
     }
-    let schema_delta = schema_changes(changes);
-    let payload = Bytes::from(encode_and_validate_payload(&id, changes, &schema_delta)?);
-    let new_state = state.with_changes(state.epoch + 1, id, changes)?;
+    let schema_delta = schema_changes(&changes);
+    let mut payload = Bytes::from(encode_and_validate_payload(&id, &changes, &schema_delta)?);
+    let mut new_state = state.with_changes(state.epoch + 1, id, &changes)?;
+    let suspensions = suspend_new_receivers(state, &new_state);
+    if !suspensions.is_empty() {
+        changes.extend(suspensions);
+        payload = Bytes::from(encode_and_validate_payload(&id, &changes, &schema_delta)?);
+        new_state = state.with_changes(state.epoch + 1, id, &changes)?;
+    }
     if !schema_delta.is_empty() || !Arc::ptr_eq(&state.roles, &new_state.roles) {
         check_size(state, &new_state)?;
     }
@@ -193,7 +201,7 @@ impl<'a> Proposer<'a> {
             // This takes time in proportion to the whole schema. The permit admits one at a time.
             let validated = helenus_platform::runtime::block_in_place(|| -> Result<_, E> {
                 let changes = plan(&old_state)?;
-                Ok(validate(&old_state, id, &changes)?)
+                Ok(validate(&old_state, id, changes)?)
             })?;
             let Some(ValidatedChanges { schema_delta, payload, new_state }) = validated else {
                 return Ok(None);
@@ -285,7 +293,11 @@ impl<'a> Proposer<'a> {
         matches!(reply, Some(Response::Applied(applied)) if applied >= epoch)
     }
 
-    pub(super) async fn applied_by(&self, epoch: u64) -> BTreeSet<HostId> {
+    pub(super) async fn applied_by(
+        &self,
+        epoch: u64,
+        hosts: &BTreeSet<HostId>,
+    ) -> BTreeSet<HostId> {
         let query = |host: HostId| async move {
             let has_applied = if host == self.inner.host_id {
                 self.inner.state.load().epoch >= epoch
@@ -294,8 +306,7 @@ impl<'a> Proposer<'a> {
             };
             has_applied.then_some(host)
         };
-        let state = self.inner.state.load_full();
-        let queries = join_all(state.members.active().map(|member| query(member.host_id)));
+        let queries = join_all(hosts.iter().copied().map(query));
         queries.await.into_iter().flatten().collect()
     }
 

@@ -128,9 +128,8 @@ impl Electorate {
             placement = placement.after_transition().clone();
         }
         let replicas = placement.replicas(token).clone();
-        let mut voters = locator.alive(&placement, &replicas.natural);
-        voters.extend(locator.alive(&placement, &replicas.pending));
-        let block_for = placement.block_for_write(write_quorum(consistency), &replicas, &voters);
+        let (mut voters, block_for) =
+            locator.write_targets(&placement, &replicas, write_quorum(consistency));
         placement.ensure_available(consistency, &block_for, &voters)?;
         voters.retain(|index| placement.count_toward(&block_for, &[*index]) > 0);
         for index in previous.iter().flat_map(|(_, group)| locator.alive(&placement, group)) {

@@ -49,9 +49,7 @@ impl Coordinator {
             placement = placement.after_transition().clone();
         }
         let replicas = placement.replicas(mutation.key().token.0).clone();
-        let mut alive = self.locator.alive(&placement, &replicas.natural);
-        alive.extend(self.locator.alive(&placement, &replicas.pending));
-        let block_for = placement.block_for_write(consistency, &replicas, &alive);
+        let (alive, block_for) = self.locator.write_targets(&placement, &replicas, consistency);
         Ok(WritePlan { placement, replicas, alive, block_for })
     }
 

@@ -302,6 +302,9 @@ impl Options {
         config.disk.fetch_threads = 2;
         config.cluster.stream.throughput = self.stream_bytes_per_second;
         config.cluster.send_queue.bytes = SEND_QUEUE_BYTES;
+        // Shorter than most faults, so that they suspend a pending replica.
+        config.cluster.range_movement.pending_replica_timeout =
+            Duration::from_millis(500 * (self.seed % 4));
         config.repair.enabled = self.repair_scheduler;
         if self.workload == Workload::Transactions && !self.seed.is_multiple_of(5) {
             // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
@@ -593,9 +596,12 @@ impl Simulation {
         self.run_for((start + self.options.duration).saturating_sub(self.now()))
     }
 
-    /// Counts the bytes transferred so far. Unlike metrics, the log outlives a crash.
+    /// Counts the bytes transferred and the suspensions. Unlike metrics, the log outlives a crash.
     fn count_transfers(&self) {
         for line in self.cluster.log.lines() {
+            if line.contains("suspending a pending replica") {
+                self.count("receivers suspended", 1);
+            }
             for (event, message, field) in [
                 ("bytes streamed", "streaming complete", " bytes="),
                 ("bytes repaired", "repair session complete", " bytes_transferred="),

@@ -133,6 +133,25 @@ fn pending_replica_serves_no_reads_during_replication_increase() {
     check_pending_replicas(FaultKind::SetReplicationFactor(2), 2_000);
 }
 
+/// The node fails after it has received part of its ranges, and returns under load.
+#[test]
+fn suspended_receiver_loses_no_writes() {
+    for (change, receiver, kill_millis, workload) in [
+        (FaultKind::Join(3), 3, 2_000, Workload::UniqueKeys),
+        (FaultKind::SetReplicationFactor(3), 2, 1_200, Workload::Transactions),
+    ] {
+        let mut scenario = Scenario::new(3, 2);
+        scenario.options.workload = workload;
+        scenario.options.clients = 2;
+        scenario.options.duration = Duration::from_secs(10);
+        scenario.options.stream_bytes_per_second = 2_000;
+        let scenario = scenario.with_fault(1_000, 0, change);
+        let scenario = scenario.with_fault(kill_millis, 4_000, FaultKind::Kill(receiver));
+        let runs = seeds(1).map(|seed| (scenario.options(seed), scenario.plan.clone()));
+        assert!(assert_passes(runs).contains_key("receivers suspended"));
+    }
+}
+
 #[test]
 fn workload_makes_progress() {
     let scenario = Scenario::new(2, 2);

@@ -1,5 +1,7 @@
 //! Topology operations: every kind, with aborts, crashes, forced completion and cleanup.
 
+mod unavailable;
+
 use std::ops::Range;
 use std::time::Duration;
 
@@ -312,7 +314,7 @@ fn bootstrap_resumes_from_its_checkpoints() {
     cluster.machines[joiner].config.cluster.stream.throughput = 8 << 10;
     cluster.start(joiner);
     let before = await_operation(&cluster, "bootstrap", |status| status.ranges_completed > 0);
-    crash(&cluster, &[joiner]);
+    cluster.crash(joiner);
     let down = await_waiting(&cluster, "bootstrap", "is down");
     assert!(
         (before.ranges_completed..down.ranges_total).contains(&down.ranges_completed),
