@@ -9,7 +9,7 @@ use helenus_storage::model::{KeyspaceId, Token};
 
 use helenus_cluster::checkpoint::{CheckpointKey, merge_tokens, split_tokens};
 use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
-use helenus_cluster::quorums::stale_replicas;
+use helenus_cluster::quorums::{quorum, stale_replicas};
 use helenus_cluster::state::ClusterState;
 use helenus_schema::{Keyspace, KeyspaceKind};
 
@@ -112,6 +112,9 @@ pub fn regained_ranges(
 /// replication is per data center) and all live former replicas. An unreachable former replica keeps
 /// serving its own reads at ONE until it reconnects to a peer.
 ///
+/// Half of an even number of replicas suffices if the others are down, since it intersects every
+/// quorum.
+///
 /// A member that is down while an operation is forced is presumed to serve no reads. A removed member
 /// cannot acknowledge but may be running, so it must not form a quorum with others that have not.
 pub(crate) fn is_transition_complete(
@@ -122,6 +125,11 @@ pub(crate) fn is_transition_complete(
     let Some(before) = state.before_transition() else { return true };
     let is_forced = state.operations.active().any(|operation| operation.is_forced);
     let may_serve_old_ring = |host: &HostId| !has_acknowledged(host) && (is_up(host) || !is_forced);
+    let intersects_quorums = |nodes: &[&ReplicaNode], factor: usize| {
+        let confirmed = nodes.iter().filter(|node| has_acknowledged(&node.host_id)).count();
+        confirmed + quorum(factor) > factor
+            && nodes.iter().all(|node| has_acknowledged(&node.host_id) || !is_up(&node.host_id))
+    };
     let has_acknowledged = |host: &HostId| {
         has_acknowledged(host)
             || state.members.has_left(host)
@@ -136,12 +144,13 @@ pub(crate) fn is_transition_complete(
         let old = Placement::new(&before, keyspace, &local_host);
         let new = Placement::new(state, keyspace, &local_host);
         let nodes = |numbers: &[NodeIndex]| old.resolve_nodes(numbers);
-        let enough_acknowledged = |nodes: &[&ReplicaNode]| {
+        let enough_acknowledged = |nodes: &[&ReplicaNode], factor: usize| {
             let acknowledged = nodes.iter().filter(|node| has_acknowledged(&node.host_id));
             let acknowledged = acknowledged.count();
             let unaware = nodes.iter().filter(|node| may_serve_old_ring(&node.host_id)).count();
             acknowledged == nodes.len()
                 || acknowledged > nodes.len() / 2 && unaware <= nodes.len() / 2
+                || intersects_quorums(nodes, factor)
         };
         old.end_tokens().chain(new.end_tokens()).all(|token| {
             let old_replicas = old.replicas(token);
@@ -156,22 +165,19 @@ pub(crate) fn is_transition_complete(
             let changed_replicas: Vec<NodeIndex> =
                 old_set.symmetric_difference(&new_set).copied().collect();
             let changed_replicas = nodes(&changed_replicas);
-            let has_changed =
-                |data_center: &&str| changed_replicas.iter().any(|n| n.data_center == *data_center);
-            let data_centers: BTreeSet<&str> = match &old.factors {
-                ReplicationFactors::Global(_) => BTreeSet::new(),
-                ReplicationFactors::PerDataCenter(_) => {
-                    let data_center_names = old_nodes.iter().map(|node| node.data_center.as_str());
-                    data_center_names.filter(has_changed).collect()
-                }
+            let mut data_centers = match &old.factors {
+                ReplicationFactors::Global(_) => Vec::new(),
+                ReplicationFactors::PerDataCenter(factors) => Vec::from_iter(factors),
             };
+            data_centers
+                .retain(|(name, _)| changed_replicas.iter().any(|n| n.data_center == **name));
             let in_data_center = |data_center: &str| -> Vec<&ReplicaNode> {
                 old_nodes.iter().copied().filter(|node| node.data_center == data_center).collect()
             };
-            enough_acknowledged(&old_nodes)
+            enough_acknowledged(&old_nodes, old.factors.total())
                 && data_centers
                     .into_iter()
-                    .all(|data_center| enough_acknowledged(&in_data_center(data_center)))
+                    .all(|(name, factor)| enough_acknowledged(&in_data_center(name), *factor))
                 && nodes(&new_replicas.former)
                     .iter()
                     .all(|node| has_acknowledged(&node.host_id) || !is_up(&node.host_id))

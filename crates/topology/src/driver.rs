@@ -87,7 +87,7 @@ impl Leader<'_> {
             let start_epoch = transition.start_epoch;
             return progress_barrier::try_complete(context, self.paxos, state, start_epoch).await;
         }
-        let is_up = |host: &HostId| context.is_up(host);
+        let is_up = |host: &HostId| context.locator.is_member_writable(host);
         context.metadata().commit(|current| completion_changes(current, &is_up)).await
     }
 

@@ -23,7 +23,8 @@ pub(crate) async fn try_complete(
 ) -> Result<()> {
     let metadata = context.metadata();
     let acknowledged_by = metadata.applied_by(start_epoch).await?;
-    let is_up = |host: &HostId| context.is_up(host);
+    // A member that cannot write cannot apply the ownership change either.
+    let is_up = |host: &HostId| context.locator.is_member_writable(host);
     if is_transition_complete(state, |host| acknowledged_by.contains(host), is_up) {
         let repair = paxos_repair::repair_before_transition_ends(paxos, state);
         #[cfg(feature = "fault-injection")]

@@ -164,3 +164,19 @@ fn dead_receiver_does_not_count_in_a_decommission_or_a_lower_factor() {
     assert_writable(&cluster, &Vec::from_iter(0..KEYS), Consistency::Quorum);
     abort("replication change");
 }
+
+#[test]
+fn transition_ends_without_one_of_two_previous_replicas() {
+    let cluster = populated(344, 4, 2);
+    let leaving = (1..4).find(|node| {
+        cluster.node(*node).metadata().raft_status().role != helenus_cluster::raft::Role::Leader
+    });
+    let leaving = leaving.unwrap();
+    let _request =
+        cluster.spawn(cluster.admin_request(leaving, Decommission { force: false }.into()));
+    await_phase(&cluster, OperationPhase::Transition);
+    cluster.crash(leaving);
+    cluster.run_for(SUSPENSION_BOUND);
+    assert_eq!(cluster.node(0).metadata().state().transition, None);
+    assert_writable(&cluster, &Vec::from_iter(0..KEYS), Consistency::All);
+}
