@@ -24,6 +24,15 @@ pub enum CoordinatorError {
     /// Accepted hints are not durable. They stay in memory, and the flush is retried.
     #[error("failed to write a hint; see the log for details")]
     HintFlush,
+    /// A decommissioning node can neither deliver its hints nor store them on a peer.
+    #[error(
+        "no peer accepts this node's hints ({bytes} bytes): start their targets, run `helenus \
+         enablehandoff` on a peer, or discard them with `helenus truncatehints`"
+    )]
+    HintTransfer {
+        /// The size of the remaining hints.
+        bytes: u64,
+    },
     /// No peer is up to take over a batchlog entry.
     #[error("cannot transfer a batchlog entry: no other node is up")]
     NoBatchlogPeer,
@@ -45,7 +54,10 @@ impl CoordinatorError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Standalone | Self::Stopping => false,
-            Self::HintFlush | Self::NoBatchlogPeer | Self::BatchTransfer { .. } => true,
+            Self::HintFlush
+            | Self::HintTransfer { .. }
+            | Self::NoBatchlogPeer
+            | Self::BatchTransfer { .. } => true,
             Self::Replica(error) => error.is_retryable(),
         }
     }

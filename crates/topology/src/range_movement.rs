@@ -39,10 +39,10 @@ use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
-use helenus_coordinator::Coordinator;
 use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
+use helenus_coordinator::{Coordinator, CoordinatorError};
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::backoff::Backoff;
@@ -427,7 +427,6 @@ impl RangeMovementDriver {
         let host = self.context.metadata().host_id();
         let Some(outbox) = context.replica.outbox() else { return Ok(()) };
         let give_up = async {
-            let is_forced = |op: &TopologyOperation| op.is_forced && op.kind.host() == Some(host);
             let lacks_quorum = |state: &ClusterState, keyspace: &Keyspace| {
                 let placement = Placement::new(state, keyspace, &host);
                 keyspace.tables.values().any(|table| table.has_change_log())
@@ -435,7 +434,7 @@ impl RangeMovementDriver {
                         < placement.block_for(Consistency::Quorum).total()
             };
             self.wait_until(|state| {
-                state.operations.active().any(is_forced)
+                self.is_forced(state)
                     || user_keyspaces(state).any(|keyspace| lacks_quorum(state, keyspace))
             })
             .await;
@@ -457,7 +456,21 @@ impl RangeMovementDriver {
         if count > 0 {
             tracing::info!(count, "transferred batchlog to peers");
         }
-        Ok(self.hints.wait_for_transfer().await?)
+        match self.hints.wait_for_transfer().await {
+            Err(CoordinatorError::HintTransfer { bytes })
+                if self.is_forced(&self.context.metadata().state()) =>
+            {
+                tracing::warn!(bytes, "forced decommission: abandoning hints that no peer accepts");
+                Ok(())
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Returns whether an operator has forced this node's own operation.
+    fn is_forced(&self, state: &ClusterState) -> bool {
+        let host = self.context.metadata().host_id();
+        state.operations.active().any(|op| op.is_forced && op.kind.host() == Some(host))
     }
 }
 

@@ -32,7 +32,7 @@ use helenus_replica::failure;
 const ATTEMPTS_MAX: u32 = 3;
 /// Timeout per attempt.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Hints are abandoned if no peer accepts any for this long.
+/// A transfer fails if no peer accepts any hint for this long.
 const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stores a hint for `target` on the receiver, which responds once it is durable.
@@ -106,12 +106,9 @@ impl Hints {
 
     /// Waits until this decommissioning node has transferred all its hints.
     ///
-    /// If no peer accepts any for `TRANSFER_STALL_TIMEOUT`, the hints are abandoned so that they do
-    /// not block the decommission.
-    ///
     /// # Errors
     ///
-    /// Fails if the node is stopping.
+    /// Fails if the node is stopping, or if no peer accepts any hint for a minute.
     pub async fn wait_for_transfer(&self) -> Result<(), CoordinatorError> {
         let mut last_delivered = 0;
         let mut stall_deadline = Duration::ZERO;
@@ -133,14 +130,7 @@ impl Hints {
             if now >= stall_deadline {
                 let bytes: u64 =
                     backlog.values().map(|backlog| backlog.bytes + backlog.pending_bytes).sum();
-                let targets = backlog.len();
-                tracing::error!(
-                    targets,
-                    bytes,
-                    "abandoning hints that no peer accepts; their targets will miss these \
-                     writes"
-                );
-                return Ok(());
+                return Err(CoordinatorError::HintTransfer { bytes });
             }
             // After a failed flush, leave the retries to the worker's schedule.
             if can_flush && backlog.values().any(|backlog| backlog.pending_bytes > 0) {

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use cql_lite::types::serialization::{list_elements, map_entries};
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions};
-use helenus_admin::{Decommission, GetMaxHintWindow, ListPendingHints, SetMaxHintWindow};
+use helenus_admin::{
+    Decommission, DisableHandoff, EnableHandoff, GetMaxHintWindow, ListPendingHints,
+    SetMaxHintWindow,
+};
 use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::NewHint;
 use helenus_gossip::HostId;
@@ -104,6 +107,21 @@ fn decommission_transfers_hints() {
     cluster.start_with_seeds(3, &[1, 2]);
     cluster.await_serving([3]);
     cluster.run_until("hints are delivered", || rows_on(&cluster, 3) == 30);
+}
+
+#[test]
+fn decommission_keeps_hints_that_no_peer_accepts() {
+    let cluster = two_dc_cluster(24, 3, [2, 1]);
+    cluster.crash(3);
+    write(&cluster, 0..5, Consistency::LocalQuorum);
+    for node in [1, 2] {
+        cluster.admin(node, DisableHandoff).unwrap();
+    }
+    cluster.admin_detached(0, Decommission { force: false }).unwrap();
+    cluster.await_log(0, "no peer accepts this node's hints");
+    cluster.admin(1, EnableHandoff).unwrap();
+    decommission(&cluster, 0, false).unwrap();
+    assert!(has_hints(&cluster, 1));
 }
 
 /// The three-hour hint window is not reset when the coordinator restarts.
