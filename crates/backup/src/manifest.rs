@@ -377,7 +377,7 @@ impl NodeEntry {
                 ranges::select(&placement, |r| index.is_some_and(|i| r.natural.contains(&i)))
             });
         }
-        // A node that was down during a forced removal owns ranges that it has yet to stream.
+        // An operator rebuilds a node because it lacks data.
         let is_rebuilding = |table: &Table| {
             let id = state.schema.keyspace(&table.keyspace).map(|keyspace| keyspace.id);
             state.operations.active().any(|operation| {

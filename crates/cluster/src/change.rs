@@ -15,6 +15,7 @@ use super::checkpoint::StreamingCheckpoint;
 use super::error::StateError;
 use super::members::Member;
 use super::operation::TopologyOperation;
+use super::suspension::SkippedRanges;
 
 const PAYLOAD_VERSION: u8 = 3;
 
@@ -140,6 +141,12 @@ pub enum Change {
         #[n(0)]
         host: HostId,
     },
+    /// A forced operation changes ownership without waiting for a suspended member.
+    #[n(47)]
+    RangesSkipped(#[n(0)] SkippedRanges),
+    /// The member has repaired the ranges of an earlier [`Change::RangesSkipped`].
+    #[n(48)]
+    SkippedRangesRepaired(#[n(0)] SkippedRanges),
 }
 
 impl From<helenus_schema::Change> for Change {

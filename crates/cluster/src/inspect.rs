@@ -106,6 +106,12 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         }
         Change::SuspendReceiver { host } => emit(&format!("    receiver {host} suspended")),
         Change::AdmitReceiver { host } => emit(&format!("    receiver {host} admitted")),
+        Change::RangesSkipped(ranges) => {
+            emit(&format!("    member {} skipped ranges of {:?}", ranges.host, ranges.keyspace));
+        }
+        Change::SkippedRangesRepaired(ranges) => {
+            emit(&format!("    member {} repaired ranges of {:?}", ranges.host, ranges.keyspace));
+        }
         Change::ReplicationChangeComplete { keyspace } => {
             emit(&format!("    keyspace {keyspace:?} completed its replication change"));
         }

@@ -22,6 +22,7 @@ use super::raft::Entry;
 use super::repair_history::RepairHistory;
 use super::replica_repairs::ReplicaRepairs;
 use super::ring::Ring;
+use super::suspension::SkippedRanges;
 use super::topology_snapshot::TopologySnapshot;
 use helenus_schema::{Schema, Table, TableSource, system};
 
@@ -66,6 +67,8 @@ pub struct ClusterState {
     pub streamed_epochs: Arc<BTreeMap<HostId, u64>>,
     /// The members that are [suspended](crate::suspension) from their range movements.
     pub suspended: Arc<BTreeSet<HostId>>,
+    /// The ranges that members own without having streamed them.
+    pub skipped_ranges: Arc<Vec<SkippedRanges>>,
     /// The topology operations in progress, and the most recent finished ones.
     pub operations: Arc<Operations>,
     /// The ranges that the receivers of those operations have streamed.
@@ -109,6 +112,7 @@ impl ClusterState {
             previous_replication: Arc::default(),
             streamed_epochs: Arc::default(),
             suspended: Arc::default(),
+            skipped_ranges: Arc::default(),
             operations: Arc::default(),
             checkpoints: Arc::default(),
             repairs: Arc::default(),
@@ -131,6 +135,12 @@ impl ClusterState {
     /// it is leaving, transferred its batchlog and hints.
     pub fn has_finished_streaming(&self, host: &HostId) -> bool {
         self.streamed_epochs.get(host).is_some_and(|epoch| *epoch >= self.ring_epoch)
+    }
+
+    /// Iterates over the ranges that forced operations gave to `host` after `epoch`, and that it
+    /// has yet to repair.
+    pub fn skipped_since(&self, host: HostId, epoch: u64) -> impl Iterator<Item = &SkippedRanges> {
+        self.skipped_ranges.iter().filter(move |ranges| ranges.host == host && ranges.epoch > epoch)
     }
 
     /// Returns whether an operation has yet to change the ring or a keyspace's replication.
@@ -243,6 +253,8 @@ impl ClusterState {
     fn prune_receivers(&mut self) {
         let is_moving = self.has_range_movements();
         Arc::make_mut(&mut self.suspended).retain(|host| is_moving && !self.members.has_left(host));
+        Arc::make_mut(&mut self.skipped_ranges)
+            .retain(|ranges| !self.members.has_left(&ranges.host));
     }
 
     fn suspend(&mut self, host: HostId) {
@@ -324,6 +336,12 @@ impl ClusterState {
                 }
                 Change::SuspendReceiver { host } => new_state.suspend(*host),
                 Change::AdmitReceiver { host } => new_state.admit(host),
+                Change::RangesSkipped(ranges) => {
+                    Arc::make_mut(&mut new_state.skipped_ranges).push(ranges.clone());
+                }
+                Change::SkippedRangesRepaired(ranges) => {
+                    Arc::make_mut(&mut new_state.skipped_ranges).retain(|other| other != ranges);
+                }
                 Change::Repaired { tables, tokens, repaired_at } => {
                     Arc::make_mut(&mut new_state.repairs).record(tables, tokens, *repaired_at);
                 }
@@ -490,6 +508,7 @@ impl ClusterState {
         state.previous_replication = Arc::default();
         state.streamed_epochs = Arc::default();
         state.suspended = Arc::default();
+        state.skipped_ranges = Arc::default();
         state.operations = Arc::default();
         state.checkpoints = Arc::default();
         state.repairs = Arc::default();
@@ -533,6 +552,7 @@ impl ClusterState {
         changes.extend(self.members.all().map(|member| Change::PutMember(Member::clone(member))));
         changes.extend(self.operations.all().cloned().map(Change::PutOperation));
         changes.extend(self.suspended.iter().map(|&host| Change::SuspendReceiver { host }));
+        changes.extend(self.skipped_ranges.iter().cloned().map(Change::RangesSkipped));
         changes.extend(self.checkpoints.iter().map(Change::RangesStreamed));
         changes.extend(self.repairs.as_changes());
         changes.extend(self.replica_repairs.as_changes());

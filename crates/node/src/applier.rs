@@ -114,6 +114,13 @@ impl Applier for EngineApplier {
             withdraw_tables(&self.engine, &new_state.schema)
                 .map_err(|error| self.engine_error("marking the tables incomplete", &error))?;
         }
+        withhold_skipped_ranges(
+            &self.engine,
+            old_state.epoch,
+            new_state,
+            self.identity.get().host_id,
+        )
+        .map_err(|error| self.engine_error("marking skipped ranges incomplete", &error))?;
         set_repair_times(&self.engine, Some(old_state), new_state, &self.identity.get().host_id)
             .map_err(|error| self.engine_error("applying the repair history", &error))
     }
@@ -155,8 +162,13 @@ impl EngineApplier {
     ) -> Result<()> {
         let local_id = self.identity.get().host_id;
         let existed_before = |table: &Table| old_state.schema.table_by_id(table.id).is_some();
-        let stale_ranges =
-            regained_table_ranges(Some(old_state), new_state, &local_id, existed_before);
+        let stale_ranges = regained_table_ranges(
+            Some(old_state),
+            old_state.epoch,
+            new_state,
+            &local_id,
+            existed_before,
+        );
         if stale_ranges.iter().any(|(table, _)| table.counter) {
             let result =
                 renew_counter_id(&self.identity, &self.counter_id, self.clock.wall_micros());
@@ -227,15 +239,23 @@ pub(super) fn renew_counter_id(
 type StaleRanges = (Arc<Table>, Vec<(Token, Token)>);
 
 /// Returns the ranges that the node regains ([`regained_ranges`]) and may hold stale data for, for
-/// each table accepted by `existed_before`.
+/// each table accepted by `existed_before`. They include those that forced operations gave to it
+/// after `applied_epoch`.
 pub(super) fn regained_table_ranges(
     old_state: Option<&ClusterState>,
+    applied_epoch: u64,
     new_state: &ClusterState,
     local_id: &HostId,
     existed_before: impl Fn(&Table) -> bool,
 ) -> Vec<StaleRanges> {
     let mut stale_ranges = Vec::new();
-    for (keyspace, tokens) in regained_ranges(old_state, new_state, local_id) {
+    let mut regained = regained_ranges(old_state, new_state, local_id);
+    for skipped in new_state.skipped_since(*local_id, applied_epoch) {
+        if !skipped.stale.is_empty() {
+            regained.push((skipped.keyspace, skipped.stale.clone()));
+        }
+    }
+    for (keyspace, tokens) in regained {
         let keyspace =
             new_state.schema.keyspaces().values().filter(|candidate| candidate.id == keyspace);
         let tables = keyspace.flat_map(|keyspace| keyspace.tables.values());
@@ -251,6 +271,23 @@ pub(super) fn cleanup_ranges(
     stale_ranges: &[StaleRanges],
 ) -> helenus_storage::Result<()> {
     stale_ranges.iter().try_for_each(|(table, tokens)| engine.cleanup(table.id, tokens))
+}
+
+/// Marks the ranges incomplete that forced operations gave to this node after `epoch`.
+pub(super) fn withhold_skipped_ranges(
+    engine: &Engine,
+    epoch: u64,
+    state: &ClusterState,
+    local_id: HostId,
+) -> helenus_storage::Result<()> {
+    for skipped in state.skipped_since(local_id, epoch) {
+        for (table, keyspace, _) in engine_tables(&state.schema) {
+            if keyspace == skipped.keyspace {
+                engine.mark_ranges_incomplete(table, &skipped.incomplete)?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Passes the repair history to the engine, for the tables where it may differ from `old_state`.

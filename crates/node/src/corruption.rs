@@ -374,7 +374,14 @@ impl CorruptionRecovery {
                 }
                 result => result.map(drop)?,
             }
-            engine.mark_complete(table, &tokens, quarantined_count)?;
+            let host = self.store.metadata.host_id();
+            self.store.metadata.with_apply_paused(|state| {
+                // A forced operation may have marked ranges that `placement` does not reflect.
+                if state.skipped_since(host, placement.epoch).count() > 0 {
+                    return Ok(false);
+                }
+                engine.mark_complete(table, &tokens, quarantined_count)
+            })?;
         }
         if has_unreplicated {
             let reason = "`helenus scrub`, which accepts the loss: there is no other replica";

@@ -204,6 +204,7 @@ impl Replication {
         tasks.spawn("Paxos repair", self.range_movements.clone().run_paxos_repair());
         tasks.spawn_worker("helenus-paxos", self.range_movements.clone().run_paxos_purge());
         tasks.spawn("topology operations", self.range_movements.clone().run_leader());
+        tasks.spawn("skipped ranges", self.range_movements.clone().run_skipped_ranges());
         tasks.spawn("receiver monitor", self.range_movements.clone().run_receiver_monitor());
     }
 

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use crate::Platform;
 use crate::applier::{
     cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, set_repair_times,
+    withhold_skipped_ranges,
 };
 use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
@@ -320,10 +321,18 @@ fn open_engine(
     }
     if metadata.ring_epoch() > applied_epoch {
         // The node may have stopped before cleaning up regained ranges.
-        let stale_ranges =
-            regained_table_ranges(None, &metadata.state(), &identity.host_id, |_| true);
+        let stale_ranges = regained_table_ranges(
+            None,
+            applied_epoch,
+            &metadata.state(),
+            &identity.host_id,
+            |_| true,
+        );
         cleanup_ranges(&engine, &stale_ranges).map_err(engine_error)?;
     }
+    // An epoch is recorded before its ranges are marked, so `applied_epoch` proves nothing.
+    withhold_skipped_ranges(&engine, 0, &metadata.state(), identity.host_id)
+        .map_err(engine_error)?;
     set_repair_times(&engine, None, &metadata.state(), &identity.host_id).map_err(engine_error)?;
     for corruption in engine.log_corruption() {
         tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");

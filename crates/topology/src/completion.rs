@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 
 use crate::coverage::{new_replicas_have_data, user_keyspaces};
 use crate::error::Result;
+use crate::skipped_ranges;
 use helenus_cluster::change::Change;
 use helenus_cluster::change::ProposalId;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
-use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
+use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
@@ -44,22 +45,15 @@ pub(crate) fn completion_changes(
         let next_state = state
             .with_changes(state.epoch + 1, ProposalId([0; 16]), &changes)
             .map_err(MetadataError::State)?;
-        let is_forced_removal = group
-            .iter()
-            .any(|(op, _)| op.is_forced && matches!(op.kind, OperationKind::RemoveNode { .. }));
-        let skipped =
-            if is_forced_removal { down_receivers(state, is_up) } else { BTreeSet::new() };
+        let is_forced = group.iter().any(|(operation, _)| operation.is_forced);
+        let skipped = if is_forced { down_receivers(state, is_up) } else { BTreeSet::new() };
         if next_state.ring.members().is_empty()
             || !new_replicas_have_data(state, &next_state, &skipped)
         {
             continue;
         }
-        // A forced removal does not wait for receivers that are down. They catch up on return.
-        for (offset, host) in (0..).zip(skipped) {
-            let kind = OperationKind::Rebuild { host, source_data_center: None, keyspace: None };
-            let rebuild = state.operations.new_record(kind);
-            let id = OperationId(rebuild.id.0 + offset);
-            changes.push(Change::PutOperation(TopologyOperation { id, ..rebuild }));
+        for host in skipped {
+            changes.extend(skipped_ranges::plan(state, &next_state, host));
         }
         return Ok(changes);
     }
@@ -137,6 +131,7 @@ mod tests {
         altered_state, member, network_topology_strategy, simple_strategy, state,
     };
     use helenus_cluster::members::Member;
+    use helenus_cluster::operation::OperationId;
     use helenus_cluster::placement::Placement;
 
     fn apply(state: &ClusterState, changes: &[Change]) -> ClusterState {

@@ -20,7 +20,10 @@ pub(crate) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<
 
 /// Returns whether every replica in `after` is either an up-to-date replica in `before` or has
 /// finished streaming the range. A receiver that may have streamed from the giver alone must displace
-/// that replica and no other. The suspended members in `skipped` are exempt.
+/// that replica and no other.
+///
+/// The suspended members in `skipped` are exempt. But a replica gives up a range only if every
+/// quorum of the new replicas includes one that has the data.
 pub(crate) fn new_replicas_have_data(
     before: &ClusterState,
     after: &ClusterState,
@@ -49,6 +52,22 @@ pub(crate) fn new_replicas_have_data(
             let streaming_targets = old.resolve_nodes(&streaming_targets);
             let mut skipped_nodes = old.resolve_nodes(&replicas.suspended);
             skipped_nodes.retain(|node| skipped.contains(&node.host_id));
+            let lacks_data = |node: &&&ReplicaNode| {
+                skipped_nodes.iter().any(|other| other.host_id == node.host_id)
+                    || before
+                        .skipped_since(node.host_id, 0)
+                        .any(|ranges| ranges.keyspace == keyspace.id)
+            };
+            let mut givers = replicas
+                .natural
+                .iter()
+                .filter(|index| !remains(index))
+                .filter_map(|index| old.node(*index));
+            if givers.any(|giver| !before.members.is_being_removed(&giver.host_id))
+                && new_nodes.iter().filter(lacks_data).count() >= quorum(new_nodes.len())
+            {
+                return false;
+            }
             new_nodes.iter().all(|replica| {
                 let is_replica = |node: &&ReplicaNode| node.host_id == replica.host_id;
                 old_nodes.iter().any(is_replica) && !stale.iter().any(is_replica)

@@ -15,6 +15,7 @@ mod range_movement;
 mod receiver;
 mod receiver_monitor;
 mod repair;
+mod skipped_ranges;
 mod sources;
 mod stream;
 #[cfg(test)]

@@ -246,6 +246,11 @@ impl OperationProgress {
             _ if !has_streamed => progress.waiting.take().or(suspended),
             (.., OperationKind::Rebuild { .. }) => None,
             _ if state.transition.is_some() => Some(transition_reason(state, operation, &is_up)),
+            _ if !state.skipped_ranges.is_empty() => {
+                let hosts = state.skipped_ranges.iter().map(|ranges| address(state, &ranges.host));
+                let nodes = Vec::from_iter(BTreeSet::from_iter(hosts)).join(", ");
+                Some(format!("{nodes} to repair the ranges that a forced operation has skipped"))
+            }
             _ => {
                 let others = state.operations.active().filter(|other| other.id != operation.id);
                 let ids: Vec<String> = others.map(|other| other.id.to_string()).collect();

@@ -265,6 +265,12 @@ impl RangeMovementDriver {
         let _ = self.context.tasks.unless_stopped(monitor).await;
     }
 
+    /// Records that this node has repaired the ranges that forced operations skipped, until stopped.
+    pub async fn run_skipped_ranges(self: Arc<Self>) {
+        let reports = crate::skipped_ranges::report_repairs(&self.context);
+        let _ = self.context.tasks.unless_stopped(reports).await;
+    }
+
     /// Runs periodic Paxos repairs while this node is the metadata leader, until stopped.
     pub async fn run_paxos_repair(self: Arc<Self>) {
         crate::paxos_repair::run_periodic(&self.paxos_repair).await;

@@ -113,7 +113,7 @@ impl<'a> RangeReplicas<'a> {
         // A member that is being removed may have been down for arbitrarily long.
         let is_current =
             |host: &HostId| is_complete(host) && !self.state.members.is_being_removed(host);
-        // A member that is being rebuilt may lack writes that its predecessor in the range held.
+        // A member that is being rebuilt may lack writes that it has acknowledged.
         let is_rebuilding = |host: &HostId| {
             self.state.operations.active().any(|operation| {
                 matches!(operation.kind, OperationKind::Rebuild { .. })

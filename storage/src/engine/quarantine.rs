@@ -124,19 +124,7 @@ impl Engine {
     /// Durably rejects all reads of a table until [`Engine::mark_complete`] or a truncation. Blocks
     /// on disk I/O, unless the whole table is incomplete already.
     pub fn mark_incomplete(&self, table: TableId) -> Result<()> {
-        let inner = &self.inner;
-        let _close_guard = inner.lifecycle.block_close();
-        inner.lifecycle.check_not_closed()?;
-        let table = inner.tables.get(table)?;
-        let change_guard = table.lock_view();
-        let tokens = [(Token(i64::MIN), Token(i64::MAX))];
-        if table.view.load().incomplete[..] == tokens {
-            return Ok(());
-        }
-        inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.to_vec() }])?;
-        inner.has_had_incomplete.store(true, Ordering::Release);
-        table.set_incomplete(&change_guard, &tokens);
-        Ok(())
+        self.mark_ranges_incomplete(table, &[(Token(i64::MIN), Token(i64::MAX))])
     }
 
     /// Allows reads of the inclusive ranges `tokens` again. Blocks on disk I/O.
@@ -162,6 +150,25 @@ impl Engine {
         inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.clone() }])?;
         table.set_incomplete(&change_guard, &tokens);
         Ok(true)
+    }
+
+    /// Durably rejects reads of the inclusive ranges `tokens` until [`Engine::mark_complete`] or a
+    /// truncation. Blocks on disk I/O, unless they are incomplete already.
+    pub fn mark_ranges_incomplete(&self, table: TableId, tokens: &[(Token, Token)]) -> Result<()> {
+        let inner = &self.inner;
+        let _close_guard = inner.lifecycle.block_close();
+        inner.lifecycle.check_not_closed()?;
+        let table = inner.tables.get(table)?;
+        let change_guard = table.lock_view();
+        let current = table.view.load().incomplete.clone();
+        let tokens = coalesce([&current[..], tokens].concat());
+        if current[..] == tokens[..] {
+            return Ok(());
+        }
+        inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.clone() }])?;
+        inner.has_had_incomplete.store(true, Ordering::Release);
+        table.set_incomplete(&change_guard, &tokens);
+        Ok(())
     }
 }
 
@@ -383,9 +390,9 @@ impl TableView {
         };
         let Some((first, last)) = range else { return Ok(()) };
         let message = format!(
-            "tokens {} to {} lost data to a corrupt SSTable or a disk rollback and cannot be read \
-             until they are repaired from other replicas; if there is no other replica, accept \
-             the loss with `helenus scrub`",
+            "tokens {} to {} lost data to a corrupt SSTable, a disk rollback or a forced topology \
+             operation and cannot be read until they are repaired from other replicas; if there \
+             is no other replica, accept the loss with `helenus scrub`",
             first.0, last.0
         );
         Err(Error::new(ErrorKind::Incomplete, message))

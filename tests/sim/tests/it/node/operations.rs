@@ -191,10 +191,11 @@ fn forced_removal_completes_while_a_receiver_is_down() {
     let error = cluster.admin(0, removal(&cluster, 4, false)).unwrap_err();
     assert!(error.contains("too few other replicas") && error.contains("keyspaces: k"), "{error}");
     cluster.admin(0, removal(&cluster, 4, true)).unwrap();
-    await_waiting(&cluster, "rebuild", "is down");
+    let has_skipped_ranges = || !cluster.node(0).metadata().state().skipped_ranges.is_empty();
+    assert!(has_skipped_ranges());
     cluster.start(3);
     cluster.await_serving([3]);
-    await_idle(&cluster);
+    cluster.run_until("the skipped ranges are repaired", || !has_skipped_ranges());
     assert_complete(&cluster, &[0, 1, 2, 3], ROWS);
 }
 

@@ -180,3 +180,54 @@ fn transition_ends_without_one_of_two_previous_replicas() {
     assert_eq!(cluster.node(0).metadata().state().transition, None);
     assert_writable(&cluster, &Vec::from_iter(0..KEYS), Consistency::All);
 }
+
+fn force_replication_change(cluster: &SimCluster) {
+    let id = await_waiting(cluster, "replication change", "is down").id;
+    cluster.admin_detached(0, ResumeOperation { id, force: true }).unwrap();
+}
+
+/// While it is down, node 2 loses ranges and gets them back, and their rows are deleted.
+#[test]
+fn skipped_node_serves_neither_missing_nor_deleted_rows() {
+    let mut cluster = populated(345, 3, 2);
+    crash(&cluster, &[2]);
+    set_factor(&cluster, 1);
+    await_idle(&cluster);
+    let keys = readable_keys(&cluster, Consistency::All);
+    let (deleted, kept) = keys.split_at(keys.len() / 2);
+    delete_and_purge(&cluster, deleted);
+    set_factor(&cluster, 3);
+    force_replication_change(&cluster);
+    await_idle(&cluster);
+
+    cluster.machines[2].config.cluster.stream.throughput = 1 << 10;
+    let table = cluster.node(0).metadata().schema().table("k", "t").unwrap().id;
+    let is_incomplete = || !cluster.node(2).engine().incomplete_ranges(table).is_empty();
+    let expected = ROWS - u32::try_from(deleted.len()).unwrap();
+    for _ in 0..2 {
+        cluster.restart(2);
+        cluster.run_until("the ranges are incomplete", is_incomplete);
+        for key in &keys {
+            let cql = format!("SELECT a FROM k.t WHERE a = {key}");
+            let count = cluster.count_rows(2, &cql, Consistency::One);
+            assert_eq!(count, usize::from(kept.contains(key)), "key {key}");
+        }
+    }
+    cluster.run_until("the ranges are repaired", || !is_incomplete());
+    assert_complete(&cluster, &[2], expected);
+    assert_eq!(rows(&cluster, 0, Consistency::All), expected);
+}
+
+#[test]
+fn forced_change_does_not_leave_a_range_to_a_skipped_node() {
+    let cluster = populated(346, 3, 3);
+    crash(&cluster, &[2]);
+    insert(&cluster, ROWS..ROWS + KEYS, Consistency::Quorum);
+    set_factor(&cluster, 1);
+    force_replication_change(&cluster);
+    cluster.run_for(5 * SECOND);
+    await_waiting(&cluster, "replication change", "is down");
+    cluster.restart(2);
+    await_idle(&cluster);
+    assert_complete(&cluster, &[0], ROWS + KEYS);
+}
