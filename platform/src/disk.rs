@@ -84,6 +84,12 @@ pub trait Disk: Send + Sync {
 
     /// Returns the free space, in bytes, of the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+
+    /// Returns the size, in bytes, of the file system that contains `path`, or `u64::MAX` if it has
+    /// no fixed size.
+    fn total_bytes(&self, _path: &Path) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
 }
 
 /// An open file. Usable from several threads at once; there is no file position.

@@ -9,7 +9,7 @@
 //! Not modeled: sectors that hold neither the old nor the new bytes, reads that return different
 //! bytes at different times, and cache eviction of data lost by a failed sync.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -42,6 +42,30 @@ struct State {
 }
 
 impl State {
+    /// Returns the space of the files that have a name. Hard links count once.
+    fn used_bytes(&self) -> u64 {
+        let mut seen = BTreeSet::new();
+        let mut bytes = 0;
+        for (_, file) in self.namespace.cached.files() {
+            if seen.insert(Arc::as_ptr(file)) {
+                bytes += locked(file).used_bytes();
+            }
+        }
+        bytes
+    }
+
+    /// Returns the free space, if the capacity is limited. No inode may be locked.
+    fn remaining_bytes(&self) -> Option<u64> {
+        Some(self.faults.capacity?.saturating_sub(self.used_bytes()))
+    }
+
+    fn check_space(&self, bytes: u64) -> io::Result<()> {
+        if bytes > 0 && self.remaining_bytes().is_some_and(|remaining| remaining < bytes) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
+    }
+
     /// Returns the prefix of `out` to fill, which is shorter if a short read is injected.
     fn shorten_read<'a>(&self, out: &'a mut [u8]) -> &'a mut [u8] {
         let probability = self.faults.short_read_probability;
@@ -206,7 +230,7 @@ impl Disk for FaultyDisk {
         let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         state.namespace.cached.check_absent(path)?;
         state.faults.check_writable()?;
-        state.faults.check_space()?;
+        state.check_space(1)?;
         let inode = Arc::new(Mutex::new(Inode::default()));
         state.namespace.set(vec![(path.to_path_buf(), Some(Node::File(inode.clone())))]);
         Ok(self.new_file_handle(&state, inode, true))
@@ -253,7 +277,7 @@ impl Disk for FaultyDisk {
         let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
         for missing in state.namespace.cached.missing_dirs(dir)? {
             state.faults.check_writable()?;
-            state.faults.check_space()?;
+            state.check_space(1)?;
             state.namespace.set(vec![(missing, Some(Node::Dir))]);
         }
         Ok(())
@@ -316,7 +340,7 @@ impl Disk for FaultyDisk {
     fn free_bytes(&self, _path: &Path) -> io::Result<u64> {
         let state = self.begin_atomic_op(IoOpKind::Lookup)?;
         let free = state.faults.free_bytes.unwrap_or(DEFAULT_FREE_BYTES);
-        Ok(if state.faults.check_space().is_ok() { free } else { 0 })
+        Ok(state.remaining_bytes().unwrap_or(free))
     }
 }
 
@@ -393,11 +417,9 @@ impl File for FaultyFile {
             return Err(injected_error(kind));
         }
         let end = offset.checked_add(bytes.len() as u64).ok_or(io::ErrorKind::InvalidInput)?;
-        let allocated = locked(&self.inode).allocated_in(offset, end);
-        if allocated < bytes.len() as u64
-            && let Err(error) = state.faults.check_space()
-        {
-            self.write_partial(&state, offset, bytes, allocated);
+        let used = locked(&self.inode).used_bytes();
+        if let Err(error) = state.check_space(end.saturating_sub(used)) {
+            self.write_partial(&state, offset, bytes, used.saturating_sub(offset));
             return Err(error);
         }
         locked(&self.inode).write_at(offset, bytes)
@@ -435,11 +457,9 @@ impl File for FaultyFile {
         if let Some(InjectedError(kind)) = injected {
             return Err(injected_error(kind));
         }
-        let mut inode = locked(&self.inode);
-        if inode.allocated_in(0, len) < len {
-            state.faults.check_space()?;
-        }
-        inode.allocate(len)
+        let used = locked(&self.inode).used_bytes();
+        state.check_space(len.saturating_sub(used))?;
+        locked(&self.inode).allocate(len)
     }
 
     fn drop_cache(&self, _offset: u64, _len: u64) {}

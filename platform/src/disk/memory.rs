@@ -17,14 +17,18 @@ type SharedContent = Arc<RwLock<Content>>;
 
 /// A file's contents. Bytes between the end of `written` and `len` are implicit zeros, so
 /// preallocation uses no memory.
-#[derive(Default)]
-struct Content {
+#[derive(Debug, Clone, Default)]
+pub(super) struct Content {
     written: Vec<u8>,
     len: usize,
 }
 
 impl Content {
-    fn read_at(&self, offset: usize, out: &mut [u8]) -> usize {
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn read_at(&self, offset: usize, out: &mut [u8]) -> usize {
         let n = self.len.saturating_sub(offset).min(out.len());
         let out = out.get_mut(..n).unwrap_or_default();
         let written = self.written.get(offset..).unwrap_or_default();
@@ -35,7 +39,7 @@ impl Content {
         n
     }
 
-    fn write_at(&mut self, start: usize, end: usize, bytes: &[u8]) {
+    pub(super) fn write_at(&mut self, start: usize, end: usize, bytes: &[u8]) {
         if self.written.len() < end {
             self.written.resize(end, 0);
         }
@@ -45,7 +49,7 @@ impl Content {
         self.len = self.len.max(end);
     }
 
-    fn set_len(&mut self, len: usize) {
+    pub(super) fn set_len(&mut self, len: usize) {
         self.written.truncate(len);
         self.len = len;
     }
@@ -118,7 +122,7 @@ impl Disk for MemoryDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.namespace().tree.list(dir, |bytes| read(bytes).len as u64)
+        self.namespace().tree.list(dir, |bytes| read(bytes).len() as u64)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -232,7 +236,7 @@ impl File for MemoryFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(read(&self.content).len as u64)
+        Ok(read(&self.content).len() as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -224,6 +224,7 @@ fn full_disk_accepts_writes_only_to_allocated_blocks() {
     assert_eq!(file.allocate(8192).unwrap_err().kind(), ErrorKind::StorageFull);
     assert_eq!(disk.free_bytes(path("/d")).unwrap(), 0);
     disk.remove(path("/d/f")).unwrap();
+    assert_eq!(disk.free_bytes(path("/d")).unwrap(), 4096);
     disk.set_full(false);
     file.write_all_at(4096, &[3; 100]).unwrap();
 }

@@ -70,7 +70,8 @@ pub(super) struct Faults {
     crash_at_sync: Option<u64>,
     crash_at_io_op: Option<u64>,
     fail_sync: bool,
-    disk_full: bool,
+    /// The bytes that all files together may occupy, if that is limited.
+    pub(super) capacity: Option<u64>,
     /// Overrides the reported free space.
     pub(super) free_bytes: Option<u64>,
     read_only: bool,
@@ -122,10 +123,6 @@ impl Faults {
             return Ok(Some(InjectedError(io::ErrorKind::Other)));
         }
         Ok(None)
-    }
-
-    pub(super) fn check_space(&self) -> io::Result<()> {
-        if self.disk_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
     pub(super) fn check_writable(&self) -> io::Result<()> {
@@ -206,12 +203,23 @@ impl FaultyDisk {
         locked(&self.state).faults.fail_sync = fail;
     }
 
-    /// Simulates a full disk: writes succeed only within 4 KiB blocks that are already allocated.
+    /// Simulates another process that takes all free space, or returns it. Writes then succeed only
+    /// within 4 KiB blocks that are already allocated, or that are freed later.
     pub fn set_full(&self, full: bool) {
-        locked(&self.state).faults.disk_full = full;
+        if full {
+            self.fill_except(0);
+        } else {
+            locked(&self.state).faults.capacity = None;
+        }
     }
 
-    /// Sets the free space reported while the disk is not full (default 1 TiB). Writes do not
+    /// Like [`FaultyDisk::set_full`], but leaves `free_bytes` for further writes.
+    pub fn fill_except(&self, free_bytes: u64) {
+        let mut state = locked(&self.state);
+        state.faults.capacity = Some(state.used_bytes() + free_bytes);
+    }
+
+    /// Sets the free space reported while the disk is not filled (default 1 TiB). Writes do not
     /// reduce it.
     pub fn set_free_bytes(&self, bytes: u64) {
         locked(&self.state).faults.free_bytes = Some(bytes);
@@ -244,6 +252,6 @@ impl FaultyDisk {
         let faults = &mut locked(&self.state).faults;
         faults.scheduled = None;
         faults.fail_sync = false;
-        faults.disk_full = false;
+        faults.capacity = None;
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::PowerLossOptions;
+use crate::disk::memory::Content;
 use crate::random::Random;
 
 /// The unit that the device writes atomically.
@@ -27,9 +28,9 @@ enum Change {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Inode {
     /// The page cache, which reads observe.
-    cached: Vec<u8>,
+    cached: Content,
     /// The contents that survive a power loss.
-    durable: Vec<u8>,
+    durable: Content,
     /// Changes applied to `cached` but not `durable`, oldest first. A failed sync may drop a change
     /// from this list without making it durable, although it stays visible in the cache.
     pending: Vec<Change>,
@@ -41,25 +42,19 @@ fn to_index(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
-fn write(to: &mut Vec<u8>, offset: u64, bytes: &[u8]) {
+fn write(to: &mut Content, offset: u64, bytes: &[u8]) {
     let Ok(start) = to_index(offset) else { return };
-    let end = start.saturating_add(bytes.len());
-    if to.len() < end {
-        to.resize(end, 0);
-    }
-    if let Some(target) = to.get_mut(start..end) {
-        target.copy_from_slice(bytes);
-    }
+    to.write_at(start, start.saturating_add(bytes.len()), bytes);
 }
 
 impl Change {
-    fn apply(&self, to: &mut Vec<u8>) {
+    fn apply(&self, to: &mut Content) {
         match self {
             Change::Write { offset, bytes } => write(to, *offset, bytes),
-            Change::SetLen(len) => to.resize(to_index(*len).unwrap_or(usize::MAX), 0),
+            Change::SetLen(len) => to.set_len(to_index(*len).unwrap_or(usize::MAX)),
             Change::Grow(len) => {
                 let len = to_index(*len).unwrap_or(usize::MAX);
-                to.resize(to.len().max(len), 0);
+                to.set_len(to.len().max(len));
             }
         }
     }
@@ -88,12 +83,7 @@ impl Inode {
     }
 
     pub(super) fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        let source = self.cached.get(to_index(offset)?..).unwrap_or_default();
-        let n = source.len().min(out.len());
-        if let (Some(to), Some(source)) = (out.get_mut(..n), source.get(..n)) {
-            to.copy_from_slice(source);
-        }
-        Ok(n)
+        Ok(self.cached.read_at(to_index(offset)?, out))
     }
 
     fn record_change(&mut self, change: Change) {
@@ -111,9 +101,9 @@ impl Inode {
         Ok(())
     }
 
-    /// Returns how many bytes of `offset..end` lie in already allocated blocks.
-    pub(super) fn allocated_in(&self, offset: u64, end: u64) -> u64 {
-        self.allocated_bytes.next_multiple_of(BLOCK_BYTES).min(end).saturating_sub(offset)
+    /// Returns the size of the allocated blocks.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.allocated_bytes.next_multiple_of(BLOCK_BYTES)
     }
 
     pub(super) fn set_len(&mut self, len: u64) -> io::Result<()> {
@@ -197,7 +187,7 @@ impl Inode {
         // The length may become durable before the data, which then reads as zeros.
         if random.next_bool(0.2) {
             let longest = self.cached.len().max(self.durable.len());
-            self.durable.resize(longest, 0);
+            self.durable.set_len(longest);
         }
     }
 
@@ -205,10 +195,14 @@ impl Inode {
     pub(super) fn flip_bit(&mut self, bit: u64) -> io::Result<()> {
         let byte_index = to_index(bit / 8)?;
         let mask = 1u8 << (bit % 8);
-        let byte = self.cached.get_mut(byte_index).ok_or(io::ErrorKind::UnexpectedEof)?;
-        *byte ^= mask;
-        if let Some(byte) = self.durable.get_mut(byte_index) {
-            *byte ^= mask;
+        if byte_index >= self.cached.len() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        for content in [&mut self.cached, &mut self.durable] {
+            let mut byte = [0];
+            if content.read_at(byte_index, &mut byte) == 1 {
+                write(content, bit / 8, &byte.map(|byte| byte ^ mask));
+            }
         }
         Ok(())
     }
