@@ -50,8 +50,8 @@ pub mod sstable;
 pub use engine::{
     AbortedCompactions, CorruptSsTable, Digest, Engine, IndexStatus, Ingest, IngestOutcome, Job,
     JobKind, JobStep, Quarantine, QuarantineReport, ReadTracker, RunningCompaction, SalvageMode,
-    ScanOptions, Snapshot, SnapshotFile, SpanDigester, SpanScanner, SpanSink, SsTableExport,
-    TableLatencies, TableStats, WriteOutcome,
+    ScanOptions, Snapshot, SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink,
+    SsTableExport, TableLatencies, TableStats, WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};

@@ -27,6 +27,7 @@ mod compactions;
 mod corruption;
 mod ddl;
 mod digest;
+mod disk_status;
 mod export;
 mod fault_injection;
 mod flush;
@@ -62,6 +63,7 @@ use helenus_platform::signal::Signal;
 pub use compactions::{AbortedCompactions, RunningCompaction};
 pub use corruption::CorruptSsTable;
 pub use digest::{Digest, SpanDigester};
+pub use disk_status::SpaceShortage;
 pub use export::SsTableExport;
 pub use indexes::IndexStatus;
 pub use ingest::{Ingest, IngestOutcome};
@@ -130,6 +132,7 @@ pub(crate) struct EngineInner {
     pub(crate) tables: TableRegistry,
     pub(crate) compactions: CompactionScheduler,
     pub(crate) disk_space: DiskSpace,
+    space_shortage: disk_status::ShortageCell,
     /// Set once any table has an incomplete range, so that healthy nodes skip the lookup.
     has_had_incomplete: AtomicBool,
     flushes: Arc<FlushScheduler>,
@@ -651,7 +654,7 @@ impl Engine {
     /// Returns the disk-full error if writes are being rejected, or soon will be, for lack of disk
     /// space. Writes resume automatically once space is available.
     pub fn disk_full(&self) -> Option<Arc<Error>> {
-        self.inner.disk_full()
+        self.check_disk_space(false).err().map(Arc::new).or_else(|| self.inner.disk_full())
     }
 
     /// Stops background work, rejects further writes, syncs the commit log and releases the

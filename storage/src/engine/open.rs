@@ -89,6 +89,7 @@ pub(super) fn open(
         metrics,
         tables: TableRegistry::new(tables),
         has_had_incomplete: state.tables.values().any(|table| !table.incomplete.is_empty()).into(),
+        space_shortage: Default::default(),
         lifecycle: Lifecycle::default(),
         verify_signal: Signal::new(),
         log_corruption: OnceLock::new(),

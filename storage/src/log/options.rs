@@ -79,7 +79,7 @@ impl Durability {
     }
 }
 
-/// Minimum segment size. Only useful in tests.
+/// Minimum segment size. A log that opens on a full disk starts with a segment of this size.
 pub const SEGMENT_BYTES_MIN: u64 = 1024;
 /// Maximum segment size, since replay holds a whole segment in memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;

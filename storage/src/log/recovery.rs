@@ -29,7 +29,7 @@ use super::chain::{
     GroupScan, find_bit_flip, first_torn_group, open_segment, read_segment, scan_groups,
 };
 use super::format::GroupHeader;
-use super::options::LogOptions;
+use super::options::{LogOptions, SEGMENT_BYTES_MIN};
 use super::segment::{Segment, SegmentStore, segment_name};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::LogPosition;
@@ -113,7 +113,13 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
     }
     let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped_errors)?;
     let last_base = plan.retained.last().map(|retained| retained.segment.base());
-    let active = store.create(next_base, options.segment_bytes, last_base)?;
+    let active = match store.create(next_base, options.segment_bytes, last_base) {
+        // A record that does not fit goes to the next segment, once there is space for that.
+        Err(error) if error.kind() == ErrorKind::DiskFull => {
+            store.create(next_base, SEGMENT_BYTES_MIN, last_base)?
+        }
+        result => result?,
+    };
     for segment in plan.dropped.iter().rev() {
         store.retire(&segment.path, segment.base(), false)?;
     }

@@ -181,10 +181,7 @@ impl SegmentStore {
         let file = open_result.map_err(self.io_error("creating a commit log segment", &spare))?;
         // Write the last byte to persist the length. After a failed sync, a spare may report a
         // length that is not on disk, and allocating the same size again would not fix that.
-        let prepare_result = file
-            .len()
-            .and_then(|len| if len > capacity { file.set_len(capacity) } else { Ok(()) })
-            .and_then(|()| file.allocate(capacity))
+        let prepare_result = allocate_exactly(file.as_ref(), capacity)
             .and_then(|()| file.write_all_at(capacity.saturating_sub(1), &[0]))
             .and_then(|()| file.write_all_at(0, &header.encode()))
             .and_then(|()| file.sync_data());
@@ -216,6 +213,20 @@ impl SegmentStore {
         self.spares().extend(spare);
         Ok(())
     }
+}
+
+fn allocate_exactly(file: &dyn File, capacity: u64) -> io::Result<()> {
+    let len = file.len()?;
+    if len > capacity {
+        file.set_len(capacity)?;
+    }
+    let result = file.allocate(capacity);
+    if result.is_err() && len < capacity {
+        // ext4 keeps a partial allocation, which would take the last free space. The first error
+        // is the more informative one.
+        let _ = file.set_len(len);
+    }
+    result
 }
 
 #[cfg(test)]

@@ -235,6 +235,11 @@ impl CommitLog {
         result.map_err(|error| self.fail(error))
     }
 
+    /// Blocks until the write or sync that holds up new records, if there is one, has ended.
+    pub(crate) fn wait_for_writer(&self) {
+        self.unlock_and_wake_worker(self.worker.lock());
+    }
+
     /// Rejects further records and syncs the log, so that the next start finds no torn tail.
     pub fn close(&self) -> Result<()> {
         let worker = &mut *self.worker.lock();

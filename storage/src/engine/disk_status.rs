@@ -1,0 +1,63 @@
+//! The engine's interface to a monitor of its disk.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+use super::Engine;
+use crate::error::{Error, ErrorKind, Result};
+
+/// A lack of disk space that the engine's owner has detected before any I/O failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SpaceShortage {
+    /// Names the limit that was reached.
+    pub reason: &'static str,
+    /// Whether there is still space for read repairs, without which quorum reads can fail.
+    pub allows_read_repair: bool,
+}
+
+#[derive(Default)]
+pub(super) struct ShortageCell {
+    /// Keeps the lock off the write path.
+    is_set: AtomicBool,
+    shortage: Mutex<Option<SpaceShortage>>,
+}
+
+impl Engine {
+    /// Sets or clears the shortage that [`Engine::check_disk_space`] and [`Engine::disk_full`]
+    /// report.
+    pub fn set_space_shortage(&self, shortage: Option<SpaceShortage>) {
+        let cell = &self.inner.space_shortage;
+        let mut current = cell.shortage.lock();
+        *current = shortage;
+        cell.is_set.store(shortage.is_some(), Ordering::Relaxed);
+    }
+
+    /// Checks whether a write should be admitted. [`Engine::write`] itself does not.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::DiskFull`] during a [`SpaceShortage`].
+    #[inline]
+    pub fn check_disk_space(&self, is_read_repair: bool) -> Result<()> {
+        let cell = &self.inner.space_shortage;
+        if !cell.is_set.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let Some(shortage) = *cell.shortage.lock() else { return Ok(()) };
+        if is_read_repair && shortage.allows_read_repair {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::DiskFull, shortage.reason))
+    }
+
+    /// Returns the memory of all memtables in bytes, which estimates the space to flush them.
+    pub fn memtable_bytes(&self) -> u64 {
+        self.inner.memory.bytes() as u64
+    }
+
+    /// Blocks for as long as the commit log's current write does. Performs no I/O itself.
+    pub fn wait_for_log_writer(&self) {
+        self.inner.log.wait_for_writer();
+    }
+}
