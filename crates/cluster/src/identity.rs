@@ -245,12 +245,14 @@ pub struct IdentityFile {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     identity: Mutex<Identity>,
+    /// Held during I/O instead of `identity`, so that a stalled disk blocks no reader.
+    write_lock: Mutex<()>,
 }
 
 impl IdentityFile {
     /// Wraps `identity`, which must already be stored in `dir`.
     pub fn new(disk: Arc<dyn Disk>, dir: PathBuf, identity: Identity) -> Self {
-        Self { disk, dir, identity: Mutex::new(identity) }
+        Self { disk, dir, identity: Mutex::new(identity), write_lock: Mutex::new(()) }
     }
 
     /// Returns the most recently stored identity.
@@ -265,11 +267,11 @@ impl IdentityFile {
     ///
     /// Returns [`IdentityError::Io`] if a disk operation fails.
     pub fn update(&self, change: impl FnOnce(&mut Identity)) -> Result<(), IdentityError> {
-        let mut identity = self.lock();
-        let mut updated = identity.clone();
+        let _write_guard = self.write_lock.lock();
+        let mut updated = self.get();
         change(&mut updated);
         updated.store(self.disk.as_ref(), &self.dir)?;
-        *identity = updated;
+        *self.lock() = updated;
         Ok(())
     }
 

@@ -416,7 +416,8 @@ impl NodeMetrics {
         for (name, help, read) in gauges {
             let managed = self.managed.clone();
             registry.callback(name, help, MetricKind::Gauge, move || {
-                let backlogs = managed.hints().map(|hints| hints.backlog()).unwrap_or_default();
+                let backlogs =
+                    managed.hints().map(|hints| hints.report_backlog()).unwrap_or_default();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
                 backlogs.iter().map(|(id, backlog)| (labels(id), read(backlog) as f64)).collect()
             });

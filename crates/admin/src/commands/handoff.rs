@@ -51,7 +51,7 @@ pub struct PendingHints {
 }
 
 fn pending_hints(hints: &Hints, membership: &Membership) -> Vec<PendingHints> {
-    let backlogs = hints.backlog();
+    let backlogs = hints.report_backlog();
     let state = membership.metadata.state();
     let to_row = |(host_id, backlog): (HostId, helenus_coordinator::hints::HintBacklog)| {
         let member = state.members.get(&host_id);

@@ -343,6 +343,11 @@ impl Hints {
         self.store.backlog()
     }
 
+    /// Like [`Hints::backlog`], for monitoring. It may be outdated while the disk is stalled.
+    pub fn report_backlog(&self) -> BTreeMap<HostId, HintBacklog> {
+        self.store.report_backlog()
+    }
+
     /// Returns the counters since startup.
     pub fn stats(&self) -> &HintStats {
         &self.stats

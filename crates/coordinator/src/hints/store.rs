@@ -162,6 +162,7 @@ pub struct HintStore {
     // Lock order: `files`, then `pending`.
     files: Mutex<HintFiles>,
     pending: Mutex<PendingHints>,
+    reported_backlog: Mutex<BTreeMap<HostId, HintBacklog>>,
 }
 
 #[derive(Default)]
@@ -273,7 +274,15 @@ impl HintStore {
         let files = Mutex::new(files);
         let pending = Mutex::new(pending);
         let window = Mutex::new(options.config.window);
-        Ok(HintStore { disk, random, options, window, files, pending })
+        Ok(HintStore {
+            disk,
+            random,
+            options,
+            window,
+            files,
+            pending,
+            reported_backlog: Mutex::default(),
+        })
     }
 
     /// Returns the hint window.
@@ -584,10 +593,24 @@ impl HintStore {
         outcome.and(self.disk.sync_dir(dir).map_err(io_error("syncing", dir)))
     }
 
-    /// Returns the backlog of each target that has hints.
+    /// Returns the backlog of each target that has hints. Blocks while hints are read or written.
     pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
+        self.backlog_with(&self.files())
+    }
+
+    /// Like [`HintStore::backlog`], but repeats its last result if the disk is stalled, so that
+    /// monitoring does not hold a request thread.
+    pub fn report_backlog(&self) -> BTreeMap<HostId, HintBacklog> {
+        const WAIT_MAX: Duration = Duration::from_millis(100);
+        if let Some(files) = self.files.try_lock_for(WAIT_MAX) {
+            *self.reported_backlog.lock() = self.backlog_with(&files);
+        }
+        self.reported_backlog.lock().clone()
+    }
+
+    fn backlog_with(&self, files: &HintFiles) -> BTreeMap<HostId, HintBacklog> {
         let mut backlog: BTreeMap<HostId, HintBacklog> = BTreeMap::new();
-        for (id, target) in &self.files().targets {
+        for (id, target) in &files.targets {
             let entry = backlog.entry(*id).or_default();
             entry.files = target.files.len() as u64;
             entry.bytes = target.bytes();

@@ -77,7 +77,7 @@ pub fn pool_rows(node: &ManagedServices) -> Vec<PoolRow> {
         metrics.compactions.get(),
     ));
     if let Some(Replication { hints, range_movements, .. }) = node.replication.as_deref() {
-        let pending = hints.backlog().values().map(|backlog| backlog.pending).sum();
+        let pending = hints.report_backlog().values().map(|backlog| backlog.pending).sum();
         let delivered = hints.stats().delivered.load(Relaxed);
         let rejected = hints.stats().rejected.load(Relaxed);
         let hints = row("HintedHandoff", hints.in_flight(), pending, delivered);
