@@ -22,6 +22,7 @@ mod maintenance;
 mod propose;
 mod raft_driver;
 mod recovery;
+mod relay;
 mod replace;
 mod rollback;
 mod shared;
@@ -46,7 +47,7 @@ use helenus_schema::Schema;
 use parking_lot::Mutex;
 
 use self::apply::ApplyWorker;
-use self::propose::{AGREEMENT_TIMEOUT, COMMIT_TIMEOUT, Proposer};
+use self::propose::{AGREEMENT_TIMEOUT, Agreement, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::RaftDriver;
 use self::shared::{Inner, Input, Result};
 use super::change::{Change, ProposalId, encode_payload};
@@ -54,7 +55,7 @@ use super::error::{MembershipError, MetadataError};
 use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
 use super::metadata_log::MetadataLog;
 use super::operation_plan::transition_member;
-use super::raft::{Entry, HardState, Role, Snapshot, VoteFloor};
+use super::raft::{Entry, HardState, Message, Role, Snapshot, VoteFloor};
 use super::state::ClusterState;
 use super::transport::{Request, RequestBody, Response};
 
@@ -64,6 +65,8 @@ pub use self::shared::{Applier, MetadataContext, RaftStatus};
 pub use super::transport::JoinRequest;
 
 const INBOX_CAPACITY: usize = 1024;
+/// An impaired member queues no more Raft messages than this, since each may hold a snapshot.
+const IMPAIRED_INBOX_LEN_MAX: usize = 16;
 
 /// A node's handle to the cluster metadata; see the module documentation.
 pub struct Metadata {
@@ -186,6 +189,8 @@ impl Metadata {
                 schema_changed_at: AtomicU64::new(0),
                 vote_floor: Mutex::default(),
                 address_overrides: Mutex::default(),
+                relayed_peers: Mutex::default(),
+                unconfirmed_proposal: Mutex::default(),
                 recovered_log: Mutex::new(Some((log, recovered))),
                 apply_queue: Mutex::default(),
                 apply_signal: Signal::new(),
@@ -249,6 +254,9 @@ impl Metadata {
     /// node and every live member have applied them. An empty plan commits nothing. `plan` is
     /// called again after every conflict.
     ///
+    /// A member that is [impaired](Metadata::is_impaired) or does not respond is not waited for, and
+    /// is reported as lagging.
+    ///
     /// # Errors
     ///
     /// Returns errors from `plan`, and [`MetadataError`]s converted to the same type. After
@@ -258,7 +266,7 @@ impl Metadata {
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<ChangeOutcome, E> {
         let proposer = Proposer::new(&self.inner)?;
-        proposer.change(plan, COMMIT_TIMEOUT, AGREEMENT_TIMEOUT).await
+        proposer.change(plan, COMMIT_TIMEOUT, Agreement::Responsive).await
     }
 
     /// Like [`Metadata::change`], but waits only until this node has applied the changes.
@@ -273,7 +281,8 @@ impl Metadata {
         Proposer::new(&self.inner)?.commit(COMMIT_TIMEOUT, plan).await.map(drop)
     }
 
-    /// Like [`Metadata::change`] with a custom timeout, for changes that are slow to apply.
+    /// Like [`Metadata::change`] with a custom timeout, for changes that are slow to apply. Waits
+    /// for every live member.
     ///
     /// # Errors
     ///
@@ -284,7 +293,7 @@ impl Metadata {
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
     ) -> Result<ChangeOutcome, E> {
         let proposer = Proposer::new(&self.inner)?;
-        proposer.change(plan, timeout, timeout).await
+        proposer.change(plan, timeout, Agreement::Live(timeout)).await
     }
 
     /// Returns the members that confirm having applied `epoch`. This is recorded in their
@@ -456,11 +465,24 @@ impl Metadata {
         self.inner.has_left()
     }
 
+    /// Returns whether a stalled or failed disk, or one without reserved space, keeps this node from
+    /// applying changes promptly.
+    #[must_use]
+    pub fn is_impaired(&self) -> bool {
+        self.inner.is_impaired()
+    }
+
     /// Returns whether a full disk prevents this node from following the metadata log.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         self.inner.log_disk_full.load(Ordering::Relaxed)
             || self.inner.apply_disk_full.load(Ordering::Relaxed)
+    }
+
+    /// Returns the error after which this node applies no changes until it restarts, if any.
+    #[must_use]
+    pub fn failure(&self) -> Option<&MetadataError> {
+        self.inner.failure.get()
     }
 
     /// Returns this node's status in the Raft group.
@@ -522,10 +544,12 @@ impl Drop for Metadata {
 async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -> Response {
     let local_id = inner.host_id;
     let reject = |reason: &str| Response::Rejected(reason.to_owned());
-    if request.to != HostId::NIL && request.to != local_id {
+    let is_relay = request.relay == Some(local_id) && request.to != local_id;
+    if !is_relay && request.to != HostId::NIL && request.to != local_id {
         return reject("this address now belongs to a different node");
     }
-    if peer.is_some_and(|peer| peer != request.from) {
+    let previous_hop = if is_relay { request.from } else { request.relay.unwrap_or(request.from) };
+    if peer.is_some_and(|peer| peer != previous_hop) {
         return reject("the sender's host id does not match its connection");
     }
     if request.cluster_id != inner.cluster_id && !request.is_join() {
@@ -536,6 +560,13 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
     if inner.state.load().members.has_left(&from) {
         return Response::Left;
     }
+    // Fencing closes only the direct connection, and the relay may not know of the fence yet.
+    if request.relay.is_some() && inner.state.load().is_fenced(&from) {
+        return reject("the sender is fenced");
+    }
+    if is_relay {
+        return relay::forward(inner, request).await.unwrap_or(Response::Unreachable);
+    }
     let or_reject = |result: Result<Response>| {
         result.unwrap_or_else(|error| Response::Rejected(error.to_string()))
     };
@@ -543,16 +574,9 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
         RequestBody::Join(join) => or_reject(join::register(inner, request.cluster_id, join).await),
         RequestBody::Survey { suspects } => survey::local_report(inner, &suspects).await,
         RequestBody::Recover { lost } => or_reject(recovery::handle_forwarded(inner, &lost).await),
-        RequestBody::Raft(message) => {
-            if let Err(error) = apply::check_decodable(&message) {
-                return Response::Rejected(error.to_string());
-            }
-            let input = |reply| Input::Message { from, message, reply: Some(reply) };
-            inner
-                .call_driver(input)
-                .await
-                .map_or_else(|| reject(&MetadataError::Stopping.to_string()), Response::Raft)
-        }
+        RequestBody::Raft(message) => handle_raft_message(inner, from, message).await,
+        RequestBody::Probe if inner.is_impaired() => Response::Impaired,
+        RequestBody::Probe => Response::Applied(inner.state.load().epoch),
         RequestBody::Propose { base, config, payload } => {
             let input = |reply| Input::Propose { base, config, payload, reply };
             // A stopped driver is not the leader: make the proposer look for the current one.
@@ -562,6 +586,27 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
             Response::Applied(inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await)
         }
     }
+}
+
+async fn handle_raft_message(inner: &Inner, from: HostId, message: Message) -> Response {
+    let is_backlogged =
+        inner.context().is_ok_and(|(_, inbox)| inbox.len() > IMPAIRED_INBOX_LEN_MAX);
+    if is_backlogged && inner.is_impaired() {
+        return Response::Impaired;
+    }
+    if let Err(error) = apply::check_decodable(&message) {
+        return Response::Rejected(error.to_string());
+    }
+    let input = |reply| Input::Message { from, message, reply: Some(reply) };
+    let Some(response) = inner.call_driver(input).await else {
+        return Response::Rejected(MetadataError::Stopping.to_string());
+    };
+    if matches!(response, Message::AppendEntriesResponse { success: true, .. })
+        && let Some(proposal) = inner.unconfirmed_proposal.lock().take()
+    {
+        return Response::RaftWithProposal(response, proposal);
+    }
+    Response::Raft(response)
 }
 
 #[cfg(test)]

@@ -131,6 +131,9 @@ pub struct Request {
     pub(super) to: HostId,
     #[n(4)]
     pub(super) body: RequestBody,
+    /// The member that passes the request on, if the sender may be unable to reach the receiver.
+    #[n(5)]
+    pub(super) relay: Option<HostId>,
 }
 
 impl Rpc for Request {
@@ -144,6 +147,18 @@ impl Request {
     pub(super) fn is_join(&self) -> bool {
         matches!(self.body, RequestBody::Join(_))
     }
+}
+
+/// An entry to append directly after the entry at `base`, or not at all. Repeating it is harmless.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct Proposal {
+    #[n(0)]
+    pub(super) base: u64,
+    #[n(1)]
+    pub(super) config: Option<Config>,
+    #[cbor(n(2), encode_with = "encoding::bytes::encode")]
+    #[cbor(decode_with = "encoding::bytes::bounded::<ENTRY_BYTES_MAX>")]
+    pub(super) payload: Bytes,
 }
 
 #[derive(Clone, Debug, PartialEq, Encode, Decode)]
@@ -178,6 +193,9 @@ pub(super) enum RequestBody {
         #[cbor(n(0), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
         lost: Vec<HostId>,
     },
+    /// Asks whether the receiver can apply changes. The response needs no disk I/O.
+    #[n(6)]
+    Probe,
 }
 
 /// A member's response to a survey.
@@ -243,6 +261,15 @@ pub enum Response {
     /// The response to a survey.
     #[n(10)]
     Report(#[n(0)] MemberReport),
+    /// The receiver's disk keeps it from applying changes.
+    #[n(11)]
+    Impaired,
+    /// The relay has received no response.
+    #[n(12)]
+    Unreachable,
+    /// The response to a Raft message, with a proposal that the leader may not have received.
+    #[n(13)]
+    RaftWithProposal(#[n(0)] Message, #[n(1)] Proposal),
 }
 
 /// Encodes a reason, truncated to the length that the receiver accepts.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use helenus_common::error::Error as ClientError;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::wait_for;
@@ -56,7 +57,11 @@ impl ApplyWorker {
                     if result.is_ok() {
                         self.prepared_proposal = id;
                     }
-                    drop(reply.try_send(result.map_err(MetadataError::Applier)));
+                    let result = result.map_err(|error| {
+                        let message = format!("nothing was changed: {}", error.message);
+                        MetadataError::Applier(ClientError::new(*error.kind, message))
+                    });
+                    drop(reply.try_send(result));
                     continue;
                 }
                 ApplyTask::Entry(entry) => {
@@ -66,7 +71,10 @@ impl ApplyWorker {
                     .await
                 }
                 ApplyTask::Snapshot(snapshot) => {
-                    self.retry_while_disk_full(&tasks, |_| self.apply_snapshot(&snapshot)).await
+                    self.retry_while_disk_full(&tasks, |is_retry| {
+                        self.apply_snapshot(&snapshot, is_retry)
+                    })
+                    .await
                 }
             };
             if let Err(error) = result {
@@ -122,9 +130,8 @@ impl ApplyWorker {
         if !schema_delta.is_empty()
             && !is_retry
             && new_state.commit_epoch_of(&self.prepared_proposal) != Some(entry.index)
-            && let Err(error) = self.applier.prepare(&old_state, &schema_delta)
         {
-            tracing::warn!(%error, "failed to prepare committed change");
+            self.prepare_committed(&old_state, &schema_delta);
         }
         if !changes.is_empty() {
             self.applier
@@ -135,11 +142,20 @@ impl ApplyWorker {
         Ok(())
     }
 
-    fn apply_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
+    fn prepare_committed(&self, old_state: &ClusterState, changes: &[helenus_schema::Change]) {
+        if let Err(error) = self.applier.prepare(old_state, changes) {
+            tracing::error!(%error, "applying a committed change although its preparation failed");
+        }
+    }
+
+    fn apply_snapshot(&self, snapshot: &Snapshot, is_retry: bool) -> Result<()> {
         let _apply_guard = self.inner.apply_lock.lock();
         let old_state = self.inner.state.load_full();
         let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
         let changes = new_state.schema_changes_since(&old_state);
+        if !is_retry {
+            self.prepare_committed(&old_state, &changes);
+        }
         self.applier.apply(&old_state, &new_state, &changes).map_err(MetadataError::Applier)?;
         self.publish(&old_state, new_state);
         Ok(())

@@ -48,6 +48,7 @@ pub async fn join(
     request: &JoinRequest,
 ) -> Result<JoinResponse> {
     let request = Request {
+        relay: None,
         cluster_id: ClusterId::NIL,
         from: request.member.host_id,
         from_address: request.member.internode_address,

@@ -2,22 +2,24 @@
 //! until every live member has applied the result.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 
+use super::relay;
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, Result};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
 use crate::error::MetadataError;
 use crate::raft::{Config, ENTRY_BYTES_MAX};
 use crate::state::{ClusterState, schema_changes};
 use crate::suspension::suspend_new_receivers;
-use crate::transport::{RequestBody, Response};
+use crate::transport::{Proposal, RequestBody, Response};
 
 /// Time allowed for a change to commit.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,6 +29,30 @@ pub(super) const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds the wait for a new state before a request is repeated.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_millis(200));
+/// Interval at which a member that has not applied a change is asked whether it can.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Leaves time for a relay.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(600);
+/// More than one, because a pause of this process also lets a probe time out.
+const MISSED_PROBES_MAX: u32 = 2;
+
+/// The members that a committed change waits for.
+#[derive(Clone, Copy)]
+pub(super) enum Agreement {
+    /// Live members, for as long as they respond and are not impaired.
+    Responsive,
+    /// All live members, up to this timeout.
+    Live(Duration),
+}
+
+/// Withdraws [`Inner::unconfirmed_proposal`] when dropped.
+struct ProposalGuard<'a>(&'a Inner);
+
+impl Drop for ProposalGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.unconfirmed_proposal.lock() = None;
+    }
+}
 
 /// The outcome of a committed change.
 #[derive(Clone, Debug)]
@@ -143,20 +169,20 @@ impl<'a> Proposer<'a> {
         &self,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>, E> + Send,
         commit_timeout: Duration,
-        agreement_timeout: Duration,
+        agreement: Agreement,
     ) -> Result<ChangeOutcome, E> {
         let commit_epoch = self.commit(commit_timeout, plan).await?;
-        Ok(self.await_agreement(commit_epoch, agreement_timeout).await)
+        Ok(self.await_agreement(commit_epoch, agreement).await)
     }
 
     /// Waits until every live member has applied `commit_epoch`, if anything was committed.
     pub(super) async fn await_agreement(
         &self,
         commit_epoch: Option<u64>,
-        timeout: Duration,
+        agreement: Agreement,
     ) -> ChangeOutcome {
         let members = match commit_epoch {
-            Some(epoch) => self.await_members(epoch, timeout).await,
+            Some(epoch) => self.await_members(epoch, agreement).await,
             None => Vec::new(),
         };
         let hosts_with = |expected| {
@@ -181,6 +207,7 @@ impl<'a> Proposer<'a> {
         let Some(_permit) = runtime.timeout(timeout, inner.proposal_permit.acquire()).await else {
             return Err(self.commit_timeout_error(false, timeout).into());
         };
+        let _proposal_guard = ProposalGuard(inner);
         let id = ProposalId(self.context.random.uuid_v4());
         let mut prepared_changes: Option<Vec<helenus_schema::Change>> = None;
         let mut proposed = false;
@@ -265,10 +292,20 @@ impl<'a> Proposer<'a> {
         let Response::NotLeader(Some(leader)) = local_reply else {
             return proposal_outcome(local_reply);
         };
-        let body = RequestBody::Propose { base, config, payload };
-        match self.call(leader, body, FORWARD_TIMEOUT).await {
-            Some(reply) => proposal_outcome(reply),
-            None => ProposalOutcome::Unknown,
+        let inner = self.inner;
+        let body = RequestBody::Propose { base, config: config.clone(), payload: payload.clone() };
+        *inner.unconfirmed_proposal.lock() = Some(Proposal { base, config, payload });
+        let response = pin!(self.call(leader, body, FORWARD_TIMEOUT));
+        // A stalled leader never responds, but its successor appends an entry.
+        let next_entry = pin!(inner.wait_for_epoch(base + 1, FORWARD_TIMEOUT));
+        let Either::Left((Some(response), _)) = select(response, next_entry).await else {
+            return ProposalOutcome::Unknown;
+        };
+        *inner.unconfirmed_proposal.lock() = None;
+        match response {
+            // The conflicting entry may be a copy of this proposal that took another route.
+            Response::Conflict(last) if last > base => ProposalOutcome::Unknown,
+            response => proposal_outcome(response),
         }
     }
 
@@ -279,12 +316,7 @@ impl<'a> Proposer<'a> {
         body: RequestBody,
         timeout: Duration,
     ) -> Option<Response> {
-        let Proposer { inner, context } = self;
-        let address = inner.address_of(&to)?;
-        let call = context.transport.call(address, inner.request(context, to, body));
-        let reply = context.runtime.timeout(timeout, call).await?.ok()?;
-        inner.check_for_removal(&reply);
-        Some(reply)
+        relay::call(self.inner, to, body, timeout).await
     }
 
     /// Returns whether a peer confirms within `timeout` that it has applied `epoch`.
@@ -311,11 +343,24 @@ impl<'a> Proposer<'a> {
     }
 
     /// Waits until every live member has applied `epoch`, and returns each member's status.
-    async fn await_members(&self, epoch: u64, timeout: Duration) -> Vec<(HostId, AckStatus)> {
+    async fn await_members(&self, epoch: u64, agreement: Agreement) -> Vec<(HostId, AckStatus)> {
+        let timeout = match agreement {
+            Agreement::Responsive => AGREEMENT_TIMEOUT,
+            Agreement::Live(timeout) => timeout,
+        };
         let inner = self.inner;
         let deadline = inner.clock.monotonic() + timeout;
         let state = inner.state.load_full();
-        let wait = |host| async move { (host, self.await_member(host, epoch, deadline).await) };
+        let wait = |host| async move {
+            let status = pin!(self.await_member(host, epoch, deadline));
+            if matches!(agreement, Agreement::Live(_)) {
+                return (host, status.await);
+            }
+            match select(status, pin!(self.await_unresponsive(host))).await {
+                Either::Left((status, _)) => (host, status),
+                Either::Right(_) => (host, AckStatus::Lagging),
+            }
+        };
         let hosts = state.members.active().map(|member| member.host_id);
         let waits = join_all(hosts.filter(|host| *host != inner.host_id).map(wait));
         let members = waits.await;
@@ -325,6 +370,24 @@ impl<'a> Proposer<'a> {
             inner.ack_timeouts.fetch_add(1, Ordering::Relaxed);
         }
         members
+    }
+
+    /// Completes once a member reports that it is impaired, or stops responding.
+    async fn await_unresponsive(&self, host: HostId) {
+        let mut missed_probes = 0;
+        while missed_probes < MISSED_PROBES_MAX {
+            self.context.runtime.sleep(PROBE_INTERVAL).await;
+            let timeout = self.context.runtime.sleep(PROBE_TIMEOUT);
+            match self.call(host, RequestBody::Probe, PROBE_TIMEOUT).await {
+                Some(Response::Impaired) => return,
+                Some(_) => missed_probes = 0,
+                None => {
+                    // A request fails at once while its connection is being restored.
+                    timeout.await;
+                    missed_probes += 1;
+                }
+            }
+        }
     }
 
     /// Waits until a member has applied `epoch`, goes down or misses the deadline.

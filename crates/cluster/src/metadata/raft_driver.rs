@@ -8,16 +8,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
-use helenus_platform::channel::{Receiver, Sender};
+use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::runtime::Supervisor;
 
-use super::recovery;
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus};
+use super::{recovery, relay};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
 use crate::raft::{Config, Message, ProposeError, Raft, Role, Snapshot, Unpersisted};
-use crate::transport::{MemberReport, RequestBody, Response};
+use crate::transport::{MemberReport, Proposal, RequestBody, Response};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -88,6 +88,7 @@ impl RaftDriver {
                 (None, None) => Some(self.inbox.recv().await),
             };
             self.raft.set_vote_floor(*self.inner.vote_floor.lock());
+            self.raft.set_impaired(self.inner.is_impaired(), self.inner.clock.monotonic());
             let response = match input {
                 None => {
                     self.raft.tick(self.inner.clock.monotonic());
@@ -332,25 +333,24 @@ impl RaftDriver {
 
     /// Sends a Raft request and posts its outcome to the inbox.
     fn send_rpc(&mut self, tasks: &Supervisor, peer: HostId, message: Message) {
-        let Some(to) = self.inner.address_of(&peer) else {
+        if self.inner.address_of(&peer).is_none() {
             // The peer's address is unknown until the entry that adds it is applied.
             self.raft.on_request_failed(&peer, self.inner.clock.monotonic());
             return;
-        };
-        let request = self.inner.request(&self.context, peer, RequestBody::Raft(message));
-        let call = self.context.transport.call(to, request);
-        let runtime = self.context.runtime.clone();
+        }
         let sender = self.sender.clone();
         let inner = self.inner.clone();
         let rpc = async move {
-            let reply = runtime.timeout(RPC_TIMEOUT, call).await;
-            let reply = reply.and_then(Result::ok);
-            for reply in reply.iter() {
-                inner.check_for_removal(reply);
-            }
+            let reply = relay::call(&inner, peer, RequestBody::Raft(message), RPC_TIMEOUT).await;
             let input = match reply {
                 Some(Response::Raft(message)) => {
                     Input::Message { from: peer, message, reply: None }
+                }
+                Some(Response::RaftWithProposal(message, Proposal { base, config, payload })) => {
+                    drop(sender.try_send(Input::Message { from: peer, message, reply: None }));
+                    // The proposer learns the outcome from the log.
+                    let (reply, _) = channel::bounded(1);
+                    Input::Propose { base, config, payload, reply }
                 }
                 _ => Input::RpcFailed(peer),
             };

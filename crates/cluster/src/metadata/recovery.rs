@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use helenus_gossip::HostId;
 
-use super::propose::{AGREEMENT_TIMEOUT, ChangeOutcome, Proposer};
+use super::propose::{AGREEMENT_TIMEOUT, Agreement, ChangeOutcome, Proposer};
 use super::shared::{Inner, Input, Result};
 use super::survey::Survey;
 use crate::change::Change;
@@ -43,7 +43,7 @@ pub(super) async fn recover(inner: &Inner, lost: &[HostId]) -> Result<ChangeOutc
     if inner.wait_for_epoch(epoch, AGREEMENT_TIMEOUT).await < epoch {
         return Err(MembershipError::RecoveryUnconfirmed(inner.describe_peer(&leader)).into());
     }
-    Ok(proposer.await_agreement(Some(epoch), AGREEMENT_TIMEOUT).await)
+    Ok(proposer.await_agreement(Some(epoch), Agreement::Live(AGREEMENT_TIMEOUT)).await)
 }
 
 /// Handles a recovery that another survivor forwarded, repeating its checks.

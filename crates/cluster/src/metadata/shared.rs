@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use async_lock::Semaphore;
 use bytes::Bytes;
 use helenus_common::error::Error as ClientError;
+use helenus_common::health::Condition;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
@@ -26,7 +27,7 @@ use crate::metadata_log::{MetadataLog, Recovered};
 use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot, VoteFloor};
 use crate::state::ClusterState;
 use crate::transport::{
-    Liveness, MemberAddress, MetadataTransport, Request, RequestBody, Response,
+    Liveness, MemberAddress, MetadataTransport, Proposal, Request, RequestBody, Response,
 };
 
 pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
@@ -176,6 +177,11 @@ pub(super) struct Inner {
     pub(super) vote_floor: Mutex<VoteFloor>,
     /// Members whose current address differs from the one in the cluster state.
     pub(super) address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
+    /// Members whose last response came through a relay.
+    pub(super) relayed_peers: Mutex<BTreeSet<HostId>>,
+    /// A proposal that the leader has not confirmed. The response to its next heartbeat carries it,
+    /// in case the leader can open connections but not accept them.
+    pub(super) unconfirmed_proposal: Mutex<Option<Proposal>>,
     /// Taken by `start`.
     pub(super) recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
     pub(super) apply_queue: Mutex<VecDeque<ApplyTask>>,
@@ -194,6 +200,16 @@ impl Inner {
 
     pub(super) fn check_failure(&self) -> Result<()> {
         self.failure.get().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    pub(super) fn is_impaired(&self) -> bool {
+        let Some((context, _)) = self.context.get() else { return false };
+        let conditions = context.liveness.conditions(&self.host_id);
+        conditions.contains(Condition::DiskStalled)
+            || conditions.contains(Condition::DiskFailed)
+            || self.failure.get().is_some()
+            || self.log_disk_full.load(Ordering::Relaxed)
+            || self.apply_disk_full.load(Ordering::Relaxed)
     }
 
     pub(super) fn fail(&self, error: MetadataError) {
@@ -268,7 +284,7 @@ impl Inner {
         let cluster_id = self.cluster_id;
         let from = self.host_id;
         let from_address = context.local_member.internode_address;
-        Request { cluster_id, from, from_address, to, body }
+        Request { cluster_id, from, from_address, to, body, relay: None }
     }
 
     /// Remembers a member's current address until the log records it. Otherwise a member that

@@ -87,7 +87,7 @@ impl Raft {
         }
     }
 
-    /// Steps down if a majority has not responded within the maximum election timeout.
+    /// Steps down if a majority has not responded within two election timeouts.
     pub(super) fn check_quorum(&mut self, now: Duration) {
         self.deadline = now + self.timeouts.election;
         let is_active = |peer: &&HostId| {

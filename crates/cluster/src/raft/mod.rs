@@ -41,8 +41,8 @@ pub use message::{ENTRY_BYTES_MAX, Message, STATE_BYTES_MAX};
 /// Raft timeouts and intervals.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftTimeouts {
-    /// Minimum election timeout. A follower campaigns after a random time between this and twice
-    /// this without leader contact.
+    /// Minimum election timeout. A follower campaigns after a random time between this and 1.5
+    /// times this without leader contact.
     pub election: Duration,
     /// Heartbeat interval for voters that are caught up.
     pub heartbeat: Duration,
@@ -160,6 +160,7 @@ pub struct Raft {
     commit_index: u64,
     role: Role,
     leader: Option<HostId>,
+    is_impaired: bool,
     votes_granted: BTreeSet<HostId>,
     vote_floor: VoteFloor,
     peers: BTreeMap<HostId, Progress>,
@@ -211,6 +212,7 @@ impl Raft {
             commit_index,
             role: Role::Follower,
             leader: None,
+            is_impaired: false,
             votes_granted: BTreeSet::new(),
             vote_floor: VoteFloor::default(),
             peers: BTreeMap::new(),
@@ -379,6 +381,15 @@ impl Raft {
         }
     }
 
+    /// Records whether this member is unfit to lead. On becoming so, a leader steps down. It still
+    /// votes, and campaigns after the others have had their turn, so that this never costs a quorum.
+    pub fn set_impaired(&mut self, is_impaired: bool, now: Duration) {
+        let was_impaired = std::mem::replace(&mut self.is_impaired, is_impaired);
+        if is_impaired && !was_impaired && self.role == Role::Leader && !self.is_sole_voter() {
+            self.become_follower(self.hard_state.term, None, now);
+        }
+    }
+
     /// Fires due timers: elections, heartbeats, retransmissions and quorum checks.
     pub fn tick(&mut self, now: Duration) {
         if self.role == Role::Leader {
@@ -448,8 +459,11 @@ impl Raft {
     fn reset_election_timer(&mut self, now: Duration) {
         let election_micros =
             u64::try_from(self.timeouts.election.as_micros()).unwrap_or(u64::MAX / 2);
-        let jitter = Duration::from_micros(self.random.below(election_micros.max(1)));
+        let jitter = Duration::from_micros(self.random.below((election_micros / 2).max(1)));
         self.deadline = now + self.timeouts.election + jitter;
+        if self.is_impaired {
+            self.deadline += 2 * self.timeouts.election;
+        }
     }
 
     /// Becomes a follower, adopting `term` if it is newer.
