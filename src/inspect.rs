@@ -84,6 +84,10 @@ fn inspect_file(
             return helenus_node::inspect_snapshot(disk.as_ref(), path, emit_line)
                 .map_err(InspectError::Snapshot);
         }
+        Some("RESERVE") => {
+            emit_line("reserved disk space (its contents are ignored)");
+            return Ok(());
+        }
         Some("schema.cql") => {
             emit_line("snapshot schema (plain CQL text)");
             return Ok(());

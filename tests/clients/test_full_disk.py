@@ -142,6 +142,9 @@ def test_full_disk_does_not_affect_clients(nodes):
     assert "the disk is full" in ready(full)[1]
     assert "disk is full" in full.command("status")
     local = nodes.session(full)
+    # The node applies schema changes from its reserved space.
+    session.execute("CREATE TABLE k.later (p int PRIMARY KEY)")
+    assert local.execute("SELECT p FROM k.later").all() == []
     # An aggregate would run on a replica that has not missed writes.
     rows = SimpleStatement("SELECT p FROM k.t", consistency_level=ConsistencyLevel.ONE)
     local_count, acknowledged = len(local.execute(rows).all()), sum(len(client.acknowledged) for client in clients)

@@ -187,7 +187,7 @@ fn corrupt_file_is_reported_and_never_served() {
     let expected: Vec<(i32, String)> = (0..500).map(|key| (key, "x".repeat(500))).collect();
     for path in paths {
         let original = std::fs::read(&path).unwrap();
-        if original.is_empty() || path.ends_with("LOCK") {
+        if original.is_empty() || path.ends_with("LOCK") || path.ends_with("RESERVE") {
             continue;
         }
         let mut corrupted = original.clone();

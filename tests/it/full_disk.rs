@@ -109,18 +109,8 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     }
     let filler = disk.path().join("rest");
     fill_disk(&filler);
-    // There is no disk space for the automatic snapshot. TRUNCATE must fail rather than wait
-    // forever.
-    match client.query("TRUNCATE k.t") {
-        Response::Error(error) => {
-            let message = &error.message;
-            assert!(message.contains("nothing was changed"), "{message}");
-            assert!(message.contains("free space"), "{message}");
-            assert!(message.contains("--set snapshot.auto_snapshot=false"), "{message}");
-        }
-        other => panic!("{other:?}"),
-    }
-    // Once space is freed, the node retries the failed flushes and resumes without a restart.
+    client.run("CREATE TABLE k.u (k int PRIMARY KEY)");
+    // Once space is freed, the node resumes without a restart.
     std::fs::remove_file(&filler).unwrap();
     std::fs::remove_file(&ballast).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -145,5 +135,44 @@ fn full_disk_rejects_writes_serves_reads_and_loses_nothing() {
     // A rejected write may still have been applied.
     keys.retain(|key| *key < rows_written);
     assert_eq!(keys, (0..rows_written).collect::<Vec<_>>());
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+#[ignore = "requires permission to mount file systems"]
+fn node_restarts_and_drops_a_table_on_a_full_disk() {
+    let dir = TempDir::new();
+    let disk = SmallDisk::mount(&dir, 32);
+    let filler = disk.path().join("filler");
+    let settings = ["commit_log.segment_size=1MiB", "memtable.flush_size=512KiB"];
+    let mut node = Node::start(disk.path(), &settings);
+    let mut client = RawClient::open(node.address, ProtocolVersion::V5, false);
+    client.run(
+        "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+    );
+    client.run("CREATE TABLE k.t (k int PRIMARY KEY, v blob)");
+    let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (?, ?)");
+    for key in 0..400_u32 {
+        let value = value(key);
+        let values = [BoundValue::Bytes(&key.to_be_bytes()), BoundValue::Bytes(&value)];
+        assert!(matches!(client.execute(&insert, &values), Response::Result(_)));
+    }
+    for _ in 0..3 {
+        node.kill();
+        fill_disk(&filler);
+        node = Node::start(disk.path(), &settings);
+        client = RawClient::open(node.address, ProtocolVersion::V5, false);
+        assert_eq!(client.rows("SELECT k FROM k.t").len(), 400);
+    }
+    fill_disk(&filler);
+    client.run("CREATE TABLE k.u (k int PRIMARY KEY)");
+    client.run("DROP TABLE k.t");
+    node.wait_for_log("automatic snapshot created");
+    crate::admin::helenus_ok(disk.path(), &["clearsnapshot", "--all"]);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let Response::Error(error) = client.query("INSERT INTO k.u (k) VALUES (1)") {
+        assert!(Instant::now() < deadline, "still rejected: {error:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
     assert_eq!(node.stop().code(), Some(0));
 }

@@ -575,7 +575,8 @@ impl Coordinator {
             {
                 Ok(position) => Some(position),
                 Err(error)
-                    if try_skip_local_replica(&error, options.write_type, &mut mutations) =>
+                    if self.replica.is_disk_fault(&error)
+                        && try_skip_local_replica(options.write_type, &mut mutations) =>
                 {
                     None
                 }
@@ -807,17 +808,13 @@ pub(super) fn indeterminate_error(
     Error::new(kind, format!("the write had already started and may take effect: {reason}"))
 }
 
-/// Returns whether the write can proceed after the local engine rejected it.
+/// Returns whether the write can proceed after a full or failed local disk rejected it.
 ///
-/// If the disk is full and the remote replicas suffice, this node is marked as a failed replica, so
-/// clients need not switch coordinators.
-fn try_skip_local_replica(
-    error: &ReplicaError,
-    kind: WriteType,
-    mutations: &mut [MutationState],
-) -> bool {
+/// If the remote replicas suffice, this node is marked as a failed replica, so clients need not
+/// switch coordinators.
+fn try_skip_local_replica(kind: WriteType, mutations: &mut [MutationState]) -> bool {
     // A counter leader must store its own shard.
-    let is_skippable = error.is_disk_full() && kind != WriteType::Counter;
+    let is_skippable = kind != WriteType::Counter;
     let has_enough_replicas = |mutation: &MutationState| {
         mutation.placement.is_satisfied(&mutation.block_for, &mutation.waiting)
     };

@@ -68,9 +68,9 @@ impl Applier for EngineApplier {
                 tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
             snapshots.auto_snapshot(operation, state, name, &stored_tables).map_err(|error| {
                 Error::server(format!(
-                    "nothing was changed: the automatic snapshot (snapshot.auto_snapshot) failed: \
-                 {error}; fix the cause (if the disk is full, free space with `helenus \
-                 clearsnapshot`) or restart the node with --set snapshot.auto_snapshot=false"
+                    "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
+                     fix the cause (on a full disk, free space with `helenus clearsnapshot`) or \
+                     restart the node with --set snapshot.auto_snapshot=false"
                 ))
             })?;
         }

@@ -570,6 +570,7 @@ impl RequestHandler {
         meter: &Meter,
     ) -> Result<Prepared> {
         prepare_statement(schema, keyspace, text, trace, meter)
+            .map_err(|error| self.shared.status.explain_planning_error(error))
             .map_err(|error| self.check_login(client).err().unwrap_or(error))
     }
 

@@ -6,6 +6,7 @@
 //! metadata/   the metadata log                      cluster/metadata_log.rs
 //! REPAIR      the repair sequence number            topology/repair/state_file.rs
 //! RUNS        progress, to detect a rollback        node/run_history.rs
+//! RESERVE     space for a full disk                 node/reserve.rs
 //! snapshots/  snapshots by tag                      node/snapshots/
 //! admin.sock  the admin command socket              admin/socket.rs
 //! audit/      the audit log, if it is enabled       auth/audit/
@@ -34,6 +35,7 @@ mod cluster;
 mod compaction_boost;
 pub mod config;
 mod corruption;
+mod disk_monitor;
 mod failure_policy;
 mod gossip_states;
 mod handler;
@@ -49,6 +51,7 @@ mod remote_traces;
 mod replication;
 pub mod reports;
 mod request_history;
+mod reserve;
 mod rollback;
 mod run_history;
 mod schema_events;

@@ -14,6 +14,7 @@ use helenus_storage::{Budget, Engine, ErrorKind, JobKind, JobStep};
 
 use crate::compaction_boost::CompactionPriorityBoost;
 use crate::config::{CompactionConfig, DurabilityMode};
+use crate::reserve;
 use crate::store::LocalStore;
 
 /// Work budget for one job step. Takes under a millisecond (`storage/tests/it/compaction_load.rs`).
@@ -22,8 +23,6 @@ const STEP_UNITS: u64 = 1_000;
 const FAILED_JOB_BACKOFF: Duration = Duration::from_millis(500);
 /// Interval at which a persistent failure is logged again.
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// Time the disk must have had free space before recovery is logged.
-const DISK_RECOVERY_DELAY: Duration = Duration::from_secs(5);
 /// Tombstones become purgeable as time passes, so compaction is checked at least this often.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Used to size the compaction pool when `compaction.concurrent_compactors` is 0.
@@ -308,7 +307,9 @@ impl StorageMaintenance {
             if self.tasks.is_stopping() {
                 return epoch;
             }
-            match job.step(&mut Budget::new(STEP_UNITS)) {
+            let mut step = || job.step(&mut Budget::new(STEP_UNITS));
+            let result = if kind == JobKind::Flush { reserve::for_flush(step) } else { step() };
+            match result {
                 Ok(JobStep::Again) => {
                     // A low priority alone lets a woken request thread wait for the rest of this
                     // thread's time slice, which takes several milliseconds.
@@ -379,9 +380,7 @@ impl StorageMaintenance {
 
     async fn renew_timestamp_ceiling(&self) {
         let mut is_failing = false;
-        let mut disk_monitor = DiskFullMonitor::default();
         while !self.tasks.is_stopping() {
-            disk_monitor.poll(self.engine(), self.store.clock.monotonic());
             let result = self.store.renew_timestamp_ceiling();
             if let Err(error) = &result
                 && !is_failing
@@ -396,40 +395,9 @@ impl StorageMaintenance {
     }
 }
 
-/// Logs once when the disk fills up and once when it recovers.
-#[derive(Default)]
-struct DiskFullMonitor {
-    is_full: bool,
-    /// The time at which free space became available again.
-    recovered_at: Option<Duration>,
-}
-
-impl DiskFullMonitor {
-    fn poll(&mut self, engine: &Engine, now: Duration) {
-        match engine.disk_full() {
-            Some(error) if !self.is_full => {
-                tracing::error!(
-                    %error,
-                    "the disk is full: rejecting writes, which other replicas will hint; \
-                     free space, for example with `helenus clearsnapshot`"
-                );
-                (self.is_full, self.recovered_at) = (true, None);
-            }
-            Some(_) => self.recovered_at = None,
-            None if self.is_full
-                && now >= *self.recovered_at.get_or_insert(now) + DISK_RECOVERY_DELAY =>
-            {
-                tracing::info!("disk space recovered; accepting writes");
-                self.is_full = false;
-            }
-            None => {}
-        }
-    }
-}
-
 fn log_job_error(kind: JobKind, error: &helenus_storage::Error) {
     match error.kind() {
-        // Logged by `DiskFullMonitor`.
+        // The disk monitor reports this.
         ErrorKind::DiskFull if kind == JobKind::Flush => {}
         ErrorKind::DiskFull => {
             tracing::warn!(?kind, %error, "background job is waiting for disk space");

@@ -51,6 +51,7 @@ use crate::open::{OpenError, explain_write_denied, local_member, open_standalone
 use crate::queues::{QueueUsage, queue_usage};
 use crate::readiness::{NotReady, Readiness};
 use crate::replication::Replication;
+use crate::reserve::Reserve;
 use crate::serve::{ClientServer, ServerHandle};
 use crate::serving::ServingStatus;
 use crate::store::LocalStore;
@@ -98,7 +99,8 @@ impl Node {
     /// # Errors
     ///
     /// Returns an [`OpenError`] that names the file and the remedy.
-    pub fn open(platform: Platform, config: Config) -> Result<Node, OpenError> {
+    pub fn open(mut platform: Platform, config: Config) -> Result<Node, OpenError> {
+        let reserve = Reserve::install(&mut platform, &config);
         let registry = Arc::<Registry>::default();
         let tls = tls::start(&platform, &config, &registry)?;
         let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
@@ -114,6 +116,7 @@ impl Node {
             .inspect_err(|_| store.close_after_failed_start())?;
         let node = Node::new(platform, config, addresses, store.clone(), None, registry, tls)
             .inspect_err(|_| store.close_after_failed_start())?;
+        crate::disk_monitor::start(&store, &node.shared.config, reserve, &node.shared.tasks);
         node.start_local_services();
         if let Some(password) = password {
             superuser::create(node.services(), &node.shared.tasks, password);
@@ -147,13 +150,14 @@ impl Node {
     ///
     /// See [`Node::start`].
     pub fn start_with_callbacks(
-        platform: Platform,
+        mut platform: Platform,
         network: Arc<dyn Network>,
         config: Config,
         mut on_wait: impl FnMut(&str) + Send + 'static,
         on_open: impl FnOnce(&Node) + Send + 'static,
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
         Box::pin(async move {
+            let reserve = Reserve::install(&mut platform, &config);
             let dir = config.data_dir.clone();
             let explain_error = |error| explain_write_denied(&dir, error);
             let registry = Arc::<Registry>::default();
@@ -179,6 +183,7 @@ impl Node {
                 Node::new(platform, config, addresses, store.clone(), messaging, registry, tls)
                     .inspect_err(|_| store.close_after_failed_start())
                     .map_err(explain_error)?;
+            crate::disk_monitor::start(&store, &node.shared.config, reserve, &node.shared.tasks);
             if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
                 if let Err(error) = node.close().await {
                     tracing::warn!(%error, "clean shutdown failed");

@@ -23,6 +23,7 @@ const INIT_LEFTOVERS: &[&str] = &[
     "admin.sock",
     "metadata",
     INIT_PROGRESS_FILE,
+    crate::reserve::FILE_NAME,
     pending_join::FILE_NAME,
     pending_join::TEMP_FILE_NAME,
     fencing::REJOIN_FILE,

@@ -40,12 +40,27 @@ impl ServingStatus {
         !self.engine.is_drained() && !self.runs.is_catching_up() && !self.has_stale_schema()
     }
 
-    /// Returns whether a full disk prevents this node from applying a schema change that its peers
+    /// Returns whether its disk prevents this node from applying a schema change that its peers
     /// have applied. It could otherwise acknowledge writes that a truncation then discards.
     fn has_stale_schema(&self) -> bool {
-        if !self.metadata.is_disk_full() {
-            return false;
+        let is_blocked = self.metadata.is_disk_full() || self.metadata.failure().is_some();
+        is_blocked && self.is_behind_peers()
+    }
+
+    /// Replaces the error of a statement that may refer to a schema which this node lacks, so that
+    /// drivers try another node.
+    pub(crate) fn explain_planning_error(&self, error: Error) -> Error {
+        if *error.kind != ErrorKind::Invalid
+            || !self.metadata.is_impaired()
+            || !self.is_behind_peers()
+        {
+            return error;
         }
+        let cause = "but this node's disk keeps it from applying schema changes: use another node";
+        Error::new(ErrorKind::Bootstrapping, format!("{}, {cause}", error.message))
+    }
+
+    fn is_behind_peers(&self) -> bool {
         let local_epoch = self.metadata.state().required_epoch();
         let view = self.gossip.as_ref().map(GossipReader::view).unwrap_or_default();
         view.nodes().any(|node| node.required_epoch > Some(local_epoch))
@@ -58,8 +73,8 @@ impl ServingStatus {
         }
         let message = match (self.engine.is_drained(), self.failure_state.stop_reason()) {
             (false, _) => {
-                "The node's disk is full and it cannot apply schema changes: it serves no \
-                 requests until space is freed"
+                "The node's disk is full or has failed, and it has missed a schema change: it \
+                 serves no requests until it catches up; see `helenus status`"
             }
             (true, Some(_)) => {
                 "The node's disk has failed: it serves no requests until it is restarted"

@@ -300,6 +300,15 @@ fn open_engine(
     metadata: &Metadata,
     applied_epoch: u64,
 ) -> Result<Engine, OpenError> {
+    let state = metadata.state();
+    let has_unapplied_ddl = state.schema.epoch > applied_epoch
+        || state.truncations().any(|(_, epoch)| epoch > applied_epoch);
+    if config.snapshot.auto_snapshot && has_unapplied_ddl && applied_epoch > 0 {
+        tracing::warn!(
+            "completing interrupted schema changes; a table that they drop or truncate may have no \
+             automatic snapshot on this node"
+        );
+    }
     let options = engine_options(platform, config, identity);
     let mut tables = engine_tables(&metadata.schema());
     let feature_level = metadata.state().feature_level;
@@ -307,7 +316,9 @@ fn open_engine(
     let disk = platform.disk.clone();
     let clock = platform.clock.clone();
     let random = platform.random.clone();
-    let engine = Engine::open(options, disk, clock, random, &tables).map_err(engine_error)?;
+    // Replay flushes if the memtables fill up.
+    let open = || Engine::open(options, disk, clock, random, &tables);
+    let engine = crate::reserve::for_flush(open).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
         if tables.iter().any(|(id, ..)| *id == table) {

@@ -60,6 +60,7 @@ impl Fixture {
     fn open_with(&self, config: Config) -> Result<Node, OpenError> {
         let mut config = Config { data_dir: "/data".into(), ..config };
         config.commit_log.segment_size = 1 << 16;
+        config.disk.reserved_space = 1 << 17;
         // Auto snapshots wait for a flush, which cannot run while a test executes a statement.
         config.snapshot.auto_snapshot = false;
         Node::open(self.platform(), config)

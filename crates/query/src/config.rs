@@ -16,6 +16,7 @@ use threshold::{Microseconds, OFF, ThresholdKeys, maximum, minimum};
 const COUNT: Number = Number(1, i32::MAX as u64);
 const SIZE: Size = Size(1, TIB);
 const HOUR_MICROS: u64 = 3600 * 1_000_000;
+const PERCENTAGE: OrDisabled<Number> = OrDisabled(Number(1, 100));
 
 config_section! {
     /// Guardrail settings. Sizes are in bytes, and timestamp offsets in microseconds.
@@ -212,6 +213,17 @@ config_section! {
         /// consistency level defaults to SERIAL.
         write_consistency_levels_disallowed: Vec<Consistency> = Vec::new()
             => key("guardrails.write_consistency_levels_disallowed", LEVELS),
+        // Cassandra does not warn by default.
+        /// Size of this node's SSTables and memtables, as a percentage of that size plus the free
+        /// space. Above this, the node reports that its disk is low on space.
+        data_disk_usage_percentage_warn: u64 = 90
+            => key("guardrails.data_disk_usage_percentage_warn_threshold", PERCENTAGE),
+        /// The same percentage, above which the node rejects writes as if its disk were full.
+        data_disk_usage_percentage_fail: u64 = OFF
+            => key("guardrails.data_disk_usage_percentage_fail_threshold", PERCENTAGE),
+        /// Upper limit on the space to which the disk usage percentages refer.
+        data_disk_usage_max_disk_size: u64 = OFF
+            => key("guardrails.data_disk_usage_max_disk_size", OrDisabled(Size(1, 1024 * TIB))),
     }
 }
 

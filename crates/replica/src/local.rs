@@ -201,6 +201,7 @@ impl LocalReplica {
         origin: WriteOrigin,
         sources: Option<&[[u8; 16]]>,
     ) -> Result<LogPosition, ReplicaError> {
+        self.engine.check_disk_space(sources.is_some()).map_err(ReplicaError::Write)?;
         let may_capture = self.metadata.with_state(|state| state.schema.has_change_logs());
         #[cfg(feature = "fault-injection")]
         let may_capture = may_capture
@@ -305,6 +306,13 @@ impl LocalReplica {
         parsed.any(|mutation| {
             mutation.tables().flatten().any(|u| state.truncated_at(u.table()) > write_epoch)
         })
+    }
+
+    /// Returns whether a write failed with `error` because this node's disk is full or has failed,
+    /// so that other replicas can still accept it.
+    pub fn is_disk_fault(&self, error: &ReplicaError) -> bool {
+        let is_rejected = error.is_memtable_full() || error.code() == failure::STOPPING;
+        error.is_disk_full() || is_rejected && self.engine.failure().is_some()
     }
 
     /// Submits deferred writes up to `position` to the commit log.

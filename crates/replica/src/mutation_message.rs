@@ -5,8 +5,8 @@
 //! | mutation (storage)
 //! ```
 //!
-//! Version 4 is the read repair of a table with a change log. It inserts a varint count and that
-//! many 16-byte host ids before the mutation.
+//! Version 4 is a read repair. It inserts a varint count and that many 16-byte host ids before the
+//! mutation.
 //!
 //! The response is empty and is sent once the mutation is as durable as the replica's commit log
 //! mode guarantees. The placement epoch is refreshed after a ring change or on hint delivery. The
@@ -50,8 +50,7 @@ pub struct MutationMessage<'a> {
     /// For a Paxos commit, the ballot of the chosen proposal. The response then waits for a sync in
     /// every commit log mode.
     pub paxos_ballot: Option<Ballot>,
-    /// For a read repair of a table with a change log, the host ids of the replicas that supplied
-    /// the data. Otherwise empty.
+    /// For a read repair, the host ids of the replicas that supplied the data. Otherwise empty.
     pub sources: &'a [[u8; 16]],
     /// Serialized mutation.
     pub mutation: &'a [u8],

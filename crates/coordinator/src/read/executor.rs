@@ -880,10 +880,7 @@ impl ReadExecutor {
         if !self.has_diverged {
             return Ok(());
         }
-        let schema = context.services.replica.metadata().schema();
-        let table = schema.table_by_id(self.base_command.read.table);
-        let inputs = self.sources.iter().filter(|_| table.is_some_and(|t| t.has_change_log()));
-        let sources = inputs.filter_map(|input| self.contacts.replicas.get(*input));
+        let sources = self.sources.iter().filter_map(|input| self.contacts.replicas.get(*input));
         let batch = RepairBatch {
             table: self.base_command.read.table,
             candidates: Arc::new(self.contacts.clone()),

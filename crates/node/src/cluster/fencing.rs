@@ -174,7 +174,7 @@ pub(super) fn finish_rejoin(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError
 }
 
 fn abandon(disk: &dyn Disk, dir: &Path, target: &Path) -> io::Result<()> {
-    const RETAINED: [&str; 3] = ["LOCK", REJOIN_FILE, ABANDONED_DIR];
+    const RETAINED: [&str; 4] = ["LOCK", crate::reserve::FILE_NAME, REJOIN_FILE, ABANDONED_DIR];
     // The file exists only after the move, and what lies beside it belongs to the join.
     if disk.exists(&dir.join(helenus_cluster::pending_join::FILE_NAME))?
         && !disk.exists(&dir.join("IDENTITY"))?

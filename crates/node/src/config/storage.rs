@@ -105,11 +105,19 @@ config_section! {
 }
 
 config_section! {
-    /// Settings of disk reads.
+    /// Settings of disk reads and disk space.
     pub struct DiskConfig {
         /// Number of threads that read uncached blocks, which bounds concurrent disk reads. Two
         /// more pools of the same size read for scans and run long, CPU-bound requests.
         fetch_threads: usize = 4 => key("disk.fetch_threads", Number(1, 256)),
+        /// Space that is preallocated, in addition to the size of the memtables, so that the node
+        /// can start, flush and change its schema on a full disk. At most a sixteenth of the file
+        /// system is used.
+        reserved_space: u64 = 16 * MIB => key("disk.reserved_space", Size(64 * KIB, TIB)),
+        /// Free space below which the node rejects writes, but at most a sixteenth of the file
+        /// system. The node warns at four times this, and resumes writes at one and a half times.
+        min_free_space_per_drive: u64 = 50 * MIB
+            => key("disk.min_free_space_per_drive", Size(0, TIB)),
     }
 }
 

@@ -259,7 +259,10 @@ impl Snapshots {
         let pending = self.begin(state, &tag, &tables)?;
         let files = block_on(self.await_flushes(&pending));
         self.finish(pending, files)?;
-        tracing::info!(snapshot = tag, "automatic snapshot created");
+        tracing::info!(
+            snapshot = tag,
+            "automatic snapshot created; `helenus clearsnapshot` frees its space"
+        );
         Ok(())
     }
 

@@ -46,6 +46,13 @@ const FILE_KINDS: &[FileKind] = &[
         max_version: 0,
     },
     FileKind {
+        prefix: "RESERVE",
+        suffix: "RESERVE",
+        read_by: ReadOperation::Start,
+        version_bumps: Err("preallocated space that is never read"),
+        max_version: 0,
+    },
+    FileKind {
         prefix: "IDENTITY",
         suffix: "IDENTITY",
         read_by: ReadOperation::Start,

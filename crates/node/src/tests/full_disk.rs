@@ -34,10 +34,7 @@ fn full_disk_rejects_writes_serves_reads_and_recovers() {
     };
     assert_eq!(*rejection.kind, ErrorKind::Server, "{rejection}");
     assert!(rejection.message.starts_with("the disk is full: writes are rejected"), "{rejection}");
-    assert!(
-        rejection.message.contains("no disk space for a new commit log segment"),
-        "{rejection}"
-    );
+    assert!(rejection.message.contains("no disk space"), "{rejection}");
     assert_eq!((row_count(&node, "v"), row_count(&node, "t")), (rows_written as usize, 10));
     // Writes keep failing and reads keep working while the disk is full.
     for _ in 0..20 {

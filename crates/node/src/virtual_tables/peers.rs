@@ -22,8 +22,12 @@ impl NodeVirtualTables {
     ///
     /// Drivers poll for schema agreement after a change. The change itself waits for all live
     /// members, so the local version is reported. A peer that still lags behind is reported with a
-    /// synthetic version that matches no schema.
+    /// synthetic version that matches no schema, unless its disk is the cause: drivers would wait
+    /// for it in vain.
     fn peer_schema_version(&self, member: &Member, schema: &Schema) -> [u8; 16] {
+        if self.locator.conditions(&member.host_id).impairs_writes() {
+            return schema.schema_version;
+        }
         let view = self.gossip.as_ref().map(GossipReader::view);
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         match endpoint_state.and_then(|endpoint_state| endpoint_state.metadata_epoch) {

@@ -1,10 +1,15 @@
-//! A full disk on one of three nodes is invisible to clients, whichever node coordinates.
+//! A full disk on one of three nodes is invisible to clients, whichever node coordinates. If all
+//! disks are full, the nodes still start, serve reads and drop tables.
 
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::Ready;
+use helenus_admin::{ClearSnapshot, Ready};
+use helenus_common::health::Condition;
+use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;
+
+use super::sick_member::conditions;
 
 const QUORUM: Consistency = Consistency::Quorum;
 const FULL_DISK_NODE: usize = 1;
@@ -89,9 +94,10 @@ fn full_disk_is_invisible_to_clients_and_node_catches_up() {
 }
 
 #[test]
-fn schema_changes_apply_after_disk_space_is_freed() {
+fn schema_changes_wait_for_space_once_the_reserve_is_gone() {
     let cluster = setup(32);
     write_large(&cluster, 0..30);
+    cluster.disk(FULL_DISK_NODE).remove("/data/RESERVE".as_ref()).unwrap();
     cluster.disk(FULL_DISK_NODE).set_full(true);
     write_large(&cluster, 30..100);
     cluster.execute(0, "CREATE TABLE k.later (a int PRIMARY KEY)", QUORUM).unwrap();
@@ -122,4 +128,114 @@ fn schema_changes_apply_after_disk_space_is_freed() {
             && accepts_statements(FULL_DISK_NODE)
     );
     cluster.execute(FULL_DISK_NODE, "CREATE TABLE k.last (a int PRIMARY KEY)", QUORUM).unwrap();
+}
+
+/// Starts nodes with small limits, and an uncompressed table `k.t` that all of them replicate.
+fn small_cluster(seed: u64, nodes: usize, settings: &[(&str, &str)]) -> SimCluster {
+    let cluster = SimCluster::new(seed, nodes).configure(|_, config| {
+        config.disk.reserved_space = 2 << 20;
+        config.disk.min_free_space_per_drive = 512 << 10;
+        for (key, value) in settings {
+            config.set(key, value).unwrap();
+        }
+    });
+    let cluster = cluster.start_all();
+    cluster.create_keyspace("k", nodes);
+    cluster
+        .ddl("CREATE TABLE k.t (a int PRIMARY KEY, v text) WITH compression = {'enabled': false}");
+    cluster
+}
+
+fn insert(cluster: &SimCluster, row: usize) -> Result<(), String> {
+    let cql = format!("INSERT INTO k.t (a, v) VALUES ({row}, '{}')", "f".repeat(20_000));
+    cluster.execute(0, &cql, QUORUM).map(drop).map_err(|error| error.message)
+}
+
+/// Takes all free space, and then the space that the nodes free in response.
+fn fill_all(cluster: &SimCluster) {
+    for _ in 0..4 {
+        for node in cluster.nodes() {
+            cluster.disk(node).set_full(true);
+        }
+        cluster.run_for(Duration::from_millis(500));
+    }
+}
+
+#[test]
+fn full_cluster_restarts_serves_reads_and_frees_space() {
+    for (statement, auto_snapshot) in [("DROP TABLE k.t", "true"), ("TRUNCATE k.t", "false")] {
+        let cluster = small_cluster(33, 3, &[("snapshot.auto_snapshot", auto_snapshot)]);
+        for row in 0..100 {
+            insert(&cluster, row).unwrap();
+        }
+        // The reserve grows to cover the memtables.
+        cluster.run_for(Duration::from_millis(300));
+        for stop in [SimCluster::kill, SimCluster::stop, SimCluster::crash] {
+            for node in cluster.nodes() {
+                stop(&cluster, node);
+            }
+            for node in cluster.nodes() {
+                cluster.start(node);
+                cluster.disk(node).set_full(true);
+            }
+            cluster.await_all_up();
+            fill_all(&cluster);
+            assert_eq!(execute_fast(&cluster, 1, "SELECT a FROM k.t", Consistency::All), 100);
+            assert!(insert(&cluster, 0).is_err());
+            assert!(conditions(&cluster, 0).contains(Condition::DiskFull));
+        }
+        execute_fast(&cluster, 1, "CREATE TABLE k.u (a int PRIMARY KEY)", QUORUM);
+        execute_fast(&cluster, 2, statement, QUORUM);
+        let write = || cluster.execute(0, "INSERT INTO k.u (a) VALUES (1)", Consistency::All);
+        if auto_snapshot == "true" {
+            cluster.run_for(Duration::from_secs(2));
+            assert!(write().is_err());
+            for node in cluster.nodes() {
+                let cleared = cluster.admin(node, ClearSnapshot { tag: None }).unwrap();
+                assert_eq!(cleared.as_array().unwrap().len(), 1);
+            }
+        }
+        cluster.run_for(Duration::from_secs(2));
+        write().unwrap();
+    }
+}
+
+/// Replicas fill up at different times, so their last rows differ.
+#[test]
+fn full_replicas_accept_read_repairs() {
+    let cluster = small_cluster(34, 3, &[]);
+    cluster.disk(2).set_full(true);
+    cluster.run_for(Duration::from_secs(1));
+    insert(&cluster, 0).unwrap();
+    fill_all(&cluster);
+    assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
+    assert_eq!(execute_fast(&cluster, 0, "SELECT * FROM k.t", Consistency::All), 1);
+}
+
+#[test]
+fn node_warns_and_then_rejects_writes_before_the_disk_is_full() {
+    let guardrail = [
+        ("guardrails.data_disk_usage_percentage_warn_threshold", "25"),
+        ("guardrails.data_disk_usage_percentage_fail_threshold", "50"),
+        ("guardrails.data_disk_usage_max_disk_size", "2MiB"),
+    ];
+    for (settings, limit) in [(&[][..], "min_free_space"), (&guardrail, "fail_threshold")] {
+        let cluster = small_cluster(35, 1, settings);
+        cluster.disk(0).fill_except(3 << 20);
+        let mut warnings = Vec::new();
+        let rejection = loop {
+            cluster.run_for(Duration::from_millis(100));
+            if let Err(message) = insert(&cluster, warnings.len()) {
+                break message;
+            }
+            warnings.push(conditions(&cluster, 0).contains(Condition::DiskLow));
+        };
+        assert!(rejection.contains(limit), "{rejection}");
+        assert_eq!([warnings.first(), warnings.last()], [Some(&false), Some(&true)]);
+        assert!(conditions(&cluster, 0).contains(Condition::DiskFull));
+        assert!(cluster.disk(0).free_bytes("/data".as_ref()).unwrap() > 0);
+        cluster.ddl("TRUNCATE k.t");
+        cluster.run_until("the conditions end", || conditions(&cluster, 0).is_empty());
+        insert(&cluster, 0).unwrap();
+    }
 }

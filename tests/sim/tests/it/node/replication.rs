@@ -232,6 +232,7 @@ fn cluster_with_missed_truncation(seed: u64) -> (SimCluster, usize, usize) {
         .find(|index| cluster.node(*index).metadata().raft_status().role == Role::Leader)
         .unwrap();
     let (lagging, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let _no_relay = super::sick_member::drop_metadata_requests(&cluster, lagging);
     // The lagging node misses the truncation but can still reach the other follower.
     cluster.partition_one_way(leader, lagging);
     super::commit_truncation(&cluster, leader);

@@ -26,7 +26,7 @@ fn report(cluster: &SimCluster, condition: Condition) {
     cluster.node(SICK).managed().store.health.raise(condition, "injected".to_owned());
 }
 
-fn check_backup_and_repair(inject: fn(&SimCluster)) {
+fn check_backup_and_repair(backup_nodes: usize, inject: fn(&SimCluster)) {
     let mut cluster = SimCluster::new(91, 3);
     let shared = Arc::new(MemoryDisk::new());
     for machine in &mut cluster.machines {
@@ -56,12 +56,12 @@ fn check_backup_and_repair(inject: fn(&SimCluster)) {
 
     let backup = Backup { url: "/shared/backups".into(), action: BackupAction::Create };
     let summary = run_bounded(&cluster, backup).unwrap();
-    assert_eq!(summary["nodes"], 2, "{summary}");
+    assert_eq!(summary["nodes"], backup_nodes, "{summary}");
 }
 
 #[test]
 fn backup_and_repair_omit_a_replica_behind_a_cut_link() {
-    check_backup_and_repair(|cluster| {
+    check_backup_and_repair(2, |cluster| {
         cluster.partition_one_way(0, SICK);
         cluster.partition_one_way(SICK, 0);
     });
@@ -69,7 +69,7 @@ fn backup_and_repair_omit_a_replica_behind_a_cut_link() {
 
 #[test]
 fn backup_and_repair_omit_a_replica_with_a_failed_disk() {
-    check_backup_and_repair(|cluster| {
+    check_backup_and_repair(2, |cluster| {
         cluster.disk(SICK).fail_after_io_ops(0, ErrorKind::Other);
         report(cluster, Condition::DiskFailed);
     });
@@ -77,15 +77,15 @@ fn backup_and_repair_omit_a_replica_with_a_failed_disk() {
 
 #[test]
 fn backup_and_repair_omit_a_replica_with_a_stalled_disk() {
-    check_backup_and_repair(|cluster| {
+    check_backup_and_repair(2, |cluster| {
         cluster.machines[SICK].group.stall_workers(true);
         report(cluster, Condition::DiskStalled);
     });
 }
 
 #[test]
-fn backup_and_repair_omit_a_replica_with_a_full_disk() {
-    check_backup_and_repair(|cluster| {
+fn repair_omits_a_replica_with_a_full_disk_but_backup_does_not() {
+    check_backup_and_repair(3, |cluster| {
         cluster.disk(SICK).set_full(true);
         report(cluster, Condition::DiskFull);
     });

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind};
+use helenus_platform::disk::Disk;
 
 use super::replacement::{ROWS, populated_cluster};
 
@@ -26,12 +27,13 @@ fn truncate_is_rejected_while_a_node_is_cut_off() {
     assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::One), 0);
 }
 
-/// Node 2 responds to the coordinator, but receives nothing from the metadata leader.
+/// Node 2 responds to the coordinator, but has no space to apply the truncation.
 #[test]
 fn truncate_fails_unless_every_node_confirms_it() {
     let cluster = populated_cluster(151, 3, 3);
     cluster.run_for(Duration::from_secs(1));
-    cluster.partition_one_way(0, 2);
+    cluster.disk(2).remove("/data/RESERVE".as_ref()).unwrap();
+    cluster.disk(2).set_full(true);
     let error = cluster.execute(1, "TRUNCATE k.t", Consistency::One).unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Truncate), "{error:?}");
     assert!(error.message.contains("10.0.0.3"), "{error:?}");

@@ -1,7 +1,6 @@
 //! Topology operations in which a node that gains or gives up ranges is dead or sick.
 
 use helenus_admin::Repair;
-use helenus_common::health::Condition;
 
 use super::*;
 use crate::node::compact;
@@ -107,8 +106,7 @@ fn receiver_with_a_failed_disk_stops_counting_in_a_removal() {
     crash(&cluster, &[4]);
     cluster.admin_detached(0, removal(&cluster, 4, false)).unwrap();
     cluster.await_log(3, "streaming pending ranges");
-    cluster.disk(3).fail_sync(true);
-    cluster.node(3).managed().store.health.raise(Condition::DiskFailed, "injected".to_owned());
+    cluster.disk(3).fail_after_io_ops(0, std::io::ErrorKind::Other);
     cluster.run_for(SUSPENSION_BOUND);
     assert_eq!(cluster.node(0).metadata().state().suspended.len(), 1);
     crash(&cluster, &[3]);
