@@ -33,6 +33,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
+use helenus_common::health::Condition;
 use helenus_internode::{Callback, ResponseCallback};
 use helenus_replica::mutation_message::{self, MutationMessage};
 
@@ -569,13 +570,15 @@ impl Coordinator {
         }
         let peers = self.require_peers().map_err(Error::from)?;
         // Write locally first, so that full memtables reject the write before any replica has it.
-        let position = match local_records.as_slice() {
+        let mut position = match local_records.as_slice() {
             [] => None,
             local_records => match self.write_locally(context, local_records, write_epoch, options)
             {
                 Ok(position) => Some(position),
                 Err(error)
-                    if self.replica.is_disk_fault(&error)
+                    if (self.replica.is_disk_fault(&error)
+                        || error.is_memtable_full()
+                            && self.is_only_stalled_replica(&mutations))
                         && try_skip_local_replica(options.write_type, &mut mutations) =>
                 {
                     None
@@ -593,6 +596,13 @@ impl Coordinator {
                 }
                 None => error,
             });
+        }
+        // The response to a blind write needs the local commit log only as an acknowledgement.
+        if options.deferred
+            && self.is_only_stalled_replica(&mutations)
+            && try_skip_local_replica(options.write_type, &mut mutations)
+        {
+            position = None;
         }
         let handler = Arc::new(WriteResponseHandler {
             context: context.clone(),
@@ -617,6 +627,16 @@ impl Coordinator {
             is_blind: options.deferred,
         };
         Ok(WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(Box::new(in_flight)))))
+    }
+
+    /// Returns whether this node's disk is stalled, and no remote replica reports a disk fault.
+    fn is_only_stalled_replica(&self, mutations: &[MutationState]) -> bool {
+        if !self.locator.conditions(&self.metadata.host_id()).contains(Condition::DiskStalled) {
+            return false;
+        }
+        let mut replicas =
+            mutations.iter().flat_map(|state| state.placement.resolve_nodes(&state.waiting));
+        replicas.all(|node| !self.locator.conditions(&node.host_id).impairs_writes())
     }
 
     fn append(
@@ -808,7 +828,7 @@ pub(super) fn indeterminate_error(
     Error::new(kind, format!("the write had already started and may take effect: {reason}"))
 }
 
-/// Returns whether the write can proceed after a full or failed local disk rejected it.
+/// Returns whether the write can proceed without the local replica, whose disk is faulty.
 ///
 /// If the remote replicas suffice, this node is marked as a failed replica, so clients need not
 /// switch coordinators.

@@ -76,6 +76,7 @@ fn ddl_does_not_wait_for_a_stalled_disk() {
         |cluster: &SimCluster, sick: usize| cluster.machines[sick].group.stall_workers(true);
     with_sick_member(1, stall, |cluster, sick, select| {
         assert_eq!(cluster.execute(sick, select, One).unwrap_err().kind, ErrorKind::Bootstrapping);
+        cluster.execute(sick, "INSERT INTO k.t (a) VALUES (1)", Quorum).unwrap();
         cluster.machines[sick].group.stall_workers(false);
         cluster.run_until("the node catches up", || cluster.execute(sick, select, One).is_ok());
     });
