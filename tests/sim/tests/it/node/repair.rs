@@ -442,7 +442,8 @@ fn scheduler_repairs_a_corrupt_commit_log_group_that_looks_torn() {
     }
     cluster.start(2);
     cluster.await_serving([2]);
-    assert_eq!(row_counts(&cluster), [1, 1, 0]);
+    // The row may be back already: a peer that saw it stored starts a repair at once.
+    assert_eq!(cluster.node(2).engine().metrics().replayed_records.get(), 0);
     cluster.run_until("the replica is repaired", || row_counts(&cluster) == [1; 3]);
 }
 
