@@ -430,7 +430,8 @@ fn scheduler_repairs_a_corrupt_commit_log_group_that_looks_torn() {
     let cluster = start(26, 3, TABLE, |_| {});
     let insert = "INSERT INTO k.t (p, c, v) VALUES (1, 1, 'last group')";
     cluster.execute(0, insert, Consistency::All).unwrap();
-    cluster.crash(2);
+    // A running peer would remember the node's durable position, and report a rollback.
+    cluster.nodes().for_each(|node| cluster.crash(node));
     let dir = Path::new("/data/engine/log");
     for entry in cluster.disk(2).list(dir).unwrap() {
         let file = cluster.disk(2).open_write(&dir.join(entry.name)).unwrap();
@@ -440,10 +441,9 @@ fn scheduler_repairs_a_corrupt_commit_log_group_that_looks_torn() {
             file.write_all_at(offset as u64, &[0; 10]).unwrap();
         }
     }
-    cluster.start(2);
-    cluster.await_serving([2]);
-    // The row may be back already: a peer that saw it stored starts a repair at once.
-    assert_eq!(cluster.node(2).engine().metrics().replayed_records.get(), 0);
+    cluster.nodes().for_each(|node| cluster.start(node));
+    cluster.await_all_up();
+    assert_eq!(row_counts(&cluster), [1, 1, 0]);
     cluster.run_until("the replica is repaired", || row_counts(&cluster) == [1; 3]);
 }
 

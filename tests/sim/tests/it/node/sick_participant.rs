@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_admin::{Backup, BackupAction, Command, DisableHandoff, Repair};
-use helenus_common::health::Condition;
 use helenus_platform::disk::MemoryDisk;
 use helenus_sim::SimCluster;
 use serde_json::Value;
@@ -20,10 +19,6 @@ fn run_bounded(cluster: &SimCluster, command: impl Command) -> Result<Value, Str
     let ((), elapsed) = cluster.timed(|| cluster.run_until("it ends", || result.get().is_some()));
     assert!(elapsed < Duration::from_secs(60), "{elapsed:?}");
     result.get().unwrap().clone()
-}
-
-fn report(cluster: &SimCluster, condition: Condition) {
-    cluster.node(SICK).managed().store.health.raise(condition, "injected".to_owned());
 }
 
 fn check_backup_and_repair(backup_nodes: usize, inject: fn(&SimCluster)) {
@@ -71,7 +66,6 @@ fn backup_and_repair_omit_a_replica_behind_a_cut_link() {
 fn backup_and_repair_omit_a_replica_with_a_failed_disk() {
     check_backup_and_repair(2, |cluster| {
         cluster.disk(SICK).fail_after_io_ops(0, ErrorKind::Other);
-        report(cluster, Condition::DiskFailed);
     });
 }
 
@@ -79,7 +73,6 @@ fn backup_and_repair_omit_a_replica_with_a_failed_disk() {
 fn backup_and_repair_omit_a_replica_with_a_stalled_disk() {
     check_backup_and_repair(2, |cluster| {
         cluster.machines[SICK].group.stall_workers(true);
-        report(cluster, Condition::DiskStalled);
     });
 }
 
@@ -87,6 +80,5 @@ fn backup_and_repair_omit_a_replica_with_a_stalled_disk() {
 fn repair_omits_a_replica_with_a_full_disk_but_backup_does_not() {
     check_backup_and_repair(3, |cluster| {
         cluster.disk(SICK).set_full(true);
-        report(cluster, Condition::DiskFull);
     });
 }
