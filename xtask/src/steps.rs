@@ -128,6 +128,15 @@ pub(crate) const CI: &[Step] = &[
         commands: &["tests/linearizability/run target/debug/helenus --duration 30s --seed 1"],
     },
     Step {
+        name: "gray",
+        summary: "Three gray failures on real processes",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &[
+            "tests/gray/run target/debug/helenus -k 'failed_disk or cut_link or rolled_back'",
+        ],
+    },
+    Step {
         name: "s3",
         summary: "Backups to an S3 server",
         needs: &["packages", "build"],
@@ -243,6 +252,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &["CLUSTER_FAILURES=20 tests/clients/run target/release/helenus -k cluster"],
+    },
+    Step {
+        name: "gray",
+        summary: "Sick disks, links and clocks on real processes",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/gray/run target/release/helenus"],
     },
     Step {
         name: "write-order",
