@@ -66,6 +66,16 @@ groups:
           description: Run `helenus ready` on the node; it prints the reason.
           runbook: docs/monitoring.md#helenusnodenotready
 
+      - alert: HelenusNodeUnhealthy
+        expr: helenus_condition{condition=~"disk_stalled|disk_failed|suspect_clock"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: Node {{ $labels.instance }} reports {{ $labels.condition }}
+          description: Run `helenus ready` on the node; it prints the remedy.
+          runbook: docs/monitoring.md#helenusnodeunhealthy
+
       - alert: HelenusNodeRestarting
         expr: changes(process_start_time_seconds{job=~".*helenus.*"}[30m]) >= 3
         labels:

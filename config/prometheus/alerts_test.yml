@@ -431,6 +431,19 @@ tests:
         exp_samples:
           - {labels: '{instance="a"}', value: 1}
 
+  - name: HelenusNodeUnhealthy
+    interval: 1m
+    input_series:
+      - {series: 'helenus_condition{instance="a",condition="disk_stalled"}', values: 1x60}
+      - {series: 'helenus_condition{instance="b",condition="disk_low"}', values: 1x60}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: HelenusNodeUnhealthy, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 3m
+        expr: count by (instance) (ALERTS{alertname="HelenusNodeUnhealthy",alertstate="firing"})
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}
+
   - name: HelenusClockSkew
     interval: 1m
     input_series:

@@ -144,8 +144,13 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
         writeln!(out, "{NO_OWNERSHIP}")?;
     }
     write_oldest_unrepaired(out, &nodes)?;
-    if nodes.iter().any(|node| node.disk_full) {
-        writeln!(out, "This node's disk is full: writes are rejected until space is freed")?;
+    for node in nodes.iter().filter(|node| !node.conditions.is_empty()) {
+        let address = addresses.format(&node.address, node.port);
+        let conditions = node.conditions.join(", ");
+        writeln!(
+            out,
+            "Node {address} reports {conditions}: `helenus ready` there says what to do"
+        )?;
     }
     match nodes.iter().map(|node| node.corrupt_sstables).sum::<usize>() {
         0 => Ok(()),

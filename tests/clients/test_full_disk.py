@@ -140,7 +140,7 @@ def test_full_disk_does_not_affect_clients(nodes):
         on_poll=full.disk.fill,
     )
     assert "the disk is full" in ready(full)[1]
-    assert "disk is full" in full.command("status")
+    assert "disk_full" in full.command("status")
     local = nodes.session(full)
     # The node applies schema changes from its reserved space.
     session.execute("CREATE TABLE k.later (p int PRIMARY KEY)")

@@ -35,9 +35,19 @@ const code = (text) => h('code', text);
 const problem = (tone, title, detail, target) => ({ tone, title, detail, target });
 const keyOf = ({ key }) => (key === null ? 'A partition' : ['Partition ', code(key)]);
 
+/** The tone, title and remedy of each condition that a node gossips. */
+const CONDITIONS = {
+  disk_low: ['warning', 'is low on disk space', 'Free space before it rejects writes.'],
+  disk_full: ['critical', 'has a full disk', 'Free space, for example by clearing snapshots.'],
+  disk_stalled: ['critical', 'has a stalled disk', 'Check the device and the kernel log.'],
+  disk_failed: ['critical', 'has a failed disk', 'Fix the disk and restart it, or replace it.'],
+  suspect_clock: ['critical', 'has a suspect clock', 'Fix its time synchronization.'],
+  stale_data: ['warning', 'was rolled back', 'It is being repaired. Keep the other replicas up.'],
+};
+
 async function nodeProblems({ members, infos }) {
   const problems = [];
-  for (const { name, host_id: id, status } of members) {
+  for (const { name, host_id: id, status, conditions } of members) {
     const { result: info, error } = infos.find((node) => node.host_id === id) ?? {};
     const add = (tone, title, ...detail) => problems.push(problem(tone, `Node ${name} ${title}`, detail));
     if (status[0] === 'D') {
@@ -46,9 +56,9 @@ async function nodeProblems({ members, infos }) {
     } else if (error) {
       add('warning', 'does not respond', `${error}. Check its log and its load.`);
     }
+    for (const condition of conditions) add(...CONDITIONS[condition]);
     if (!info) continue;
     if (info.failure) add('critical', 'rejects writes', `${info.failure}. Check the disk and restart it.`);
-    if (info.disk_full) add('critical', 'has a full disk', 'Free space, for example with ', code('helenus clearsnapshot'), '.');
     if (info.state === 'drained') add('warning', 'is drained', 'It serves no requests until it is restarted.');
     if (info.corrupt_sstables.length) {
       const tables = [...new Set(info.corrupt_sstables.map(format.tableName))].join(', ');

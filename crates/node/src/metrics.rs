@@ -14,6 +14,7 @@ use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
+use helenus_common::health::Condition;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_gossip::HostId;
 use helenus_internode::{Channel, ConnectionInfo, Direction};
@@ -213,6 +214,16 @@ impl NodeMetrics {
                 skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
             },
         );
+        let health = self.managed.store.health.clone();
+        let help = "1 while the node has diagnosed this fault in itself.";
+        registry.callback("helenus_condition", help, MetricKind::Gauge, move || {
+            let raised = health.conditions();
+            let sample = |condition: Condition| {
+                let labels = vec![("condition", condition.name().to_owned())];
+                (labels, f64::from(raised.contains(condition)))
+            };
+            Condition::ALL.map(sample).to_vec()
+        });
         let definitions: [MetricDef<Metadata, u64>; 5] = [
             ("helenus_roles", "The number of roles.", |metadata| {
                 metadata.roles().iter().len() as u64

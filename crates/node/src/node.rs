@@ -382,6 +382,7 @@ impl Node {
             store.engine.clone(),
             membership.clone(),
             failure_state.clone(),
+            store.health.clone(),
             tasks.clone(),
             config.cluster_name.clone(),
         ));

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_cluster::members::MemberState;
+use helenus_common::health::{Condition, Health};
 use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
 
@@ -32,6 +33,8 @@ pub enum NotReady {
     EngineFailed(Arc<helenus_storage::Error>),
     #[error("not ready: the disk is full, and writes are rejected until space is freed: {0}")]
     DiskFull(Arc<helenus_storage::Error>),
+    #[error("not ready: {0}")]
+    Unhealthy(String),
     #[error("not ready: the node is not listening for clients yet")]
     NotListening,
 }
@@ -41,6 +44,7 @@ pub struct Readiness {
     engine: Engine,
     membership: Arc<Membership>,
     failure_state: Arc<FailureState>,
+    health: Arc<Health>,
     tasks: Supervisor,
     cluster_name: String,
     is_starting: AtomicBool,
@@ -52,6 +56,7 @@ impl Readiness {
         engine: Engine,
         membership: Arc<Membership>,
         failure_state: Arc<FailureState>,
+        health: Arc<Health>,
         tasks: Supervisor,
         cluster_name: String,
     ) -> Readiness {
@@ -61,6 +66,7 @@ impl Readiness {
             engine,
             membership,
             failure_state,
+            health,
             tasks,
             cluster_name,
             is_starting,
@@ -117,11 +123,21 @@ impl Readiness {
         if let Some(error) = self.engine.disk_full() {
             return Err(NotReady::DiskFull(error));
         }
+        let mut warnings = String::new();
+        for condition in Condition::ALL {
+            let Some(reason) = self.health.reason(condition) else { continue };
+            // A stall may be momentary, and shared by all nodes of an overloaded cluster.
+            if !matches!(condition, Condition::DiskLow | Condition::DiskStalled) {
+                return Err(NotReady::Unhealthy(reason));
+            }
+            warnings.push_str("; warning: ");
+            warnings.push_str(&reason);
+        }
         if !self.is_listening() {
             return Err(NotReady::NotListening);
         }
         let name = &self.cluster_name;
         let clients = self.membership.addresses.clients;
-        Ok(format!("ready: a member of cluster {name}, serving clients on {clients}"))
+        Ok(format!("ready: a member of cluster {name}, serving clients on {clients}{warnings}"))
     }
 }

@@ -60,9 +60,9 @@ pub struct NodeStatus {
     /// Number of SSTables known to be corrupt. [`crate::NodeInfo`] lists them.
     #[serde(default)]
     pub corrupt_sstables: usize,
-    /// Whether the disk is full and writes are rejected. Only reported for the local node.
+    /// The faults that the node reports, such as `disk_full`. Empty if it is down.
     #[serde(default)]
-    pub disk_full: bool,
+    pub conditions: Vec<String>,
     /// Whether the node is a voter in the metadata Raft group. Schema changes require a majority of
     /// voters to be up.
     #[serde(default)]
@@ -282,6 +282,11 @@ fn status(
         let is_local = member.host_id == local_id;
         let endpoint_state = view.as_ref().and_then(|view| view.get(member.host_id));
         let is_up = membership.liveness.is_up(&member.host_id);
+        let conditions = if is_local {
+            store.health.conditions()
+        } else {
+            membership.liveness.conditions(&member.host_id)
+        };
         let drained = is_local && store.engine.is_drained();
         let state_code = match member.state {
             _ if drained => 'D',
@@ -309,7 +314,7 @@ fn status(
             host_id: member.host_id.to_string(),
             rack: member.rack.clone(),
             corrupt_sstables: if is_local { store.engine.corrupt_sstables().len() } else { 0 },
-            disk_full: is_local && store.engine.disk_full().is_some(),
+            conditions: if is_up { conditions.names() } else { Vec::new() },
             votes: member.voter,
             unrepaired: None,
         }
