@@ -102,16 +102,25 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
     let recorded_durable = scanned.iter().map(|scanned| scanned.chain.durable).max().unwrap_or(0);
     let end = scanned.iter().map(|scanned| scanned.chain.end).max().unwrap_or(0);
     let durable = recorded_durable.max(options.durable_position.0);
-    if end < options.durable_position.0 && !options.skip_corrupt {
+    let mut missing_tail = None;
+    if end < options.durable_position.0 {
         let message = format!(
             "the commit log ends at position {end} but was durable up to {durable}: a \
              segment is missing or corrupt"
         );
         let last_path =
             scanned.last().map_or(store.dir.as_path(), |last_scanned| &last_scanned.segment.path);
-        return Err(Error::corrupt(message).at_file(last_path, None));
+        let error = Error::corrupt(message).at_file(last_path, None);
+        if !options.skip_corrupt {
+            return Err(error);
+        }
+        missing_tail = Some(error);
     }
     let plan = plan_recovery(scanned, durable, options.skip_corrupt, &mut skipped_errors)?;
+    // Any other error explains the loss more precisely.
+    if skipped_errors.is_empty() {
+        skipped_errors.extend(missing_tail);
+    }
     let last_base = plan.retained.last().map(|retained| retained.segment.base());
     let active = match store.create(next_base, options.segment_bytes, last_base) {
         // A record that does not fit goes to the next segment, once there is space for that.

@@ -361,3 +361,12 @@ fn inspect_reports_corruption_and_continues() {
     );
     assert_eq!(intact.last(), corrupt.last());
 }
+
+#[test]
+fn skipping_corruption_reports_a_missing_tail() {
+    let (disk, _) = populated_log(Shutdown::Closed);
+    let durable_position = LogPosition(1 << 20);
+    let options = LogOptions { skip_corrupt: true, durable_position, ..options() };
+    let (_fixture, replay) = LogFixture::open(&disk, &options).unwrap();
+    assert_eq!(replay.skipped().len(), 1);
+}
