@@ -308,11 +308,13 @@ impl LocalReplica {
         })
     }
 
-    /// Returns whether a write failed with `error` because this node's disk is full or has failed,
-    /// so that other replicas can still accept it.
+    /// Returns whether a write failed with `error` because this node's disk is full, has failed or
+    /// has lost data, so that other replicas can still accept it.
     pub fn is_disk_fault(&self, error: &ReplicaError) -> bool {
         let is_rejected = error.is_memtable_full() || error.code() == failure::STOPPING;
-        error.is_disk_full() || is_rejected && self.engine.failure().is_some()
+        error.is_disk_full()
+            || error.code() == failure::INCOMPLETE
+            || is_rejected && self.engine.failure().is_some()
     }
 
     /// Submits deferred writes up to `position` to the commit log.

@@ -11,6 +11,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use parking_lot::MutexGuard;
+
 use super::{EngineInner, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Edit;
@@ -34,13 +36,7 @@ impl EngineInner {
         if !is_in_memory && sstables.is_empty() {
             return Ok(());
         }
-        // Switch memtables, so that existing data is flushed separately from later writes.
-        let position = self.log.with_lock(|tail| {
-            if !view.active.is_idle() {
-                table.switch_memtable(&change_guard, self.memory.new_memtable(id, tail));
-            }
-            tail
-        });
+        let position = self.separate_later_writes(&table, &change_guard);
         let tokens = tokens.to_vec();
         self.commit(vec![Edit::Cleanup { table: id, position, tokens, sstables }])?;
         table.cleanup_count.fetch_add(1, Ordering::SeqCst);
@@ -48,6 +44,21 @@ impl EngineInner {
         self.flushes.signal.notify_all();
         self.compactions.schedule(&table);
         Ok(())
+    }
+
+    /// Switches memtables, so that existing data is flushed separately from later writes. Returns
+    /// the log position between the two.
+    pub(super) fn separate_later_writes(
+        &self,
+        table: &Table,
+        change_guard: &MutexGuard<'_, ()>,
+    ) -> LogPosition {
+        self.log.with_lock(|tail| {
+            if !table.view.load().active.is_idle() {
+                table.switch_memtable(change_guard, self.memory.new_memtable(table.id, tail));
+            }
+            tail
+        })
     }
 
     /// Returns the SSTables with partitions in these token ranges. A corrupt file is included if it

@@ -6,11 +6,15 @@
 //!
 //! A lost block may have held a tombstone that the other replicas have already purged, while the
 //! data that it shadowed is still in another local SSTable. Nothing could delete that data again,
-//! so the same commit starts a cleanup of the lost ranges in every SSTable that may hold some.
+//! so the same commit starts a cleanup of the lost ranges in every SSTable and memtable that may
+//! hold some. Until the ranges are complete, they reject the writes that are old enough to be such
+//! data, like a late hint.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+use parking_lot::MutexGuard;
 
 use super::{Engine, EngineInner, Table, TableView, sstable_added_edits};
 use crate::compaction::{DataBounds, ShardedWriter};
@@ -278,26 +282,28 @@ impl Quarantine {
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         // The copy inherits the unfinished cleanups of the original.
         let inherited = inner.manifest.state().cleanup_ranges_in_sstable(table.id, self.id);
+        if !inherited.is_empty() && !files.is_empty() {
+            let position = LogPosition::START;
+            let sstables = files.iter().map(|file| file.id()).collect();
+            edits.push(Edit::Cleanup { table: table.id, position, tokens: inherited, sstables });
+        }
         // The ranges may stay incomplete for longer than any grace period. No repair that starts in
         // that time covers them, so only the earlier ones let other replicas purge.
         let purge_horizon = purge_horizon.max(table.repairs.latest_start());
-        let shadowed = self.possibly_shadowed(&view, &incomplete, purge_horizon);
-        let copies = files.iter().map(|file| file.id()).collect();
-        let mut has_cleanup = false;
-        for (tokens, sstables) in [(inherited, copies), (incomplete.clone(), shadowed)] {
-            if !tokens.is_empty() && !sstables.is_empty() {
-                let position = LogPosition::START;
-                edits.push(Edit::Cleanup { table: table.id, position, tokens, sstables });
-                has_cleanup = true;
-            }
-        }
-        inner.commit_files(edits, &files)?;
-        table.cleanup_count.fetch_add(u64::from(has_cleanup), Ordering::SeqCst);
-        // No reader may see the table without the file and without the mark.
+        // No reader may see the table without the file and without the mark, and no old write may
+        // follow the cleanup.
         inner.has_had_incomplete.fetch_or(!incomplete.is_empty(), Ordering::AcqRel);
         table.set_incomplete(&change_guard, &all_incomplete);
+        edits.extend(self.shadowed_data_cleanup(&change_guard, &incomplete, purge_horizon));
+        let has_cleanup = edits.iter().any(|edit| matches!(edit, Edit::Cleanup { .. }));
+        if let Err(error) = inner.commit_files(edits, &files) {
+            table.set_incomplete(&change_guard, &view.incomplete);
+            return Err(error);
+        }
+        table.cleanup_count.fetch_add(u64::from(has_cleanup), Ordering::SeqCst);
         table.install_compaction(&change_guard, &[self.id], &files);
         drop(change_guard);
+        inner.flushes.signal.notify_all();
         inner.compactions.schedule(&table);
         inner.metrics.sstables_quarantined.add(1);
         if let Some(file) = &self.file {
@@ -336,38 +342,69 @@ impl Quarantine {
         }
     }
 
-    /// Returns the other SSTables that may hold data in `tokens` which only a lost tombstone from
-    /// before `purge_horizon` shadowed.
-    fn possibly_shadowed(
+    /// Returns the highest timestamp that a lost tombstone from before `purge_horizon` may have
+    /// shadowed, or `None` if the file had no such tombstone.
+    fn shadowed_timestamp_max(&self, purge_horizon: i64) -> Option<i64> {
+        let Some(file) = &self.file else {
+            // Without statistics, assume that a tombstone's timestamp matches its deletion time.
+            return (purge_horizon > 0).then(|| purge_horizon.saturating_mul(MICROS_PER_SECOND));
+        };
+        let stats = file.stats();
+        let mut deletion_time_min = stats.min_local_deletion_time;
+        if stats.expiring > 0 || stats.cell_tombstones > 0 {
+            // The statistics hold a cell's expiry, but it is purged by its write time.
+            deletion_time_min = deletion_time_min.min(stats.min_timestamp / MICROS_PER_SECOND);
+        }
+        if deletion_time_min >= purge_horizon {
+            return None;
+        }
+        Some(if stats.may_have_counter_tombstones() { i64::MAX } else { stats.max_timestamp })
+    }
+
+    /// Returns the cleanup of the memtables and other SSTables that may hold data in `tokens` which
+    /// only a lost tombstone from before `purge_horizon` shadowed.
+    fn shadowed_data_cleanup(
         &self,
-        view: &TableView,
+        change_guard: &MutexGuard<'_, ()>,
         tokens: &[(Token, Token)],
         purge_horizon: i64,
-    ) -> Vec<SsTableId> {
-        let shadowed_max = match self.file.as_ref().map(|file| file.stats()) {
-            // Without statistics, assume that a tombstone's timestamp matches its deletion time.
-            None if purge_horizon > 0 => purge_horizon.saturating_mul(MICROS_PER_SECOND),
-            None => return Vec::new(),
-            Some(stats) => {
-                let mut deletion_time_min = stats.min_local_deletion_time;
-                if stats.expiring > 0 || stats.cell_tombstones > 0 {
-                    // The statistics hold a cell's expiry, but it is purged by its write time.
-                    let written_at = stats.min_timestamp / MICROS_PER_SECOND;
-                    deletion_time_min = deletion_time_min.min(written_at);
-                }
-                if deletion_time_min >= purge_horizon {
-                    return Vec::new();
-                }
-                if stats.may_have_counter_tombstones() { i64::MAX } else { stats.max_timestamp }
+    ) -> Option<Edit> {
+        if tokens.is_empty() {
+            return None;
+        }
+        let shadowed_max = self.shadowed_timestamp_max(purge_horizon)?;
+        let tail = self.inner.separate_later_writes(&self.table, change_guard);
+        let view = self.table.view.load_full();
+        let mut position = LogPosition::START;
+        for handle in &view.flushing {
+            // The remaining writers only copy their rows, and wait for nothing.
+            while !handle.is_quiescent() {
+                std::thread::yield_now();
             }
-        };
+            if handle.memtable.min_timestamp() <= shadowed_max {
+                position = tail;
+            }
+        }
         let is_newer = |id: &SsTableId| {
             let file = view.sstables().iter().find(|file| file.id() == *id);
             file.is_some_and(|file| file.stats().min_timestamp > shadowed_max)
         };
-        let mut sstables = self.inner.sstables_overlapping(&self.table, view, tokens);
+        let mut sstables = self.inner.sstables_overlapping(&self.table, &view, tokens);
         sstables.retain(|id| *id != self.id && !is_newer(id));
-        sstables
+        if sstables.is_empty() && position == LogPosition::START {
+            return None;
+        }
+        Some(Edit::Cleanup { table: self.table.id, position, tokens: tokens.to_vec(), sstables })
+    }
+}
+
+impl Table {
+    /// Returns whether a write with this timestamp may be shadowed by a tombstone that this replica
+    /// has lost, and that the others are free to purge because a repair has covered it.
+    #[cold]
+    pub(super) fn may_lack_tombstone(&self, token: Token, timestamp: i64) -> bool {
+        timestamp < self.repairs.latest_start().saturating_mul(MICROS_PER_SECOND)
+            && self.view.load().incomplete_range((token, token)).is_some()
     }
 }
 
@@ -378,15 +415,20 @@ impl TableView {
         if self.incomplete.is_empty() { Ok(()) } else { self.find_incomplete(partitions) }
     }
 
+    /// Returns the first incomplete range that overlaps an inclusive range.
+    fn incomplete_range(&self, (first, last): (Token, Token)) -> Option<&(Token, Token)> {
+        let index = self.incomplete.partition_point(|(_, end)| *end < first);
+        self.incomplete.get(index).filter(|(start, _)| *start <= last)
+    }
+
     #[cold]
     fn find_incomplete(&self, partitions: &Partitions) -> Result<()> {
-        let overlapping = |(first, last): (Token, Token)| {
-            let index = self.incomplete.partition_point(|(_, end)| *end < first);
-            self.incomplete.get(index).filter(|(start, _)| *start <= last)
-        };
         let range = match partitions {
-            Partitions::Range { .. } => overlapping(partitions.token_bounds()),
-            _ => partitions.keys().iter().find_map(|key| overlapping((key.token, key.token))),
+            Partitions::Range { .. } => self.incomplete_range(partitions.token_bounds()),
+            _ => partitions
+                .keys()
+                .iter()
+                .find_map(|key| self.incomplete_range((key.token, key.token))),
         };
         let Some((first, last)) = range else { return Ok(()) };
         let message = format!(

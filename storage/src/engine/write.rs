@@ -68,13 +68,22 @@ impl EngineInner {
         };
         let is_not_truncated =
             |table: &Arc<Table>| table.truncated_at.load(Ordering::SeqCst) <= as_of;
-        let precondition = || tables.iter().all(is_not_truncated);
+        let is_late = |update: &PreparedUpdate<'_>| {
+            let timestamp = update.summary.timestamp_min();
+            tables[update.table_index].may_lack_tombstone(update.key.token, timestamp)
+        };
+        let may_resurrect =
+            || self.has_had_incomplete.load(Ordering::Acquire) && updates.iter().any(is_late);
+        let precondition = || tables.iter().all(is_not_truncated) && !may_resurrect();
         let appended =
             match self.log.append_if(mutations, &ids, precondition, register_writers, !deferred)? {
                 AppendOutcome::Done(appended) => appended,
                 AppendOutcome::Full => {
                     self.metrics.write_stalls.add(1);
                     return Ok(WriteOutcome::Full);
+                }
+                AppendOutcome::PreconditionFailed if tables.iter().all(is_not_truncated) => {
+                    return Err(late_write_error());
                 }
                 AppendOutcome::PreconditionFailed => {
                     return self.write_without_truncated(mutations, &tables, as_of, deferred);
@@ -181,6 +190,12 @@ impl EngineInner {
             self.flushes.signal.notify_all();
         }
     }
+}
+
+fn late_write_error() -> Error {
+    let message = "the write is older than the last repair, and this replica has lost data that \
+                   may have deleted it: retry once `helenus tasks` shows no recovery";
+    Error::new(ErrorKind::Incomplete, message)
 }
 
 fn memtables_full_error(cause: &Error) -> Error {

@@ -86,6 +86,11 @@ impl<'a> UpdateSummary<'a> {
         })
     }
 
+    /// Returns the lowest timestamp in the update.
+    pub(crate) fn timestamp_min(&self) -> i64 {
+        self.timestamps.min
+    }
+
     /// Returns the earliest time at which the grace period of a tombstone or expiring cell starts.
     pub(crate) fn deletion_time_min(&self) -> i64 {
         self.timestamps.deletion_time_min

@@ -233,12 +233,17 @@ fn verify_and_scrub_rebuild_corrupt_and_deleted_index_files() {
 
 #[test]
 fn tombstone_that_peers_purge_during_the_recovery_resurrects_nothing() {
+    // This has the effect of a hint that arrives after the delete.
+    const LATE_WRITE: &str = "INSERT INTO k.t (a, b) VALUES (7, 7) USING TIMESTAMP 1";
     let cluster = setup(3, 3, 1);
     let (rows_file, _) = sstable(&cluster, 0, "t");
     cluster.execute(0, "DELETE FROM k.t WHERE a = 7", Consistency::All).unwrap();
     cluster.nodes().for_each(|node| flush(&cluster, node));
     cluster.run_for(Duration::from_secs(2));
     cluster.admin(0, Repair::default()).unwrap();
+    cluster.execute(0, LATE_WRITE, Consistency::All).unwrap();
+    flush(&cluster, 1);
+    flush(&cluster, 2);
 
     cluster.partition(&[0]);
     let files = cluster.disk(0).list(rows_file.parent().unwrap()).unwrap();
@@ -246,6 +251,8 @@ fn tombstone_that_peers_purge_during_the_recovery_resurrects_nothing() {
     cluster.disk(0).flip_bit(&rows_file.with_file_name(&file.name), file.len * 4).unwrap();
     cluster.admin(0, Quarantine { files: vec![file.name] }).unwrap();
     cluster.run_for(Duration::from_secs(15));
+    let error = cluster.execute(0, LATE_WRITE, Consistency::One).unwrap_err();
+    assert!(error.message.contains("older than the last repair"), "{error:?}");
     // This has the effect of waiting for ten days.
     cluster.execute(1, "ALTER TABLE k.t WITH gc_grace_seconds = 1", Consistency::One).unwrap();
     compact(&cluster, 1);
