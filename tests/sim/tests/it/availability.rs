@@ -1,5 +1,6 @@
-//! The availability invariant: from five seconds after a single fault, every read and uncontended
-//! write through a healthy coordinator succeeds, because each range has two healthy replicas.
+//! The availability invariant: from five seconds after a single fault (30 for a pending replica),
+//! every read and uncontended write through a healthy coordinator succeeds, because
+//! each range has two healthy replicas.
 #![expect(clippy::print_stdout, reason = "each run prints its seed")]
 
 use std::collections::BTreeMap;
@@ -7,15 +8,17 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
+use helenus_common::fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_sim::SimCluster;
 
-use crate::node::flush;
+use crate::node::{flush, sstable};
 use crate::seeds;
 
 const DETECTION_TIME: Duration = Duration::from_secs(5);
+const SUSPENSION_TIME: Duration = Duration::from_secs(30);
 const DDL_TIME_MAX: Duration = Duration::from_secs(2);
 const KEYS: u64 = 24;
 const REQUEST_KINDS: u64 = 7;
@@ -37,9 +40,13 @@ enum Fault {
     ClockJump,
     Paused,
     Killed,
+    CorruptBlock,
+    RolledBack,
+    /// Writes then use ALL, which the natural replicas can satisfy.
+    FailedJoiningNode,
 }
 
-const FAULTS: [Fault; 12] = [
+const FAULTS: [Fault; 15] = [
     Fault::CutLink,
     Fault::OneWayLink,
     Fault::InboundDropped,
@@ -52,6 +59,9 @@ const FAULTS: [Fault; 12] = [
     Fault::ClockJump,
     Fault::Paused,
     Fault::Killed,
+    Fault::CorruptBlock,
+    Fault::RolledBack,
+    Fault::FailedJoiningNode,
 ];
 
 fn pick<T: Copy>(random: &dyn Random, items: &[T]) -> T {
@@ -75,6 +85,7 @@ struct Run {
     values: BTreeMap<u64, u64>,
     counters: BTreeMap<u64, u64>,
     transactions: u64,
+    write_consistency: Consistency,
 }
 
 impl Run {
@@ -100,10 +111,43 @@ impl Run {
             cluster.disk(node).set_cache_miss_probability(pick(&cluster.random, &[0.0, 1.0]));
         }
         let coordinators = cluster.nodes().collect();
-        Run { cluster, coordinators, values, counters: BTreeMap::new(), transactions: 0 }
+        Run {
+            cluster,
+            coordinators,
+            values,
+            counters: BTreeMap::new(),
+            transactions: 0,
+            write_consistency: Consistency::Quorum,
+        }
     }
 
-    fn inject(&mut self, fault: Fault) {
+    fn fail_joining_node(&mut self) {
+        let joining = self.cluster.add_machine(0);
+        self.cluster.machines[joining].config.cluster.stream.throughput = 16;
+        let cluster = &self.cluster;
+        cluster.start(joining);
+        cluster.await_log(joining, "streaming pending ranges");
+        let group = &cluster.machines[joining].group;
+        match cluster.random.below(5) {
+            0 => cluster.kill(joining),
+            1 => group.pause(),
+            2 => group.stall_workers(true),
+            3 => cluster.disk(joining).set_full(true),
+            _ => cluster.disk(joining).fail_after_io_ops(0, ErrorKind::Other),
+        }
+        self.write_consistency = Consistency::All;
+    }
+
+    fn roll_back(&mut self, node: usize) {
+        let image = self.cluster.save_disk(node);
+        self.round().unwrap();
+        self.cluster.kill(node);
+        self.cluster.restore_disk(node, &image);
+        self.cluster.start(node);
+    }
+
+    /// Returns the time after which requests must succeed.
+    fn inject(&mut self, fault: Fault) -> Duration {
         let cluster = &self.cluster;
         let sick = pick(&cluster.random, &self.coordinators);
         let peers: Vec<usize> = cluster.nodes().filter(|node| *node != sick).collect();
@@ -141,6 +185,15 @@ impl Run {
             }
             Fault::Paused => group.pause(),
             Fault::Killed => cluster.kill(sick),
+            Fault::CorruptBlock => {
+                let (path, bytes) = sstable(cluster, sick, "t");
+                cluster.disk(sick).flip_bit(&path, cluster.random.below(bytes * 8)).unwrap();
+            }
+            Fault::RolledBack => self.roll_back(sick),
+            Fault::FailedJoiningNode => {
+                self.fail_joining_node();
+                return SUSPENSION_TIME;
+            }
         }
         if matches!(fault, Fault::CutLink | Fault::OneWayLink) {
             // The two ends are the coordinators that are most likely to fail.
@@ -148,6 +201,7 @@ impl Run {
         } else {
             self.coordinators = peers;
         }
+        DETECTION_TIME
     }
 
     /// Returns the first column of all pages, as sorted numbers.
@@ -192,7 +246,7 @@ impl Run {
         match kind {
             0 => {
                 self.values.insert(key, value);
-                self.check(&update(key), Quorum, &[])?;
+                self.check(&update(key), self.write_consistency, &[])?;
                 self.check(&format!("SELECT v FROM k.t WHERE a = {key}"), Quorum, &[value])?;
                 self.check(&format!("SELECT a FROM k.t WHERE a = {key}"), One, &[key])
             }
@@ -200,7 +254,7 @@ impl Run {
                 let other = (key + 1) % KEYS;
                 self.values.extend([(key, value), (other, value)]);
                 let cql = format!("BEGIN BATCH {}; {}; APPLY BATCH", update(key), update(other));
-                self.check(&cql, Quorum, &[])
+                self.check(&cql, self.write_consistency, &[])
             }
             2 => {
                 *self.counters.entry(key).or_default() += 1;
@@ -216,7 +270,7 @@ impl Run {
                 self.transactions += 1;
                 let key = self.transactions;
                 let cql = format!("INSERT INTO k.locks (a) VALUES ({key}) IF NOT EXISTS");
-                self.check(&cql, Quorum, &[1])?;
+                self.check(&cql, self.write_consistency, &[1])?;
                 self.check(&format!("SELECT a FROM k.locks WHERE a = {key}"), Serial, &[key])
             }
             4 => {
@@ -257,8 +311,8 @@ fn check_availability(seed: u64, fault: Fault) -> Result<(), String> {
     if run.cluster.random.next_bool(0.5) {
         run.round()?;
     }
-    run.inject(fault);
-    run.cluster.run_for(DETECTION_TIME);
+    let detection_time = run.inject(fault);
+    run.cluster.run_for(detection_time);
     for round in 0..ROUNDS {
         run.round()?;
         if round == ROUNDS / 2 {
@@ -281,4 +335,11 @@ fn one_fault_fails_no_request() {
         }
     }
     assert!(violations.is_empty(), "{violations:#?}");
+}
+
+#[test]
+fn scan_without_a_spare_replica_is_detected() {
+    let find_violation = || (0..10).find_map(|seed| check_availability(seed, Fault::CutLink).err());
+    let violation = InjectedFault::IgnoreSickReplicas.scope(find_violation).unwrap();
+    assert!(violation.starts_with("unavailable: `SELECT"), "{violation}");
 }

@@ -105,7 +105,7 @@ fn decommission(cluster: &SimCluster, node: usize, force: bool) -> Result<(), St
 }
 
 /// Returns the path and size of one of a node's SSTables of a table in keyspace `k`.
-fn sstable(cluster: &SimCluster, node: usize, table: &str) -> (PathBuf, u64) {
+pub(crate) fn sstable(cluster: &SimCluster, node: usize, table: &str) -> (PathBuf, u64) {
     let node = cluster.node(node);
     let table = node.metadata().schema().table("k", table).unwrap().id;
     let (file, bytes) = node.engine().table_files(table).pop().unwrap();
