@@ -172,6 +172,23 @@ fn links_in_the_documentation_resolve() {
 }
 
 #[test]
+fn guarantees_name_existing_tests() {
+    let sources = read_files("rs");
+    let guarantees = std::fs::read_to_string(root().join("docs/guarantees.md")).unwrap();
+    let mut problems = Vec::new();
+    for row in guarantees.lines().filter(|line| line.ends_with("` |")) {
+        let tests = row.split('|').nth(2).unwrap();
+        for name in tests.split('`').skip(1).step_by(2) {
+            let declaration = format!("fn {name}()");
+            if !sources.iter().any(|(_, text)| text.contains(&declaration)) {
+                problems.push(format!("docs/guarantees.md: there is no test `{name}`"));
+            }
+        }
+    }
+    assert_no_problems(&problems);
+}
+
+#[test]
 fn direct_dependencies_are_documented() {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let reasons = std::fs::read_to_string(root().join("docs/dependencies.md")).unwrap();
