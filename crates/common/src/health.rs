@@ -21,17 +21,20 @@ pub enum Condition {
     SuspectClock = 4,
     /// The node lacks writes that it has acknowledged.
     StaleData = 5,
+    /// Some token ranges cannot be read until they are repaired. The others can.
+    IncompleteRanges = 6,
 }
 
 impl Condition {
     /// Every condition.
-    pub const ALL: [Condition; 6] = [
+    pub const ALL: [Condition; 7] = [
         Condition::DiskLow,
         Condition::DiskFull,
         Condition::DiskStalled,
         Condition::DiskFailed,
         Condition::SuspectClock,
         Condition::StaleData,
+        Condition::IncompleteRanges,
     ];
 
     /// Returns the name in logs, metrics and admin commands.
@@ -43,6 +46,7 @@ impl Condition {
             Condition::DiskFailed => "disk_failed",
             Condition::SuspectClock => "suspect_clock",
             Condition::StaleData => "stale_data",
+            Condition::IncompleteRanges => "incomplete_ranges",
         }
     }
 
@@ -110,7 +114,11 @@ impl Health {
         self.bits.fetch_or(condition.bit(), Ordering::SeqCst);
         drop(reasons);
         self.changed.notify_all();
-        tracing::warn!(condition = condition.name(), "{reason}");
+        if matches!(condition, Condition::DiskFull | Condition::DiskFailed) {
+            tracing::error!(condition = condition.name(), "{reason}");
+        } else {
+            tracing::warn!(condition = condition.name(), "{reason}");
+        }
     }
 
     /// Clears `condition`, if it is raised.

@@ -43,6 +43,7 @@ const CONDITIONS = {
   disk_failed: ['critical', 'has a failed disk', 'Fix the disk and restart it, or replace it.'],
   suspect_clock: ['critical', 'has a suspect clock', 'Fix its time synchronization.'],
   stale_data: ['warning', 'was rolled back', 'It is being repaired. Keep the other replicas up.'],
+  incomplete_ranges: ['warning', 'has lost data', 'It is being repaired. Keep the other replicas up.'],
 };
 
 async function nodeProblems({ members, infos }) {

@@ -69,7 +69,7 @@ impl Applier for EngineApplier {
             snapshots.auto_snapshot(operation, state, name, &stored_tables).map_err(|error| {
                 Error::server(format!(
                     "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
-                     fix the cause (on a full disk, free space with `helenus clearsnapshot`) or \
+                     fix the cause (on a full disk, run `helenus clearsnapshot --all`) or \
                      restart the node with --set snapshot.auto_snapshot=false"
                 ))
             })?;

@@ -110,8 +110,9 @@ impl GuardedClock {
         let seconds = offset.unsigned_abs().saturating_add(500_000) / 1_000_000;
         let direction = if offset > 0 { "ahead of" } else { "behind" };
         format!(
-            "the system clock is {seconds} s {direction} the trusted time (clock.max_offset): \
-             correct it with NTP or, if it is right, let the node reach peers whose clocks agree"
+            "the system clock is {seconds} s {direction} the trusted time: \
+             correct it with NTP or, if it is right, let the node reach peers whose clocks agree, \
+             or restart it with --set clock.max_offset=0"
         )
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use helenus_cluster::identity::IdentityError;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
+use helenus_common::health::Condition;
 use helenus_common::task::Task;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
@@ -33,6 +34,8 @@ const SALVAGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 const REPAIR_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(5));
 /// Allows for tombstones that the other replicas purge by timeout before the repair reaches them.
 const PURGE_MARGIN_SECONDS: i64 = 24 * 3600;
+const INCOMPLETE: &str = "some token ranges have lost data, and cannot be read here until they are \
+    repaired; `helenus tasks` shows what that waits for";
 
 /// Inclusive token ranges.
 type TokenRanges = Vec<(Token, Token)>;
@@ -279,6 +282,7 @@ impl CorruptionRecovery {
             for id in tables.into_iter().filter(is_incomplete) {
                 let Some((table, placement)) = self.store.table_placement(id) else { continue };
                 let name = format!("{}.{}", table.keyspace, table.name);
+                self.store.health.raise(Condition::IncompleteRanges, INCOMPLETE.to_owned());
                 let start = || self.store.task_registry.start("recover", name.clone());
                 let task = running.entry(id).or_insert_with(start);
                 let result = task.unless_cancelled(self.repair_table(id, &placement, task)).await;
@@ -305,6 +309,9 @@ impl CorruptionRecovery {
                 // Cancellation only interrupts the current attempt.
                 is_incomplete(table) && !task.is_cancelled()
             });
+            if running.is_empty() {
+                self.store.health.clear(Condition::IncompleteRanges);
+            }
             if !has_failed {
                 backoff.reset();
             }

@@ -25,8 +25,9 @@ const CHECKS_PER_MEASUREMENT: u64 = 20;
 /// Space is low below this multiple of `disk.min_free_space_per_drive`.
 const LOW_SPACE_FACTOR: u64 = 4;
 
-const SPACE_REMEDY: &str = "grow the volume, or run `helenus clearsnapshot`, which also frees the \
-                            space of dropped and truncated tables";
+pub(crate) const SPACE_REMEDY: &str = "grow the volume, or delete the snapshots, including those \
+    of dropped and truncated tables, with `helenus clearsnapshot --all`";
+pub(crate) const FAILURE_REMEDY: &str = "repair the disk and restart the node, or replace the node";
 const BELOW_MINIMUM: &str = "no disk space is left above disk.min_free_space_per_drive";
 const ABOVE_GUARDRAIL: &str =
     "no disk space is left below guardrails.data_disk_usage_percentage_fail_threshold";
@@ -124,7 +125,7 @@ impl DiskMonitor {
             let error = check_result.err()?;
             format!("cannot write to {}: {error}", self.config.data_dir.display())
         };
-        Some(format!("{cause}; repair the disk and restart the node, or replace the node"))
+        Some(format!("{cause}; {FAILURE_REMEDY}"))
     }
 
     fn check_space(&mut self) -> io::Result<()> {

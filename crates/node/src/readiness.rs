@@ -9,6 +9,7 @@ use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
 
 use crate::cluster::Membership;
+use crate::disk_monitor::{FAILURE_REMEDY, SPACE_REMEDY};
 use crate::failure_policy::FailureState;
 
 /// The reason a node does not serve clients as a normal cluster member.
@@ -29,9 +30,9 @@ pub enum NotReady {
     DiskFailed(String),
     #[error("not ready: the node is drained")]
     Drained,
-    #[error("not ready: the node rejects writes: {0}")]
+    #[error("not ready: the node rejects writes: {0}; {FAILURE_REMEDY}")]
     EngineFailed(Arc<helenus_storage::Error>),
-    #[error("not ready: the disk is full, and writes are rejected until space is freed: {0}")]
+    #[error("not ready: the disk is full, and writes are rejected: {0}; {SPACE_REMEDY}")]
     DiskFull(Arc<helenus_storage::Error>),
     #[error("not ready: {0}")]
     Unhealthy(String),
@@ -127,7 +128,10 @@ impl Readiness {
         for condition in Condition::ALL {
             let Some(reason) = self.health.reason(condition) else { continue };
             // A stall may be momentary, and shared by all nodes of an overloaded cluster.
-            if !matches!(condition, Condition::DiskLow | Condition::DiskStalled) {
+            if !matches!(
+                condition,
+                Condition::DiskLow | Condition::DiskStalled | Condition::IncompleteRanges
+            ) {
                 return Err(NotReady::Unhealthy(reason));
             }
             warnings.push_str("; warning: ");

@@ -84,8 +84,11 @@ impl SchemaChange {
                 writer.warn(warning);
             }
             for host in &commit_result.lagging {
+                let member = commit_result.state.members.get(host);
+                let node = member.map_or(host.to_string(), |member| member.cql_address.to_string());
                 writer.warn(format!(
-                    "The schema change is committed, but host {host} has not acknowledged it yet"
+                    "The schema change is committed, but node {node} has not acknowledged it yet; \
+                     see `helenus status`"
                 ));
             }
         });

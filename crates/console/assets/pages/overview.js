@@ -15,7 +15,11 @@ const OPERATIONS = [['read', 'Reads'], ['write', 'Writes'], ['range', 'Scans']];
 const STATES = { N: ['good', 'Up'], J: ['active', 'Joining'], L: ['active', 'Leaving'], D: ['warning', 'Drained'] };
 
 const isUp = (member) => member.status[0] === 'U';
-const stateOf = (member) => (isUp(member) ? STATES[member.status[1]] : ['critical', 'Down']);
+const stateOf = (member) => {
+  if (!isUp(member)) return ['critical', 'Down'];
+  const [tone, label] = STATES[member.status[1]];
+  return member.conditions.length ? ['warning', `${label}, unhealthy`] : [tone, label];
+};
 const requestsOf = (sample) => format.sum(OPERATIONS, ([name]) => sample[name].count);
 const rate = (samples, countOf) =>
   samples.length ? format.sum(samples, (sample) => (countOf(sample) * 1000) / sample.elapsed_millis) : null;

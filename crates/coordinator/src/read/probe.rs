@@ -8,6 +8,7 @@
 //! Slowness is relative to the other peers in the same data center, so it needs no setting, and a
 //! uniformly slow cluster has no sick node. The verdict only orders peers; it never excludes one.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -238,6 +239,7 @@ impl ReadServices {
 
     /// Probes suspected and sick peers until `tasks` stops.
     pub async fn run_probes(self: Arc<Self>, tasks: Supervisor) {
+        let mut avoided = BTreeSet::new();
         while tasks.sleep(PROBE_INTERVAL).await.is_ok() {
             let metadata = self.replica.metadata();
             let state = metadata.state();
@@ -252,7 +254,15 @@ impl ReadServices {
                 self.probe_suspects(data_center, now);
             }
             let sick_peers = peers.iter().filter(|peer| self.rank(&peer.host_id, now).is_sick());
-            self.metrics.sick_peers.set(sick_peers.count() as i64);
+            let sick_peers: BTreeSet<_> = sick_peers.map(|peer| peer.target.address).collect();
+            for peer in sick_peers.difference(&avoided) {
+                tracing::info!(%peer, "avoiding a peer that is slow or failing");
+            }
+            for peer in avoided.difference(&sick_peers) {
+                tracing::info!(%peer, "an avoided peer has recovered or is down");
+            }
+            self.metrics.sick_peers.set(sick_peers.len() as i64);
+            avoided = sick_peers;
         }
     }
 

@@ -261,7 +261,7 @@ impl Snapshots {
         self.finish(pending, files)?;
         tracing::info!(
             snapshot = tag,
-            "automatic snapshot created; `helenus clearsnapshot` frees its space"
+            "automatic snapshot created; `helenus clearsnapshot --tag` frees its space"
         );
         Ok(())
     }

@@ -253,6 +253,7 @@ fn tombstone_that_peers_purge_during_the_recovery_resurrects_nothing() {
     cluster.run_for(Duration::from_secs(15));
     let error = cluster.execute(0, LATE_WRITE, Consistency::One).unwrap_err();
     assert!(error.message.contains("older than the last repair"), "{error:?}");
+    assert_eq!(cluster.node(0).managed().store.health.conditions().names(), ["incomplete_ranges"]);
     // This has the effect of waiting for ten days.
     cluster.execute(1, "ALTER TABLE k.t WITH gc_grace_seconds = 1", Consistency::One).unwrap();
     compact(&cluster, 1);
