@@ -298,7 +298,9 @@ impl Proposer {
             Box::pin(self.read_overwritten(overwritten, origin, &mut rows)).await?;
         }
         if let Some(timestamp) = rows.shadowing_timestamp(&mutation, origin.0)? {
-            self.release(&electorate, ballot, history);
+            // The data may be that of a later transaction. That one preempts the empty proposal,
+            // and is then passed without waiting for its clock.
+            Box::pin(self.conclude(&electorate, ballot, history, false)).await?;
             return Err(Interruption::Shadowed(timestamp));
         }
         let proposal = self.proposal(&electorate, origin, history, mutation);
@@ -538,8 +540,8 @@ impl Proposer {
         Ok(rows)
     }
 
-    /// Adds the data that may shadow a value to `rows`. Only plain writes can be newer than the
-    /// ballot, so a quorum read suffices.
+    /// Adds the data that may shadow a value to `rows`. Unless the ballot is preempted, only plain
+    /// writes can be newer, so a quorum read suffices.
     async fn read_overwritten(
         &self,
         command: ReadCommand,

@@ -346,3 +346,24 @@ fn concurrent_plain_writes_do_not_starve_a_conditional_update() {
     script.apply(0, &SET_VALUE.replace('$', "0"), None);
     assert!(writer.get().is_none(), "the update waited for the end of the plain writes");
 }
+
+#[test]
+fn later_transaction_with_a_fast_clock_is_not_data_from_the_future() {
+    let script = start(3, 3);
+    script.step_clock(1, 10 * SECOND_MICROS);
+    for peer in [1, 2] {
+        script.set_delay(peer, 0, Duration::from_millis(100));
+    }
+    let mut connection = script.cluster.connect(0);
+    let earlier = script.cluster.spawn(async move {
+        let batch = "BEGIN BATCH INSERT INTO sim.t (p, c) VALUES (0, 1) IF NOT EXISTS; \
+                     UPDATE sim.t SET v = 1 WHERE p = 0 AND c = 2; APPLY BATCH";
+        connection.execute(batch, QueryOptions::default()).await.unwrap()
+    });
+    // This commits between the prepare of the batch and its read of the second row.
+    script.sleep(Duration::from_millis(20));
+    script.apply(1, "INSERT INTO sim.t (p, c, v) VALUES (0, 2, 2) IF NOT EXISTS", None);
+    script.cluster.run_until("the batch completes", || earlier.get().is_some());
+    assert!(is_applied(earlier.get().unwrap().as_ref().unwrap()));
+    assert_eq!(script.select("v", 0), "{\"v\": null}{\"v\": 1}");
+}
