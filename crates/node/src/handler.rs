@@ -409,8 +409,13 @@ impl RequestHandler {
     where
         F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution>,
     {
-        let Some(now_micros) = self.shared.status.clock.checked_micros() else {
-            return self.delay_or_reject_for_clock(connection, out);
+        let now_micros = match self.shared.status.clock.checked_micros() {
+            Some(now_micros) => now_micros,
+            // Drivers, operators and health checks must still be able to connect.
+            None if summary.is_some_and(|summary| summary.prepared.is_introspection()) => {
+                self.services().clock.wall_micros()
+            }
+            None => return self.delay_or_reject_for_clock(connection, out),
         };
         let context = RequestContext {
             driver_timeout: connection.client.driver_timeout,

@@ -94,6 +94,20 @@ impl Readiness {
         self.is_listening.store(true, Ordering::SeqCst);
     }
 
+    fn is_only_warning(&self, condition: Condition) -> bool {
+        match condition {
+            // A stall may be momentary, and shared by all nodes of an overloaded cluster.
+            Condition::DiskLow | Condition::DiskStalled | Condition::IncompleteRanges => true,
+            Condition::DiskFull | Condition::DiskFailed | Condition::StaleData => false,
+            // The peer that would confirm the time may not be started until this node is ready.
+            Condition::SuspectClock => {
+                let state = self.membership.metadata.state();
+                let hosts = state.members.active().map(|member| member.host_id);
+                hosts.filter(|host| self.membership.liveness.is_up(host)).count() <= 1
+            }
+        }
+    }
+
     /// Returns a status message if the node serves clients as a normal cluster member.
     pub fn check(&self) -> Result<String, NotReady> {
         if self.tasks.is_stopping() {
@@ -127,11 +141,7 @@ impl Readiness {
         let mut warnings = String::new();
         for condition in Condition::ALL {
             let Some(reason) = self.health.reason(condition) else { continue };
-            // A stall may be momentary, and shared by all nodes of an overloaded cluster.
-            if !matches!(
-                condition,
-                Condition::DiskLow | Condition::DiskStalled | Condition::IncompleteRanges
-            ) {
+            if !self.is_only_warning(condition) {
                 return Err(NotReady::Unhealthy(reason));
             }
             warnings.push_str("; warning: ");

@@ -123,6 +123,17 @@ impl Prepared {
         }
     }
 
+    /// Returns whether the statement changes nothing on the node and reads no stored data.
+    pub fn is_introspection(&self) -> bool {
+        match &self.plan {
+            Plan::Select(plan) => plan.table.source != TableSource::Stored,
+            Plan::Use(_) | Plan::Describe(_) => true,
+            Plan::Modify(_) | Plan::Batch(_) | Plan::Truncate(_) | Plan::Ddl(_) | Plan::Role(_) => {
+                false
+            }
+        }
+    }
+
     /// Returns the table that the statement accesses, if it is a single stored table.
     #[inline]
     pub fn table(&self) -> Option<TableId> {
