@@ -425,6 +425,8 @@ impl RepairService {
                 let first_seen = self.first_seen(table.id).at;
                 for ReplicatedRange { tokens: (first, last), natural, .. } in &ranges {
                     let repaired_at = state.repairs.repaired_at(table.id, *first, *last);
+                    // A replica that has lost its Paxos state limits a repair to the lowest ballot.
+                    let repaired_at = repaired_at.filter(|time| *time > 0);
                     let seconds = now.saturating_sub(repaired_at.unwrap_or(first_seen));
                     let seconds = u64::try_from(seconds).unwrap_or(0);
                     for group in groups_of(table.id, natural) {
