@@ -1,14 +1,17 @@
 //! Wiring of the replication services: replica handlers, hinted handoff, streaming and batchlog
 //! replay.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use futures_util::future::{Either, select};
 use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::wait_for;
 use helenus_storage::Engine;
 use parking_lot::Mutex;
 
-use super::cluster::Messaging;
+use super::cluster::{Membership, Messaging};
 use super::corruption::CorruptionRecovery;
 use super::failure_policy::FailureState;
 use super::rollback::RollbackRecovery;
@@ -116,6 +119,7 @@ impl Replication {
             paxos: paxos.clone(),
             hints: hints.clone(),
             tasks: tasks.clone(),
+            recovered_index: store.metadata.recovered_index(),
             allow_stale_directory: config.repair.allow_stale_directory,
             checked: Mutex::default(),
             must_withdraw: Mutex::new(store.runs.is_catching_up()),
@@ -215,11 +219,25 @@ impl Replication {
     }
 
     /// Rejects all requests and shuts the node down if its data directory turns out to be stale.
-    pub(crate) async fn stop_if_stale(self: Arc<Self>, failure_state: Arc<FailureState>) {
-        if let Some(error) = self.repair.watch_directory().await {
-            self.engine.drain();
-            failure_state.set_fatal(error.to_string());
-        }
+    pub(crate) async fn stop_if_stale(
+        self: Arc<Self>,
+        membership: Arc<Membership>,
+        failure_state: Arc<FailureState>,
+    ) {
+        let Some(gossip) = membership.gossip() else {
+            debug_assert!(false, "only a node with messaging runs this task");
+            return;
+        };
+        let signals = [gossip.changed(), self.rollback.store.metadata.signal()];
+        let unknown_member =
+            wait_for(signals, || self.rollback.check_membership(&gossip.view()).err());
+        let reason = match select(pin!(self.repair.watch_directory()), pin!(unknown_member)).await {
+            Either::Left((None, _)) => return,
+            Either::Left((Some(error), _)) => error.to_string(),
+            Either::Right((error, _)) => error.to_string(),
+        };
+        self.engine.drain();
+        failure_state.set_fatal(reason);
     }
 
     /// Periodically replays logged batches abandoned by their coordinators.

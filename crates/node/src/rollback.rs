@@ -8,6 +8,7 @@
 //! 3. waits until the recovery of incomplete ranges has repaired every table.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use helenus_cluster::members::Member;
 use helenus_common::health::Condition;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
-use helenus_gossip::HostId;
+use helenus_gossip::{GossipView, HostId, Status};
 use helenus_internode::{BASE_LEVEL, DurableProgress, Internode, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::any_notified;
@@ -72,6 +73,11 @@ pub(crate) enum RollbackError {
     Metadata(#[from] MetadataError),
     #[error("cannot record the loss of Paxos state and captured changes: {0}")]
     Replica(#[from] ReplicaError),
+    #[error(
+        "the data directory is a copy from before {0} joined the cluster, and would split it in two: \
+         restore a newer copy, or replace the node by starting it with an empty data directory"
+    )]
+    PredatesMember(SocketAddr),
 }
 
 /// Marks all replicated tables incomplete. Blocks on disk I/O.
@@ -94,6 +100,8 @@ pub(crate) struct RollbackRecovery {
     pub(crate) paxos: Arc<Paxos>,
     pub(crate) hints: Arc<Hints>,
     pub(crate) tasks: Supervisor,
+    /// The index of the last entry that the metadata log held at startup.
+    pub(crate) recovered_index: u64,
     /// Whether the operator accepts serving stale data.
     pub(crate) allow_stale_directory: bool,
     /// The members whose record this run has checked.
@@ -167,8 +175,32 @@ impl RollbackRecovery {
         }
     }
 
+    /// Fails if this node is the only voter in its metadata, but gossip shows a member that it does
+    /// not know. It has forgotten admitting that member, and would go on as a cluster of its own.
+    pub(crate) fn check_membership(&self, view: &GossipView) -> Result<(), RollbackError> {
+        let metadata = &self.store.metadata;
+        let state = metadata.state();
+        let voters = state.members.active().filter(|member| member.voter);
+        let is_sole_voter = voters.map(|member| member.host_id).eq([metadata.host_id()]);
+        let may_lag = state.epoch < self.recovered_index || metadata.is_impaired();
+        // Members that were declared lost may still run, and admit others.
+        if !is_sole_voter || may_lag || !state.lost_members.is_empty() {
+            return Ok(());
+        }
+        for node in view.nodes() {
+            if node.status == Some(Status::Normal)
+                && state.members.get(&node.host).is_none()
+                && let Some(address) = node.address
+            {
+                return Err(RollbackError::PredatesMember(address));
+            }
+        }
+        Ok(())
+    }
+
     /// Acts on what is known so far. Call it before the node announces itself. Blocks on disk I/O.
-    pub(crate) fn prepare(&self) -> Result<(), RollbackError> {
+    pub(crate) fn prepare(&self, view: &GossipView) -> Result<(), RollbackError> {
+        self.check_membership(view)?;
         self.withdraw()?;
         if self.store.runs.phase() == RollbackPhase::Repairing {
             self.store.health.raise(Condition::StaleData, REPAIRING.to_owned());

@@ -207,3 +207,25 @@ fn partly_restored_directory_is_rejected() {
     cluster.await_all_up();
     assert_eq!(cluster.count_rows(1, SELECT, All), 10);
 }
+
+#[test]
+fn image_from_before_the_peers_joined_does_not_split_the_cluster() {
+    let mut cluster = start(SimCluster::new(167, 1), 3);
+    let image = cluster.save_disk(0);
+    for _ in 0..2 {
+        let node = cluster.add_machine(0);
+        cluster.start_with_seeds(node, &[0]);
+        cluster.await_serving([node]);
+    }
+    cluster.run_for(Duration::from_secs(10));
+    // Without other seeds, the node learns of its peers only once it runs.
+    for seeds in [&[0, 1, 2][..], &[0]] {
+        cluster.restore_disk(0, &image);
+        cluster.start_with_seeds(0, seeds);
+        let reason = cluster.await_failure(0);
+        assert!(reason.contains("joined the cluster"), "{reason}");
+    }
+    cluster.wipe(0);
+    cluster.start_with_seeds(0, &[1]);
+    cluster.await_serving([0]);
+}
