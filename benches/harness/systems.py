@@ -66,6 +66,7 @@ class Cluster:
     """
 
     raises_timeouts = True
+    wrapper = ()
 
     def __init__(self, options, first_host, rows, size=NODES, name=None, title=None, settings=()):
         self.options = options
@@ -250,7 +251,8 @@ class Cassandra(Cluster):
 
     def start_node(self, node):
         directory = self.directory(node)
-        command = [CASSANDRA, "start", directory, self.address(node), self.addresses[0]]
+        command = [*self.wrapper, CASSANDRA, "start", directory]
+        command += [self.address(node), self.addresses[0]]
         if self.raises_timeouts:
             timeouts = [*TIMEOUT_SETTINGS, "request_timeout", "native_transport_timeout"]
             command += [f"{name}: {REQUEST_TIMEOUT_SECONDS}s" for name in timeouts]
@@ -301,7 +303,6 @@ class Helenus(Cluster):
         "guardrails.unlogged_batch_across_partitions_warn_threshold=1000",
         "repair.enabled=false",
     ]
-    wrapper = ()
 
     def __init__(self, *arguments, binary=None, **keywords):
         super().__init__(*arguments, **keywords)
