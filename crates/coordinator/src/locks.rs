@@ -39,6 +39,7 @@ struct Ticket {
 }
 
 /// Holds one request's partition locks and releases them on drop.
+#[derive(Default)]
 #[must_use]
 pub(crate) struct PartitionGuard(SmallVec<[Ticket; 1]>);
 

@@ -9,8 +9,9 @@ use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    ColumnId, ColumnSet, Entry, KeyspaceId, LARGE_ROW_BYTES, LogPosition, MutationRef,
-    PartitionKey, PositionRange, RowRef, Slice, TableId, TableUpdateRef, position,
+    ColumnId, ColumnSet, Deletion, DroppedColumns, Entry, KeyspaceId, LARGE_ROW_BYTES, LogPosition,
+    MutationRef, PartitionKey, PositionRange, ReadTime, RowRef, Slice, TableId, TableUpdateRef,
+    live_row, merge_rows, position,
 };
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RecentWrites, Sink};
 
@@ -50,6 +51,19 @@ impl ReadSelection {
     pub(crate) fn first(&self) -> Option<Partition> {
         let ((table, key), (keyspace, _)) = self.0.first_key_value()?;
         Some(Partition { keyspace: *keyspace, table: *table, key: key.clone() })
+    }
+
+    /// Returns whether this reads whichever row comes first, instead of rows that it names.
+    pub(crate) fn reads_first_row(&self) -> bool {
+        self.0.values().any(|(_, selection)| selection.first_row && selection.rows.is_empty())
+    }
+
+    /// Also selects the rows that `other` names.
+    pub(crate) fn include(&mut self, other: &ReadSelection) {
+        for ((table, key), (keyspace, selection)) in &other.0 {
+            let rows = &mut self.partition(*keyspace, *table, key.clone()).rows;
+            rows.extend(selection.rows.iter().cloned());
+        }
     }
 
     /// Returns the keys of the partitions' locks, sorted.
@@ -157,6 +171,41 @@ impl SelectedRows {
         } else {
             self.partitions.insert(id, rows);
         }
+    }
+
+    /// Copies the static rows, and the rows that `selection` names or else all.
+    pub(crate) fn copy(&self, selection: Option<&ReadSelection>) -> SelectedRows {
+        let mut result = SelectedRows::default();
+        for (id, partition) in &self.partitions {
+            let static_row = partition.static_row.clone();
+            let mut copy = PartitionRows { static_row, ..PartitionRows::default() };
+            if let Some((_, selection)) = selection.and_then(|selection| selection.0.get(id)) {
+                for position in &selection.rows {
+                    if let Some(row) = partition.rows.get(position) {
+                        copy.rows.insert(position.clone(), row.clone());
+                    }
+                }
+            } else {
+                copy.rows.clone_from(&partition.rows);
+            }
+            result.insert(id.0, id.1.clone(), copy, self.newest_position);
+        }
+        result
+    }
+
+    /// Changes the selected rows to what a read would return after `mutation`, provided that no
+    /// stored data shadows it.
+    pub(crate) fn apply(
+        &mut self,
+        mutation: &MutationRef<'_>,
+        now_seconds: i64,
+    ) -> helenus_storage::Result<()> {
+        for update in mutation.tables() {
+            let update = update?;
+            let id = (update.table(), mutation.key().to_key());
+            self.partitions.entry(id).or_default().apply(&update, now_seconds)?;
+        }
+        Ok(())
     }
 
     /// Returns whether the result of [`ReadSelection::overwritten`] has been inserted.
@@ -315,6 +364,43 @@ impl PartitionRows {
         Ok(status)
     }
 
+    fn apply(
+        &mut self,
+        update: &TableUpdateRef<'_>,
+        now_seconds: i64,
+    ) -> helenus_storage::Result<()> {
+        let partition_deletion = update.partition_deletion();
+        let versions = self.static_row.as_deref().into_iter().chain(update.static_row());
+        self.static_row = merge_live(versions, partition_deletion, now_seconds)?;
+
+        // A batch can write a row several times, and its tombstones apply to all those versions.
+        let mut written = BTreeMap::<Vec<u8>, Vec<&[u8]>>::new();
+        for row in update.rows() {
+            let (position, row) = row?;
+            written.entry(position.to_vec()).or_default().push(row.bytes());
+        }
+        let ranges = update.range_tombstones().collect::<helenus_storage::Result<Vec<_>>>()?;
+        if !partition_deletion.is_none() || !ranges.is_empty() {
+            for position in self.rows.keys() {
+                written.entry(position.clone()).or_default();
+            }
+        }
+        for (position, versions) in written {
+            let mut covering = partition_deletion;
+            for (start, end, deletion) in &ranges {
+                if (*start..*end).contains(&position.as_slice()) {
+                    covering = covering.newer(*deletion);
+                }
+            }
+            let stored = self.rows.remove(&position);
+            let versions = stored.as_deref().into_iter().chain(versions);
+            if let Some(row) = merge_live(versions, covering, now_seconds)? {
+                self.rows.insert(position, row);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the encoded row at `position`, or the static row for `None`.
     pub fn row(&self, position: Option<&[u8]>) -> Option<&[u8]> {
         match position {
@@ -344,6 +430,30 @@ impl PartitionRows {
         }
         Ok(None)
     }
+}
+
+/// Returns the live part of the merged `versions` of a row, or `None` if it has none.
+fn merge_live<'a>(
+    versions: impl Iterator<Item = &'a [u8]>,
+    covering: Deletion,
+    now: i64,
+) -> helenus_storage::Result<Option<Vec<u8>>> {
+    let versions = versions.map(RowRef::parse).collect::<helenus_storage::Result<Vec<_>>>()?;
+    let mut merged = Vec::new();
+    if versions.is_empty() || !merge_rows(&versions, covering, &mut merged)? {
+        return Ok(None);
+    }
+    let time = ReadTime { now, counted_from: i64::MAX };
+    let mut live = Vec::new();
+    live_row(
+        RowRef::parse(&merged)?,
+        covering,
+        time,
+        &ColumnSet::All,
+        &DroppedColumns::NONE,
+        &mut live,
+    )?;
+    Ok((!live.is_empty()).then_some(live))
 }
 
 /// Copies the rows of a read. Stops it if `meter` cannot reserve their memory.

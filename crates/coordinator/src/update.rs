@@ -18,8 +18,8 @@ use helenus_storage::model::TableId;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
 use crate::locks::{LockKey, PartitionGuard};
+use crate::paxos::ConditionalUpdate;
 use crate::paxos::message::Partition;
-use crate::paxos::{Proposer, TransactionKind};
 use crate::read::{Read, ReadParams, ReadTask, RequestMonitor};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
@@ -29,6 +29,11 @@ use crate::write::{WriteOptions, WriteStart};
 pub trait Update: Send + 'static {
     /// An additional result for the caller, such as whether a condition held.
     type Output: Send + 'static;
+
+    /// Returns how many consecutive timestamps [`Update::apply`] uses, from the one that it is given.
+    fn timestamp_count(&self) -> i64 {
+        1
+    }
 
     /// Returns the encoded mutations to write with `timestamp`, possibly none.
     ///
@@ -224,19 +229,12 @@ impl<U: Update> PendingUpdate<U> {
                     self.locks = Some(locks);
                 }
             }
-            let UpdateParams { now_seconds, tombstones_max, .. } = self.params;
             if self.locks.is_none()
                 && let Some((partition, consistency)) = self.condition.take()
-                && let Some((_, command)) = self.selection.peek(now_seconds, tombstones_max)
             {
-                let proposer = Proposer::new(
-                    coordinator,
-                    context,
-                    partition,
-                    consistency,
-                    TransactionKind::Write,
-                );
-                return proposer.write(command, &self.selection, self.update, self.params).await;
+                let PendingUpdate { update, selection, params, .. } = *self;
+                let request = ConditionalUpdate { update, selection, params };
+                return coordinator.propose_update(context, partition, consistency, request).await;
             }
             let status = std::mem::replace(&mut self.status, Poll::Pending);
             self = coordinator.complete_read(context, self, status, monitor).await?;

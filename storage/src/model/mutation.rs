@@ -31,8 +31,8 @@ use helenus_platform::codec::{CodecError, Put, Reader, VARINT_BYTES_MAX, varint_
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::{
-    Deletion, KeyspaceId, MAX_KEY_BYTES, PartitionKeyRef, PositionRange, RowRef, TableId, Token,
-    merge_rows, position,
+    Deletion, KeyspaceId, MAX_KEY_BYTES, PartitionKeyRef, PositionRange, RowRef, Slice, TableId,
+    Token, merge_rows, position,
 };
 
 #[cfg(test)]
@@ -109,6 +109,32 @@ impl MutationBuilder {
         });
         #[expect(clippy::indexing_slicing, reason = "found or pushed just above")]
         &mut self.tables[index]
+    }
+
+    /// Adds the updates of `mutation`, which must be for the same partition.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is malformed.
+    pub fn append(&mut self, mutation: &MutationRef<'_>) -> Result<()> {
+        for update in mutation.tables() {
+            let update = update?;
+            let table = self.table(update.table());
+            table.partition_deletion(update.partition_deletion());
+            if let Some(row) = update.static_row() {
+                table.static_row(row)?;
+            }
+            for row in update.rows() {
+                let (position, row) = row?;
+                table.row(position, row.bytes());
+            }
+            for range in update.range_tombstones() {
+                let (start, end, deletion) = range?;
+                let range = PositionRange::new(Slice::copy(start), Slice::copy(end));
+                table.range_tombstone(&range, deletion);
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether no table is updated.

@@ -70,7 +70,7 @@ impl History {
 /// A value for a partition's Paxos instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
-    /// The ballot with which the value was first proposed, and the timestamp of its cells.
+    /// The ballot with which the value was first proposed, and its highest timestamp.
     pub origin: Ballot,
     /// The metadata epoch before the condition was evaluated. A later truncation discards the value.
     pub write_epoch: u64,

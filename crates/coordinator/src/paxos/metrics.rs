@@ -15,6 +15,8 @@ pub struct PaxosMetrics {
     pub read_latency: Arc<LatencyHistogram>,
     pub(super) contentions: Arc<Counter>,
     pub(super) conditions_not_met: Arc<Counter>,
+    /// Conditional writes that shared the rounds of an earlier one.
+    pub grouped_updates: Arc<Counter>,
     pub(super) unfinished_commits: Arc<Counter>,
     pub(super) unknown_outcomes: Arc<Counter>,
     pub(super) timeouts: Arc<Counter>,
@@ -53,6 +55,10 @@ impl PaxosMetrics {
             contentions: counter(
                 "helenus_paxos_contentions_total",
                 "Paxos rounds that a higher ballot preempted.",
+            ),
+            grouped_updates: counter(
+                "helenus_paxos_grouped_updates_total",
+                "Conditional writes that shared the Paxos rounds of an earlier one.",
             ),
             conditions_not_met: counter(
                 "helenus_paxos_conditions_not_met_total",

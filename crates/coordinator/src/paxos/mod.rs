@@ -6,6 +6,7 @@
 //! failed condition    prepare + read --> (empty proposal, not awaited)
 //! serial read         probe + read
 //!
+//! group.rs        combines the updates that queue for a partition
 //! proposer.rs     runs a transaction, completes unfinished ones, retries after contention
 //! electorate.rs   selects the voters and collects a quorum of their responses
 //! acceptor.rs     a replica's votes
@@ -20,6 +21,7 @@
 
 mod acceptor;
 mod electorate;
+mod group;
 pub mod message;
 mod metrics;
 mod proposer;
@@ -34,6 +36,7 @@ use helenus_telemetry::Registry;
 
 pub use acceptor::PaxosVerbHandler;
 pub use electorate::intersects_quorums;
+pub(crate) use group::ConditionalUpdate;
 pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::PaxosMetrics;
 pub(crate) use proposer::{Proposer, QuorumPages, TransactionKind};
@@ -50,6 +53,7 @@ pub struct Paxos {
     pub metrics: PaxosMetrics,
     /// Queues the transactions that this node coordinates, so that they do not preempt each other.
     queue: PartitionLocks,
+    open_groups: group::OpenGroups,
     reservations: Reservations,
     /// Moving average of the duration of a round, in microseconds. It scales the backoff and
     /// the speculative retry.
@@ -63,6 +67,7 @@ impl Paxos {
             metrics: PaxosMetrics::new(registry, replica.engine()),
             store: PaxosStore::open(replica, now_micros),
             queue: PartitionLocks::new(),
+            open_groups: group::OpenGroups::default(),
             reservations: Reservations::new(),
             round_micros: AtomicU64::new(0),
         }

@@ -22,6 +22,7 @@ use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, ReadCommand, ReadStatus};
 
 use super::electorate::{Electorate, Reports, RoundError, write_quorum};
+use super::group::ConditionalUpdate;
 use super::message::{
     HISTORY_LEN_MAX, History, Partition, Phase, Priority, Proposal, Report, check_mutation,
 };
@@ -29,9 +30,9 @@ use super::store::Scope;
 use crate::locks::PartitionGuard;
 use crate::read::{Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS};
 use crate::requests::Coordinator;
-use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
-use crate::update::{Update, UpdateOutcome, UpdateParams};
-use crate::write::{CATCH_UP_TIMEOUT, WriteOptions, WriteStart, indeterminate_error};
+use crate::selection::{PartitionRows, SelectedRows};
+use crate::update::{Update, UpdateParams};
+use crate::write::{CATCH_UP_TIMEOUT, WriteOptions, indeterminate_error};
 
 /// Upper bound for the bytes that an accepted proposal takes in addition to its mutation and key.
 const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
@@ -75,6 +76,8 @@ struct Prepared {
     history: History,
     /// The ballot of the latest proposal if it is chosen. No older value can be chosen after it.
     decided: Ballot,
+    /// No chosen value has a higher timestamp.
+    timestamp_max: i64,
     /// Whether the read is linearizable as it is: no other round may still succeed
     /// (CASSANDRA-12126), and the replicas agree, so their pages mix no different states.
     is_conclusive: bool,
@@ -112,6 +115,16 @@ struct Candidate<U: Update> {
     output: U::Output,
 }
 
+/// The final result of a conditional update.
+pub(super) struct Decision<U: Update> {
+    /// The rows that it was evaluated against.
+    pub(super) rows: SelectedRows,
+    pub(super) output: U::Output,
+    pub(super) is_applied: bool,
+    /// The commit log position that the response must wait for.
+    pub(super) position: LogPosition,
+}
+
 /// What a [`Proposer`] runs its rounds for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransactionKind {
@@ -133,6 +146,8 @@ pub(crate) struct Proposer {
     started_at: Duration,
     /// The highest ballot that was used or observed.
     highest: Ballot,
+    /// The number of timestamps that the value takes below its ballot.
+    extra_timestamps: i64,
     contentions: u16,
     backoffs: u32,
     /// Retries since the last backoff.
@@ -140,7 +155,7 @@ pub(crate) struct Proposer {
     /// The time spent waiting for the clock to pass data that would shadow the value.
     conflict_wait: Duration,
     /// The place at the head of this node's queue for the partition.
-    turn: Option<PartitionGuard>,
+    pub(super) turn: Option<PartitionGuard>,
 }
 
 impl Proposer {
@@ -162,6 +177,7 @@ impl Proposer {
             kind,
             started_at,
             highest: Ballot::NONE,
+            extra_timestamps: 0,
             contentions: 0,
             backoffs: 0,
             immediate_retries: 0,
@@ -219,58 +235,47 @@ impl Proposer {
         Ok(prepared.pages)
     }
 
-    /// Applies `update` to the rows that `command` reads for `selection`, as the partition's next value.
+    /// Makes the result of `request` the partition's next value.
     ///
     /// # Errors
     ///
     /// Once a value has been proposed, every error is one that leaves the outcome open.
-    pub(crate) async fn write<U: Update>(
-        mut self,
-        command: ReadCommand,
-        selection: &ReadSelection,
-        mut update: U,
-        params: UpdateParams,
-    ) -> Result<UpdateOutcome<U>> {
+    pub(super) async fn write<U: Update>(
+        &mut self,
+        request: &mut ConditionalUpdate<U>,
+    ) -> Result<Decision<U>> {
+        self.coordinator.check_open()?;
+        self.wait_for_turn().await?;
+        self.extra_timestamps = request.update.timestamp_count() - 1;
         let mut candidates = Vec::new();
-        let result = async {
-            self.coordinator.check_open()?;
-            self.wait_for_turn().await?;
-            loop {
-                match self
-                    .try_write(&command, selection, &mut update, params, &mut candidates)
-                    .await
-                {
-                    Ok(outcome) => return Ok(outcome),
-                    Err(interruption) => Box::pin(self.recover(interruption)).await?,
-                }
+        let (ballot, Candidate { proposal, rows, output }) = loop {
+            let interruption = match self.try_write(request, &mut candidates).await {
+                Ok(chosen) => break chosen,
+                Err(interruption) => interruption,
+            };
+            match Box::pin(self.recover(interruption)).await {
+                Ok(()) => {}
+                Err(error) if candidates.is_empty() => return Err(error),
+                Err(error) => return Err(self.unknown_outcome(error)),
             }
         };
-        let result = match result.await {
-            Ok((ballot, candidate)) => self
-                .finish(ballot, &candidate.proposal, params)
-                .await
-                .map(|position| (candidate, position)),
-            Err(error) if candidates.is_empty() => Err(error),
-            Err(error) => Err(self.unknown_outcome(error)),
-        };
-        self.record(result.as_ref().err());
-        let (Candidate { rows, output, .. }, position) = result?;
-        Ok(UpdateOutcome { update, rows, output, write: Ok(WriteStart::Local(position)) })
+        let position = self.finish(ballot, &proposal, request.params).await?;
+        Ok(Decision { rows, output, is_applied: !proposal.mutation.is_empty(), position })
     }
 
     /// Returns the chosen value and its ballot. The value is empty if the condition failed.
     /// `candidates` collects the proposals that may have been accepted.
     async fn try_write<U: Update>(
         &mut self,
-        command: &ReadCommand,
-        selection: &ReadSelection,
-        update: &mut U,
-        params: UpdateParams,
+        ConditionalUpdate { update, selection, params }: &mut ConditionalUpdate<U>,
         candidates: &mut Vec<Candidate<U>>,
     ) -> Attempt<(Ballot, Candidate<U>)> {
+        let Some((_, command)) = selection.peek(params.now_seconds, params.tombstones_max) else {
+            return Err(Error::server("a conditional update selects no partition").into());
+        };
         let replica_command =
             ReplicaCommand { bytes_max: PAGE_BYTES_MAX, ..ReplicaCommand::new(command.clone()) };
-        let Prepared { electorate, ballot, history, decided, is_conclusive, pages } =
+        let Prepared { electorate, ballot, history, decided, timestamp_max, is_conclusive, pages } =
             self.prepare(Some(replica_command), false).await?;
         let outcome = |candidate: &Candidate<U>| history.contains(candidate.proposal.origin);
         if let Some(index) = candidates.iter().position(|c| outcome(c) == Some(true)) {
@@ -285,8 +290,13 @@ impl Proposer {
         // No candidate has been chosen, and the next proposal supersedes the remaining ones.
         candidates.retain(|candidate| candidate.proposal.origin > decided);
         let origin = ballot.unwrap_or_default();
-        let mut rows = self.read_rows(command, pages, origin).await?;
-        let (mut mutations, output) = update.apply(&rows, origin.0)?;
+        let first_timestamp = origin.0 - self.extra_timestamps;
+        if self.extra_timestamps > 0 && first_timestamp <= timestamp_max {
+            // The promise covers only the last timestamp. The next ballot leaves room for all.
+            return Err(Interruption::Restart);
+        }
+        let mut rows = self.read_rows(command, pages, first_timestamp).await?;
+        let (mut mutations, output) = update.apply(&rows, first_timestamp)?;
         let mutation = Bytes::from(mutations.pop().unwrap_or_default());
         if mutation.is_empty() {
             let proposal = self.proposal(&electorate, origin, History::default(), mutation);
@@ -295,9 +305,9 @@ impl Proposer {
         }
         self.check_committable(&electorate, &mutation, mutations.is_empty(), params.consistency)?;
         if let Some(overwritten) = selection.overwritten(&mutation, params.now_seconds)? {
-            Box::pin(self.read_overwritten(overwritten, origin, &mut rows)).await?;
+            Box::pin(self.read_overwritten(overwritten, first_timestamp, &mut rows)).await?;
         }
-        if let Some(timestamp) = rows.shadowing_timestamp(&mutation, origin.0)? {
+        if let Some(timestamp) = rows.shadowing_timestamp(&mutation, first_timestamp)? {
             // The data may be that of a later transaction. That one preempts the empty proposal,
             // and is then passed without waiting for its clock.
             Box::pin(self.conclude(&electorate, ballot, history, false)).await?;
@@ -352,7 +362,6 @@ impl Proposer {
         params: UpdateParams,
     ) -> Result<LogPosition> {
         if proposal.mutation.is_empty() {
-            self.coordinator.paxos.metrics.conditions_not_met.increment();
             return Ok(LogPosition::START);
         }
         let commit = self.commit(ballot, proposal, params.consistency);
@@ -403,7 +412,8 @@ impl Proposer {
             None
         } else {
             let now = Ballot(self.coordinator.clock.wall_micros());
-            self.highest = now.max(self.highest.max(known_repaired).next());
+            let first = now.max(self.highest.max(known_repaired).next());
+            self.highest = Ballot(first.0.saturating_add(self.extra_timestamps));
             Some(self.highest)
         };
         let phase = match ballot {
@@ -423,7 +433,8 @@ impl Proposer {
         // read.
         let is_conclusive =
             is_agreed && repaired == known_repaired && highest <= Some(decided.max(repaired));
-        Ok(Prepared { electorate, ballot, history, decided, is_conclusive, pages })
+        let timestamp_max = highest.unwrap_or_default().max(repaired).0;
+        Ok(Prepared { electorate, ballot, history, decided, timestamp_max, is_conclusive, pages })
     }
 
     /// Makes the latest proposal in `reports` durable on a quorum. Returns its ballot if it is known
@@ -519,21 +530,15 @@ impl Proposer {
 
     async fn read_rows(
         &self,
-        command: &ReadCommand,
+        command: ReadCommand,
         pages: QuorumPages,
-        ballot: Ballot,
+        first_timestamp: i64,
     ) -> Result<SelectedRows> {
         let params = read_params(self.consistency);
         let Partition { keyspace, table, key } = &self.partition;
-        let read = self.coordinator.read_pages(
-            &self.context,
-            *keyspace,
-            command.clone(),
-            params,
-            pages,
-        )?;
+        let read = self.coordinator.read_pages(&self.context, *keyspace, command, params, pages)?;
         let RowsRead { read, partition, meter } =
-            *self.collect(read, PartitionRows::for_conditional_update(ballot.0)).await?;
+            *self.collect(read, PartitionRows::for_conditional_update(first_timestamp)).await?;
         let mut rows = SelectedRows::default();
         rows.insert(*table, key.clone(), partition, read.newest_position());
         rows.retain_memory(&meter);
@@ -545,14 +550,14 @@ impl Proposer {
     async fn read_overwritten(
         &self,
         command: ReadCommand,
-        ballot: Ballot,
+        first_timestamp: i64,
         rows: &mut SelectedRows,
     ) -> Result<()> {
         let params = read_params(write_quorum(self.consistency));
         let Partition { keyspace, table, key } = &self.partition;
         let read = self.coordinator.read(&self.context, *keyspace, command, params)?;
         let RowsRead { read, partition, .. } =
-            *self.collect(read, PartitionRows::for_overwritten(ballot.0)).await?;
+            *self.collect(read, PartitionRows::for_overwritten(first_timestamp)).await?;
         rows.insert(*table, key.clone(), partition, read.newest_position());
         Ok(())
     }
@@ -645,7 +650,7 @@ impl Proposer {
     }
 
     /// Waits for the transactions that this node started earlier on the partition.
-    async fn wait_for_turn(&mut self) -> Result<()> {
+    pub(super) async fn wait_for_turn(&mut self) -> Result<()> {
         let Coordinator { paxos, runtime, .. } = &*self.coordinator;
         let key = [(self.partition.table, self.partition.key.token)];
         if self.turn.is_none() {
@@ -698,7 +703,7 @@ impl Proposer {
             runtime.sleep(delay.min(self.time_remaining())).await;
         }
         // A stream of plain writes would overtake the next ballot by as much as this one.
-        let overtaken_by = timestamp.saturating_sub(self.highest.0);
+        let overtaken_by = timestamp.saturating_sub(self.highest.0 - self.extra_timestamps);
         let lead = overtaken_by.saturating_mul(2).min(BALLOT_LEAD_MAX_MICROS);
         let ballot = timestamp.max(clock.wall_micros().saturating_add(lead));
         self.highest = self.highest.max(Ballot(ballot));
@@ -777,7 +782,7 @@ impl Proposer {
 
     /// Converts an error that follows a proposal into one that leaves the outcome open.
     fn unknown_outcome(&self, error: Error) -> Error {
-        self.coordinator.paxos.metrics.unknown_outcomes.increment();
+        self.coordinator.paxos.metrics.unknown_outcomes.add(1 + self.extra_timestamps as u64);
         if matches!(*error.kind, ErrorKind::WriteTimeout { .. }) {
             return error;
         }
@@ -787,6 +792,14 @@ impl Proposer {
             self.consistency, error.message
         );
         Error::new(ErrorKind::CasWriteUnknown { counts: self.no_responses() }, message)
+    }
+
+    /// Counts a conditional update in the metrics.
+    pub(super) fn record_write<U: Update>(&self, result: &Result<Decision<U>>) {
+        if result.as_ref().is_ok_and(|decision| !decision.is_applied) {
+            self.coordinator.paxos.metrics.conditions_not_met.increment();
+        }
+        self.record(result.as_ref().err());
     }
 
     fn record(&self, error: Option<&Error>) {

@@ -2,6 +2,7 @@
 //! drops, and its history goes to the same linearizability checker as that of a random scenario.
 
 mod anomalies;
+mod groups;
 mod performance;
 mod range_movement;
 mod state;

@@ -1,0 +1,180 @@
+//! Conditional updates that queue on one coordinator share their rounds, and behave as if they had
+//! run one after the other.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
+use helenus_coordinator::config::Timeouts;
+use helenus_platform::net::Latency;
+use helenus_platform::random::Random;
+use helenus_platform::runtime::Runtime;
+
+use super::{Script, is_applied};
+
+const DELAY: Duration = Duration::from_millis(20);
+
+type Response = Result<Rows, ErrorBody>;
+
+/// Starts a cluster with two equal tables, in which the rounds of node 0 are slow.
+fn start() -> Script {
+    let script = Script::start(3, 3, |config| config.timeouts = Timeouts::default());
+    for table in ["t", "model"] {
+        script.cluster.ddl(&format!(
+            "CREATE TABLE sim.{table} (p int, c int, s int STATIC, v int, l list<int>, \
+             m map<int, int>, large text, PRIMARY KEY (p, c))"
+        ));
+    }
+    let latency = Duration::from_micros(5);
+    script.cluster.network.set_latency(Latency {
+        min: latency,
+        max: latency,
+        ..Latency::default()
+    });
+    script.set_delay(0, 1, DELAY);
+    script.set_delay(0, 2, DELAY);
+    script
+}
+
+fn options() -> QueryOptions<'static> {
+    QueryOptions { consistency: Consistency::Quorum, ..QueryOptions::default() }
+}
+
+impl Script {
+    /// Sends each statement to node 0 from a client of its own, in order and without waiting.
+    fn send_all(&self, statements: &[String]) -> Vec<Arc<OnceLock<Response>>> {
+        let clients: Vec<_> = statements.iter().map(|_| self.cluster.connect(0)).collect();
+        let mut responses = Vec::new();
+        for (mut client, cql) in clients.into_iter().zip(statements.to_vec()) {
+            responses.push(
+                self.cluster.spawn(async move { client.execute(&cql, options()).await.unwrap() }),
+            );
+            self.sleep(Duration::from_micros(200));
+        }
+        responses
+    }
+
+    fn run_all(&self, statements: &[String]) -> Vec<Response> {
+        let responses = self.send_all(statements);
+        self.cluster
+            .run_until("all updates complete", || responses.iter().all(|r| r.get().is_some()));
+        responses.iter().map(|response| response.get().unwrap().clone()).collect()
+    }
+
+    fn grouped_updates(&self) -> u64 {
+        self.cluster.node(0).managed().paxos.metrics.grouped_updates.get()
+    }
+}
+
+fn random_update(random: &dyn Random, key: u64) -> String {
+    let row = format!("WHERE p = {key} AND c = {}", random.below(3));
+    let other = random.below(3);
+    let v = random.below(3);
+    let batch = |first: String| {
+        format!("BEGIN BATCH {first}; UPDATE sim.t SET v = {v} {row} IF v != {v}; APPLY BATCH")
+    };
+    match random.below(16) {
+        0 | 1 => {
+            format!("INSERT INTO sim.t (p, c, l) VALUES ({key}, {other}, [{v}]) IF NOT EXISTS")
+        }
+        2 => format!("UPDATE sim.t SET v = v + 1 {row} IF EXISTS"),
+        3 => format!("UPDATE sim.t USING TTL 9999 SET v = {v}, s = {other} {row} IF v = null"),
+        4 => format!("UPDATE sim.t SET v = null, s = null {row} IF v != null AND s != {v}"),
+        5 => format!("UPDATE sim.t SET l = l + [{v}, {other}] {row} IF EXISTS"),
+        6 => format!("UPDATE sim.t SET l = [{v}] + l {row} IF v != 9"),
+        7 => format!("UPDATE sim.t SET l[{other}] = 7 {row} IF EXISTS"),
+        8 => format!("UPDATE sim.t SET l = l - [{v}], m = {{{v}: 1}} {row} IF m[{v}] = null"),
+        9 => format!("UPDATE sim.t SET m[{v}] = {other} {row} IF l != []"),
+        10 => format!("DELETE FROM sim.t {row} IF EXISTS"),
+        11 => format!("DELETE l, m, v FROM sim.t {row} IF EXISTS"),
+        12 => format!("UPDATE sim.t SET s = {v} WHERE p = {key} IF s = {other}"),
+        13 => batch(format!("DELETE FROM sim.t WHERE p = {key} AND c > {other}")),
+        14 => batch(format!("DELETE FROM sim.t WHERE p = {key}")),
+        _ => batch(format!("UPDATE sim.t SET v = 5 WHERE p = {key} AND c = {other}")),
+    }
+}
+
+fn describe(response: &Response) -> String {
+    match response {
+        Ok(rows) => format!("{:?}", Vec::from_iter(rows.iter())),
+        Err(error) => error.message.clone(),
+    }
+}
+
+#[test]
+fn grouped_updates_match_sequential_ones() {
+    let script = start();
+    let cluster = &script.cluster;
+    let run_on_model =
+        |cql: &str| cluster.execute_with(1, &cql.replace("sim.t", "sim.model"), options());
+    for key in 0..12 {
+        let statements: Vec<_> = (0..40).map(|_| random_update(&cluster.random, key)).collect();
+        for (cql, response) in statements.iter().zip(script.run_all(&statements)) {
+            assert_eq!(
+                describe(&response),
+                describe(&run_on_model(cql)),
+                "{cql} in {statements:#?}"
+            );
+        }
+        let select = format!("SELECT * FROM sim.t WHERE p = {key}");
+        let rows = cluster.execute_with(1, &select, options());
+        assert_eq!(describe(&rows), describe(&run_on_model(&select)));
+    }
+    assert!(script.grouped_updates() > 300, "{}", script.grouped_updates());
+}
+
+fn inserts(count: usize, value: &str) -> Vec<String> {
+    let insert =
+        |row| format!("INSERT INTO sim.t (p, c, large) VALUES (0, {row}, '{value}') IF NOT EXISTS");
+    (0..count).map(insert).collect()
+}
+
+#[test]
+fn grouped_updates_have_ascending_timestamps() {
+    let script = start();
+    // One after the other, most of these would time out.
+    script.run_all(&inserts(200, ""));
+    let rows =
+        script.cluster.execute_with(1, "SELECT writetime(large) FROM sim.t", options()).unwrap();
+    let timestamps: Vec<&[u8]> = rows.iter().map(|row| row[0].unwrap()).collect();
+    assert_eq!(timestamps.len(), 200);
+    assert!(timestamps.is_sorted_by(|earlier, later| earlier < later));
+}
+
+#[test]
+fn shadowed_update_fails_no_other_member() {
+    let script = start();
+    let delete = format!("DELETE FROM sim.t USING TIMESTAMP {} WHERE p = 0 AND c = 3", i64::MAX);
+    script.cluster.execute(1, &delete, Consistency::All).unwrap();
+    let responses = script.run_all(&inserts(6, ""));
+    let applied: Vec<bool> = responses.iter().map(|r| r.as_ref().is_ok_and(is_applied)).collect();
+    assert_eq!(applied, [true, true, true, false, true, true]);
+}
+
+#[test]
+fn updates_that_are_too_large_together_run_separately() {
+    let script = start();
+    let bytes = script.cluster.node(0).engine().write_bytes_max() / 10;
+    for response in script.run_all(&inserts(16, &"x".repeat(bytes))) {
+        assert!(is_applied(&response.unwrap()));
+    }
+}
+
+#[test]
+fn group_outlives_the_client_that_started_it() {
+    let script = start();
+    let statements = inserts(6, "");
+    let mut client = script.cluster.connect(0);
+    script.send_all(&statements[..1]);
+    let cql = statements[1].clone();
+    // The client leaves during the rounds of its group.
+    let timeout = script.cluster.runtime.sleep(DELAY * 7 / 2);
+    script.cluster.spawn(async move {
+        futures_util::future::select(Box::pin(client.execute(&cql, options())), timeout).await;
+    });
+    script.sleep(Duration::from_millis(1));
+    for response in script.run_all(&statements[2..]) {
+        assert!(is_applied(&response.unwrap()));
+    }
+    assert_eq!(script.grouped_updates(), 4);
+}
