@@ -1,4 +1,4 @@
-# Runs the same checks as .ci/run does locally.
+# Runs the same checks as .ci/run does locally, and the guard on instruction counts.
 name: ci
 
 on:
@@ -13,13 +13,14 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 
+env:
+  # Pinned only here: a rust-toolchain.toml would make rustup download it, which fails offline.
+  RUSTUP_TOOLCHAIN: 1.95.0
+
 jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    env:
-      # Pinned only here: a rust-toolchain.toml would make rustup download it, which fails offline.
-      RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v4
         with:
@@ -34,3 +35,14 @@ jobs:
         with:
           name: logs
           path: target/xtask/
+
+  instructions:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: sudo apt-get update && sudo apt-get install -y valgrind
+      - run: cargo xtask bench instructions
