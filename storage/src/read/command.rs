@@ -53,6 +53,18 @@ impl ReadCommand {
         }
     }
 
+    /// Returns the same read of other partitions, without copying this command's keys.
+    #[must_use]
+    pub fn for_partitions(&self, partitions: Partitions) -> ReadCommand {
+        ReadCommand {
+            partitions,
+            slices: self.slices.clone(),
+            columns: self.columns.clone(),
+            selection: self.selection.clone(),
+            ..*self
+        }
+    }
+
     /// Validates the command.
     pub(crate) fn validate(&self) -> Result<()> {
         let is_ordered = |pair: &[PositionRange]| matches!(pair, [a, b] if a.end <= b.start);

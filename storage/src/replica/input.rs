@@ -139,7 +139,7 @@ impl ReplicaStream {
         };
         let is_inside = matches!(self.partition_state, PartitionState::Ended { .. });
         if let Some(key) = only_partition {
-            let command = ReadCommand { partitions: Partitions::Single(key), ..command.clone() };
+            let command = command.for_partitions(Partitions::Single(key));
             let mut page = PageReader::new(page, &command, from.as_ref())?;
             if !matches!(page.next(&command)?, PageItem::Partition(_)) {
                 self.complete_partition();

@@ -24,6 +24,8 @@ use helenus_common::fault_injection::InjectedFault;
 /// Remote reads load the peer and the network, so the local replica's latency rank is lowered by
 /// this many steps (each a factor of two). Peers are preferred once local latency reaches 64 ms.
 const LOCAL_RANK_BONUS: u32 = 2;
+/// The request for each page repeats all keys of its subread.
+const SUBREAD_KEYS_MAX: usize = 256;
 
 /// The subreads of a replicated read, in read order.
 #[derive(Debug)]
@@ -219,7 +221,7 @@ impl Coordinator {
         let to_subread = |group: ReplicaGroup| {
             let affinity = affinity_key(&group.partitions);
             Subread {
-                command: ReadCommand { partitions: group.partitions, ..command.clone() },
+                command: command.for_partitions(group.partitions),
                 contacts: order_candidates(placement, &block_for, group.nodes, affinity, &rank),
             }
         };
@@ -293,7 +295,10 @@ impl Coordinator {
             }
             placement.ensure_available(consistency, block_for, &nodes)?;
             nodes.sort_unstable();
-            match groups.last_mut().filter(|group| group.nodes == nodes) {
+            let last = groups.last_mut().filter(|group| {
+                group.nodes == nodes && group.partitions.keys().len() < SUBREAD_KEYS_MAX
+            });
+            match last {
                 Some(ReplicaGroup { partitions: Partitions::Many(keys), .. }) => {
                     keys.push(key.clone())
                 }
