@@ -24,6 +24,7 @@ INITIAL = random.Random(0).randbytes(VALUE_BYTES)
 UPDATE = "UPDATE bench.key_value SET a = ?, b = ?, c = ?, d = ?, e = ? WHERE k = ?"
 INSERT = "INSERT INTO bench.key_value (a, b, c, d, e, k) VALUES (?, ?, ?, ?, ?, ?) IF NOT EXISTS"
 SELECT = "SELECT b, c, d, e, a FROM bench.key_value WHERE k = ?"
+SUMS = "CREATE TABLE bench.sums (k blob PRIMARY KEY, v bigint)"
 CONTENDERS = 64
 MAX_ATTEMPTS = 20
 
@@ -33,7 +34,7 @@ WORKLOADS = {
     "write": ("Plain write", IN_FLIGHT, 1),
     "update": ("Uncontended update", IN_FLIGHT, 28),
     "read": ("SERIAL read", IN_FLIGHT, 3),
-    "contended": ("One partition, true condition", CONTENDERS, 1),
+    "add": ("One partition, v = v + 1 IF EXISTS", CONTENDERS, 1),
     "increment": ("One partition, increments", CONTENDERS, 1),
 }
 CPU, RATE = "µs CPU", "successful/s"
@@ -41,8 +42,8 @@ CPU, RATE = "µs CPU", "successful/s"
 TARGETS = [
     ("update", CPU, "Helenus", "write", "at most", 4),
     ("update", RATE, "Cassandra", "update", "at least", 5),
-    ("contended", RATE, "Cassandra", "contended", "at least", 2),
-    ("increment", RATE, "Cassandra", "increment", "at least", 2),
+    ("add", RATE, "Cassandra", "add", "at least", 20),
+    ("increment", RATE, "Cassandra", "increment", "at least", 5),
 ]
 
 PAXOS_DIRECTORY = "engine/tables/fffffffd"
@@ -84,6 +85,8 @@ class Load(Session):
         self.plain_update = self.prepare(UPDATE, "QUORUM")
         self.conditional_update = self.prepare(f"{UPDATE} IF a = ?", "QUORUM")
         self.serial_select = self.prepare(SELECT, "SERIAL")
+        self.add_one = self.prepare("UPDATE bench.sums SET v = v + 1 WHERE k = ? IF EXISTS", "QUORUM")
+        self.select_sum = self.prepare("SELECT v FROM bench.sums WHERE k = ?", "SERIAL")
 
     def own_rows(self, client):
         """Yields random rows that no other client uses, until the deadline."""
@@ -96,20 +99,20 @@ class Load(Session):
             if (yield self.plain_update(row(index))) is not None:
                 self.successes += 1
 
-    def update_rows(self, indexes):
+    def update(self, client):
         expected = value(INITIAL)
-        for index in indexes:
+        for index in self.own_rows(client):
             result = yield self.conditional_update(row(index), expected)
             if result is not None:
                 if not is_applied(result):
                     raise BenchmarkError(f"a true condition was not applied: {result!r}")
                 self.successes += 1
 
-    def update(self, client):
-        return self.update_rows(self.own_rows(client))
-
-    def contended(self, _client):
-        return self.update_rows(0 for _ in self.own_rows(0))
+    def add(self, _client):
+        while time.monotonic() < self.deadline:
+            result = yield self.add_one(key(0))
+            if result is not None and is_applied(result):
+                self.successes += 1
 
     def read(self, client):
         for index in self.own_rows(client):
@@ -133,25 +136,31 @@ class Load(Session):
                 self.successes += 1
                 result = None
 
-    def counter(self):
+    def counter(self, workload):
+        """Returns the number that `workload` increments."""
+        request = self.serial_select(key(self.cluster.rows))
+        size = VALUE_BYTES
+        if workload == "add":
+            request = self.select_sum(key(0))
+            size = 8
         results = []
 
         def client():
-            result, _ = yield from retry(self.serial_select(key(self.cluster.rows)))
-            results.append(int.from_bytes(result[-VALUE_BYTES:], "big"))
+            result, _ = yield from retry(request)
+            results.append(int.from_bytes(result[-size:], "big"))
 
         self.run([client()])
         return results[0]
 
     def run_workload(self, name, seconds):
-        before = self.counter() if name == "increment" else None
+        before = self.counter(name) if name in ("add", "increment") else None
         self.successes, self.deadline = 0, time.monotonic() + seconds
         stats = self.run([getattr(self, name)(client) for client in range(WORKLOADS[name][1])])
         if stats.errors:
             progress(f"  errors: {dict(stats.errors)}")
         if before is not None:
             # An update that ended with an error may have been applied.
-            growth = self.counter() - before
+            growth = self.counter(name) - before
             if not 0 <= growth - self.successes <= sum(stats.errors.values()):
                 raise BenchmarkError(f"{self.successes} increments added {growth} to the counter")
         return stats
@@ -371,6 +380,8 @@ def create_clusters(options):
 
 def load_rows(options, cluster):
     cluster.verify_settings()
+    query(cluster.addresses[0], SUMS, "ONE")
+    cluster.wait_for(f"INSERT INTO bench.sums (k, v) VALUES (0x{bytes(KEY_BYTES).hex()}, 0)")
     if options.mode == "speed":
         progress(f"{cluster.title}: loading {cluster.rows:,} rows")
         with Load(cluster) as load:
