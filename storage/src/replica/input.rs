@@ -3,7 +3,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use super::command::PagingPosition;
-use super::reader::{PageEnd, PageItem, PageReader};
+use super::reader::{PageEnd, PageItem, PageReader, PlainRows};
 use crate::error::{Error, Result};
 use crate::model::{Deletion, PartitionHeader, PartitionKey, Slice};
 use crate::read::{PartitionProgress, Partitions, ReadCommand};
@@ -211,6 +211,23 @@ impl ReplicaStream {
             (None, PageState::Complete) => Peek::Exhausted,
             (None, _) => Peek::NeedsPage,
         })
+    }
+
+    /// Consumes the next partition, if it consists of [`PlainRows`] and is not `resumed`.
+    pub(super) fn take_plain_partition(
+        &mut self,
+        command: &ReadCommand,
+        resumed: Option<&PartitionKey>,
+    ) -> Result<Option<(PartitionHeader, PlainRows<'_>)>> {
+        if self.next_partition.is_none() {
+            self.load_next_partition(command)?;
+        }
+        if self.next_partition.as_ref().is_none_or(|(_, header)| Some(&header.key) == resumed) {
+            return Ok(None);
+        }
+        let PageState::Reading(page) = &mut self.pages else { return Ok(None) };
+        let Some(rows) = page.take_plain_rows()? else { return Ok(None) };
+        Ok(self.next_partition.take().map(|(_, header)| (header, rows)))
     }
 
     /// Enters the next partition if it has this key, and returns its header.

@@ -80,6 +80,22 @@ struct OpenPartition {
     open_deletion: Deletion,
 }
 
+/// The encoded rows of a partition that is complete and has no range tombstones.
+pub(super) struct PlainRows<'a>(Reader<'a>);
+
+impl<'a> PlainRows<'a> {
+    /// Returns the next position and row, without validating either.
+    #[inline]
+    pub(super) fn next(&mut self) -> Result<Option<(&'a [u8], &'a [u8])>> {
+        if self.0.u8()? != ROW {
+            return Ok(None);
+        }
+        let position = self.0.bytes_varint(usize::MAX)?;
+        let row = self.0.bytes_varint(usize::MAX)?;
+        Ok(Some((position, row)))
+    }
+}
+
 impl PageReader {
     /// Creates a reader for a page returned for `command`, starting at `from`.
     pub fn new(
@@ -173,6 +189,21 @@ impl PageReader {
         };
         self.offset = reader.position();
         Ok(item)
+    }
+
+    /// Consumes the partition whose header has just been read, if it consists of [`PlainRows`].
+    pub(super) fn take_plain_rows(&mut self) -> Result<Option<PlainRows<'_>>> {
+        let rest = self.page.get(self.offset..).unwrap_or_default();
+        let mut rows = PlainRows(Reader::new(rest));
+        while rows.next()?.is_some() {}
+        let len = rows.0.position();
+        if rest.get(len - 1) != Some(&PARTITION_END) {
+            return Ok(None);
+        }
+        self.offset += len;
+        self.open_partition = None;
+        self.progress = PartitionProgress::Complete;
+        Ok(Some(PlainRows(Reader::new(rest))))
     }
 
     fn read_partition_header(

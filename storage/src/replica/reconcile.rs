@@ -255,6 +255,9 @@ impl Reconciliation {
 
     /// Advances to the next partition in read order across all replicas.
     fn next_partition(&mut self, sink: &mut dyn Sink) -> Result<Option<ReconcileStatus>> {
+        if self.replica_count > 1 && self.emit_agreed_partitions(sink)? == Flow::Stop {
+            return Ok(Some(ReconcileStatus::Stopped));
+        }
         let mut first: Option<(usize, PartitionKey)> = None;
         let mut stalled = PerReplica::new();
         for (replica, stream) in self.streams.iter_mut().enumerate() {
@@ -276,6 +279,30 @@ impl Reconciliation {
         let headers: PerReplica<Option<PartitionHeader>> =
             self.streams.iter_mut().map(|stream| stream.enter_partition(&key)).collect();
         self.enter_partition(key, &headers, sink)
+    }
+
+    /// Emits whole partitions directly from a page that several replicas have produced. Their rows
+    /// need neither a merge nor validation.
+    fn emit_agreed_partitions(&mut self, sink: &mut dyn Sink) -> Result<Flow> {
+        let [stream] = self.streams.as_mut_slice() else { return Ok(Flow::Continue) };
+        let resumed = self.resume_from.as_ref().map(|from| &from.key);
+        let command = &self.command;
+        let mut consumer = live_rows(&mut self.live_row_state, command, &self.output_columns, sink);
+        while let Some((header, mut rows)) = stream.take_plain_partition(command, resumed)? {
+            let mut flow = consumer.partition(&header, false)?;
+            while flow == Flow::Continue
+                && let Some((position, row)) = rows.next()?
+            {
+                let row = RowRef::parse(row)?;
+                let row =
+                    UnfilteredRow { position, row, covering: header.deletion, is_last: false };
+                flow = consumer.row(&header, row)?;
+            }
+            if flow == Flow::Stop || consumer.end_partition(&header) == Flow::Stop {
+                return Ok(Flow::Stop);
+            }
+        }
+        Ok(Flow::Continue)
     }
 
     fn enter_partition(
@@ -308,12 +335,7 @@ impl Reconciliation {
 
     /// Returns the consumer that filters merged data into `sink`.
     fn live_rows<'a>(&'a mut self, sink: &'a mut dyn Sink) -> LiveRows<'a> {
-        let Reconciliation { live_row_state: state, command, output_columns: columns, .. } = self;
-        // Replicas omit the cells of dropped columns.
-        let dropped_columns = const { &DroppedColumns::NONE };
-        // They also count the tombstones.
-        let time = ReadTime { now: command.now, counted_from: i64::MAX };
-        LiveRows { state, command, time, columns, dropped_columns, sink }
+        live_rows(&mut self.live_row_state, &self.command, &self.output_columns, sink)
     }
 
     /// Merges the versions of the static row and records their differences.
@@ -527,6 +549,19 @@ impl Reconciliation {
         let flow = self.live_rows(sink).end_partition(&current.header);
         Ok((flow == Flow::Stop).then_some(ReconcileStatus::Stopped))
     }
+}
+
+fn live_rows<'a>(
+    state: &'a mut LiveRowState,
+    command: &'a ReadCommand,
+    columns: &'a ColumnSet,
+    sink: &'a mut dyn Sink,
+) -> LiveRows<'a> {
+    // Replicas omit the cells of dropped columns.
+    let dropped_columns = const { &DroppedColumns::NONE };
+    // They also count the tombstones.
+    let time = ReadTime { now: command.now, counted_from: i64::MAX };
+    LiveRows { state, command, time, columns, dropped_columns, sink }
 }
 
 /// Merges the replicas' versions of a row, in `buffer` if necessary. Returns `None` if the result

@@ -166,6 +166,7 @@ impl TestCluster {
         collector: &mut Collector,
     ) -> ReconcileStatus {
         let mut rounds = 0;
+        let mut have_agreed = true;
         let replica_count = self.replicas.len();
         let mut protection = FilteringProtection::new(&base_command.read, replica_count);
         loop {
@@ -193,6 +194,11 @@ impl TestCluster {
                 self.coverage.protected_rounds += 1;
                 requests = needed_pages;
             };
+            have_agreed &= pages.iter().all(|page| *page == pages[0]);
+            if have_agreed {
+                reconciliation.add_page_for_all(&pages[0]).unwrap();
+                continue;
+            }
             for (request, page) in requests.iter().zip(pages) {
                 self.coverage.partition_short_reads += u64::from(request.only_partition.is_some());
                 reconciliation.add_page(request.replica, page).unwrap();

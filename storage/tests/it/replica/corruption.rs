@@ -2,9 +2,9 @@
 //! panic.
 
 use helenus_platform::random::{Random, SeededRandom};
-use helenus_storage::model::PartitionBound;
+use helenus_storage::model::{PartitionBound, RowRef};
 use helenus_storage::replica::{ReconcileStatus, Reconciliation, ReplicaCommand};
-use helenus_storage::{Partitions, ReadCommand, Result};
+use helenus_storage::{Flow, Partitions, ReadCommand, Result};
 
 use super::cluster::TestCluster;
 use crate::collect::Collector;
@@ -13,6 +13,10 @@ use crate::ops::{self, WIDE};
 
 /// Reconciles `page` with a valid page. Any result is acceptable except a panic.
 fn merge(command: &ReadCommand, valid_page: &[u8], page: Vec<u8>) -> Result<()> {
+    let mut agreed = Reconciliation::new(command.clone(), None, KEYSPACE, 2, 1 << 20);
+    if agreed.add_page_for_all(&page.clone().into()).is_ok() {
+        drop(agreed.run(&mut |_: &[u8], _: RowRef<'_>| Flow::Continue));
+    }
     let mut merge = Reconciliation::new(command.clone(), None, KEYSPACE, 2, 1 << 20);
     let mut sink = Collector::default();
     assert!(matches!(merge.run(&mut sink), Ok(ReconcileStatus::NeedsPages(_))));
