@@ -21,6 +21,8 @@ use super::probe::{FAILING, ProbeState};
 
 /// Samples required before percentiles are used.
 const SAMPLES_MIN: u64 = 20;
+/// The default of `speculative_retry`.
+const DEFAULT_PERCENT: f64 = 99.0;
 /// Sample count at which all buckets are halved, so that recent samples dominate.
 const DECAY_THRESHOLD: u64 = 1024;
 /// Weight of a new sample in the moving average, as a shift: 1/8.
@@ -97,6 +99,8 @@ struct HostLatency {
     /// Recent latencies in microseconds.
     histogram: Histogram,
     count: AtomicU64,
+    /// The [`DEFAULT_PERCENT`] percentile of `histogram`, updated every [`SAMPLES_MIN`] samples.
+    default_percentile: AtomicU64,
     /// Exponential moving average in microseconds.
     mean: AtomicU64,
     /// `mean` with hysteresis, used for ranking.
@@ -115,7 +119,12 @@ pub(super) fn micros(duration: Duration) -> u64 {
 impl HostLatency {
     fn add_sample(&self, latency: Duration) {
         self.histogram.record(micros(latency), 1);
-        if self.count.fetch_add(1, Ordering::Relaxed) + 1 >= DECAY_THRESHOLD {
+        let count = self.count.fetch_add(1, Ordering::Relaxed) + 1;
+        if count.is_multiple_of(SAMPLES_MIN) {
+            let percentile = self.histogram.quantile(DEFAULT_PERCENT / 100.0);
+            self.default_percentile.store(percentile, Ordering::Relaxed);
+        }
+        if count >= DECAY_THRESHOLD {
             self.histogram.halve(1);
             self.count.store(self.histogram.counts().sum(), Ordering::Relaxed);
         }
@@ -143,8 +152,13 @@ impl HostLatency {
     }
 
     fn percentile(&self, percent: f64) -> Option<Duration> {
-        (self.count.load(Ordering::Relaxed) >= SAMPLES_MIN)
-            .then(|| Duration::from_micros(self.histogram.quantile(percent / 100.0)))
+        if self.count.load(Ordering::Relaxed) < SAMPLES_MIN {
+            return None;
+        }
+        if percent.total_cmp(&DEFAULT_PERCENT).is_eq() {
+            return Some(Duration::from_micros(self.default_percentile.load(Ordering::Relaxed)));
+        }
+        Some(Duration::from_micros(self.histogram.quantile(percent / 100.0)))
     }
 }
 
