@@ -481,9 +481,7 @@ impl Node {
             let (result, ()) =
                 join(repair.check_directory(), rollback.check_with_peers(|_| true)).await;
             result.map_err(|error| OpenError::Cluster(error.to_string()))?;
-            rollback
-                .prepare(&messaging.gossip.view())
-                .map_err(|error| OpenError::Cluster(error.to_string()))
+            rollback.prepare().map_err(|error| OpenError::Cluster(error.to_string()))
         };
         membership.announce(messaging, &store.identity, self.config(), seeds, is_current).await?;
         self.start_local_services();
@@ -506,10 +504,7 @@ impl Node {
         self.shared.cdc.register_verbs(&messaging.verbs);
         managed.backups.register_verbs(&messaging.verbs);
         let failure_state = self.shared.failure_state.clone();
-        tasks.spawn_worker(
-            "helenus-stale",
-            replication.clone().stop_if_stale(membership.clone(), failure_state),
-        );
+        tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
         let virtual_tables = self.services().virtual_tables.clone();
         crate::remote_traces::register_verbs(
             &messaging.verbs,

@@ -11,7 +11,7 @@ use helenus_platform::signal::wait_for;
 use helenus_storage::Engine;
 use parking_lot::Mutex;
 
-use super::cluster::{Membership, Messaging};
+use super::cluster::Messaging;
 use super::corruption::CorruptionRecovery;
 use super::failure_policy::FailureState;
 use super::rollback::RollbackRecovery;
@@ -119,7 +119,8 @@ impl Replication {
             paxos: paxos.clone(),
             hints: hints.clone(),
             tasks: tasks.clone(),
-            recovered_index: store.metadata.recovered_index(),
+            gossip: messaging.gossip.reader(),
+            was_sole_voter: is_sole_voter(store),
             allow_stale_directory: config.repair.allow_stale_directory,
             checked: Mutex::default(),
             must_withdraw: Mutex::new(store.runs.is_catching_up()),
@@ -219,19 +220,10 @@ impl Replication {
     }
 
     /// Rejects all requests and shuts the node down if its data directory turns out to be stale.
-    pub(crate) async fn stop_if_stale(
-        self: Arc<Self>,
-        membership: Arc<Membership>,
-        failure_state: Arc<FailureState>,
-    ) {
-        let Some(gossip) = membership.gossip() else {
-            debug_assert!(false, "only a node with messaging runs this task");
-            return;
-        };
-        let signals = [gossip.changed(), self.rollback.store.metadata.signal()];
-        let unknown_member =
-            wait_for(signals, || self.rollback.check_membership(&gossip.view()).err());
-        let reason = match select(pin!(self.repair.watch_directory()), pin!(unknown_member)).await {
+    pub(crate) async fn stop_if_stale(self: Arc<Self>, failure_state: Arc<FailureState>) {
+        let phase_changed = self.rollback.store.runs.phase_changed();
+        let unrecoverable = wait_for([phase_changed], || self.rollback.check_recoverable().err());
+        let reason = match select(pin!(self.repair.watch_directory()), pin!(unrecoverable)).await {
             Either::Left((None, _)) => return,
             Either::Left((Some(error), _)) => error.to_string(),
             Either::Right((error, _)) => error.to_string(),
@@ -249,6 +241,12 @@ impl Replication {
             }
         }
     }
+}
+
+fn is_sole_voter(store: &LocalStore) -> bool {
+    let state = store.metadata.state();
+    let voters = state.members.active().filter(|member| member.voter);
+    voters.map(|member| member.host_id).eq([store.metadata.host_id()])
 }
 
 fn open_hints(

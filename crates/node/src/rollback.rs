@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use helenus_cluster::error::MetadataError;
+use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::IdentityError;
 use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::members::Member;
 use helenus_common::health::Condition;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
-use helenus_gossip::{GossipView, HostId, Status};
+use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, DurableProgress, Internode, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::any_notified;
@@ -31,7 +31,7 @@ use helenus_storage::Engine;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
-use crate::run_history::RollbackPhase;
+use crate::run_history::{RollbackPhase, SOLE_VOTER};
 use crate::store::LocalStore;
 
 /// Also bounds the progress of its peers that this node forgets in a crash.
@@ -73,11 +73,8 @@ pub(crate) enum RollbackError {
     Metadata(#[from] MetadataError),
     #[error("cannot record the loss of Paxos state and captured changes: {0}")]
     Replica(#[from] ReplicaError),
-    #[error(
-        "the data directory is a copy from before {0} joined the cluster, and would split it in two: \
-         restore a newer copy, or replace the node by starting it with an empty data directory"
-    )]
-    PredatesMember(SocketAddr),
+    #[error("{SOLE_VOTER}")]
+    SoleVoter,
 }
 
 /// Marks all replicated tables incomplete. Blocks on disk I/O.
@@ -100,8 +97,9 @@ pub(crate) struct RollbackRecovery {
     pub(crate) paxos: Arc<Paxos>,
     pub(crate) hints: Arc<Hints>,
     pub(crate) tasks: Supervisor,
-    /// The index of the last entry that the metadata log held at startup.
-    pub(crate) recovered_index: u64,
+    pub(crate) gossip: GossipReader,
+    /// Whether this node was the only metadata voter when it started.
+    pub(crate) was_sole_voter: bool,
     /// Whether the operator accepts serving stale data.
     pub(crate) allow_stale_directory: bool,
     /// The members whose record this run has checked.
@@ -130,25 +128,35 @@ impl RollbackRecovery {
         SeenProgress { runs: self.internode.progress().reported_by(host) }
     }
 
-    /// Exchanges records with the selected members, except those that have responded before.
-    pub(crate) async fn check_with_peers(&self, is_selected: impl Fn(&HostId) -> bool) {
+    /// Returns the peers that have not responded yet. Stale metadata may lack some, or have their
+    /// former addresses.
+    fn unchecked_peers(&self) -> BTreeMap<HostId, SocketAddr> {
         let state = self.store.metadata.state();
-        let mut exchanges = Vec::new();
+        let mut peers = BTreeMap::new();
         for member in state.members.active() {
-            let host = &member.host_id;
-            let is_peer = *host != self.store.metadata.host_id();
-            if is_peer && is_selected(host) && !self.checked.lock().contains(host) {
-                exchanges.push(self.exchange(member));
+            peers.insert(member.host_id, member.internode_address);
+        }
+        for node in self.gossip.view().nodes() {
+            if state.members.get(&node.host).is_none()
+                && let Some(address) = node.address
+            {
+                peers.insert(node.host, address);
             }
         }
-        join_all(exchanges).await;
+        let checked = self.checked.lock();
+        peers.retain(|host, _| *host != self.store.metadata.host_id() && !checked.contains(host));
+        peers
     }
 
-    async fn exchange(&self, member: &Member) {
-        let host = member.host_id;
-        // The metadata of a stale node may have outdated addresses.
-        let address = self.internode.admission().last_address(host);
-        let address = address.unwrap_or(member.internode_address);
+    /// Exchanges records with the selected peers, except those that have responded before.
+    pub(crate) async fn check_with_peers(&self, is_selected: impl Fn(&HostId) -> bool) {
+        let mut peers = self.unchecked_peers();
+        peers.retain(|host, _| is_selected(host));
+        join_all(peers.into_iter().map(|(host, address)| self.exchange(host, address))).await;
+    }
+
+    async fn exchange(&self, host: HostId, address: SocketAddr) {
+        let address = self.internode.admission().last_address(host).unwrap_or(address);
         let target = Target { address, host_id: Some(host) };
         let deadline = self.internode.deadline(EXCHANGE_TIMEOUT);
         if let Ok(seen) = self.internode.call(&target, self.seen_of(&host), deadline, None).await {
@@ -162,7 +170,9 @@ impl RollbackRecovery {
         if helenus_common::fault_injection::InjectedFault::SkipRollbackCheck.is_active() {
             return;
         }
-        let phase = if self.allow_stale_directory {
+        let phase = if self.was_sole_voter {
+            RollbackPhase::SoleVoter
+        } else if self.allow_stale_directory {
             RollbackPhase::Current
         } else {
             RollbackPhase::CatchingUp
@@ -175,32 +185,18 @@ impl RollbackRecovery {
         }
     }
 
-    /// Fails if this node is the only voter in its metadata, but gossip shows a member that it does
-    /// not know. It has forgotten admitting that member, and would go on as a cluster of its own.
-    pub(crate) fn check_membership(&self, view: &GossipView) -> Result<(), RollbackError> {
-        let metadata = &self.store.metadata;
-        let state = metadata.state();
-        let voters = state.members.active().filter(|member| member.voter);
-        let is_sole_voter = voters.map(|member| member.host_id).eq([metadata.host_id()]);
-        let may_lag = state.epoch < self.recovered_index || metadata.is_impaired();
-        // Members that were declared lost may still run, and admit others.
-        if !is_sole_voter || may_lag || !state.lost_members.is_empty() {
+    /// Fails if the node cannot recover, and keeps it from starting again. Blocks on disk I/O.
+    pub(crate) fn check_recoverable(&self) -> Result<(), RollbackError> {
+        if self.store.runs.phase() != RollbackPhase::SoleVoter {
             return Ok(());
         }
-        for node in view.nodes() {
-            if node.status == Some(Status::Normal)
-                && state.members.get(&node.host).is_none()
-                && let Some(address) = node.address
-            {
-                return Err(RollbackError::PredatesMember(address));
-            }
-        }
-        Ok(())
+        self.store.runs.store()?;
+        Err(RollbackError::SoleVoter)
     }
 
     /// Acts on what is known so far. Call it before the node announces itself. Blocks on disk I/O.
-    pub(crate) fn prepare(&self, view: &GossipView) -> Result<(), RollbackError> {
-        self.check_membership(view)?;
+    pub(crate) fn prepare(&self) -> Result<(), RollbackError> {
+        self.check_recoverable()?;
         self.withdraw()?;
         if self.store.runs.phase() == RollbackPhase::Repairing {
             self.store.health.raise(Condition::StaleData, REPAIRING.to_owned());
@@ -261,8 +257,12 @@ impl RollbackRecovery {
                 next_store = now + POLL_INTERVAL;
             }
             self.check_with_peers(|host| self.locator.is_member_up(host)).await;
-            let delay = next_store.saturating_sub(self.store.clock.monotonic());
-            if self.tasks.wait(changed, self.has_peers().then_some(delay)).await.is_err() {
+            let delay = if self.has_peers() {
+                Some(next_store.saturating_sub(self.store.clock.monotonic()))
+            } else {
+                (!self.unchecked_peers().is_empty()).then_some(POLL_INTERVAL)
+            };
+            if self.tasks.wait(changed, delay).await.is_err() {
                 return;
             }
         }

@@ -30,6 +30,10 @@ const FILE_NAME: &str = "RUNS";
 const HEADER: &[u8] = b"HMRN\x01\x00";
 const FILE_BYTES_MAX: u64 = 4 << 20;
 const RUNS_MAX: usize = 256;
+/// Why a node in [`RollbackPhase::SoleVoter`] does not run.
+pub(crate) const SOLE_VOTER: &str = "the data directory is a copy from before other nodes joined the \
+    cluster, and would split it in two: restore a newer copy, or replace the node by starting it \
+    with an empty data directory";
 
 /// The progress of a node's recovery from a rollback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -49,6 +53,10 @@ pub(crate) enum RollbackPhase {
     /// the other files record as truncated, cleaned up or repaired.
     #[n(3)]
     PartlyRestored,
+    /// The node is the only voter in its old metadata. It cannot catch up, because it elects itself
+    /// and would go on as a second cluster.
+    #[n(4)]
+    SoleVoter,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -118,8 +126,8 @@ impl RunHistory {
             None => State::default(),
             Some(bytes) => State::decode(&bytes).ok_or_else(|| {
                 OpenError::Cluster(format!(
-                    "{} is corrupt or has a newer format: delete it, start the node and run \
-                     `helenus repair`",
+                    "{} is corrupt or has a newer format: delete it and start the node, which then \
+                     repairs itself as after a rollback",
                     path.display()
                 ))
             })?,
@@ -155,10 +163,9 @@ impl RunHistory {
         let position = engine.recovered_position().0;
         let mut state = self.state.lock();
         let previous = state.latest;
-        if previous.generation != 0 {
-            let epoch = metadata.recovered_index();
-            state.earlier.push(DurableProgress { position, epoch, ..previous });
-        }
+        // Without a file, this is generation 0, so that the node lacks every run that a peer knows.
+        let epoch = metadata.recovered_index();
+        state.earlier.push(DurableProgress { position, epoch, ..previous });
         if state.earlier.len() > RUNS_MAX {
             state.earlier.remove(0);
         }
@@ -167,6 +174,8 @@ impl RunHistory {
 
         if config.repair.allow_stale_directory {
             self.set_phase(RollbackPhase::Current);
+        } else if self.phase() == RollbackPhase::SoleVoter {
+            return Err(OpenError::Cluster(SOLE_VOTER.to_owned()));
         } else if position < previous.position || self.phase() == RollbackPhase::PartlyRestored {
             self.set_phase(if config.commit_log.skip_corrupt {
                 RollbackPhase::CatchingUp
@@ -200,7 +209,9 @@ impl RunHistory {
         let ahead = seen.iter().filter(|run| run.generation > generation).take(RUNS_MAX);
         let covered =
             |run: &DurableProgress| DurableProgress { position: u64::MAX, epoch: u64::MAX, ..*run };
-        state.earlier = ahead.map(covered).collect();
+        if phase != RollbackPhase::SoleVoter {
+            state.earlier = ahead.map(covered).collect();
+        }
         self.enter(&mut state, phase);
         true
     }

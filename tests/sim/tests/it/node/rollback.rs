@@ -208,24 +208,47 @@ fn partly_restored_directory_is_rejected() {
     assert_eq!(cluster.count_rows(1, SELECT, All), 10);
 }
 
-#[test]
-fn image_from_before_the_peers_joined_does_not_split_the_cluster() {
-    let mut cluster = start(SimCluster::new(167, 1), 3);
+/// Grows a cluster whose only voter is node 0, and restores that node's disk from before.
+fn check_sole_voter_is_refused(mut cluster: SimCluster) {
     let image = cluster.save_disk(0);
-    for _ in 0..2 {
-        let node = cluster.add_machine(0);
-        cluster.start_with_seeds(node, &[0]);
-        cluster.await_serving([node]);
+    cluster.heal();
+    let peers = [cluster.add_machine(0), cluster.add_machine(0)];
+    for peer in peers {
+        cluster.start_with_seeds(peer, &[0]);
+        cluster.await_serving([peer]);
     }
     cluster.run_for(Duration::from_secs(10));
-    // Without other seeds, the node learns of its peers only once it runs.
-    for seeds in [&[0, 1, 2][..], &[0]] {
+    // Without other seeds, the node may learn of its peers only once it runs.
+    for seeds in [&peers[..], &[0]] {
         cluster.restore_disk(0, &image);
-        cluster.start_with_seeds(0, seeds);
-        let reason = cluster.await_failure(0);
-        assert!(reason.contains("joined the cluster"), "{reason}");
+        for _ in 0..2 {
+            cluster.start_with_seeds(0, seeds);
+            let reason = cluster.await_failure(0);
+            assert!(reason.contains("would split it in two"), "{reason}");
+            // The next start needs no peer to tell it.
+            cluster.partition(&[0]);
+        }
+        cluster.heal();
     }
     cluster.wipe(0);
-    cluster.start_with_seeds(0, &[1]);
+    cluster.start_with_seeds(0, &peers);
     cluster.await_serving([0]);
+}
+
+#[test]
+fn image_of_a_node_without_peers_does_not_split_the_cluster() {
+    check_sole_voter_is_refused(start(SimCluster::new(167, 1), 3));
+}
+
+#[test]
+fn image_from_the_first_join_does_not_split_the_cluster() {
+    let mut cluster = start(SimCluster::new(168, 1), 3);
+    for row in 0..10 {
+        cluster.execute(0, &format!("INSERT INTO k.t (a) VALUES ({row})"), One).unwrap();
+    }
+    let learner = cluster.add_machine(0);
+    cluster.machines[learner].config.cluster.stream.throughput = 256;
+    cluster.start_with_seeds(learner, &[0]);
+    cluster.await_log(learner, "streaming pending ranges");
+    check_sole_voter_is_refused(cluster);
 }
