@@ -61,6 +61,7 @@ pub struct CommitLog {
     clock: Arc<dyn Clock>,
     store: SegmentStore,
     recovered_end: LogPosition,
+    pub(crate) recovered_data_end: LogPosition,
 
     // Internally synchronized.
     written: AtomicU64,
@@ -161,6 +162,7 @@ impl CommitLog {
             clock,
             store,
             recovered_end: LogPosition(recovered.end),
+            recovered_data_end: LogPosition(recovered.data_end),
             written: AtomicU64::new(position),
             durable: AtomicU64::new(position),
             sync_requested: AtomicU64::new(0),

@@ -105,6 +105,8 @@ impl State {
 pub(crate) struct RunHistory {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
+    /// Whether a start has followed the latest run that the file records.
+    has_unrecorded_start: bool,
     is_catching_up: AtomicBool,
     phase_changed: Signal,
     // Lock order: `stored`, then `state`, which is never held during disk I/O.
@@ -144,6 +146,7 @@ impl RunHistory {
         Ok(RunHistory {
             disk,
             dir: config.data_dir.clone(),
+            has_unrecorded_start: identity.gossip_generation > state.latest.generation,
             is_catching_up: AtomicBool::new(state.phase == RollbackPhase::CatchingUp),
             phase_changed: Signal::new(),
             stored: Mutex::new(state.clone()),
@@ -163,9 +166,15 @@ impl RunHistory {
         let position = engine.recovered_position().0;
         let mut state = self.state.lock();
         let previous = state.latest;
+        // An interrupted start has moved the log past any writes that a rollback lost.
+        let end = if self.has_unrecorded_start {
+            engine.recovered_data_position().0.max(previous.position)
+        } else {
+            position
+        };
         // Without a file, this is generation 0, so that the node lacks every run that a peer knows.
         let epoch = metadata.recovered_index();
-        state.earlier.push(DurableProgress { position, epoch, ..previous });
+        state.earlier.push(DurableProgress { position: end, epoch, ..previous });
         if state.earlier.len() > RUNS_MAX {
             state.earlier.remove(0);
         }

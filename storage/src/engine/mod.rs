@@ -476,6 +476,11 @@ impl Engine {
         self.inner.log.recovered_end()
     }
 
+    /// Like [`Engine::recovered_position`], but ignores runs that wrote nothing.
+    pub fn recovered_data_position(&self) -> LogPosition {
+        self.inner.log.recovered_data_end
+    }
+
     /// Returns the log position up to which writes survive a power loss.
     pub fn durable_position(&self) -> LogPosition {
         self.inner.log.durable()

@@ -51,6 +51,8 @@ pub(crate) struct RecoveredLog {
     pub(crate) skipped_errors: Vec<Error>,
     /// The position at which the log of the previous run ends.
     pub(crate) end: u64,
+    /// The same, without a last segment that is empty.
+    pub(crate) data_end: u64,
 }
 
 struct ScannedSegment {
@@ -139,7 +141,8 @@ pub(crate) fn recover(store: &SegmentStore, options: &LogOptions) -> Result<Reco
         seal(segment, *end)?;
     }
     let end = plan.end.max(options.min_position.0);
-    Ok(RecoveredLog { active, retained: plan.retained, skipped_errors, end })
+    let data_end = plan.retained.last().map_or(0, |last| last.end).max(options.min_position.0);
+    Ok(RecoveredLog { active, retained: plan.retained, skipped_errors, end, data_end })
 }
 
 /// Returns an error for each predecessor segment that is missing but was not recycled.

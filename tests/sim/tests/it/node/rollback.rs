@@ -252,3 +252,29 @@ fn image_from_the_first_join_does_not_split_the_cluster() {
     cluster.await_log(learner, "streaming pending ranges");
     check_sole_voter_is_refused(cluster);
 }
+
+#[test]
+fn interrupted_start_neither_hides_nor_feigns_a_rollback() {
+    let cluster = start(SimCluster::new(169, 3), 3);
+    for syncs in 0..16 {
+        for is_rolled_back in [false, true] {
+            insert(&cluster, 0, 0..1);
+            let image = cluster.save_disk(2);
+            insert(&cluster, 0, 0..3);
+            cluster.crash(2);
+            if is_rolled_back {
+                cluster.restore_disk(2, &image);
+            }
+            cluster.partition(&[2]);
+            cluster.start(2);
+            cluster.disk(2).crash_at_sync(cluster.disk(2).syncs() + syncs);
+            cluster.run_for(Duration::from_secs(3));
+            cluster.crash(2);
+            cluster.heal();
+            cluster.restart(2);
+            cluster.await_all_up();
+            assert_eq!(cluster.node(2).engine().may_be_incomplete(), is_rolled_back, "{syncs}");
+            await_recovery(&cluster, 2);
+        }
+    }
+}
