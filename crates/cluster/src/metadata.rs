@@ -383,13 +383,13 @@ impl Metadata {
     }
 
     /// Commits a request to repair all members. This node has then applied every entry that it
-    /// lost, and votes again.
+    /// lost, and votes again. A peer has seen it reach `seen_epoch`.
     ///
     /// # Errors
     ///
     /// See [`Metadata::change`].
-    pub async fn catch_up_after_rollback(&self) -> Result<()> {
-        rollback::catch_up(&self.inner).await
+    pub async fn catch_up_after_rollback(&self, seen_epoch: u64) -> Result<()> {
+        rollback::catch_up(&self.inner, seen_epoch).await
     }
 
     /// Runs `action` on the latest state while no change can be applied.

@@ -122,6 +122,7 @@ impl Replication {
             gossip: messaging.gossip.reader(),
             was_sole_voter: is_sole_voter(store),
             allow_stale_directory: config.repair.allow_stale_directory,
+            seen_epoch: 0.into(),
             checked: Mutex::default(),
             must_withdraw: Mutex::new(store.runs.is_catching_up()),
         });

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
@@ -102,6 +103,8 @@ pub(crate) struct RollbackRecovery {
     pub(crate) was_sole_voter: bool,
     /// Whether the operator accepts serving stale data.
     pub(crate) allow_stale_directory: bool,
+    /// The highest metadata epoch that a peer has seen this node reach.
+    pub(crate) seen_epoch: AtomicU64,
     /// The members whose record this run has checked.
     pub(crate) checked: Mutex<BTreeSet<HostId>>,
     /// Whether a rollback is known that [`RollbackRecovery::withdraw`] has not handled yet.
@@ -169,6 +172,9 @@ impl RollbackRecovery {
         #[cfg(feature = "fault-injection")]
         if helenus_common::fault_injection::InjectedFault::SkipRollbackCheck.is_active() {
             return;
+        }
+        for run in &seen.runs {
+            self.seen_epoch.fetch_max(run.epoch, Ordering::SeqCst);
         }
         let phase = if self.was_sole_voter {
             RollbackPhase::SoleVoter
@@ -313,7 +319,7 @@ impl RollbackRecovery {
         let is_catching_up = runs.is_catching_up();
         self.withdraw()?;
         if is_catching_up {
-            metadata.catch_up_after_rollback().await?;
+            metadata.catch_up_after_rollback(self.seen_epoch.load(Ordering::SeqCst)).await?;
             self.paxos.store.persist_distrust(self.store.clock.wall_micros()).await?;
             for table in metadata.schema().tables().keys() {
                 outbox.append_resync(QueueId::changes(*table))?;

@@ -17,11 +17,14 @@ use crate::state::ClusterState;
 
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn catch_up(inner: &Inner) -> Result<()> {
+pub(super) async fn catch_up(inner: &Inner, seen_epoch: u64) -> Result<()> {
     let proposer = Proposer::new(inner)?;
     let resume_voting = async {
         while *inner.vote_floor.lock() == VoteFloor::ABSTAIN {
-            if let Some(floor) = Survey::run(inner, &proposer, &[]).await.vote_floor() {
+            // Members that are behind `seen_epoch` may have been rolled back too.
+            if let Some(floor) = Survey::run(inner, &proposer, &[]).await.vote_floor()
+                && floor.last_entry.1 >= seen_epoch
+            {
                 *inner.vote_floor.lock() = floor;
             }
             proposer.context.runtime.sleep(SURVEY_INTERVAL).await;

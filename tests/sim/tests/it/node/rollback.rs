@@ -278,3 +278,34 @@ fn interrupted_start_neither_hides_nor_feigns_a_rollback() {
         }
     }
 }
+
+#[test]
+fn rolled_back_nodes_do_not_vouch_for_each_other() {
+    let mut cluster = start(SimCluster::new(170, 2), 3);
+    cluster.run_for(Duration::from_secs(10));
+    let images = [0, 1].map(|node| cluster.save_disk(node));
+    for _ in 0..3 {
+        let node = cluster.add_machine(0);
+        cluster.start_with_seeds(node, &[0]);
+        cluster.await_serving([node]);
+    }
+    cluster.run_for(Duration::from_secs(10));
+    cluster.stop(2);
+    cluster.ddl("CREATE TABLE k.later (a int PRIMARY KEY)");
+    for node in cluster.nodes() {
+        cluster.crash(node);
+    }
+    cluster.restart(2);
+    for node in [0, 1] {
+        cluster.restore_disk(node, &images[node]);
+        cluster.start_with_seeds(node, &[0, 1, 2]);
+    }
+    cluster.run_for(Duration::from_secs(20));
+    cluster.start(3);
+    cluster.start(4);
+    cluster.await_serving(cluster.nodes());
+    for node in [0, 1] {
+        await_recovery(&cluster, node);
+        assert!(cluster.node(node).metadata().schema().table("k", "later").is_some());
+    }
+}
