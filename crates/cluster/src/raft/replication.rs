@@ -95,7 +95,15 @@ impl Raft {
         if !in_order || !self.accept_leader(from, term, now) {
             return reject(self, self.commit_index);
         }
-        // Committed entries are identical on all members.
+        // Committed entries are identical on all members, unless the leader's disk was rolled back.
+        let contradicts_commit = |(index, term): (u64, u64)| {
+            index <= self.commit_index && self.log.term_at(index).is_some_and(|own| own != term)
+        };
+        if contradicts_commit(prev_entry)
+            || entries.iter().any(|entry| contradicts_commit((entry.index, entry.term)))
+        {
+            return reject(self, self.commit_index.min(prev_log_index));
+        }
         let prev_matches = prev_log_index <= self.commit_index
             || self.log.term_at(prev_log_index) == Some(prev_log_term);
         if !prev_matches {
