@@ -176,10 +176,10 @@ impl RollbackRecovery {
         for run in &seen.runs {
             self.seen_epoch.fetch_max(run.epoch, Ordering::SeqCst);
         }
-        let phase = if self.was_sole_voter {
-            RollbackPhase::SoleVoter
-        } else if self.allow_stale_directory {
+        let phase = if self.allow_stale_directory {
             RollbackPhase::Current
+        } else if self.was_sole_voter {
+            RollbackPhase::SoleVoter
         } else {
             RollbackPhase::CatchingUp
         };

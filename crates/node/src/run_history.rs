@@ -33,7 +33,8 @@ const RUNS_MAX: usize = 256;
 /// Why a node in [`RollbackPhase::SoleVoter`] does not run.
 pub(crate) const SOLE_VOTER: &str = "the data directory is a copy from before other nodes joined the \
     cluster, and would split it in two: restore a newer copy, or replace the node by starting it \
-    with an empty data directory";
+    with an empty data directory. Only if nothing was restored, start once with \
+    --set repair.allow_stale_directory=true";
 
 /// The progress of a node's recovery from a rollback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
