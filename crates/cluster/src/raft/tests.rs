@@ -226,6 +226,9 @@ fn conflicting_entry_is_overwritten_unless_committed() {
         append(2, 2, 2, 2, vec![entry(4, 2, "x")]),
         append(2, 2, 2, 2, vec![entry(3, 9, "x")]),
         append(1, 2, 2, 2, vec![entry(3, 1, "x")]),
+        // So is a leader whose log has forked below the commit index.
+        append(2, 1, 2, 1, vec![]),
+        append(2, 0, 0, 1, vec![entry(1, 2, "z")]),
     ] {
         let reply = raft.receive(id(3), invalid, millis(3)).unwrap();
         assert!(
