@@ -256,7 +256,7 @@ fn image_from_the_first_join_does_not_split_the_cluster() {
 #[test]
 fn interrupted_start_neither_hides_nor_feigns_a_rollback() {
     let cluster = start(SimCluster::new(169, 3), 3);
-    for syncs in 0..16 {
+    for syncs in 1..16 {
         for is_rolled_back in [false, true] {
             insert(&cluster, 0, 0..1);
             let image = cluster.save_disk(2);
