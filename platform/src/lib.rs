@@ -11,6 +11,7 @@ pub mod channel;
 pub mod checksum;
 pub mod clock;
 pub mod codec;
+pub mod counter;
 pub mod cpu;
 pub mod disk;
 pub mod fork_join;

@@ -3,32 +3,7 @@
 //! Names ending in `_now` are gauges; all others are monotonic counters since the engine was
 //! opened. Updates use relaxed atomics, so a reader does not see a consistent snapshot.
 
-use std::sync::atomic::{AtomicU64, Ordering};
-
-/// An atomic counter or gauge.
-#[derive(Debug, Default)]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    /// Adds `n`.
-    #[inline]
-    pub fn add(&self, n: u64) {
-        // Skip zero increments to avoid contention on the shared cache line.
-        if n > 0 {
-            self.0.fetch_add(n, Ordering::Relaxed);
-        }
-    }
-
-    /// Sets the value of a `_now` gauge.
-    pub fn set(&self, n: u64) {
-        self.0.store(n, Ordering::Relaxed);
-    }
-
-    /// Returns the current value.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
+pub use helenus_platform::counter::Counter;
 
 macro_rules! metrics {
     ($($(#[doc = $doc:literal])+ $name:ident,)+) => {

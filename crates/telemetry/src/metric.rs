@@ -1,33 +1,10 @@
-//! Counters, gauges and histograms. Recording is lock-free and does not allocate.
+//! Counters, gauges and histograms. Recording is lock-free.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
+pub use helenus_platform::counter::Counter;
 use helenus_platform::histogram::{BucketCounts, Histogram};
-
-/// A monotonically increasing counter.
-#[derive(Debug, Default)]
-#[repr(align(64))]
-pub struct Counter(AtomicU64);
-
-impl Counter {
-    /// Adds one.
-    #[inline]
-    pub fn increment(&self) {
-        self.add(1);
-    }
-
-    /// Adds `count`.
-    #[inline]
-    pub fn add(&self, count: u64) {
-        self.0.fetch_add(count, Ordering::Relaxed);
-    }
-
-    /// Returns the current value.
-    pub fn get(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
-    }
-}
 
 /// A value that can increase and decrease.
 #[derive(Debug, Default)]
