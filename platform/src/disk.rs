@@ -118,6 +118,15 @@ pub trait File: Send + Sync {
     /// Writes all of `bytes`, growing the file if needed; a gap reads as zeros.
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
+    /// Like `write_all_at` for `bytes` followed by zeros up to the offset `padded_end`, within the
+    /// file's length.
+    ///
+    /// This is for a log that is synced next and rarely read. If `padded_end` is a multiple of 4 KiB,
+    /// the write may bypass the page cache and wait for the device. It still needs `sync_data`.
+    fn write_direct(&self, offset: u64, bytes: &[u8], padded_end: u64) -> io::Result<()> {
+        self.write_all_at(offset, &pad(bytes, padded_end - offset))
+    }
+
     /// Makes the file's contents and length durable.
     fn sync_data(&self) -> io::Result<()>;
 
@@ -138,6 +147,12 @@ pub trait File: Send + Sync {
 
     /// Hints that this range can be evicted from the page cache.
     fn drop_cache(&self, offset: u64, len: u64);
+}
+
+fn pad(bytes: &[u8], len: u64) -> Vec<u8> {
+    let mut padded = vec![0; len as usize];
+    padded[..bytes.len()].copy_from_slice(bytes);
+    padded
 }
 
 /// A lock guard. Dropping it releases the lock.

@@ -313,6 +313,11 @@ impl File for ReservedFile {
         self.reserve.run(self.purpose, bytes.len() as u64, || self.file.write_all_at(offset, bytes))
     }
 
+    fn write_direct(&self, offset: u64, bytes: &[u8], padded_end: u64) -> io::Result<()> {
+        let write = || self.file.write_direct(offset, bytes, padded_end);
+        self.reserve.run(self.purpose, padded_end - offset, write)
+    }
+
     fn allocate(&self, len: u64) -> io::Result<()> {
         // A larger commit log segment is needed only for new writes.
         if len > SEGMENT_BYTES_MIN {

@@ -5,15 +5,20 @@
 //! `None`, so the caller reads the block on a thread that may block.
 #![expect(clippy::disallowed_methods, reason = "this module implements the Disk trait")]
 
+mod direct;
+
 use std::fs::{self, DirBuilder, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{
     DirBuilderExt as _, FileExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
-use super::{Disk, DiskLock, Entry, File, LockError};
+use parking_lot::Mutex;
+
+use super::{Disk, DiskLock, Entry, File, LockError, pad};
+use direct::DirectWriter;
 
 /// Maximum number of bytes read from a lock file to identify its holder.
 const LOCK_OWNER_BYTES_MAX: u64 = 256;
@@ -35,7 +40,7 @@ impl RealDisk {
 }
 
 fn wrap_file(file: io::Result<fs::File>) -> io::Result<Arc<dyn File>> {
-    Ok(Arc::new(RealFile(file?)))
+    Ok(Arc::new(RealFile { file: file?, direct: OnceLock::new() }))
 }
 
 fn private_file() -> OpenOptions {
@@ -164,22 +169,36 @@ impl DiskLock for RealLock {
     }
 }
 
-struct RealFile(fs::File);
+struct RealFile {
+    file: fs::File,
+    /// Set by the first direct write. It holds `None` if the file system does not support those.
+    direct: OnceLock<Mutex<Option<DirectWriter>>>,
+}
+
+impl RealFile {
+    fn before_cached_write(&self) {
+        if let Some(direct) = self.direct.get()
+            && let Some(writer) = &mut *direct.lock()
+        {
+            writer.forget_last_page();
+        }
+    }
+}
 
 impl File for RealFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        self.0.read_at(out, offset)
+        self.file.read_at(out, offset)
     }
 
     fn read_exact_at(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.0.read_exact_at(out, offset)
+        self.file.read_exact_at(out, offset)
     }
 
     #[cfg(target_os = "linux")]
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
         let mut buffers = [io::IoSliceMut::new(out)];
-        match preadv2(&self.0, &mut buffers, offset, ReadWriteFlags::NOWAIT) {
+        match preadv2(&self.file, &mut buffers, offset, ReadWriteFlags::NOWAIT) {
             Ok(n) => Ok(Some(n)),
             // AGAIN: not cached. OPNOTSUPP, NOSYS, INVAL: the flag or system call is unsupported.
             Err(Errno::AGAIN | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(None),
@@ -193,19 +212,39 @@ impl File for RealFile {
     }
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(bytes, offset)
+        self.before_cached_write();
+        self.file.write_all_at(bytes, offset)
+    }
+
+    fn write_direct(&self, offset: u64, bytes: &[u8], padded_end: u64) -> io::Result<()> {
+        let mut direct = self.direct.get_or_init(|| DirectWriter::open(&self.file).into()).lock();
+        if let Some(writer) = &mut *direct
+            && DirectWriter::supports(padded_end - offset, padded_end)
+        {
+            match writer.write(&self.file, offset, bytes, padded_end) {
+                // The file system needs a larger alignment.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    direct::log_unsupported(&error);
+                    *direct = None;
+                }
+                result => return result,
+            }
+        }
+        drop(direct);
+        self.write_all_at(offset, &pad(bytes, padded_end - offset))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.before_cached_write();
+        self.file.set_len(len)
     }
 
     #[cfg(target_os = "linux")]
@@ -215,17 +254,17 @@ impl File for RealFile {
         if len == 0 {
             return Ok(());
         }
-        match fallocate(&self.0, FallocateFlags::empty(), 0, len) {
+        match fallocate(&self.file, FallocateFlags::empty(), 0, len) {
             Ok(()) => Ok(()),
             // The file system cannot preallocate, so just extend the file.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => grow(&self.0, len),
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => grow(&self.file, len),
             Err(error) => Err(error.into()),
         }
     }
 
     #[cfg(not(target_os = "linux"))]
     fn allocate(&self, len: u64) -> io::Result<()> {
-        grow(&self.0, len)
+        grow(&self.file, len)
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {
@@ -234,7 +273,7 @@ impl File for RealFile {
             use rustix::fs::{Advice, fadvise};
             // Only a hint, so failures are ignored.
             let length = std::num::NonZeroU64::new(len);
-            let _ = fadvise(&self.0, offset, length, Advice::DontNeed);
+            let _ = fadvise(&self.file, offset, length, Advice::DontNeed);
         }
         #[cfg(not(target_os = "linux"))]
         let _ = (offset, len);

@@ -41,6 +41,7 @@ macro_rules! disk_contract {
 disk_contract! {
     written_bytes_are_read,
     gaps_and_preallocated_space_read_as_zeros,
+    direct_writes_mix_with_other_writes,
     create_is_exclusive,
     read_only_handle_rejects_writes,
     rename_replaces_and_keeps_handles,
@@ -192,4 +193,27 @@ fn lock_is_exclusive_and_names_holder(disk: &dyn Disk, root: &Path) {
     drop(guard);
     disk.lock(&path, "another process").unwrap();
     assert!(disk.lock(&root.join("no/LOCK"), "x").err().unwrap().source.is_some());
+}
+
+fn direct_writes_mix_with_other_writes(disk: &dyn Disk, root: &Path) {
+    let file = disk.create(&root.join("a")).unwrap();
+    let mut expected = vec![0xff; (2 << 20) + 1];
+    file.write_all_at(0, &expected).unwrap();
+    disk.rename(&root.join("a"), &root.join("b")).unwrap();
+    let mut offset = 96;
+    for (fill, len) in (1..).zip([1, 3999, 4096, 10, 9000, 7, 1 << 20, 5, 5, 1_031_358_usize]) {
+        if fill % 3 == 0 {
+            expected[offset - 1] = 0xee;
+            file.write_all_at(offset as u64 - 1, &[0xee]).unwrap();
+        }
+        let end = offset + len;
+        let padded_end = end.next_multiple_of(4096).min(expected.len());
+        expected[offset..end].fill(fill);
+        expected[end..padded_end].fill(0);
+        file.write_direct(offset as u64, &expected[offset..end], padded_end as u64).unwrap();
+        let mut actual = vec![0; file.len().unwrap() as usize];
+        file.read_exact_at(0, &mut actual).unwrap();
+        assert!(actual == expected, "after write {fill}");
+        offset = end;
+    }
 }

@@ -58,15 +58,15 @@ impl Group {
         }
     }
 
-    /// Pads the group with zeros to the next multiple of `unit` bytes in the file, if it is the first
-    /// write to that unit.
-    pub(crate) fn pad(&mut self, unit: u64) {
+    /// Returns the file offset of the next multiple of `unit` bytes after the group, within the segment.
+    pub(crate) fn aligned_end(&self, unit: u64) -> u64 {
         let end = self.offset() + self.bytes.len() as u64;
-        let unit_start = end - end % unit;
-        if self.offset() <= unit_start && unit_start < end {
-            let padded_end = (unit_start + unit).min(self.segment.header.capacity);
-            self.bytes.resize((padded_end.max(end) - self.offset()) as usize, 0);
-        }
+        end.next_multiple_of(unit).min(self.segment.header.capacity).max(end)
+    }
+
+    /// Returns whether the group is the first write to some `unit` bytes of the file.
+    pub(crate) fn enters_unit(&self, unit: u64) -> bool {
+        self.offset().next_multiple_of(unit) < self.offset() + self.bytes.len() as u64
     }
 
     fn put_header(&mut self, offset: usize, header: &GroupHeader) {

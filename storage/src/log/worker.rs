@@ -16,6 +16,7 @@ use parking_lot::MutexGuard;
 
 use super::options::Durability;
 use super::segment::Segment;
+use super::tail::Group;
 use super::{CommitLog, LogState};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -272,11 +273,10 @@ impl CommitLog {
             group.finish(durable);
             let length = group.bytes.len();
             let end = group.end();
-            let is_zeroed_ahead = group.segment.is_new && self.durability.acknowledges_after_sync();
-            group.pad(if is_zeroed_ahead { ZERO_AHEAD_BYTES } else { PAGE_BYTES });
+            let result = self.write_group(group);
             let segment = &group.segment;
             let offset = group.offset();
-            segment.file.write_all_at(offset, &group.bytes).map_err(|error| {
+            result.map_err(|error| {
                 Error::io("writing the commit log", &segment.path, error)
                     .at_file(&segment.path, Some(offset))
             })?;
@@ -303,6 +303,21 @@ impl CommitLog {
         self.counters.record_write(bytes);
         self.publish_written(worker.written);
         Ok(())
+    }
+
+    /// Writes a group and its padding.
+    fn write_group(&self, group: &mut Group) -> std::io::Result<()> {
+        let offset = group.offset();
+        if self.durability.acknowledges_after_sync() {
+            let is_zeroed_ahead = group.segment.is_new && group.enters_unit(ZERO_AHEAD_BYTES);
+            let unit = if is_zeroed_ahead { ZERO_AHEAD_BYTES } else { PAGE_BYTES };
+            return group.segment.file.write_direct(offset, &group.bytes, group.aligned_end(unit));
+        }
+        if group.enters_unit(PAGE_BYTES) {
+            let padded_len = group.aligned_end(PAGE_BYTES) - offset;
+            group.bytes.resize(padded_len as usize, 0);
+        }
+        group.segment.file.write_all_at(offset, &group.bytes)
     }
 
     /// Syncs the written data and advances the durable watermark.
