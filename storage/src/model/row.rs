@@ -54,6 +54,7 @@ mod encode;
 mod projection;
 #[cfg(test)]
 mod tests;
+mod uniform;
 
 pub use builder::RowBuilder;
 pub(crate) use encode::RowWriter;
@@ -315,7 +316,9 @@ impl<'a> RowRef<'a> {
             self.deletion,
             self.original_key,
         );
-        for entry in self.entries() {
+        let is_uniform = self.is_uniform();
+        let mut entries = self.entries();
+        while let Some(entry) = entries.next() {
             let entry = entry?;
             timestamps.add_entry(&entry);
             let previous_column = previous.map_or(0, |previous| previous.column().0);
@@ -344,6 +347,10 @@ impl<'a> RowRef<'a> {
             if let Entry::Cell(cell) = &entry {
                 timestamps.add_shards(cell)?;
             }
+            if is_uniform {
+                length += entries.reader.remaining();
+                break;
+            }
         }
         if self.base_timestamp
             != encode::base_timestamp(self.liveness, self.deletion, first_entry.as_ref())
@@ -370,10 +377,15 @@ impl<'a> Entries<'a> {
     /// Reads the most common entry: a short, live, single cell written together with its row.
     #[inline(always)]
     fn read_plain_cell(&mut self) -> Option<Cell<'a>> {
-        let &[delta @ ..0x80, SAME_TIMESTAMP, length @ ..0x80, ..] = self.reader.rest() else {
+        let &[delta @ ..0x80, SAME_TIMESTAMP, ref rest @ ..] = self.reader.rest() else {
             return None;
         };
-        let value = self.reader.bytes(3 + usize::from(length)).ok()?.get(3..)?;
+        let (start, length) = match *rest {
+            [length @ ..0x80, ..] => (3, usize::from(length)),
+            [low, high @ ..0x80, ..] => (4, uniform::two_byte_varint(low, high)),
+            _ => return None,
+        };
+        let value = self.reader.bytes(start + length).ok()?.get(start..)?;
         self.column = self.column.wrapping_add(u32::from(delta));
         Some(Cell::live(ColumnId(self.column), self.base, value))
     }

@@ -256,6 +256,16 @@ pub fn canonical_row(
         return Ok(CanonicalRowStats { is_non_empty: exists, exists, tombstones: 0 });
     }
     let now = time.now;
+    let keeps_header = covering.is_none()
+        && row.deletion().is_none()
+        && row.original_key().is_none()
+        && row.liveness().is_none_or(|liveness| liveness.is_live(now));
+    if keeps_header
+        && *dropped_columns == DroppedColumns::NONE
+        && row.copy_uniform(columns, now, out)
+    {
+        return Ok(CanonicalRowStats { is_non_empty: true, exists: true, tombstones: 0 });
+    }
     let is_past_grace = |local_deletion_time: i64| local_deletion_time < gc_before;
     let mut stats = CanonicalRowStats::default();
     let mut deletion = row.deletion();

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::model::counter::{CounterId, Shard};
+use crate::model::{ColumnSet, DroppedColumns, ReadTime, canonical_row};
 
 const NOW: i64 = 1_700_000_000;
 const T: i64 = NOW * 1_000_000;
@@ -171,5 +172,70 @@ fn non_minimal_encoding_is_rejected() {
             Entry::Cell(Cell::live(column(1), T, b"v"))
         );
         assert_eq!(row.validate().is_ok(), index == 0);
+    }
+}
+
+fn uniform_row(ttl: u32, value_len: usize) -> Vec<u8> {
+    let mut row = RowBuilder::new();
+    for id in [1, 2, 100] {
+        row.cell(Cell::expiring(column(id), T, ttl, NOW + 1, &vec![1; value_len]));
+    }
+    row.finish().unwrap()
+}
+
+#[test]
+fn uniform_rows_have_the_general_canonical_form() {
+    for ttl in [0, 1, 86_400] {
+        for value_len in [0, 127, 128, 16_383, 16_384] {
+            let bytes = uniform_row(ttl, value_len);
+            let row = RowRef::parse(&bytes).unwrap();
+            assert_eq!(row.is_uniform(), value_len < 16_384);
+            let canonical = |covering, now| {
+                let time = ReadTime { now, counted_from: 0 };
+                let columns = ColumnSet::new([column(2)]);
+                let mut out = Vec::new();
+                let stats = canonical_row(
+                    row,
+                    covering,
+                    time,
+                    0,
+                    &columns,
+                    &DroppedColumns::NONE,
+                    &mut out,
+                );
+                (stats.unwrap(), out)
+            };
+            // This deletion shadows nothing, but rules out the shortcut.
+            let old_deletion = Deletion::new(1, NOW);
+            for now in [NOW, NOW + 1] {
+                assert_eq!(canonical(Deletion::NONE, now), canonical(old_deletion, now));
+            }
+        }
+    }
+}
+
+#[test]
+fn altered_uniform_row_is_valid_only_if_canonical() {
+    for original in [uniform_row(0, 130), uniform_row(300, 2)] {
+        for index in 0..original.len() {
+            for byte in 0..=u8::MAX {
+                let mut bytes = original.clone();
+                bytes[index] = byte;
+                let Ok(row) = RowRef::parse(&bytes) else { continue };
+                if row.validate().is_err() {
+                    continue;
+                }
+                let entries: Vec<Entry<'_>> = row.entries().map(Result::unwrap).collect();
+                assert!(entries.is_sorted_by(|a, b| a.cmp_sort_key(b).is_lt()));
+                let mut encoded = Vec::new();
+                let mut writer =
+                    RowWriter::new(&mut encoded, row.liveness, row.deletion, row.original_key);
+                for entry in &entries {
+                    writer.push(entry);
+                }
+                writer.finish_allow_empty();
+                assert_eq!(encoded, bytes);
+            }
+        }
     }
 }
