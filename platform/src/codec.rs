@@ -261,22 +261,12 @@ pub trait Put {
     /// Appends a LEB128 varint in its shortest form.
     #[inline]
     fn put_varint(&mut self, value: u64) {
-        if value < 0x80 {
-            return self.put_u8(value as u8);
-        }
         let mut remaining = value;
-        let mut buffer = [0u8; VARINT_BYTES_MAX];
-        let mut length = 0;
-        for slot in &mut buffer {
-            length += 1;
-            *slot = (remaining & 0x7f) as u8;
+        while remaining >= 0x80 {
+            self.put_u8(remaining as u8 | 0x80);
             remaining >>= 7;
-            if remaining == 0 {
-                break;
-            }
-            *slot |= 0x80;
         }
-        self.put_bytes(buffer.get(..length).unwrap_or_default());
+        self.put_u8(remaining as u8);
     }
 
     /// Appends a zigzag-encoded varint.

@@ -199,7 +199,9 @@ impl<'a> ResponseWriter<'a> {
     pub fn detach(&mut self) -> DetachedResponse {
         // Copy, because a split-off slice would keep the whole buffer alive.
         let partial_frame = self.out.get(self.state.start..).unwrap_or_default();
-        let out = BytesMut::from(partial_frame);
+        let spare_bytes = if self.state.rows.is_some() { DETACHED_ROWS_BYTES } else { 0 };
+        let mut out = BytesMut::with_capacity(partial_frame.len() + spare_bytes);
+        out.extend_from_slice(partial_frame);
         self.out.truncate(self.state.start);
         let placeholder = State::new(self.state.version, self.state.stream, self.out.len());
         let mut state = std::mem::replace(&mut self.state, placeholder);
@@ -234,6 +236,8 @@ impl<'a> ResponseWriter<'a> {
 
 /// Unused capacity that a detached response may always retain.
 const UNUSED_CAPACITY_MAX: usize = 4 << 10;
+/// Space for the first rows of a detached result.
+const DETACHED_ROWS_BYTES: usize = 320;
 
 /// A partially written response that owns its buffer.
 #[derive(Debug)]

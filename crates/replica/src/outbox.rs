@@ -536,7 +536,7 @@ fn row_mutation(
     timestamp: i64,
     value: &[u8],
 ) -> helenus_storage::Result<Vec<u8>> {
-    let mut row = RowBuilder::new();
+    let mut row = RowBuilder::with_capacity(value.len() + 32);
     row.cell(Cell::live(COLUMN, timestamp, value));
     let position = row_position(sequence, position::ROW);
     MutationBuilder::single_row(KEYSPACE, partition(key), TABLE, &position, &row.finish()?)

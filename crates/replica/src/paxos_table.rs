@@ -108,7 +108,7 @@ pub fn mutation(
     ballot: Ballot,
     value: &[u8],
 ) -> Result<Vec<u8>> {
-    let mut row = RowBuilder::new();
+    let mut row = RowBuilder::with_capacity(value.len() + 32);
     row.cell(Cell::live(column, ballot.0, value));
     MutationBuilder::single_row(KEYSPACE, key, TABLE, &row_position(table), &row.finish()?)
 }

@@ -1,11 +1,11 @@
 //! The write path: validate, check memory, append to the log, apply to memtables.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use smallvec::SmallVec;
 
 use super::memory::WriterGuard;
+use super::registry::{Tables, table_not_found};
 use super::{EngineInner, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::AppendOutcome;
@@ -26,8 +26,8 @@ pub enum WriteOutcome {
     Full,
 }
 
-/// A list with one entry per table or update. Nearly every write has only one.
-type PerTable<T> = SmallVec<[T; 1]>;
+/// A list with one entry per table or update. A Paxos commit and a captured write have two.
+type PerTable<T> = SmallVec<[T; 2]>;
 
 /// One table's update from a mutation.
 struct PreparedUpdate<'a> {
@@ -55,8 +55,10 @@ impl EngineInner {
                 None => Ok(WriteOutcome::Full),
             };
         }
+        let registry = self.tables.load();
         let mut tables = PerTable::new();
-        let updates = self.prepare_updates(mutations, &mut tables)?;
+        let mut updates = PerTable::new();
+        Self::prepare_updates(&registry, mutations, &mut tables, &mut updates)?;
         let ids: PerTable<TableId> = tables.iter().map(|table| table.id).collect();
         let sample = tables.first().and_then(|table| table.writes.start_sample(&*self.clock));
         let mut guards = PerTable::new();
@@ -66,8 +68,7 @@ impl EngineInner {
                 .iter()
                 .for_each(|table| guards.push(table.view.load().active.register_writer(end)));
         };
-        let is_not_truncated =
-            |table: &Arc<Table>| table.truncated_at.load(Ordering::SeqCst) <= as_of;
+        let is_not_truncated = |table: &&Table| table.truncated_at.load(Ordering::SeqCst) <= as_of;
         let is_late = |update: &PreparedUpdate<'_>| {
             let timestamp = update.summary.timestamp_min();
             tables[update.table_index].may_lack_tombstone(update.key.token, timestamp)
@@ -119,12 +120,12 @@ impl EngineInner {
     fn write_without_truncated(
         &self,
         mutations: &[&[u8]],
-        tables: &[Arc<Table>],
+        tables: &[&Table],
         as_of: u64,
         deferred: bool,
     ) -> Result<WriteOutcome> {
         let is_outdated = |id| {
-            let has_id = |table: &&Arc<Table>| table.id == id;
+            let has_id = |table: &&&Table| table.id == id;
             let table = tables.iter().find(has_id);
             table.is_some_and(|table| table.truncated_at.load(Ordering::SeqCst) > as_of)
         };
@@ -142,14 +143,14 @@ impl EngineInner {
     /// Parses and fully validates the mutations, since applying a record must not fail once it is
     /// in the log.
     fn prepare_updates<'a>(
-        &self,
+        registry: &'a Tables,
         mutations: &[&'a [u8]],
-        tables: &mut PerTable<Arc<Table>>,
-    ) -> Result<PerTable<PreparedUpdate<'a>>> {
+        tables: &mut PerTable<&'a Table>,
+        updates: &mut PerTable<PreparedUpdate<'a>>,
+    ) -> Result<()> {
         if mutations.is_empty() {
             return Err(Error::invalid("write contains no mutations"));
         }
-        let mut updates = PerTable::new();
         for bytes in mutations {
             let mutation = MutationRef::parse(bytes)?;
             let key = mutation.key();
@@ -161,7 +162,8 @@ impl EngineInner {
                 let table_index = match existing_index {
                     Some(index) => index,
                     None => {
-                        let table = self.tables.get(update.table())?;
+                        let id = update.table();
+                        let table = registry.get(&id).ok_or_else(|| table_not_found(id))?;
                         if table.keyspace != mutation.keyspace() {
                             let message = "mutation updates a table in another keyspace";
                             return Err(Error::invalid(message));
@@ -176,7 +178,7 @@ impl EngineInner {
                 return Err(Error::invalid("mutation contains no table updates"));
             }
         }
-        Ok(updates)
+        Ok(())
     }
 
     /// Updates memory accounting after a write, and wakes the flush worker if needed.

@@ -142,7 +142,10 @@ struct HeaderBuffer(SmallVec<[u8; 64]>);
 impl Put for HeaderBuffer {
     #[inline]
     fn put_bytes(&mut self, bytes: &[u8]) {
-        self.0.extend_from_slice(bytes);
+        // `extend_from_slice` makes two library calls, even for one byte.
+        for byte in bytes {
+            self.0.push(*byte);
+        }
     }
 }
 
@@ -225,15 +228,18 @@ impl RecordPrefix {
         prefix.put_varint(mutations.len() as u64);
         let mut crc = Crc32::new();
         // Hash the first length in the same call as the preceding bytes.
-        let mut unhashed = HeaderBuffer::default();
-        unhashed.put_bytes(&prefix.0);
+        let prefix_len = prefix.0.len();
+        let mut hashed_len = 0;
         for mutation in mutations {
-            unhashed.put_varint(mutation.len() as u64);
-            crc.update(&unhashed.0);
+            prefix.put_varint(mutation.len() as u64);
+            crc.update(prefix.0.split_at(hashed_len).1);
             crc.update(mutation);
-            unhashed = HeaderBuffer::default();
+            prefix.0.truncate(prefix_len);
+            hashed_len = prefix_len;
         }
-        crc.update(&unhashed.0);
+        if mutations.is_empty() {
+            crc.update(&prefix.0);
+        }
         RecordPrefix { bytes: prefix, crc: crc.finish(), size: RECORD_HEADER_BYTES + length }
     }
 

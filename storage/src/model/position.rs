@@ -143,9 +143,8 @@ pub fn after_prefix(components: &[u8]) -> Slice {
 }
 
 fn with_terminator(components: &[u8], terminator: u8) -> Slice {
-    let mut bytes = Vec::with_capacity(components.len() + 1);
-    bytes.extend_from_slice(components);
-    bytes.push(terminator);
+    // An iterator of known length is collected with one allocation.
+    let bytes: std::sync::Arc<[u8]> = components.iter().copied().chain([terminator]).collect();
     Slice::from(bytes)
 }
 

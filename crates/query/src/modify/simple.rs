@@ -55,7 +55,8 @@ impl ModifyPlan {
         let environment = context.environment;
         let times = self.cell_times(context)?;
         let key = self.simple_key(environment)?;
-        let mut row = RowBuilder::new();
+        let overhead = 16 * (self.regulars.len() + 2);
+        let mut row = RowBuilder::with_capacity(environment.bindings.bytes() + overhead);
         let mut position = Vec::new();
         self.simple_position(environment, &mut position, &mut row)?;
         if self.kind == ModifyKind::Insert {

@@ -4,6 +4,9 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
+use helenus_platform::codec::Put;
+
+use super::encode::put_cell;
 use crate::error::Result;
 use crate::model::cell::{Cell, Liveness};
 use crate::model::merge::Reconciler;
@@ -45,7 +48,13 @@ struct LastEntry {
 impl RowBuilder {
     /// Creates an empty builder.
     pub fn new() -> RowBuilder {
-        RowBuilder { row: Vec::with_capacity(ROW_BYTES_TYPICAL), ..RowBuilder::default() }
+        RowBuilder::with_capacity(ROW_BYTES_TYPICAL)
+    }
+
+    /// Creates an empty builder for a row of about `bytes` bytes.
+    #[inline]
+    pub fn with_capacity(bytes: usize) -> RowBuilder {
+        RowBuilder { row: Vec::with_capacity(bytes), ..RowBuilder::default() }
     }
 
     /// Sets the primary key liveness, unless the current one supersedes it.
@@ -77,8 +86,24 @@ impl RowBuilder {
     }
 
     /// Adds a cell.
+    #[inline]
     pub fn cell(&mut self, cell: Cell<'_>) -> &mut RowBuilder {
-        self.push(&Entry::Cell(cell))
+        let is_next_single_cell = cell.column.0 > self.last_entry.column
+            && cell.path.is_none()
+            && self.deletion.is_none();
+        let Some(base) = self.base.filter(|_| is_next_single_cell) else {
+            return self.push(&Entry::Cell(cell));
+        };
+        // The cell is in order, and nothing can shadow it.
+        self.row.put_varint(u64::from(cell.column.0 - self.last_entry.column));
+        put_cell(&mut self.row, base, &cell);
+        self.last_entry = LastEntry {
+            column: cell.column.0,
+            is_cell: true,
+            path: None,
+            deletion: Deletion::NONE,
+        };
+        self
     }
 
     /// Adds the deletion of a whole multi-cell column.

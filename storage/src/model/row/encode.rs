@@ -132,8 +132,8 @@ impl<'o, 'a> RowWriter<'o, 'a> {
     }
 }
 
-#[inline]
-fn put_cell(out: &mut Vec<u8>, base: i64, cell: &Cell<'_>) -> Option<Range<usize>> {
+#[inline(always)]
+pub(super) fn put_cell(out: &mut Vec<u8>, base: i64, cell: &Cell<'_>) -> Option<Range<usize>> {
     let mut flags = match cell.kind {
         CellKind::Live => 0,
         CellKind::Expiring { .. } => EXPIRING,
