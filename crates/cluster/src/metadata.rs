@@ -423,11 +423,11 @@ impl Metadata {
         self.inner.state.load().schema.clone()
     }
 
-    /// Calls `read` with the latest applied state, without touching its reference count. `read`
-    /// must not block.
+    /// Like [`Self::state`], but does not touch the reference count, which all threads share. Do not
+    /// hold the result across a wait.
     #[inline]
-    pub fn with_state<T>(&self, read: impl FnOnce(&ClusterState) -> T) -> T {
-        read(&self.inner.state.load())
+    pub fn borrow_state(&self) -> impl std::ops::Deref<Target = Arc<ClusterState>> + use<> {
+        self.inner.state.load()
     }
 
     /// Returns the current roles.

@@ -34,7 +34,7 @@ impl TimestampGenerator {
     ///
     /// `earliest` must be a time that the clock has reached, or all later writes of this node get
     /// timestamps in the future.
-    pub(crate) fn next_from(&self, earliest: i64) -> i64 {
+    pub fn next_from(&self, earliest: i64) -> i64 {
         let next_after = |last: i64| earliest.max(last.saturating_add(1));
         let previous = self
             .last

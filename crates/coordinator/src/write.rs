@@ -381,7 +381,7 @@ impl Coordinator {
             );
             return Err(Error::invalid(message).into());
         }
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         if options.paxos_ballot.is_none() {
             self.check_capture_size(&state, records, 0)?;
         }
@@ -530,7 +530,7 @@ impl Coordinator {
         write_epoch: u64,
         options: WriteOptions,
     ) -> StartResult {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let consistency = options.consistency;
         let mut mutations = PerMutation::with_capacity(records.len());
         let mut replica_sets = PerMutation::with_capacity(records.len());
@@ -709,21 +709,15 @@ impl Coordinator {
     fn send(&self, peers: &Peers, handler: &Arc<WriteResponseHandler>, options: WriteOptions) {
         let internode = &peers.internode;
         let context = &handler.context;
-        let deadline =
-            context.deadline.min(internode.deadline(self.write_timeout(options.write_type)));
+        let now = self.clock.monotonic();
+        let deadline = context.deadline.min(now + self.write_timeout(options.write_type));
         let trace = context.trace.as_ref();
         // Copy and unlock: responses may arrive before the last request is sent.
         let copy = |mutation: &MutationState| {
             (mutation.placement.clone(), mutation.waiting.clone(), mutation.payload.clone())
         };
         let requests: PerMutation<_> = handler.lock().mutations.iter().map(copy).collect();
-        let cross_dc = CrossDcSender {
-            internode,
-            random: &*self.random,
-            handler,
-            now: self.clock.monotonic(),
-            deadline,
-        };
+        let cross_dc = CrossDcSender { internode, random: &*self.random, handler, now, deadline };
         for (index, (placement, mut node_indexes, request)) in requests.into_iter().enumerate() {
             if let Some(trace) = trace {
                 for node in placement.resolve_nodes(&node_indexes) {

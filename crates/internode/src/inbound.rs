@@ -171,6 +171,7 @@ impl InboundConnection {
     /// Handles up to one turn's worth of messages.
     fn run_turn(&mut self) -> io::Result<TurnOutcome> {
         let max = body_bytes_max(self.shared.limits.message_bytes_max);
+        let now = self.shared.now();
         let mut handled = 0;
         while handled < self.shared.limits.turn_messages_max {
             if self.is_blocked() {
@@ -181,7 +182,7 @@ impl InboundConnection {
                 match next_frame(&mut self.input, max).map_err(invalid_data)? {
                     Decoded::Body(body) => {
                         self.frame_timer = None;
-                        self.frame = Some((MessageReader::new(body), self.shared.now()));
+                        self.frame = Some((MessageReader::new(body), now));
                         continue;
                     }
                     Decoded::Incomplete { missing_bytes: bytes, frame_bytes: frame } => {
@@ -201,7 +202,7 @@ impl InboundConnection {
             }
             match message {
                 Some(Message::Request(header, payload)) => {
-                    self.handle(&header, payload, received_at)
+                    self.handle(&header, payload, received_at, now)
                 }
                 Some(Message::Progress(progress)) => {
                     self.progress.receive(&self.shared, progress);
@@ -244,9 +245,15 @@ impl InboundConnection {
         Ok(verb)
     }
 
-    fn handle(&mut self, header: &MessageHeader, payload: Bytes, received_at: Duration) {
+    fn handle(
+        &mut self,
+        header: &MessageHeader,
+        payload: Bytes,
+        received_at: Duration,
+        now: Duration,
+    ) {
         let deadline = received_at + header.remaining;
-        if header.remaining.is_zero() || deadline <= self.shared.now() {
+        if header.remaining.is_zero() || deadline <= now {
             if let Some(verb) = Verb::from_code(header.verb) {
                 self.shared.metrics.record_drop(verb);
             }

@@ -57,7 +57,7 @@ pub(crate) fn start(
 
 /// Without peers, nothing could be routed around a stall, and an idle disk may stay idle.
 fn has_peers(store: &LocalStore) -> bool {
-    store.metadata.with_state(|state| state.members.active().nth(1).is_some())
+    store.metadata.borrow_state().members.active().nth(1).is_some()
 }
 
 fn set_condition(store: &LocalStore, condition: Condition, reason: Option<String>) {

@@ -178,14 +178,13 @@ impl Handler for RequestHandler {
             Err(error) => return reject_lookup(context, out, error),
         };
         self.start_trace(context, ClientRequest::Execute(execute, &prepared), out);
-        let keyspace = prepared.keyspace.clone();
         if prepared.has_changeable_columns && execute.result_metadata_id.is_none() {
             // Before v5, the request does not identify the result metadata that the client cached.
             options.skip_metadata = false;
         }
         let params = StatementParams {
             options: &options,
-            keyspace: keyspace.as_deref(),
+            keyspace: prepared.keyspace.as_deref(),
             metadata_id: execute.result_metadata_id,
         };
         self.start_statement(context, &prepared, params, &meter, out)
@@ -381,7 +380,8 @@ impl RequestHandler {
         let identity = &context.client.identity;
         self.run(context, Some(summary), meter, out, |context, budget, out| {
             let services = self.services();
-            let schema = &*self.metadata().schema();
+            let state = self.metadata().borrow_state();
+            let schema = &*state.schema;
             let request = Request {
                 services,
                 schema,
@@ -550,7 +550,7 @@ impl RequestHandler {
         let cached = self.shared.state.statements.get(key, &client.identity);
         let mut cached = cached.ok_or_else(|| unprepared(id))?;
         let prepared = &cached.prepared;
-        if !prepared.is_current(&self.metadata().schema()) {
+        if !prepared.is_current(&self.metadata().borrow_state().schema) {
             let keyspace = prepared.keyspace.as_deref();
             cached = self.prepare_and_cache(client, keyspace, &prepared.text, None, meter)?;
         }

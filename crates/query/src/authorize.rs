@@ -166,5 +166,6 @@ fn with_authorizer<T: Default>(
     if services.auth.authenticator == Authenticator::None {
         return Ok(T::default());
     }
-    services.metadata.with_state(|state| check(&Authorizer::new(services, &state.roles, identity)?))
+    let state = services.metadata.borrow_state();
+    check(&Authorizer::new(services, &state.roles, identity)?)
 }

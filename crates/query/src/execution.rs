@@ -149,7 +149,8 @@ fn start_write(
     if let Some(warning) = check_maximum_timestamp(request, statements, timestamp)? {
         writer.warn(warning);
     }
-    let timestamp = timestamp.unwrap_or_else(|| services.timestamps.next());
+    let timestamp =
+        timestamp.unwrap_or_else(|| services.timestamps.next_from(context.timestamp_micros));
     let batch = batch.map(|batch| batch.kind);
     WriteRequest { request, statements, batch, timestamp, masks }.start(budget, writer)
 }

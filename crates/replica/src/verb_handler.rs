@@ -34,15 +34,17 @@ use crate::{batchlog, mutation_message};
 const INLINE_BUDGET_UNITS: u64 = 256;
 
 /// Creates the context of a request from a peer. If the request is traced, records the receipt.
+///
+/// Its timestamp is 0, because a replica takes all times from the request.
 #[inline]
-pub fn request_context(caller: &Caller<'_>, clock: &dyn Clock) -> RequestContext {
+pub fn request_context(caller: &Caller<'_>) -> RequestContext {
     let from = caller.peer;
     let context = RequestContext {
         deadline: caller.deadline,
         origin: Some(from.address),
         client: from.address.into(),
         trace: caller.trace.clone(),
-        ..RequestContext::new(clock.wall_micros())
+        ..RequestContext::new(0)
     };
     context.trace_event(|| {
         format!("{} message received from /{}", caller.verb.name().to_uppercase(), from.address)
@@ -119,7 +121,7 @@ impl ReplicaVerbHandler {
         caller: &Caller<'_>,
         responder: Responder<'_, '_, Ack>,
     ) -> Served {
-        let context = request_context(caller, &*self.clock);
+        let context = request_context(caller);
         match self.try_write(&context, &message) {
             #[cfg(feature = "fault-injection")]
             Ok(position) if InjectedFault::RemoteAckBeforeCommitLog.is_active() => {
@@ -226,7 +228,7 @@ impl ReplicaVerbHandler {
         caller: &Caller<'_>,
         responder: Responder<'_, '_, Encoded<ReadResponse>>,
     ) -> Served {
-        let mut context = request_context(caller, &*self.clock);
+        let mut context = request_context(caller);
         let request = match ReadRequest::decode(request) {
             Ok(request) => request,
             Err(error) => {
@@ -275,7 +277,7 @@ impl ReplicaVerbHandler {
     /// Rejects a read planned before an ownership change, since the old replicas may lack newer
     /// writes, or before a truncation, since replicas that have not seen it still return the rows.
     fn validate(&self, request: &ReadRequest) -> Result<(), ReplicaError> {
-        let state = self.replica.metadata().state();
+        let state = self.replica.metadata().borrow_state();
         let placement_epoch = request.placement_epoch;
         if placement_epoch > state.epoch {
             Err(ReplicaError::EpochBehind {

@@ -173,6 +173,10 @@ impl Runtime for TokioRuntime {
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        // Requests set timers that rarely fire, and `Sleep` doubles their cost.
+        if IS_EXECUTOR_THREAD.get() && !duration.is_zero() {
+            return Box::pin(tokio::time::sleep(duration));
+        }
         Box::pin(Sleep {
             id: NEXT_SLEEP_ID.fetch_add(1, Ordering::Relaxed),
             deadline: Instant::now() + duration,

@@ -65,7 +65,8 @@ impl CounterLeader {
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         let leader = self.clone();
         verbs.serve(move |request: Encoded<CounterMutation<'static>>, caller, responder| {
-            let context = request_context(caller, &*leader.clock);
+            let mut context = request_context(caller);
+            context.timestamp_micros = leader.clock.wall_micros();
             let leader = leader.clone();
             responder.defer_held(async move {
                 match leader.apply_message(context, &request).await {

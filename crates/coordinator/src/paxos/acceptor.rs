@@ -45,7 +45,7 @@ impl PaxosVerbHandler {
     ) -> Served {
         let coordinator = self.coordinator.upgrade();
         let coordinator = coordinator.ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
-        let context = request_context(caller, &*coordinator.clock);
+        let context = request_context(caller);
         let request = Request::decode(request)
             .map_err(|error| ReplicaError::malformed("Paxos request", error))?;
         let proposer = caller.peer.host_id;
@@ -154,7 +154,7 @@ impl Coordinator {
     }
 
     fn local_scope(&self, proposer: HostId) -> Scope {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let data_center = |host| state.members.get(&host).map(|member| &member.data_center);
         let is_local = data_center(proposer) == data_center(self.metadata.host_id());
         if is_local { Scope::Local } else { Scope::Remote }
@@ -163,7 +163,7 @@ impl Coordinator {
     /// Checks that this node may vote on `request`, and returns the bounds for its partition.
     fn check_voter(&self, request: &Request) -> Result<Bounds> {
         let Request { placement_epoch, partition, .. } = request;
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let placement_epoch = *placement_epoch;
         if placement_epoch < state.ring_epoch {
             return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ring_epoch });
@@ -234,7 +234,7 @@ impl Coordinator {
 
     /// Returns whether this node is the only replica of `partition`, which is not moving.
     pub(crate) fn is_only_voter(&self, partition: &Partition) -> bool {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let token = partition.key.token;
         self.locator.placement(&state, partition.keyspace).is_ok_and(|placement| {
             placement.replication_factor() == 1
@@ -251,7 +251,7 @@ impl Coordinator {
         if !self.is_only_voter(partition) {
             return false;
         }
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         // The fast path is only as durable as a plain write. In a cluster, a transaction's
         // durability must not depend on its coordinator.
         if !self.replica.engine().acknowledges_after_sync() && state.members.active().count() > 1 {

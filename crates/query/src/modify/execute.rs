@@ -135,7 +135,8 @@ impl WriteRequest<'_> {
         self.sample_partitions(records);
         let Request { services, context, options, .. } = *self.request;
         let options = WriteOptions::new(options.consistency, self.write_type(), records.len());
-        let options = WriteOptions { deferred: true, ..options };
+        let created_micros = Some(context.timestamp_micros);
+        let options = WriteOptions { deferred: true, created_micros, ..options };
         let write = services.coordinator.write(context, records, epoch, options)?;
         Ok(Execution::from_write(write, None))
     }

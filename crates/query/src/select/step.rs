@@ -354,11 +354,10 @@ impl ReadTask<()> for Box<StepTask> {
 ///
 /// As for reads, the coordinator has authorized the statement, and the handler trusts it.
 pub fn register_verbs(services: &Arc<Services>, verbs: &VerbRegistry) {
-    let clock = Arc::clone(&services.clock);
     // The services own internode messaging, which owns the handler.
     let services = Arc::downgrade(services);
     verbs.serve(move |request: Encoded<AggregateRequest<'static>>, caller, responder| {
-        let mut context = helenus_replica::request_context(caller, &*clock);
+        let mut context = helenus_replica::request_context(caller);
         // A step that exceeds its allowance fails, and its coordinator runs it instead.
         context.class = WorkClass::Inline;
         let services = Weak::clone(&services);
