@@ -16,7 +16,9 @@ use crate::model::{
     Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, PartitionKeyRef, PositionRange, RowRef,
     Slice, Token,
 };
-use crate::read::{PartitionProgress, Partitions, ReadCommand};
+use crate::read::{
+    Consumer, Flow, LiveRows, PartitionProgress, Partitions, ReadCommand, UnfilteredRow,
+};
 
 /// An item of a page.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,9 +86,39 @@ struct OpenPartition {
 pub(super) struct PlainRows<'a>(Reader<'a>);
 
 impl<'a> PlainRows<'a> {
+    /// Splits `items` into its leading rows and the other items.
+    #[inline]
+    pub(super) fn split(items: &'a [u8]) -> Result<(PlainRows<'a>, &'a [u8])> {
+        let mut rows = PlainRows(Reader::new(items));
+        while rows.next()?.is_some() {}
+        let (_, rest) = items.split_at(rows.0.position() - 1);
+        Ok((PlainRows(Reader::new(items)), rest))
+    }
+
+    /// Passes the whole partition to `consumer`.
+    #[inline]
+    pub(super) fn emit(
+        mut self,
+        header: &PartitionHeader,
+        consumer: &mut LiveRows<'_>,
+    ) -> Result<Flow> {
+        let mut flow = consumer.partition(header, false)?;
+        while flow == Flow::Continue
+            && let Some((position, row)) = self.next()?
+        {
+            let row = RowRef::parse(row)?;
+            let row = UnfilteredRow { position, row, covering: header.deletion, is_last: false };
+            flow = consumer.row(header, row)?;
+        }
+        if flow == Flow::Stop {
+            return Ok(flow);
+        }
+        Ok(consumer.end_partition(header))
+    }
+
     /// Returns the next position and row, without validating either.
     #[inline]
-    pub(super) fn next(&mut self) -> Result<Option<(&'a [u8], &'a [u8])>> {
+    fn next(&mut self) -> Result<Option<(&'a [u8], &'a [u8])>> {
         if self.0.u8()? != ROW {
             return Ok(None);
         }
@@ -194,16 +226,11 @@ impl PageReader {
     /// Consumes the partition whose header has just been read, if it consists of [`PlainRows`].
     pub(super) fn take_plain_rows(&mut self) -> Result<Option<PlainRows<'_>>> {
         let rest = self.page.get(self.offset..).unwrap_or_default();
-        let mut rows = PlainRows(Reader::new(rest));
-        while rows.next()?.is_some() {}
-        let len = rows.0.position();
-        if rest.get(len - 1) != Some(&PARTITION_END) {
-            return Ok(None);
-        }
-        self.offset += len;
+        let (rows, [PARTITION_END, rest @ ..]) = PlainRows::split(rest)? else { return Ok(None) };
+        self.offset = self.page.len() - rest.len();
         self.open_partition = None;
         self.progress = PartitionProgress::Complete;
-        Ok(Some(PlainRows(Reader::new(rest))))
+        Ok(Some(rows))
     }
 
     fn read_partition_header(

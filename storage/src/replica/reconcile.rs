@@ -288,17 +288,8 @@ impl Reconciliation {
         let resumed = self.resume_from.as_ref().map(|from| &from.key);
         let command = &self.command;
         let mut consumer = live_rows(&mut self.live_row_state, command, &self.output_columns, sink);
-        while let Some((header, mut rows)) = stream.take_plain_partition(command, resumed)? {
-            let mut flow = consumer.partition(&header, false)?;
-            while flow == Flow::Continue
-                && let Some((position, row)) = rows.next()?
-            {
-                let row = RowRef::parse(row)?;
-                let row =
-                    UnfilteredRow { position, row, covering: header.deletion, is_last: false };
-                flow = consumer.row(&header, row)?;
-            }
-            if flow == Flow::Stop || consumer.end_partition(&header) == Flow::Stop {
+        while let Some((header, rows)) = stream.take_plain_partition(command, resumed)? {
+            if rows.emit(&header, &mut consumer)? == Flow::Stop {
                 return Ok(Flow::Stop);
             }
         }
@@ -551,7 +542,7 @@ impl Reconciliation {
     }
 }
 
-fn live_rows<'a>(
+pub(super) fn live_rows<'a>(
     state: &'a mut LiveRowState,
     command: &'a ReadCommand,
     columns: &'a ColumnSet,

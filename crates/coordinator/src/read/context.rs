@@ -32,7 +32,7 @@ pub(super) struct ReadContext {
     pub(super) responses: Arc<ResponseQueue>,
     /// Requests that could not be sent, queued as error responses.
     send_failures: Vec<(u32, ReplicaResponse)>,
-    last_tag: u32,
+    pub(super) last_tag: u32,
     pub(super) keyspace: KeyspaceId,
     pub(super) rows_hint: u64,
     pub(super) placement_epoch: u64,

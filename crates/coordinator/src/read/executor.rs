@@ -14,6 +14,7 @@ use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use super::context::{ReadContext, page_work_max};
 use super::local::LocalRead;
+use super::point::StartedRound;
 use super::read_repair::{ReadRepairs, RepairBatch};
 use super::replan::{REPLAN_POLL_INTERVAL, Remainder};
 use super::response_queue::RemoteResult;
@@ -164,6 +165,32 @@ impl ReadExecutor {
             self.reconciliation.add_page(input, page)?;
         }
         Ok(())
+    }
+
+    /// Continues a first round that was sent to the leading contacts.
+    pub(super) fn adopt(&mut self, mut started: StartedRound, context: &mut ReadContext) {
+        self.round_tombstones = started.stats.tombstones;
+        context.add_scanned(&mut self.round_scanned, started.stats.scanned);
+        let sent_at = started.started_at;
+        let mut round = Round::new(Vec::new(), true, false);
+        for (input, state) in started.states.into_iter().enumerate() {
+            let tag = input as u32;
+            let replica = &self.contacts.replicas[input];
+            let mut speculate_at = None;
+            if !replica.is_self {
+                speculate_at = context.speculation_deadline(replica, sent_at);
+            } else if let Some(read) = started.suspended_read.take() {
+                let host_id = replica.host_id;
+                self.local_read =
+                    Some(LocalRead { tag, read, pool_result: None, host_id, sent_at, span: None });
+            }
+            let page = PageRequest { replica: input, from: None, only_partition: None };
+            round.needed_pages.push(page);
+            let request =
+                ReplicaPageRequest { tag, contact: input, input, sent_at, speculate_at, state };
+            round.requests.push(request);
+        }
+        self.round = Some(round);
     }
 
     fn request_all_columns(&mut self) {

@@ -3,6 +3,7 @@
 //! ```text
 //! complete_read        awaits replicas and worker pools          task.rs
 //! Read                 reads locally or from replicas            source.rs, plan.rs
+//! PointRead            one partition whose replicas agree        point.rs
 //! ReplicatedRead       runs subreads, awaits read repair         replicated.rs
 //!   Replanner          replans the rest after a ring change      replan.rs
 //!   ReadExecutor       reconciles the pages of one subread       executor.rs
@@ -43,6 +44,7 @@ mod latency;
 mod local;
 mod metrics;
 mod plan;
+mod point;
 mod probe;
 mod read_repair;
 mod replan;

@@ -9,9 +9,10 @@ use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::members::PARTIAL_AGGREGATES_LEVEL;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
-use helenus_storage::{Partitions, ReadCommand};
+use helenus_storage::{Partitions, ReadCommand, RowSelection};
 use smallvec::SmallVec;
 
+use super::point::PointPlan;
 use super::{
     Planner, ReadParams, ReadReplica, ReplicaCandidates, ReplicaRank, SpeculativeRetryPolicy,
     Subread,
@@ -34,6 +35,13 @@ pub(super) struct ReadPlan {
     pub(super) subreads: Vec<Subread>,
     /// Placement epoch.
     pub(super) epoch: u64,
+}
+
+/// The way in which a read starts.
+pub(super) enum Route {
+    Local,
+    Point(PointPlan),
+    Replicas(ReadPlan),
 }
 
 /// A token range whose partial aggregates any of the same nodes can compute.
@@ -150,19 +158,39 @@ impl Coordinator {
         Ok(subreads.iter().any(has_spare).then_some(ReadPlan { keyspace, subreads, epoch }))
     }
 
-    /// Plans a replicated read, or returns `None` if the local engine can serve it.
+    /// Selects the replicas of a read. Only the executor records trace events.
     pub(super) fn plan_read(
         &self,
         keyspace: KeyspaceId,
         command: &ReadCommand,
         params: &ReadParams<'_>,
-    ) -> Result<Option<ReadPlan>> {
-        let state = self.metadata.state();
+        is_traced: bool,
+    ) -> Result<Route> {
+        let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, keyspace)?;
         let consistency = params.consistency;
         let prefer_local = is_speculation_disabled(params.speculative_retry)
             || consistency == Consistency::NodeLocal;
         let block_for = placement.block_for(consistency);
+        if block_for.total() > 1
+            && !is_traced
+            && let Some(key) = point_read_key(&placement, &block_for, command, params)
+        {
+            let started_at = self.clock.monotonic();
+            let mut nodes = self.live_replicas(&placement, &block_for, consistency, key)?;
+            let rank = |node: &ReplicaNode| self.read_rank(node, prefer_local, started_at);
+            sort_candidates(&placement, &block_for, &mut nodes, key.token.0 as u64, &rank);
+            let speculation = parse_speculation(params.speculative_retry);
+            if nodes.first().copied() == placement.local_index()
+                && speculation != SpeculativeRetryPolicy::Always
+            {
+                let block_for = block_for.total();
+                let epoch = state.required_epoch();
+                let plan =
+                    PointPlan { placement, nodes, block_for, epoch, speculation, started_at };
+                return Ok(Route::Point(plan));
+            }
+        }
         let is_local = |key: &PartitionKey| self.can_read_locally(&placement, &block_for, key);
         let is_all_local = match &command.partitions {
             Partitions::Single(key) => is_local(key),
@@ -188,11 +216,11 @@ impl Coordinator {
                 && self.locator.conditions(&self.metadata.host_id()).impairs_reads()
         };
         if is_all_local && !is_incomplete && !is_impaired() {
-            return Ok(None);
+            return Ok(Route::Local);
         }
         let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete };
         let subreads = self.plan_subreads(&placement, consistency, command, options)?;
-        Ok(Some(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
+        Ok(Route::Replicas(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
     }
 
     /// Splits `command` into subreads with their replicas, even if all data is local.
@@ -214,10 +242,7 @@ impl Coordinator {
             }
         };
         let now = self.clock.monotonic();
-        let rank = |node: &ReplicaNode| match self.replica_rank(node, now) {
-            rank if prefer_local && node.is_self => ReplicaRank { latency: 0, ..rank },
-            rank => rank,
-        };
+        let rank = |node: &ReplicaNode| self.read_rank(node, prefer_local, now);
         let to_subread = |group: ReplicaGroup| {
             let affinity = affinity_key(&group.partitions);
             Subread {
@@ -244,6 +269,14 @@ impl Coordinator {
                 mix(token as u64, *index),
             ))
         });
+    }
+
+    fn read_rank(&self, node: &ReplicaNode, prefer_local: bool, now: Duration) -> ReplicaRank {
+        let mut rank = self.replica_rank(node, now);
+        if prefer_local && node.is_self {
+            rank.latency = 0;
+        }
+        rank
     }
 
     fn replica_rank(&self, node: &ReplicaNode, now: Duration) -> ReplicaRank {
@@ -278,6 +311,25 @@ impl Coordinator {
         placement.is_local_only() || local.is_some_and(|local| natural().contains(&local))
     }
 
+    /// Returns the live replicas of `key`, or Unavailable if they are too few.
+    fn live_replicas(
+        &self,
+        placement: &Placement,
+        block_for: &BlockFor,
+        consistency: Consistency,
+        key: &PartitionKey,
+    ) -> Result<NodeIndexes> {
+        let replicas = placement.replicas(key.token.0);
+        #[cfg_attr(not(feature = "fault-injection"), expect(unused_mut, reason = "see below"))]
+        let mut nodes = self.locator.alive(placement, &replicas.natural);
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::PartitionReadFromPendingReplica.is_active() {
+            nodes.extend(self.locator.alive(placement, &replicas.pending));
+        }
+        placement.ensure_available(consistency, block_for, &nodes)?;
+        Ok(nodes)
+    }
+
     fn group_keys(
         &self,
         placement: &Placement,
@@ -287,13 +339,7 @@ impl Coordinator {
     ) -> Result<ReplicaGroups> {
         let mut groups = ReplicaGroups::new();
         for key in keys {
-            let replicas = placement.replicas(key.token.0);
-            let mut nodes = self.locator.alive(placement, &replicas.natural);
-            #[cfg(feature = "fault-injection")]
-            if InjectedFault::PartitionReadFromPendingReplica.is_active() {
-                nodes.extend(self.locator.alive(placement, &replicas.pending));
-            }
-            placement.ensure_available(consistency, block_for, &nodes)?;
+            let mut nodes = self.live_replicas(placement, block_for, consistency, key)?;
             nodes.sort_unstable();
             let last = groups.last_mut().filter(|group| {
                 group.nodes == nodes && group.partitions.keys().len() < SUBREAD_KEYS_MAX
@@ -390,6 +436,22 @@ impl Planner for Coordinator {
     }
 }
 
+/// Returns the key of a read that may start as a point read.
+fn point_read_key<'a>(
+    placement: &Placement,
+    block_for: &BlockFor,
+    command: &'a ReadCommand,
+    params: &ReadParams<'_>,
+) -> Option<&'a PartitionKey> {
+    let Partitions::Single(key) = &command.partitions else { return None };
+    let is_point_read = matches!(command.selection, RowSelection::All)
+        && params.resume_point.is_none()
+        && !params.yield_per_page
+        && !matches!(block_for, BlockFor::EachDc(_))
+        && placement.replicas(key.token.0).natural.contains(&placement.local_index()?);
+    is_point_read.then_some(key)
+}
+
 /// Returns whether `nodes` satisfy `block_for` without any one of them.
 fn has_spare(placement: &Placement, block_for: &BlockFor, nodes: &[NodeIndex]) -> bool {
     #[cfg(feature = "fault-injection")]
@@ -444,13 +506,13 @@ fn mix(affinity: u64, node_index: NodeIndex) -> u64 {
 
 /// Orders the replicas that count toward the consistency level: failing ones last, otherwise the
 /// local data center first, then by rank, this node before peers, and finally by `affinity`.
-fn order_candidates(
+fn sort_candidates(
     placement: &Placement,
     block_for: &BlockFor,
-    mut nodes: NodeIndexes,
+    nodes: &mut NodeIndexes,
     affinity: u64,
     rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
-) -> ReplicaCandidates {
+) {
     if matches!(block_for, BlockFor::LocalDc(_)) {
         nodes.retain(|node_index| placement.node(*node_index).is_some_and(|node| node.is_local_dc));
     }
@@ -466,11 +528,27 @@ fn order_candidates(
         ))
     };
     // Ranks change concurrently, so each is read once.
-    let mut ranked: SmallVec<[_; 8]> =
-        nodes.iter().map(|index| (sort_key(index), *index)).collect();
+    let mut ranked = SmallVec::<[_; 4]>::new();
+    for index in nodes.iter() {
+        ranked.push((sort_key(index), *index));
+    }
     ranked.sort_unstable();
-    let nodes = ranked.iter().filter_map(|(_, index)| placement.node(*index));
-    let mut replicas = Vec::with_capacity(ranked.len());
+    for (node, (_, index)) in nodes.iter_mut().zip(&ranked) {
+        *node = *index;
+    }
+}
+
+/// Like [`sort_candidates`], but places a quorum of each data center first at EACH_QUORUM.
+fn order_candidates(
+    placement: &Placement,
+    block_for: &BlockFor,
+    mut nodes: NodeIndexes,
+    affinity: u64,
+    rank: &dyn Fn(&ReplicaNode) -> ReplicaRank,
+) -> ReplicaCandidates {
+    sort_candidates(placement, block_for, &mut nodes, affinity, rank);
+    let mut replicas = Vec::with_capacity(nodes.len());
+    let nodes = nodes.iter().filter_map(|index| placement.node(*index));
     if let BlockFor::EachDc(counts) = block_for {
         let mut spares = Vec::new();
         for node in nodes {
@@ -503,14 +581,18 @@ fn is_speculation_disabled(text: &str) -> bool {
 /// Parses a normalized `speculative_retry` value: `99p`, `50ms`, a keyword, `MIN(99p,50ms)` or
 /// `MAX(50ms,99p)`.
 pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
-    let node_index = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
+    // Every read parses its value, and nearly all tables have the default.
+    if text == "99p" {
+        return SpeculativeRetryPolicy::Percentile(99.0);
+    }
+    let number = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
     let lower = if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
         Cow::Owned(text.to_ascii_lowercase())
     } else {
         Cow::Borrowed(text)
     };
-    let percent = |text: &str| node_index(text, "percentile").or_else(|| node_index(text, "p"));
-    let delay = |text: &str| Duration::try_from_secs_f64(node_index(text, "ms")? / 1000.0).ok();
+    let percent = |text: &str| number(text, "percentile").or_else(|| number(text, "p"));
+    let delay = |text: &str| Duration::try_from_secs_f64(number(text, "ms")? / 1000.0).ok();
     let parse_pair = |function: &str| {
         let inner = lower.strip_prefix(function)?.trim().strip_prefix('(')?.strip_suffix(')')?;
         let (left, right) = inner.split_once(',')?;

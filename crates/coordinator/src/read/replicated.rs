@@ -12,6 +12,7 @@ use helenus_storage::{Budget, Flow, ReadStatus, RecentWrites, Sink};
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
 use super::executor::ReadExecutor;
+use super::point::StartedRound;
 use super::read_repair::ReadRepairs;
 use super::replan::{REPLAN_POLL_INTERVAL, Replanner, Subreads};
 use super::response_queue::{ReplicaResponse, ResponseQueue};
@@ -82,6 +83,20 @@ impl ReplicatedRead {
         self.activate_next_subread();
         let subread = self.active_subread.as_mut();
         subread.map_or(Ok(()), |subread| subread.add_first_pages(pages, &self.context))
+    }
+
+    /// Continues the first round of the only subread.
+    pub(super) fn adopt(&mut self, round: StartedRound) {
+        let context = &mut self.context;
+        context.responses = round.responses.clone();
+        context.last_tag = round.states.len() as u32;
+        context.hold_until = round.stats.newest_position;
+        // The timeout determines where pages end, which must not change within a round.
+        context.timeout = context.request.deadline.saturating_sub(round.started_at);
+        self.activate_next_subread();
+        if let Some(subread) = &mut self.active_subread {
+            subread.adopt(round, &mut self.context);
+        }
     }
 
     /// Takes over from a local read, which has observed the commit log up to `newest_position`, and

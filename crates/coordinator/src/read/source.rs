@@ -21,7 +21,8 @@ use helenus_storage::{
 use helenus_telemetry::Span;
 
 use super::context::page_work_max;
-use super::plan::{ReadPlan, parse_speculation};
+use super::plan::{ReadPlan, Route, parse_speculation};
+use super::point::PointRead;
 use super::{Planner, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::paxos::message::Partition;
 use crate::paxos::{Proposer, QuorumPages, TransactionKind};
@@ -84,9 +85,9 @@ pub struct Read {
     _span: Option<Span>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "a local read does not allocate its cursor")]
 enum Source {
     Local(Cursor),
+    Point(PointRead),
     Replicas(Box<ReplicatedRead>),
     /// A serial read that waits for its Paxos rounds.
     Paxos(BoxFuture<'static, Result<Box<ReplicatedRead>>>),
@@ -128,6 +129,15 @@ impl Read {
                 sink,
                 budget,
             )?)),
+            Source::Point(read) => {
+                let services = &coordinator.require_peers()?.reads;
+                if let Some(status) = read.try_read(services, &self.command, sink, budget)? {
+                    return Ok(status);
+                }
+                let read = read.hand_over(services, self.keyspace, self.consistency, &self.command);
+                self.source = Source::Replicas(read);
+                self.try_read(coordinator, sink, budget)
+            }
             Source::Replicas(read) => {
                 let status = read.try_read(sink, budget);
                 status.map_err(|error| error.into_error(self.consistency))
@@ -140,6 +150,7 @@ impl Read {
     pub async fn readable(&mut self) {
         match &mut self.source {
             Source::Local(_) => {}
+            Source::Point(read) => read.readable().await,
             Source::Replicas(read) => read.readable().await,
             Source::Paxos(rounds) => match rounds.await {
                 Ok(read) => self.source = Source::Replicas(read),
@@ -176,6 +187,7 @@ impl Read {
     pub fn tombstones(&self) -> u64 {
         match &self.source {
             Source::Local(cursor) => cursor.threshold_tombstones(),
+            Source::Point(read) => read.stats.tombstones,
             Source::Replicas(read) => read.tombstones(),
             Source::Paxos(_) => 0,
         }
@@ -185,6 +197,7 @@ impl Read {
     pub fn scanned(&self) -> ScanCounts {
         match &self.source {
             Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
+            Source::Point(read) => read.stats.scanned,
             Source::Replicas(read) => read.scanned(),
             Source::Paxos(_) => ScanCounts::default(),
         }
@@ -200,6 +213,7 @@ impl Read {
     pub fn pause(&mut self) {
         match &mut self.source {
             Source::Local(cursor) => cursor.pause(),
+            Source::Point(read) => read.should_pause = true,
             Source::Replicas(read) => read.pause(),
             Source::Paxos(_) => {}
         }
@@ -211,7 +225,7 @@ impl Read {
         let paused_at = match &self.source {
             Source::Local(cursor) => cursor.paused_at()?,
             Source::Replicas(read) => read.paused_at()?.clone(),
-            Source::Paxos(_) => return None,
+            Source::Point(_) | Source::Paxos(_) => return None,
         };
         let position = paused_at.last_position(self.command.reversed);
         Some((paused_at.key, position))
@@ -232,6 +246,7 @@ impl Read {
     pub fn begin_page(&mut self) {
         match &mut self.source {
             Source::Local(cursor) => cursor.reset_tombstone_count(),
+            Source::Point(read) => read.stats.tombstones = 0,
             Source::Replicas(read) => read.begin_page(),
             Source::Paxos(_) => {}
         }
@@ -241,6 +256,7 @@ impl Read {
     pub fn newest_position(&self) -> LogPosition {
         match &self.source {
             Source::Local(cursor) => cursor.newest_log_position(),
+            Source::Point(read) => read.stats.newest_position,
             Source::Replicas(read) => read.hold_until(),
             Source::Paxos(_) => LogPosition::START,
         }
@@ -250,6 +266,7 @@ impl Read {
     pub fn partition(&self) -> Option<&PartitionKey> {
         match &self.source {
             Source::Local(cursor) => cursor.partition(),
+            Source::Point(_) => self.command.partitions.keys().first(),
             Source::Replicas(read) => read.partition(),
             Source::Paxos(_) => None,
         }
@@ -295,14 +312,15 @@ impl Coordinator {
             });
         }
         let mut span = None;
-        let source = match self.plan_read(keyspace, &command, &params)? {
-            Some(plan) => {
+        let source = match self.plan_read(keyspace, &command, &params, context.trace.is_some())? {
+            Route::Point(plan) => Source::Point(PointRead::new(self, context, &params, plan)),
+            Route::Replicas(plan) => {
                 let from = params.paging_position(&command);
                 let tracker = ReadTracker::default();
                 let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
                 Source::Replicas(read)
             }
-            None => {
+            Route::Local => {
                 span = self.replica.trace_read(context, &command);
                 Source::Local(match params.resume_point {
                     None => Cursor::new(&command),
