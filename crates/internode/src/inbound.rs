@@ -323,8 +323,14 @@ impl InboundConnection {
         // Copy the payload so that the slowest recipient does not pin the read buffer.
         let payload = Bytes::copy_from_slice(payload);
         for forward in &header.forward_to {
-            let request =
-                Request { verb, payload: payload.clone(), deadline, trace: span.cloned() };
+            let request = Request {
+                verb,
+                // The sender has already spread its partitions over its connections.
+                token: self.registration.id as i64,
+                payload: payload.clone(),
+                deadline,
+                trace: span.cloned(),
+            };
             let target = Target { address: forward.address, host_id: Some(forward.host_id) };
             let forwarded = self.shared.request(&target, request);
             let response = Box::pin(async move {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::authentication::PeerAuthentication;
+use super::verb::Channel;
 
 /// Limits for a node's internode connections. All are finite.
 #[derive(Debug, Clone)]
@@ -19,7 +20,9 @@ pub struct Limits {
     pub reassembly_bytes_max: usize,
     /// Minimum payload size for which a message uses the large channel.
     pub large_bytes: usize,
-    /// Maximum queued bytes per connection. A single message may exceed it if the queue is empty.
+    /// Connections per peer on the normal channel, at least 1. The peer serves each on one thread.
+    pub connections_per_peer: usize,
+    /// Maximum queued bytes per peer and channel. One message may exceed it if its queue is empty.
     pub queue_bytes: usize,
     /// Maximum queued bytes across all connections.
     pub node_queue_bytes: usize,
@@ -61,6 +64,13 @@ pub struct Limits {
     pub drain_timeout: Duration,
 }
 
+impl Limits {
+    /// Returns the number of connections to each peer on `channel`.
+    pub(super) fn connection_count(&self, channel: Channel) -> usize {
+        if channel == Channel::Normal { self.connections_per_peer } else { 1 }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Self {
         Limits {
@@ -71,6 +81,7 @@ impl Default for Limits {
             // A page with one 1 GiB row, plus a page of normal size.
             reassembly_bytes_max: (1 << 30) + (2 << 20),
             large_bytes: 64 << 10,
+            connections_per_peer: 1,
             queue_bytes: 32 << 20,
             node_queue_bytes: 256 << 20,
             requests_max: 64 << 10,

@@ -7,7 +7,7 @@ mod socket;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -111,6 +111,8 @@ pub(super) struct OutboundConnection {
     pub(super) target: Target,
     pub(super) channel: Channel,
     pub(super) shared: Arc<Shared>,
+    /// The queued bytes of all connections to the peer on this channel, which share one limit.
+    pub(super) channel_bytes: Arc<AtomicUsize>,
     /// Messages were queued without waking the connection task.
     needs_flush: AtomicBool,
     state: Mutex<OutboundState>,
@@ -143,7 +145,12 @@ pub(super) struct ConnectionSnapshot {
 }
 
 impl OutboundConnection {
-    pub(super) fn new(target: Target, channel: Channel, shared: Arc<Shared>) -> Arc<Self> {
+    pub(super) fn new(
+        target: Target,
+        channel: Channel,
+        shared: Arc<Shared>,
+        channel_bytes: Arc<AtomicUsize>,
+    ) -> Arc<Self> {
         let state = OutboundState {
             link: LinkState::Idle,
             queue: VecDeque::new(),
@@ -164,7 +171,15 @@ impl OutboundConnection {
         let counters = ConnectionCounters::default();
         let needs_flush = AtomicBool::new(false);
         let state = Mutex::new(state);
-        Arc::new(OutboundConnection { target, channel, shared, needs_flush, state, counters })
+        Arc::new(OutboundConnection {
+            target,
+            channel,
+            shared,
+            channel_bytes,
+            needs_flush,
+            state,
+            counters,
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, OutboundState> {
@@ -201,8 +216,7 @@ impl OutboundConnection {
         }
         message.queued_at = now;
         state.queue.push_back(message);
-        state.queued_bytes += accounted_bytes;
-        self.shared.queued_bytes.fetch_add(accounted_bytes, Ordering::Relaxed);
+        self.add_queued_bytes(&mut state, accounted_bytes);
         let should_connect = matches!(state.link, LinkState::Idle);
         if should_connect {
             state.link = LinkState::Connecting;
@@ -240,6 +254,19 @@ impl OutboundConnection {
         }
     }
 
+    fn add_queued_bytes(&self, state: &mut OutboundState, bytes: usize) {
+        state.queued_bytes += bytes;
+        self.channel_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    fn subtract_queued_bytes(&self, state: &mut OutboundState, bytes: usize) {
+        let bytes = bytes.min(state.queued_bytes);
+        state.queued_bytes -= bytes;
+        self.channel_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
     fn check_admission(
         &self,
         state: &OutboundState,
@@ -265,7 +292,8 @@ impl OutboundConnection {
         let accounted_bytes = message.accounted_bytes();
         let node_bytes = self.shared.queued_bytes.load(Ordering::Relaxed) + accounted_bytes;
         let is_queue_empty = state.queued_bytes == 0;
-        if (state.queued_bytes + accounted_bytes > limits.queue_bytes && !is_queue_empty)
+        let channel_bytes = self.channel_bytes.load(Ordering::Relaxed) + accounted_bytes;
+        if (channel_bytes > limits.queue_bytes && !is_queue_empty)
             || node_bytes > limits.node_queue_bytes
             || state.pending.len() >= limits.requests_max
         {
@@ -360,8 +388,7 @@ impl OutboundConnection {
     /// Releases the queue capacity of messages that have been written.
     fn release_queue_capacity(&self, state: &mut OutboundState) {
         let bytes = std::mem::take(&mut state.writing_bytes);
-        state.queued_bytes -= bytes.min(state.queued_bytes);
-        self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        self.subtract_queued_bytes(state, bytes);
     }
 
     /// Records activity from the peer and moves the requests matching `response_ids` into
@@ -499,8 +526,7 @@ impl OutboundConnection {
             while state.queue.front().is_some_and(|message| message.deadline <= now)
                 && let Some(message) = state.queue.pop_front()
             {
-                state.queued_bytes -= message.accounted_bytes().min(state.queued_bytes);
-                self.shared.queued_bytes.fetch_sub(message.accounted_bytes(), Ordering::Relaxed);
+                self.subtract_queued_bytes(&mut state, message.accounted_bytes());
                 self.shared.metrics.record_drop(message.verb);
                 dropped_count += 1;
             }
@@ -555,8 +581,7 @@ impl OutboundConnection {
             forward_to,
             queued_at: now,
         };
-        state.queued_bytes += probe.accounted_bytes();
-        self.shared.queued_bytes.fetch_add(probe.accounted_bytes(), Ordering::Relaxed);
+        self.add_queued_bytes(state, probe.accounted_bytes());
         state.queue.push_back(probe);
         if state.is_blocked { None } else { state.waker.take() }
     }

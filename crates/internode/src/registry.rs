@@ -56,7 +56,7 @@ pub(super) struct InboundRegistry {
 /// Removes a connection from the registry on drop.
 pub(super) struct Registration {
     registry: Arc<InboundRegistry>,
-    id: u64,
+    pub(super) id: u64,
     pub(super) state: Arc<InboundState>,
 }
 

@@ -23,6 +23,8 @@ pub(super) struct Request {
     pub(super) verb: Verb,
     /// The verb-specific payload. Cheap to clone, so it can be shared among recipients.
     pub(super) payload: Bytes,
+    /// See [`Payload::token`].
+    pub(super) token: i64,
     /// The response deadline, on this node's monotonic clock.
     pub(super) deadline: Duration,
     /// The sender's span, if the request is traced. A child span covers the wait for the response.

@@ -35,6 +35,11 @@ pub trait Payload: Sized {
     /// Encodes the value.
     fn into_payload(self) -> Bytes;
 
+    /// Returns the token of the partition that a request concerns, which selects its connection.
+    fn token(&self) -> i64 {
+        0
+    }
+
     /// Decodes untrusted input.
     ///
     /// # Errors
@@ -57,12 +62,22 @@ impl<T: Encode<()> + for<'b> Decode<'b, ()>> Payload for T {
 ///
 /// Use it to encode once for several recipients, to borrow from the payload, or to run the codec on
 /// a worker. A received one keeps the connection's read buffer alive.
-pub struct Encoded<T>(Bytes, PhantomData<fn() -> T>);
+pub struct Encoded<T> {
+    bytes: Bytes,
+    token: i64,
+    payload_type: PhantomData<fn() -> T>,
+}
 
 impl<T> Encoded<T> {
     /// Wraps the encoding of a `T`.
     pub fn from_bytes(bytes: impl Into<Bytes>) -> Self {
-        Encoded(bytes.into(), PhantomData)
+        Encoded { bytes: bytes.into(), token: 0, payload_type: PhantomData }
+    }
+
+    /// Sets [`Payload::token`], which is not sent.
+    #[must_use]
+    pub fn with_token(self, token: i64) -> Self {
+        Encoded { token, ..self }
     }
 }
 
@@ -78,13 +93,17 @@ impl<T: Payload> Encoded<T> {
     ///
     /// Fails if the payload is malformed.
     pub fn decode(self) -> Result<T, DecodeError> {
-        T::from_payload(self.0)
+        T::from_payload(self.bytes)
     }
 }
 
 impl<T> Payload for Encoded<T> {
     fn into_payload(self) -> Bytes {
-        self.0
+        self.bytes
+    }
+
+    fn token(&self) -> i64 {
+        self.token
     }
 
     fn from_payload(payload: Bytes) -> Result<Self, DecodeError> {
@@ -102,13 +121,13 @@ impl<T> Deref for Encoded<T> {
     type Target = Bytes;
 
     fn deref(&self) -> &Bytes {
-        &self.0
+        &self.bytes
     }
 }
 
 impl<T> Clone for Encoded<T> {
     fn clone(&self) -> Self {
-        Encoded::from_bytes(self.0.clone())
+        Encoded::from_bytes(self.bytes.clone()).with_token(self.token)
     }
 }
 

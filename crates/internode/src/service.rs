@@ -126,7 +126,7 @@ impl Internode {
     /// Sends a one-way message, or a request whose response is not needed.
     ///
     /// The message is silently dropped if the connection breaks or it is not sent within
-    /// [`Limits::one_way_timeout`]. Messages to one target on one channel arrive in order.
+    /// [`Limits::one_way_timeout`]. Messages with one target, channel and token arrive in order.
     ///
     /// # Errors
     ///
@@ -150,6 +150,7 @@ impl Internode {
         }
         Ok(Request {
             verb: R::VERB,
+            token: request.token(),
             payload: request.into_payload(),
             deadline,
             trace: trace.cloned(),

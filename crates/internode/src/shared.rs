@@ -1,7 +1,6 @@
 //! State shared by all internode connections of a node.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -31,6 +30,9 @@ use helenus_telemetry::{LogRateLimiter, Span, SpanContext, SpanKind};
 /// Size of the connection table at which unused entries are evicted.
 const EVICTION_THRESHOLD: usize = 64;
 
+/// A channel, an index among its connections, and the peer, which is the slowest to compare.
+type ConnectionKey = (Channel, usize, Target);
+
 pub(super) struct Shared {
     pub(super) network: Arc<dyn Network>,
     pub(super) runtime: Arc<dyn Runtime>,
@@ -45,7 +47,7 @@ pub(super) struct Shared {
     pub(super) progress: ProgressTracker,
     pub(super) limits: Limits,
     pub(super) metrics: Arc<InternodeMetrics>,
-    pub(super) connections: RwLock<BTreeMap<(Target, Channel), Arc<OutboundConnection>>>,
+    pub(super) connections: RwLock<BTreeMap<ConnectionKey, Arc<OutboundConnection>>>,
     /// Bytes in all queues.
     pub(super) queued_bytes: AtomicUsize,
     /// Set when a connection has queued messages without waking its task.
@@ -138,7 +140,7 @@ impl Shared {
         if self.tasks.is_stopping() {
             return Err(RequestError::Stopped);
         }
-        let Request { verb, payload, deadline, trace } = request;
+        let Request { verb, payload, token, deadline, trace } = request;
         let max = self.limits.message_bytes_max;
         if payload.len() > max {
             return Err(RequestError::TooLarge { bytes: payload.len(), max });
@@ -151,7 +153,7 @@ impl Shared {
         let mut message =
             OutgoingMessage { verb, payload, deadline, trace, id, forward_to, queued_at };
         loop {
-            match self.connection(*target, channel).send(message, reply_to, defer_flush) {
+            match self.connection(*target, channel, token).send(message, reply_to, defer_flush) {
                 Ok(()) => return Ok(()),
                 Err(EnqueueError::Error(error)) => return Err(error),
                 Err(EnqueueError::Removed(returned)) => (message, reply_to) = *returned,
@@ -176,8 +178,14 @@ impl Shared {
         }
     }
 
-    fn connection(self: &Arc<Self>, target: Target, channel: Channel) -> Arc<OutboundConnection> {
-        let key = (target, channel);
+    fn connection(
+        self: &Arc<Self>,
+        target: Target,
+        channel: Channel,
+        token: i64,
+    ) -> Arc<OutboundConnection> {
+        let count = self.limits.connection_count(channel);
+        let key = (channel, token as usize % count, target);
         let connections = &self.connections;
         if let Some(connection) = connections.read().get(&key) {
             return connection.clone();
@@ -187,12 +195,14 @@ impl Shared {
             let cutoff = self.now().saturating_sub(self.limits.idle_timeout);
             connections.retain(|_, connection| !connection.try_remove(cutoff));
         }
-        match connections.entry(key) {
-            Entry::Occupied(entry) => entry.get().clone(),
-            Entry::Vacant(entry) => {
-                entry.insert(OutboundConnection::new(target, channel, self.clone())).clone()
-            }
+        if let Some(connection) = connections.get(&key) {
+            return connection.clone();
         }
+        let sibling = (0..count).find_map(|index| connections.get(&(channel, index, target)));
+        let channel_bytes = sibling.map_or_else(Arc::default, |other| other.channel_bytes.clone());
+        let connection = OutboundConnection::new(target, channel, self.clone(), channel_bytes);
+        connections.insert(key, connection.clone());
+        connection
     }
 
     pub(super) fn outbound_connections(&self) -> Vec<Arc<OutboundConnection>> {

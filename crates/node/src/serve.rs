@@ -106,10 +106,7 @@ impl ClientServer {
 
 /// Returns the limits of client connections.
 pub(crate) fn limits(platform: &Platform, config: &Config) -> Limits {
-    let threads = match config.worker_threads {
-        0 => platform.runtime.parallelism(),
-        threads => threads,
-    };
+    let threads = request_threads(platform, config);
     let defaults = Limits::default();
     Limits {
         // One running and one queued batch per thread, so that none waits for the connection.
@@ -119,6 +116,13 @@ pub(crate) fn limits(platform: &Platform, config: &Config) -> Limits {
         read_timeout: config.timeouts.read.max(defaults.write_timeout),
         write_timeout: config.timeouts.write.max(defaults.write_timeout),
         ..defaults
+    }
+}
+
+pub(crate) fn request_threads(platform: &Platform, config: &Config) -> usize {
+    match config.worker_threads {
+        0 => platform.runtime.parallelism(),
+        threads => threads,
     }
 }
 

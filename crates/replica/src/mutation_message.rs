@@ -15,6 +15,7 @@
 
 use helenus_internode::{Ack, BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_storage::model::MutationRef;
 
 use crate::paxos_table::Ballot;
 
@@ -59,7 +60,8 @@ pub struct MutationMessage<'a> {
 /// Encodes a write or a read repair.
 #[inline]
 pub fn encode(message: &MutationMessage<'_>) -> Encoded<Mutation> {
-    Encoded::from_bytes(encode_payload(message))
+    let token = MutationRef::parse(message.mutation).map_or(0, |mutation| mutation.key().token.0);
+    Encoded::from_bytes(encode_payload(message)).with_token(token)
 }
 
 /// Encodes the delivery of a hint.

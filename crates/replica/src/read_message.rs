@@ -88,7 +88,8 @@ impl ReadRequest {
         out.put_u8(if is_initial { kind } else { kind | CONTINUATION });
         out.put_u64_le(client.0);
         command.encode(&mut out);
-        Encoded::from_bytes(out)
+        let token = command.read.partitions.keys().first().map_or(0, |key| key.token.0);
+        Encoded::from_bytes(out).with_token(token)
     }
 
     /// Decodes a request and clamps its page size to the protocol limit.

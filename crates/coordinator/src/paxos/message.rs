@@ -211,7 +211,7 @@ impl Request {
                 proposal.encode(&mut out);
             }
         }
-        Encoded::from_bytes(out)
+        Encoded::from_bytes(out).with_token(self.partition.key.token.0)
     }
 
     /// Decodes a request.

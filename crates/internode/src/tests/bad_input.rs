@@ -130,7 +130,8 @@ fn identity_mismatches_are_rejected_with_reason() {
         let d = env.unbound_node(identity(4), Limits::default(), TestHandler::echo());
         let wrong_host = Target { address: address(2), host_id: Some(HostId([5; 16])) };
         let deadline = d.internode.deadline(Duration::from_secs(1));
-        let request = Request { verb: Verb::Read, payload: Bytes::new(), deadline, trace: None };
+        let request =
+            Request { token: 0, verb: Verb::Read, payload: Bytes::new(), deadline, trace: None };
         let text = error_text(d.internode.shared.request(&wrong_host, request.clone()).await);
         assert!(text.contains("expected host"), "{text}");
         let any_host = Target { address: address(2), host_id: None };

@@ -231,14 +231,19 @@ impl TestNode {
     ) -> ResponseFuture {
         let deadline = self.internode.deadline(Duration::from_millis(millis));
         let payload = Bytes::copy_from_slice(payload);
-        let request = Request { verb, payload, deadline, trace: None };
+        let request = Request { token: 0, verb, payload, deadline, trace: None };
         self.internode.shared.request(&target(to), request)
     }
 
     fn send(&self, to: u8, verb: Verb, payload: &[u8]) -> Result<(), RequestError> {
         let deadline = self.internode.deadline(self.internode.limits().one_way_timeout);
-        let request =
-            Request { verb, payload: Bytes::copy_from_slice(payload), deadline, trace: None };
+        let request = Request {
+            token: 0,
+            verb,
+            payload: Bytes::copy_from_slice(payload),
+            deadline,
+            trace: None,
+        };
         self.internode.shared.enqueue(&target(to), request, None, false)
     }
 

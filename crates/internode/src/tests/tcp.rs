@@ -36,6 +36,7 @@ fn requests_round_trip_over_tcp() {
             let address = b.listen(local, TestHandler::echo()).await.unwrap();
             let target = Target { address, host_id: Some(HostId([2; 16])) };
             let request = |payload: Vec<u8>| Request {
+                token: 0,
                 verb: Verb::Mutation,
                 payload: payload.into(),
                 deadline: a.deadline(Duration::from_secs(30)),

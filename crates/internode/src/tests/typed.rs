@@ -86,3 +86,51 @@ fn request_is_not_sent_below_its_feature_level() {
         assert_eq!(server.handler.received().len(), 1);
     });
 }
+
+#[test]
+fn tokens_select_connections_and_keep_their_order() {
+    let fixture = Fixture::new(3);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let limits = Limits { connections_per_peer: 4, ..Limits::default() };
+        let client = env.unbound_node(identity(1), limits, TestHandler::echo());
+        client.internode.set_feature_level_source(|| 2);
+        let server = env.node(2).await;
+        for number in 0..100 {
+            let token = -i64::from(number % 10);
+            let message = Encoded::<Halve>::from_bytes(vec![number]).with_token(token);
+            client.internode.send(&target(2), message).unwrap();
+        }
+        env.sleep(500).await;
+        assert_eq!(client.internode.connections().len(), 4);
+        let payloads = server.handler.payloads();
+        for first in 0..10 {
+            let received = payloads.iter().map(|payload| payload[0]);
+            assert!(received.filter(|number| number % 10 == first).eq((first..100).step_by(10)));
+        }
+    });
+}
+
+#[test]
+fn connections_to_a_peer_share_its_queue() {
+    let fixture = Fixture::new(3);
+    let env = fixture.clone();
+    fixture.run(async move {
+        let limits = Limits { connections_per_peer: 4, queue_bytes: 100_000, ..Limits::default() };
+        let client = env.unbound_node(identity(1), limits, TestHandler::echo());
+        client.internode.set_feature_level_source(|| 2);
+        let _server = env.node(2).await;
+        for token_count in [1, 4] {
+            let mut accepted = 0;
+            for number in 0..40 {
+                let message = Encoded::<Halve>::from_bytes(vec![0; 10_000]);
+                let message = message.with_token(number % token_count);
+                if client.internode.send(&target(2), message).is_ok() {
+                    accepted += 1;
+                }
+            }
+            assert_eq!(accepted, 9);
+            env.sleep(500).await;
+        }
+    });
+}

@@ -12,6 +12,7 @@ use helenus_platform::runtime::Runtime;
 
 use super::{Addresses, authentication};
 use crate::config::Config;
+use crate::serve::request_threads;
 use crate::{OpenError, Platform};
 use helenus_cluster::gossip_service::{GossipOptions, GossipService};
 use helenus_cluster::internode_transport::InternodeTransport;
@@ -21,6 +22,8 @@ use helenus_internode::{
     RejectReason, Rejection, VerbRegistry,
 };
 use helenus_telemetry::Registry;
+
+const DEFAULT_CONNECTIONS_PER_PEER_MAX: usize = 16;
 
 const STALE_CONNECTION_POLLS: usize = 50;
 const STALE_CONNECTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -66,14 +69,22 @@ impl Messaging {
             feature_level: FEATURE_LEVEL,
         };
         let metrics = InternodeMetrics::new(registry);
+        let connections_per_peer = match config.cluster.connections_per_peer {
+            0 => (request_threads(platform, config) / 2).clamp(1, DEFAULT_CONNECTIONS_PER_PEER_MAX),
+            count => count,
+        };
+        let defaults = Limits::default();
         let limits = Limits {
+            connections_per_peer,
+            connections_max: defaults.connections_max * connections_per_peer,
+            handshakes_max: defaults.handshakes_max * connections_per_peer,
             authentication: authentication::load(config, platform.disk.as_ref())?,
             compression: config.cluster.internode_compression,
-            // There are four connections per peer, so one stalled peer uses at most half of the
+            // There are four channels per peer, so one stalled peer uses at most half of the
             // memory. Two stalled peers may exhaust it.
             queue_bytes: config.cluster.send_queue.bytes / 8,
             node_queue_bytes: config.cluster.send_queue.bytes,
-            ..Limits::default()
+            ..defaults
         };
         let internode = Internode::new(internode_platform, identity, limits, metrics);
         internode.admission().set_cluster_name(&config.cluster_name);

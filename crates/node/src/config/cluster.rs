@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helenus_cluster::config::TokenConfig;
 use helenus_common::config::format::{
-    Auto, Choice, Custom, List, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
+    Auto, Choice, Custom, List, Number, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
     list_items, parse_optional,
 };
 use helenus_common::config::units::{HOUR, SECOND, TIB};
@@ -66,9 +66,12 @@ config_section! {
         /// bandwidth on slow or expensive links.
         internode_compression: bool = false
             => key("cluster.internode_compression", Choice(&[("all", true), ("none", false)])),
+        /// Connections to each peer for reads, writes and Paxos. The peer serves each on one thread.
+        /// 0 means one for every two request threads, and at most 16.
+        connections_per_peer: usize = 0 => key("cluster.connections_per_peer", Number(0, 64)),
         /// The cluster secret.
         secret: ClusterSecretConfig => Nested,
-        /// Memory for queued outbound internode messages; each connection may use one eighth. When
+        /// Memory for queued outbound internode messages; each channel may use one eighth. When
         /// it is exhausted, requests fail immediately: writes are hinted and reads use another
         /// replica. auto: an eighth of the machine's memory or cgroup limit, from 136 to 256 MiB.
         send_queue: AutoSize = AutoSize::from(256 << 20)

@@ -76,6 +76,7 @@ fn randomize_limits(random: &dyn Random, config: &mut Config) {
     config.cache.file_cache_size.bytes = pick(random, &[4 << 10, 1 << 20]);
     config.disk.fetch_threads = pick(random, &[1, 4]);
     config.repair.enabled = random.next_bool(0.5);
+    config.cluster.connections_per_peer = pick(random, &[1, 2, 5]);
 }
 
 /// A cluster and the model of its tables.
