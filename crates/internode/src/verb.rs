@@ -141,6 +141,10 @@ verbs! {
     SeenProgress = 36, "seen_progress", Urgent;
     /// Tests whether a replica can complete a write, and how quickly.
     HealthProbe = 37, "health_probe", Normal;
+    /// Waits for the turn to propose on a contended partition.
+    PaxosLease = 38, "paxos_lease", Normal;
+    /// Ends that turn.
+    PaxosLeaseReturn = 39, "paxos_lease_return", Normal;
 }
 
 impl Verb {

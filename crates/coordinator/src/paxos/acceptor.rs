@@ -31,6 +31,7 @@ pub struct PaxosVerbHandler {
 impl PaxosVerbHandler {
     /// Registers the handler.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        super::leases::register_verbs(&self.coordinator, verbs);
         let handler = self.clone();
         verbs.serve(move |request: Encoded<Request>, caller, responder| {
             handler.receive(&request, caller, responder)

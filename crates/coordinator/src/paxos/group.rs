@@ -111,7 +111,7 @@ impl Coordinator {
         let mut proposer =
             Proposer::new(self, context, partition.clone(), serial_consistency, kind);
         proposer.turn = self.paxos.queue.try_lock([lock_key]);
-        let member = Member { request, proposer };
+        let mut member = Member { request, proposer };
         if member.proposer.turn.is_none() {
             if self.can_group(context, &partition, &member.request.selection) {
                 let UpdateParams { consistency, now_seconds, .. } = member.request.params;
@@ -124,6 +124,9 @@ impl Coordinator {
             }
             // Later updates must not overtake this one.
             self.paxos.open_groups.0.lock().remove(&lock_key);
+        }
+        if let Err(error) = member.proposer.wait_for_write_turn().await {
+            return member.finish(Err(error));
         }
         member.run_alone().await
     }
@@ -207,7 +210,7 @@ async fn run_group<U: Update>(
     admission: Admission<U>,
 ) -> Vec<Result<UpdateOutcome<U>>> {
     let coordinator = admission.coordinator.clone();
-    let turn = proposer.wait_for_turn().await;
+    let turn = proposer.wait_for_write_turn().await;
     let mut request = Group { partition, members: admission.close() }.into_request();
     let result = match turn {
         Ok(()) => proposer.write(&mut request).await,

@@ -13,10 +13,13 @@ pub struct PaxosMetrics {
     pub write_latency: Arc<LatencyHistogram>,
     /// Latency of the Paxos rounds of serial reads.
     pub read_latency: Arc<LatencyHistogram>,
-    pub(super) contentions: Arc<Counter>,
+    /// Rounds that a higher ballot has preempted.
+    pub contentions: Arc<Counter>,
     pub(super) conditions_not_met: Arc<Counter>,
     /// Conditional writes that shared the rounds of an earlier one.
     pub grouped_updates: Arc<Counter>,
+    /// Leases on contended partitions that this coordinator has obtained.
+    pub leases: Arc<Counter>,
     pub(super) unfinished_commits: Arc<Counter>,
     pub(super) unknown_outcomes: Arc<Counter>,
     pub(super) timeouts: Arc<Counter>,
@@ -59,6 +62,10 @@ impl PaxosMetrics {
             grouped_updates: counter(
                 "helenus_paxos_grouped_updates_total",
                 "Conditional writes that shared the Paxos rounds of an earlier one.",
+            ),
+            leases: counter(
+                "helenus_paxos_leases_total",
+                "Turns that this coordinator took on contended partitions.",
             ),
             conditions_not_met: counter(
                 "helenus_paxos_conditions_not_met_total",

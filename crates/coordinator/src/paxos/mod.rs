@@ -7,6 +7,7 @@
 //! serial read         probe + read
 //!
 //! group.rs        combines the updates that queue for a partition
+//! leases.rs       lets the coordinators of a contended partition take turns
 //! proposer.rs     runs a transaction, completes unfinished ones, retries after contention
 //! electorate.rs   selects the voters and collects a quorum of their responses
 //! acceptor.rs     a replica's votes
@@ -22,6 +23,7 @@
 mod acceptor;
 mod electorate;
 mod group;
+mod leases;
 pub mod message;
 mod metrics;
 mod proposer;
@@ -54,6 +56,7 @@ pub struct Paxos {
     /// Queues the transactions that this node coordinates, so that they do not preempt each other.
     queue: PartitionLocks,
     open_groups: group::OpenGroups,
+    leases: leases::Leases,
     reservations: Reservations,
     /// Moving average of the duration of a round, in microseconds. It scales the backoff and
     /// the speculative retry.
@@ -68,6 +71,7 @@ impl Paxos {
             store: PaxosStore::open(replica, now_micros),
             queue: PartitionLocks::new(),
             open_groups: group::OpenGroups::default(),
+            leases: leases::Leases::new(),
             reservations: Reservations::new(),
             round_micros: AtomicU64::new(0),
         }

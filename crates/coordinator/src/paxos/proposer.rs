@@ -23,11 +23,12 @@ use helenus_storage::{Budget, ReadCommand, ReadStatus};
 
 use super::electorate::{Electorate, Reports, RoundError, write_quorum};
 use super::group::ConditionalUpdate;
+use super::leases::Lease;
 use super::message::{
     HISTORY_LEN_MAX, History, Partition, Phase, Priority, Proposal, Report, check_mutation,
 };
 use super::store::Scope;
-use crate::locks::PartitionGuard;
+use crate::locks::{LockKey, PartitionGuard};
 use crate::read::{Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, SelectedRows};
@@ -154,6 +155,8 @@ pub(crate) struct Proposer {
     immediate_retries: u32,
     /// The time spent waiting for the clock to pass data that would shadow the value.
     conflict_wait: Duration,
+    /// The turn among coordinators. It is returned before the next local transaction requests it.
+    lease: Option<Lease>,
     /// The place at the head of this node's queue for the partition.
     pub(super) turn: Option<PartitionGuard>,
 }
@@ -182,6 +185,7 @@ impl Proposer {
             backoffs: 0,
             immediate_retries: 0,
             conflict_wait: Duration::ZERO,
+            lease: None,
             turn: None,
         }
     }
@@ -235,7 +239,7 @@ impl Proposer {
         Ok(prepared.pages)
     }
 
-    /// Makes the result of `request` the partition's next value.
+    /// Makes the result of `request` the partition's next value. The caller must have the turn.
     ///
     /// # Errors
     ///
@@ -245,7 +249,6 @@ impl Proposer {
         request: &mut ConditionalUpdate<U>,
     ) -> Result<Decision<U>> {
         self.coordinator.check_open()?;
-        self.wait_for_turn().await?;
         self.extra_timestamps = request.update.timestamp_count() - 1;
         let mut candidates = Vec::new();
         let (ballot, Candidate { proposal, rows, output }) = loop {
@@ -366,6 +369,7 @@ impl Proposer {
         }
         let commit = self.commit(ballot, proposal, params.consistency);
         // The next prepare follows the commit on every connection.
+        self.lease = None;
         self.turn = None;
         let position = commit.await.map_err(|error| match *error.kind {
             ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
@@ -649,10 +653,24 @@ impl Proposer {
         self.context.deadline.saturating_sub(self.coordinator.clock.monotonic())
     }
 
+    fn lock_key(&self) -> LockKey {
+        (self.partition.table, self.partition.key.token)
+    }
+
+    /// Waits for this node's earlier transactions and, under contention, for other coordinators.
+    pub(super) async fn wait_for_write_turn(&mut self) -> Result<()> {
+        self.wait_for_turn().await?;
+        let coordinator = &self.coordinator;
+        if coordinator.paxos.leases.is_contended(self.lock_key(), self.started_at) {
+            self.lease = Box::pin(coordinator.acquire_lease(&self.context, &self.partition)).await;
+        }
+        Ok(())
+    }
+
     /// Waits for the transactions that this node started earlier on the partition.
-    pub(super) async fn wait_for_turn(&mut self) -> Result<()> {
+    async fn wait_for_turn(&mut self) -> Result<()> {
         let Coordinator { paxos, runtime, .. } = &*self.coordinator;
-        let key = [(self.partition.table, self.partition.key.token)];
+        let key = [self.lock_key()];
         if self.turn.is_none() {
             self.turn = paxos.queue.try_lock(key);
         }
@@ -713,6 +731,8 @@ impl Proposer {
     fn record_preemption(&mut self, preempted_by: Ballot) {
         self.context.trace_event(|| format!("Preempted by Paxos ballot {}", preempted_by.0));
         self.coordinator.paxos.metrics.contentions.increment();
+        let now = self.coordinator.clock.monotonic();
+        self.coordinator.paxos.leases.record_contention(self.lock_key(), now);
         self.contentions = self.contentions.saturating_add(1);
         self.highest = self.highest.max(preempted_by);
     }

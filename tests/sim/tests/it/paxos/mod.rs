@@ -3,6 +3,7 @@
 
 mod anomalies;
 mod groups;
+mod leases;
 mod performance;
 mod range_movement;
 mod state;
@@ -41,6 +42,8 @@ enum Message {
     Prepare,
     Propose,
     Commit,
+    Lease,
+    LeaseReturn,
     /// Streaming and anti-entropy repair.
     Transfer,
     PaxosRepair,
@@ -53,6 +56,8 @@ impl Message {
                 Phase::Probe(_) | Phase::Prepare(..) => Message::Prepare,
                 Phase::Propose(..) => Message::Propose,
             },
+            Verb::PaxosLease => Message::Lease,
+            Verb::PaxosLeaseReturn => Message::LeaseReturn,
             Verb::Mutation => Message::Commit,
             Verb::StreamRange | Verb::Repair => Message::Transfer,
             Verb::PaxosRepair => Message::PaxosRepair,
