@@ -272,6 +272,23 @@ impl Handler for RequestHandler {
         }
     }
 
+    fn commutative_timestamp(
+        &self,
+        client: &Client,
+        request: &cql_lite::wire::Request<'_>,
+    ) -> Option<i64> {
+        let cql_lite::wire::Request::Execute(execute) = request else { return None };
+        let cached =
+            self.shared.state.statements.get(execute.id.first_chunk()?, &client.identity)?;
+        if !cached.prepared.is_commutative_write() {
+            return None;
+        }
+        execute.options.timestamp.or_else(|| {
+            let now_micros = self.shared.status.clock.checked_micros()?;
+            Some(self.services().timestamps.next_from(now_micros))
+        })
+    }
+
     fn admission_delay(&self) -> Option<BoxFuture<'static, ()>> {
         let status = &self.shared.status;
         if !status.clock.is_suspect() || !status.waits_for_clock() {

@@ -123,6 +123,11 @@ impl Prepared {
         }
     }
 
+    /// Returns whether the statement is a write that its values and its timestamp determine.
+    pub fn is_commutative_write(&self) -> bool {
+        matches!(&self.plan, Plan::Modify(plan) if plan.is_commutative())
+    }
+
     /// Returns whether the statement changes nothing on the node and reads no stored data.
     pub fn is_introspection(&self) -> bool {
         match &self.plan {

@@ -1,6 +1,6 @@
 //! A test handler whose behavior is scripted by the statement text.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -33,6 +33,9 @@ pub(super) struct FakeHandler {
     pub(super) failure: Mutex<Option<ErrorBody>>,
     pub(super) calls: AtomicUsize,
     pub(super) is_backlogged: AtomicBool,
+    /// The stream id and timestamp of each `EXECUTE`, in the order of execution.
+    pub(super) executed: Mutex<Vec<(i16, i64)>>,
+    next_timestamp: AtomicI64,
     clock: OnceLock<Arc<ManualClock>>,
     completion_senders: Mutex<Vec<Sender<()>>>,
 }
@@ -45,6 +48,8 @@ impl FakeHandler {
             failure: Mutex::new(None),
             calls: AtomicUsize::new(0),
             is_backlogged: AtomicBool::new(false),
+            executed: Mutex::new(Vec::new()),
+            next_timestamp: AtomicI64::new(0),
             clock: OnceLock::new(),
             completion_senders: Mutex::new(Vec::new()),
         })
@@ -169,6 +174,8 @@ impl Handler for FakeHandler {
         execute: &Execute<'_>,
         out: &mut ResponseWriter<'_>,
     ) -> HandlerOutcome {
+        let next = self.next_timestamp.fetch_add(1, Ordering::SeqCst);
+        self.executed.lock().push((context.stream, execute.options.timestamp.unwrap_or(next)));
         self.run(context, std::str::from_utf8(execute.id).unwrap(), out)
     }
 
@@ -185,6 +192,13 @@ impl Handler for FakeHandler {
 
     fn is_read(&self, _client: &Client, request: &Request<'_>) -> bool {
         matches!(request, Request::Query(query) if query.text.starts_with("read "))
+    }
+
+    fn commutative_timestamp(&self, _client: &Client, request: &Request<'_>) -> Option<i64> {
+        if !matches!(request, Request::Execute(execute) if execute.id.starts_with(b"write ")) {
+            return None;
+        }
+        Some(self.next_timestamp.fetch_add(1, Ordering::SeqCst))
     }
 
     fn watermark(&self) -> Position {

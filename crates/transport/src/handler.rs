@@ -78,6 +78,12 @@ pub trait Handler: Send + Sync {
         false
     }
 
+    /// Returns the timestamp of an `EXECUTE` whose effect, given that timestamp, does not depend on its
+    /// order among other such writes. Unless the client chose it, it exceeds all earlier ones.
+    fn commutative_timestamp(&self, _client: &Client, _request: &Request<'_>) -> Option<i64> {
+        None
+    }
+
     /// Returns a bounded wait without which the next statement would be rejected, if there is one.
     ///
     /// Only callers that cannot restart a request need it; see [`ConnectionContext::needs_restart`].

@@ -18,7 +18,7 @@ pub struct Limits {
     /// Work units per turn; see [`Budget`](helenus_platform::budget::Budget). A unit takes 50 ns
     /// within a partition, and up to 200 ns in a scan of many small partitions.
     pub turn_work_units: u64,
-    /// Maximum batches of reads that one connection may run on other tasks; 0 disables offloading.
+    /// Maximum batches that one connection may run on other tasks; 0 disables offloading.
     pub offloaded_batches_max: usize,
     /// Maximum bytes of responses held for the commit log.
     pub held_bytes_max: usize,

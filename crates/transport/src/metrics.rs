@@ -73,7 +73,7 @@ pub struct ServerMetrics {
     pub(super) sent: Arc<Counter>,
     /// Deferred requests in flight.
     pub(super) deferred: Arc<Gauge>,
-    /// Reads handed from their connection's task to another one.
+    /// Requests handed from their connection's task to another one.
     pub(super) offloaded: Arc<Counter>,
     /// Requests that panicked.
     pub(super) panics: Arc<Counter>,
@@ -147,7 +147,7 @@ impl ServerMetrics {
             deferred: gauge("helenus_requests_deferred", "Deferred requests in flight."),
             offloaded: counter(
                 "helenus_requests_offloaded_total",
-                "Reads that a saturated connection handed to other threads.",
+                "Requests that a saturated connection handed to other threads.",
             ),
             panics: counter("helenus_request_panics_total", "Requests that panicked."),
             errors: counter("helenus_error_responses_total", "Error responses sent."),

@@ -17,7 +17,7 @@ use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::WaiterSlot;
 
 use super::connection::{
-    CompletedRequest, Connection, DeferredRequest, ExpensiveRequest, ReadBatch, ReadCapacity,
+    CompletedRequest, Connection, DeferredRequest, ExpensiveRequest, OffloadedBatch, ReadCapacity,
     TURN_TIME_MAX, TurnOutcome,
 };
 
@@ -36,7 +36,7 @@ pub(super) struct ConnectionTask {
     /// Completed requests waiting for output capacity.
     completed: VecDeque<CompletedRequest>,
     /// Batches running on other tasks. `None` means that the task panicked or was dropped.
-    batches: FuturesUnordered<BoxFuture<'static, Option<ReadBatch>>>,
+    batches: FuturesUnordered<BoxFuture<'static, Option<OffloadedBatch>>>,
     /// The expensive request that is on a worker. `None` means that the worker dropped it.
     expensive: Option<BoxFuture<'static, Option<Box<ExpensiveRequest>>>>,
     /// Set once a paused connection has requests in flight.
@@ -163,13 +163,14 @@ impl ConnectionTask {
         while let Some(mut batch) = self.connection.next_batch() {
             let (sender, mut receiver) = bounded(1);
             let task = async move {
-                if !sender.is_closed() {
+                // Later writes may already have run.
+                if batch.has_writes || !sender.is_closed() {
                     batch.run();
                     // The connection may have closed in the meantime.
                     drop(sender.try_send(batch));
                 }
             };
-            self.server_tasks.runtime().spawn_isolated("read-batch", Box::pin(task));
+            self.server_tasks.runtime().spawn_isolated("offloaded-batch", Box::pin(task));
             self.batches.push(Box::pin(async move { receiver.recv().await }));
             has_spawned = true;
         }
@@ -207,6 +208,10 @@ impl ConnectionTask {
     /// Fails if the client of a paused connection has left. Such a connection does not read, so it
     /// would otherwise notice only when it next writes.
     fn check_disconnect(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        // A batch returns at once, and then the connection reads again.
+        if !self.batches.is_empty() {
+            return Ok(());
+        }
         while self.is_paused && self.connection.has_requests_in_flight() {
             let timer = (self.disconnect_timer).get_or_insert_with(|| {
                 self.server_tasks.runtime().sleep(DISCONNECT_CHECK_INTERVAL)
@@ -368,6 +373,9 @@ impl Future for ConnectionTask {
         if polled.is_pending() {
             self.check_disconnect(context)?;
             self.check_idle(context)?;
+        } else {
+            // A failed socket may leave a batch of writes behind.
+            self.spawn_batches();
         }
         polled
     }

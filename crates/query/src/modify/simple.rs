@@ -46,6 +46,20 @@ impl ModifyPlan {
             }
     }
 
+    /// Returns whether the plan is simple and calls no function, such as `now()`, whose results would
+    /// reveal the order of execution.
+    pub(crate) fn is_commutative(&self) -> bool {
+        let is_value = |term: &Term| matches!(term, Term::Constant(_) | Term::Marker { .. });
+        let is_key_value =
+            |part: &_| matches!(part, KeyComponentRestriction::Equal(term) if is_value(term));
+        let Target::Rows(clustering) = &self.target else { return false };
+        self.is_simple()
+            && self.timestamp.iter().chain(&self.ttl).all(is_value)
+            && self.partition.iter().all(is_key_value)
+            && clustering.iter().all(|part| part.single_term().is_some_and(is_value))
+            && self.actions().all(|action| matches!(action, Action::Set(term) if is_value(term)))
+    }
+
     /// Encodes the mutation of a simple plan, or returns `None` if it is empty.
     pub(super) fn write_simple(
         &self,

@@ -33,6 +33,8 @@ pub(super) struct AdmittedRequest {
     pub(super) opcode: Opcode,
     pub(super) body_bytes: usize,
     pub(super) started_at: Duration,
+    /// The default timestamp of a write that may run out of order.
+    pub(super) timestamp: Option<i64>,
 }
 
 /// The result of [`Dispatcher::dispatch`].
@@ -71,8 +73,11 @@ impl Dispatcher<'_> {
         output: &mut BytesMut,
     ) -> Dispatched {
         #[expect(clippy::expect_used, reason = "decoding is deterministic")]
-        let body = decode_request(self.client.version, request.flags, request.opcode, bytes)
+        let mut body = decode_request(self.client.version, request.flags, request.opcode, bytes)
             .expect("the connection has decoded this request");
+        if let Request::Execute(execute) = &mut body.request {
+            execute.options.timestamp = execute.options.timestamp.or(request.timestamp);
+        }
         self.dispatch(request, bytes, &body, budget, output)
     }
 

@@ -1,7 +1,7 @@
 //! A client connection as an I/O-free state machine.
 //!
 //! Bytes enter through [`Connection::input`], are processed by [`Connection::run_turn`] and leave
-//! through [`Connection::output`]. Requests start in order, except for the reads of a saturated
+//! through [`Connection::output`]. Requests start in order, except for the batches of a saturated
 //! connection (`offload.rs`) and expensive reads (`expensive.rs`). A response is sent:
 //! - immediately, after the responses that are already ready,
 //! - when the commit log watermark reaches its position (held in `output.rs`), or
@@ -49,7 +49,7 @@ use helenus_request_stats::TableRecorder;
 pub(super) use deferred::{CompletedRequest, DeferredRequest};
 pub(super) use expensive::ExpensiveRequest;
 pub use handshake::CQL_VERSION;
-pub(super) use offload::ReadBatch;
+pub(super) use offload::OffloadedBatch;
 
 use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
@@ -550,7 +550,9 @@ impl Connection {
         if let Err(error) = self.decode_and_execute(&header, buffer.body(&header), budget) {
             self.respond_error(&header, &error);
         }
-        self.input.restore(buffer, header.frame_bytes());
+        // A request that waits for earlier writes is decoded again afterwards.
+        let consumed = if self.offload.is_at_barrier { 0 } else { header.frame_bytes() };
+        self.input.restore(buffer, consumed);
     }
 
     fn decode_and_execute(
@@ -663,6 +665,10 @@ impl Connection {
             }
             _ => {
                 self.check_statement(&decoded.request, body.len())?;
+                let timestamp = self.order_after_offloaded_writes(&decoded.request);
+                if self.offload.is_at_barrier {
+                    return Ok(());
+                }
                 self.admit(&decoded.request)?;
                 let Some(kind) = RequestKind::from_opcode(opcode) else {
                     debug_assert!(false, "the other opcodes have their own arms");
@@ -676,6 +682,7 @@ impl Connection {
                     opcode,
                     body_bytes: body.len(),
                     started_at: self.now,
+                    timestamp,
                 };
                 if !self.try_offload(request, header, body, &decoded.request) {
                     self.execute_inline(request, body, &decoded, budget);

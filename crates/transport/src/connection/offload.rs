@@ -1,12 +1,17 @@
-//! Offloading: spreads the reads of a saturated connection over the runtime's threads.
+//! Offloading: spreads the requests of a saturated connection over the runtime's threads.
 //!
-//! A connection that keeps a core busy packs its buffered reads into batches. Each [`ReadBatch`]
+//! A connection that keeps a core busy packs its requests into batches. Each [`OffloadedBatch`]
 //! runs as a task and then returns to the connection, which holds or sends its responses. A backlog
 //! too small to fill a batch runs inline, since a handover costs as much as several requests. With
 //! all its batches in flight, the connection waits, ready to replace one as soon as it returns.
 //!
-//! Only reads are offloaded. They start after the requests that precede them, but may be overtaken
-//! by later ones. An offloaded request counts as deferred, so the same limits and draining apply.
+//! Offloaded reads start after the requests that precede them, but may be overtaken by later ones.
+//!
+//! A connection with few reads offloads *commutative* writes instead. They receive their timestamps
+//! in order, which makes their order of execution irrelevant. Any other statement is a *barrier*: it
+//! waits for the writes before it, and ends offloading for the current window.
+//!
+//! An offloaded request counts as deferred, so the same limits and draining apply.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -28,7 +33,9 @@ const LOAD_WINDOW: Duration = Duration::from_millis(10);
 /// Execution time, as a percentage of elapsed time, from which a connection is saturated. Socket
 /// I/O is not measured and takes most of the remainder.
 const SATURATION_PERCENT: u32 = 75;
-/// The share of the execution time that reads must take for offloading to be worthwhile.
+/// The same for writes, which also wait for the commit log.
+const WRITE_SATURATION_PERCENT: u32 = 50;
+/// The share of the execution time from which reads are offloaded, and not writes.
 const READ_SHARE_PERCENT_MIN: u32 = 25;
 /// The estimated execution time of a full batch.
 const BATCH_TIME: Duration = Duration::from_micros(200);
@@ -45,10 +52,18 @@ const RUN_OUTPUT_BYTES_MAX: usize = 256 << 10;
 struct LoadMeter {
     window_start: Duration,
     busy_time: Duration,
-    read_time: Duration,
-    reads: u32,
-    /// The reads that fill a batch, or `None` if the last window was not saturated.
+    reads: Load,
+    writes: Load,
+    /// The requests that fill a batch, or `None` if the last window was not saturated.
     batch_requests: Option<usize>,
+    /// Whether those requests are writes, and not reads.
+    offloads_writes: bool,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Load {
+    requests: u32,
+    time: Duration,
 }
 
 impl LoadMeter {
@@ -57,19 +72,27 @@ impl LoadMeter {
         if elapsed < LOAD_WINDOW {
             return;
         }
-        let is_saturated = self.busy_time * 100 >= elapsed * SATURATION_PERCENT
-            && self.read_time * 100 >= self.busy_time * READ_SHARE_PERCENT_MIN;
-        let batch_requests = is_saturated.then(|| {
-            let reads = (BATCH_TIME * self.reads).as_nanos().div_ceil(self.read_time.as_nanos());
-            usize::try_from(reads).unwrap_or(usize::MAX).clamp(1, BATCH_REQUESTS_MAX)
-        });
-        *self = LoadMeter { window_start: now, batch_requests, ..LoadMeter::default() };
+        let offloads_writes = self.reads.time * 100 < self.busy_time * READ_SHARE_PERCENT_MIN;
+        let threshold = if offloads_writes { WRITE_SATURATION_PERCENT } else { SATURATION_PERCENT };
+        let is_saturated = self.busy_time * 100 >= elapsed * threshold;
+        let load = if offloads_writes { self.writes } else { self.reads };
+        *self = LoadMeter { window_start: now, ..LoadMeter::default() };
+        if is_saturated && !load.time.is_zero() {
+            let requests = (BATCH_TIME * load.requests).as_nanos().div_ceil(load.time.as_nanos());
+            self.batch_requests = Some(requests.clamp(1, BATCH_REQUESTS_MAX as u128) as usize);
+            self.offloads_writes = offloads_writes;
+        }
     }
 
-    fn record_reads(&mut self, reads: u32, time: Duration) {
-        self.reads = self.reads.saturating_add(reads);
-        self.read_time += time;
+    fn record(&mut self, operation_type: OperationType, requests: u32, time: Duration) {
         self.busy_time += time;
+        let load = match operation_type {
+            OperationType::Read | OperationType::Range => &mut self.reads,
+            OperationType::Write => &mut self.writes,
+            OperationType::Other => return,
+        };
+        load.requests = load.requests.saturating_add(requests);
+        load.time += time;
     }
 }
 
@@ -78,13 +101,17 @@ impl LoadMeter {
 pub(super) struct Offload {
     load: LoadMeter,
     /// The batch being filled. Always `None` between turns.
-    open: Option<ReadBatch>,
+    open: Option<OffloadedBatch>,
     /// Batches waiting for the socket task to spawn them.
-    runnable: VecDeque<ReadBatch>,
+    runnable: VecDeque<OffloadedBatch>,
     /// Runnable and running batches.
     in_flight: usize,
     /// Requests in those batches, which also count as deferred.
     pub(super) requests: usize,
+    /// Open, runnable and running batches of writes.
+    write_batches: usize,
+    /// Whether the next request waits for those batches.
+    pub(super) is_at_barrier: bool,
     /// Requests offloaded since the connection was opened.
     pub(super) total_requests: u64,
 }
@@ -96,16 +123,15 @@ impl Offload {
 
     /// Records the execution time of an inline request.
     pub(super) fn record_inline(&mut self, operation_type: OperationType, time: Duration) {
-        match operation_type {
-            OperationType::Read | OperationType::Range => self.load.record_reads(1, time),
-            OperationType::Write | OperationType::Other => self.load.busy_time += time,
-        }
+        self.load.record(operation_type, 1, time);
     }
 }
 
-/// Reads of one connection that execute together on another task.
+/// Reads or commutative writes of one connection that execute together on another task.
 #[derive(Debug)]
-pub(crate) struct ReadBatch {
+pub(crate) struct OffloadedBatch {
+    /// Such a batch always runs to its end, even if the client has left.
+    pub(crate) has_writes: bool,
     services: Services,
     client: Client,
     response_memory: Arc<ResponseMemory>,
@@ -120,8 +146,8 @@ pub(crate) struct ReadBatch {
     run_time: Duration,
 }
 
-impl ReadBatch {
-    /// Executes queued reads without blocking. Pass the batch to [`Connection::complete_batch`].
+impl OffloadedBatch {
+    /// Executes queued requests without blocking. Pass the batch to [`Connection::complete_batch`].
     pub(crate) fn run(&mut self) {
         let services = &self.services;
         let client = &self.client;
@@ -130,8 +156,8 @@ impl ReadBatch {
         let started_at = services.clock.monotonic();
         self.run_time = Duration::ZERO;
         self.results.reserve(self.queued.len());
-        while self.run_time < RUN_TIME_MAX
-            && self.output.len() < RUN_OUTPUT_BYTES_MAX
+        while (self.has_writes
+            || self.run_time < RUN_TIME_MAX && self.output.len() < RUN_OUTPUT_BYTES_MAX)
             && let Some(request) = self.queued.pop_front()
         {
             let body = self.bodies.get(..request.body_bytes).unwrap_or_default();
@@ -155,6 +181,23 @@ impl ReadBatch {
 }
 
 impl Connection {
+    /// Returns the timestamp of a write that may be offloaded, or raises the barrier if `request` must
+    /// wait for such writes.
+    #[inline]
+    pub(super) fn order_after_offloaded_writes(&mut self, request: &Request<'_>) -> Option<i64> {
+        let offload = &mut self.offload;
+        if !offload.load.offloads_writes && offload.write_batches == 0 {
+            return None;
+        }
+        let timestamp = self.services.handler.commutative_timestamp(&self.client, request);
+        if timestamp.is_none() {
+            offload.is_at_barrier = offload.write_batches > 0;
+            offload.load.offloads_writes = false;
+            offload.load.batch_requests = None;
+        }
+        timestamp
+    }
+
     /// Adds a request to a batch. Returns `false` if it must run inline.
     #[inline]
     pub(super) fn try_offload(
@@ -167,13 +210,19 @@ impl Connection {
         let Some(batch_requests) = self.offload.load.batch_requests else { return false };
         let has_batch = self.offload.open.is_some()
             || self.should_open_batch(batch_requests, self.pipelined_bytes / header.frame_bytes());
+        let has_writes = self.offload.load.offloads_writes;
         if !has_batch
             || body.len() > BATCH_REQUEST_BYTES_MAX
-            || !self.services.handler.is_read(&self.client, decoded)
+            || !has_writes && !self.services.handler.is_read(&self.client, decoded)
         {
             return false;
         }
-        let batch = self.offload.open.get_or_insert_with(|| ReadBatch {
+        debug_assert_eq!(has_writes, request.timestamp.is_some());
+        if has_writes && self.offload.open.is_none() {
+            self.offload.write_batches += 1;
+        }
+        let batch = self.offload.open.get_or_insert_with(|| OffloadedBatch {
+            has_writes,
             services: self.services.clone(),
             client: self.client.clone(),
             response_memory: self.response_memory.clone(),
@@ -205,9 +254,10 @@ impl Connection {
             && !self.services.memory.is_low()
     }
 
-    /// Returns whether the connection has as many batches in flight as it may.
+    /// Returns whether the connection is at a barrier, or has as many batches in flight as it may.
     pub(crate) fn is_waiting_for_batches(&self) -> bool {
-        self.offload.in_flight >= self.services.limits.offloaded_batches_max.max(1)
+        self.offload.is_at_barrier
+            || self.offload.in_flight >= self.services.limits.offloaded_batches_max.max(1)
     }
 
     /// Returns whether the turn should end after offloading a request of `frame_bytes`, because the
@@ -231,21 +281,28 @@ impl Connection {
         self.offload.runnable.push_back(batch);
     }
 
-    /// Returns a batch to run, unless the output is full or its responses would be discarded.
-    pub(crate) fn next_batch(&mut self) -> Option<ReadBatch> {
+    /// Returns a batch to run. Reads wait while their responses could not be sent.
+    pub(crate) fn next_batch(&mut self) -> Option<OffloadedBatch> {
         if self.stage == ConnectionStage::Closing || self.is_output_full() {
-            return None;
+            let index = self.offload.runnable.iter().position(|batch| batch.has_writes)?;
+            return self.offload.runnable.remove(index);
         }
         self.offload.runnable.pop_front()
     }
 
     /// Accepts the results of a batch that has run, and requeues it if requests remain.
-    pub(crate) fn complete_batch(&mut self, mut batch: ReadBatch) {
+    pub(crate) fn complete_batch(&mut self, mut batch: OffloadedBatch) {
         let count = batch.results.len();
         self.deferred_count -= count;
         self.offload.requests -= count;
         self.services.metrics.deferred.add(-(count as i64));
-        self.offload.load.record_reads(count as u32, batch.run_time);
+        let mut operation_type = OperationType::Read;
+        if batch.has_writes {
+            operation_type = OperationType::Write;
+            self.offload.write_batches -= 1;
+            self.offload.is_at_barrier &= self.offload.write_batches > 0;
+        }
+        self.offload.load.record(operation_type, count as u32, batch.run_time);
         self.now = self.services.clock.monotonic();
         let mut output = std::mem::take(&mut batch.output);
         // Release the output's reservation first, since the connection reserves it again.

@@ -1,4 +1,4 @@
-//! Saturated connections: offloading of reads.
+//! Saturated connections: offloading of reads and commutative writes.
 
 use super::*;
 
@@ -47,7 +47,7 @@ async fn saturated_client(
 }
 
 #[test]
-fn light_load_small_backlogs_and_writes_stay_inline() {
+fn light_load_small_backlogs_and_ordered_writes_stay_inline() {
     simulate(1, limits(), |fixture| async move {
         let server = fixture.start().await;
         let mut client = TestClient::connect(&fixture.network, &server, ProtocolVersion::V4).await;
@@ -151,6 +151,38 @@ fn batches_pause_for_a_slow_client_and_end_with_the_connection() {
             drop(client);
             fixture.runtime.sleep(Duration::from_secs(3)).await;
             assert_eq!((fixture.services.memory.reserved(), metrics.deferred.get()), (0, 0));
+        });
+    }
+}
+
+#[test]
+fn offloaded_writes_have_ordered_timestamps_and_precede_other_statements() {
+    const BARRIER: i16 = 70;
+    for version in ProtocolVersion::ALL {
+        simulate(6, limits(), move |fixture| async move {
+            let server = fixture.start().await;
+            let mut client = TestClient::connect(&fixture.network, &server, version).await;
+            let mut has_reordered = false;
+            for _ in 0..20 {
+                for stream in 0..200 {
+                    let id = if stream == BARRIER { "void" } else { "write 50 void" };
+                    let execute = cql_lite::wire::Execute {
+                        id: id.as_bytes(),
+                        result_metadata_id: Some(&[]),
+                        options: QueryOptions::default(),
+                    };
+                    client.0.queue_with_id(stream, &Request::Execute(execute), false);
+                }
+                client.0.flush().await.unwrap();
+                assert_eq!(client.receive_all(200).await, vec![VOID; 200]);
+                let mut executed = std::mem::take(&mut *fixture.handler.executed.lock());
+                assert_eq!(executed.len(), 200);
+                assert!(executed.is_sorted_by_key(|(stream, _)| stream.cmp(&BARRIER)));
+                has_reordered |= !executed.is_sorted();
+                executed.sort_unstable();
+                assert!(executed.is_sorted_by(|earlier, later| earlier.1 < later.1));
+            }
+            assert!(has_reordered);
         });
     }
 }
