@@ -433,13 +433,15 @@ impl Coordinator {
         if !state.schema.has_change_logs() {
             return Ok(());
         }
-        match (outbox::record_bytes(state, records, 1) + overhead, self.write_bytes_max()) {
-            (bytes, max) if bytes > max => Err(Error::invalid(format!(
-                "Rejected an oversized mutation ({bytes}/{max}). The maximum is half of \
-                 commit_log.segment_size, and changes to a table with cdc count twice"
-            ))),
-            _ => Ok(()),
+        let max = self.write_bytes_max();
+        if !outbox::exceeds(state, records, 1, max.saturating_sub(overhead)) {
+            return Ok(());
         }
+        let bytes = outbox::record_bytes(state, records, 1) + overhead;
+        Err(Error::invalid(format!(
+            "Rejected an oversized mutation ({bytes}/{max}). The maximum is half of \
+             commit_log.segment_size, and changes to a table with cdc count twice"
+        )))
     }
 
     /// Returns this node's interface to the batchlog.

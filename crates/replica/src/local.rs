@@ -17,7 +17,7 @@ use smallvec::SmallVec;
 
 use crate::error::ReplicaError;
 use crate::failure;
-use crate::outbox::Outbox;
+use crate::outbox::{self, Outbox};
 use crate::paxos_table::{self, Ballot};
 use crate::workers::Workers;
 
@@ -202,7 +202,7 @@ impl LocalReplica {
         sources: Option<&[[u8; 16]]>,
     ) -> Result<LogPosition, ReplicaError> {
         self.engine.check_disk_space(sources.is_some()).map_err(ReplicaError::Write)?;
-        let may_capture = self.metadata.borrow_state().schema.has_change_logs();
+        let may_capture = outbox::may_capture(&self.metadata.borrow_state(), mutations);
         #[cfg(feature = "fault-injection")]
         let may_capture = may_capture
             && !(matches!(origin, WriteOrigin::Hint { .. })

@@ -251,11 +251,11 @@ impl Outbox {
         write_epoch: u64,
         sources: Option<&[[u8; 16]]>,
     ) -> helenus_storage::Result<Capture<'_>> {
-        let state = self.metadata.state();
+        let state = self.metadata.borrow_state();
         let mut capture = self.new_capture();
         // Coordinators reject such a write, unless it is a read repair or predates the log.
         let copies = sources.map_or(1, <[_]>::len);
-        let is_oversized = record_bytes(&state, mutations, copies) > self.engine.write_bytes_max();
+        let is_oversized = exceeds(&state, mutations, copies, self.engine.write_bytes_max());
         for bytes in mutations {
             let parsed = MutationRef::parse(bytes)?;
             for update in parsed.tables() {
@@ -493,14 +493,32 @@ impl Outbox {
     }
 }
 
+/// Returns whether `mutations` may change a table that has a change log. Reads only their headers.
+#[inline]
+pub(crate) fn may_capture(state: &ClusterState, mutations: &[&[u8]]) -> bool {
+    state.schema.has_change_logs()
+        && mutations.iter().any(|mutation| entry_count(state, mutation) > 0)
+}
+
+fn entry_count(state: &ClusterState, mutation: &[u8]) -> usize {
+    // The engine rejects a malformed mutation.
+    let Ok(mutation) = MutationRef::parse(mutation) else { return 0 };
+    mutation.tables().flatten().filter(|update| generation(state, update.table()).is_some()).count()
+}
+
+/// Returns whether [`record_bytes`] exceeds `bytes_max`. Small mutations are not parsed.
+pub fn exceeds(state: &ClusterState, mutations: &[&[u8]], copies: usize, bytes_max: usize) -> bool {
+    let bytes: usize = mutations.iter().map(|mutation| mutation.len()).sum();
+    // A mutation has fewer entries than bytes.
+    let bound = bytes.saturating_mul(1 + copies * (bytes + ENTRY_OVERHEAD_BYTES));
+    bound > bytes_max && record_bytes(state, mutations, copies) > bytes_max
+}
+
 /// Returns an upper bound for the size of `mutations` together with `copies` of their entries.
 pub fn record_bytes(state: &ClusterState, mutations: &[&[u8]], copies: usize) -> usize {
-    let entry_count = |mutation: &[u8]| {
-        let updates = MutationRef::parse(mutation).into_iter().flat_map(|parsed| parsed.tables());
-        updates.flatten().filter(|update| generation(state, update.table()).is_some()).count()
-    };
     let size = |mutation: &&[u8]| {
-        mutation.len() + copies * entry_count(mutation) * (mutation.len() + ENTRY_OVERHEAD_BYTES)
+        mutation.len()
+            + copies * entry_count(state, mutation) * (mutation.len() + ENTRY_OVERHEAD_BYTES)
     };
     mutations.iter().map(size).sum()
 }
