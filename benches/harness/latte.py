@@ -17,6 +17,7 @@ FUNCTIONS = {
     "write": ("key_value.rn", 0),
     "write_batch": ("key_value.rn", 0),
     "read": ("key_value.rn", 1),
+    "update": ("key_value.rn", 1),
     "mix": ("key_value.rn", 0.5),
     "write_partition": ("time_series.rn", 0),
     "latest": ("time_series.rn", 20),
@@ -70,8 +71,9 @@ class Latte:
         log = report.with_suffix(".txt")
         consistency = self.consistency or cluster.consistency
         seconds = int(duration.removesuffix("s")) if isinstance(duration, str) else 0
+        endpoints = [f"{address}:{cluster.client_port}" for address in cluster.addresses]
         command = [
-            self.binary, "run", WORKLOAD_DIR / FUNCTIONS[function][0], *cluster.addresses,
+            self.binary, "run", WORKLOAD_DIR / FUNCTIONS[function][0], *endpoints,
             "--functions", function, "--duration", duration, "--start-cycle", first_cycle,
             "--concurrency", in_flight, "--consistency", consistency, "--warmup", 0,
             "--retries", 0, "--request-timeout", f"{REQUEST_TIMEOUT_SECONDS}s",

@@ -67,6 +67,7 @@ class Cluster:
 
     raises_timeouts = True
     wrapper = ()
+    client_port = launcher.CQL_PORT
 
     def __init__(self, options, first_host, rows, size=NODES, name=None, title=None, settings=()):
         self.options = options
