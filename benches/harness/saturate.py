@@ -5,6 +5,7 @@ Every stream id has one request, encoded in advance, and responses are only chec
 
 import array
 import collections
+import contextlib
 import math
 import random
 import select
@@ -14,6 +15,10 @@ from harness.common import BenchmarkError
 from harness.pipeline import ERROR, EXECUTE, HEADER, INT, TRANSIENT_ERRORS
 
 STREAMS = 1 << 15
+# A Void result, without the version, flags and stream id that start its frame.
+VOID_SUFFIX = b"\x08\0\0\0\x04\0\0\0\x01"
+VOID_FRAME_BYTES = 4 + len(VOID_SUFFIX)
+WRITE_TICK_SECONDS = 0.0005
 Stats = collections.namedtuple("Stats", "counts latencies client_cores server_cores")
 
 
@@ -124,3 +129,62 @@ def drive(cluster, session, workload, max_in_flight, ramp_seconds, seconds, tick
     client_seconds = time.thread_time() - client_start
     server_seconds = cluster.cpu_seconds() - server_start
     return Stats(counts, latencies, client_seconds / elapsed, server_seconds / elapsed)
+
+
+class WriteChannel:
+    """A connection that sends `frames` in a cycle, and does no work per request in Python."""
+
+    def __init__(self, connection, frames, max_in_flight):
+        self.socket = connection.socket
+        self.socket.setblocking(False)
+        first = random.randrange(STREAMS)
+        self.output = memoryview(b"".join(frames[first:] + frames[:first]))
+        self.frame_bytes = len(frames[0])
+        self.window_bytes = max_in_flight * self.frame_bytes
+        self.offset = 0
+        self.input = b""
+
+    def send(self):
+        with contextlib.suppress(BlockingIOError):
+            sent = self.socket.send(self.output[self.offset:self.offset + self.window_bytes])
+            self.offset = (self.offset + sent) % len(self.output)
+            self.window_bytes -= sent
+
+    def receive(self):
+        """Reads once and returns the number of results."""
+        try:
+            received = self.socket.recv(1 << 16)
+        except BlockingIOError:
+            return 0
+        if not received:
+            raise BenchmarkError("the server closed the connection")
+        data = self.input + received
+        count = len(data) // VOID_FRAME_BYTES
+        if data.count(VOID_SUFFIX) != count:
+            raise BenchmarkError(f"a write failed: {data.replace(VOID_SUFFIX, b'')!r}")
+        self.input = data[count * VOID_FRAME_BYTES:]
+        self.window_bytes += count * self.frame_bytes
+        return count
+
+
+def drive_writes(cluster, session, frames, max_in_flight, ramp_seconds, seconds):
+    """Returns the rate of a closed loop of writes, and the cores of the server and the client.
+
+    For single-row writes, `drive` would take a quarter of the machine from the server.
+    """
+    channels = [WriteChannel(each, frames, max_in_flight) for each in session.connections]
+    for duration in (ramp_seconds, seconds):
+        results = 0
+        client_start = time.thread_time()
+        server_start = cluster.cpu_seconds()
+        start = time.monotonic()
+        while (elapsed := time.monotonic() - start) < duration:
+            for channel in channels:
+                results += channel.receive()
+                channel.send()
+            time.sleep(WRITE_TICK_SECONDS)
+    return {
+        "requests/s": results / elapsed,
+        "server cores": (cluster.cpu_seconds() - server_start) / elapsed,
+        "client cores": (time.thread_time() - client_start) / elapsed,
+    }

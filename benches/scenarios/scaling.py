@@ -1,4 +1,4 @@
-"""Measures how Helenus scales with replicas, connections, offered load and data size.
+"""Measures how Helenus scales with connections, offered load and data size.
 
 Nodes have the default configuration, including timeouts. Needs Linux and an idle machine.
 """
@@ -14,7 +14,7 @@ from harness.common import (
     IN_FLIGHT, ROUNDS, BenchmarkError, add_binary_option, alternate, memory_mib, progress,
 )
 from harness.latte import PARTITION_ROWS, Latte
-from harness.pipeline import Session, int_value, query
+from harness.pipeline import Session, int_value, value
 from harness.systems import run_benchmark
 from scenarios import capacity
 
@@ -28,6 +28,7 @@ QUERIES = {
     "Latest 20 rows": (SELECT.format("at, value", " LIMIT 20"), 20),
     "Point read": (SELECT.format("value", " AND at = 50000"), 1),
 }
+INSERT = "INSERT INTO bench.key_value (k, a, b, c, d, e) VALUES (?, ?, ?, ?, ?, ?)"
 BATCH = "BEGIN UNLOGGED BATCH {} APPLY BATCH".format("".join(
     f"INSERT INTO bench.time_series (id, at, value) VALUES (?, {row}, "
     f"0x{random.Random(row).randbytes(34).hex()}); " for row in range(PARTITION_ROWS)
@@ -61,42 +62,12 @@ class Results(report.Results):
         self.ratios = targets
 
     def add_to(self, column, workload, measurements):
-        labeled = {f"{workload}, {label}": value for label, value in measurements.items()}
+        labeled = {f"{workload}, {label}": number for label, number in measurements.items()}
         self.add(column, labeled)
 
     def targets(self):
         for name, dividend, divisor, *bound in self.ratios:
             yield name, self.median(*dividend), self.median(*divisor), *bound
-
-
-def replication(options, clusters):
-    """Compares the CPU per request of three nodes at QUORUM with that of one node."""
-    one, three = (cluster.title for cluster in clusters)
-    results = Results(options, (
-        f"{options.rows:,} key-value rows, which the write rounds load; {options.seconds} s per "
-        f"round of reads. latte keeps {IN_FLIGHT} requests in flight. CPU is summed over nodes."
-    ), [
-        (f"{label}, three nodes ÷ one", (three, label), (one, label), "at most", bound)
-        for label, bound in (("Write, µs CPU", 3.3), ("Read, µs CPU", 2.2))
-    ])
-    latte = Latte(options.output, options.rows)
-    for function in ("write", "read"):
-        for cluster in clusters:
-            with cluster.running():
-                latte.run(cluster, function, f"{cluster.warm_up_seconds(function)}s", 0)
-                if function == "write":
-                    query(cluster.addresses[0], "TRUNCATE bench.key_value", "ALL")
-        for index, cluster in alternate(clusters, options.rounds):
-            first, end = (options.rows * bound // options.rounds for bound in (index, index + 1))
-            cycles = {"write": (end - first, first), "read": (f"{options.seconds}s", end << 20)}
-            with cluster.running():
-                cpu_before = cluster.cpu_seconds()
-                result = latte.run(cluster, function, *cycles[function])
-            results.add_to(cluster.title, function.title(), {
-                "µs CPU": (cluster.cpu_seconds() - cpu_before) / result["requests"] * 1e6,
-                "requests/s": result["rate"],
-            })
-    return results
 
 
 def load_time_series(options, cluster):
@@ -128,6 +99,17 @@ def encode_workload(cluster, cql, partitions, expected_rows=None):
     return saturate.encode_frames(bodies), len(result)
 
 
+def encode_inserts(cluster):
+    """Returns frames that each insert a different row of 180 bytes."""
+    with Session(cluster.addresses) as session:
+        statement = session.prepare(INSERT, cluster.consistency)
+    bodies = []
+    for stream in range(saturate.STREAMS):
+        columns = [value(random.randbytes(34)) for _ in range(5)]
+        bodies.append(statement(int_value(stream, 10), *columns))
+    return saturate.encode_frames(bodies)
+
+
 def closed_loop(options, cluster, workload, addresses, tick=0):
     with Session(addresses) as session:
         return saturate.drive(
@@ -136,29 +118,53 @@ def closed_loop(options, cluster, workload, addresses, tick=0):
         )
 
 
+class ConnectionResults(Results):
+    def targets(self):
+        yield from super().targets()
+        cores = self.median("1 connection", "Insert, server cores")
+        yield "Insert, server cores with 1 connection", cores, 1, "at least", 1.5
+
+
 def connections(options, clusters):
     """Compares the throughput of one connection with that of eight."""
     (cluster,), columns = clusters, {"1 connection": 1, "8 connections": 8}
-    results = Results(options, (
-        f"{options.rows:,} time series rows, {options.in_flight} requests in flight in total, "
-        f"{options.seconds} s per round."
+    results = ConnectionResults(options, (
+        f"{options.rows:,} time series rows, {options.in_flight} reads or "
+        f"{options.inserts_in_flight:,} inserts in flight in total, {options.seconds} s per round."
     ), [
         (f"{title}, 1 connection ÷ 8", *((column, f"{title}, requests/s") for column in columns),
          "at least", 0.9)
         for title in QUERIES
     ])
+
+    def measure_reads(title, workload):
+        for _, column in alternate(list(columns), options.rounds):
+            addresses = cluster.addresses * columns[column]
+            stats = closed_loop(options, cluster, workload, addresses)
+            results.add_to(column, title, {
+                "requests/s": len(stats.latencies) / options.seconds,
+                "server cores": stats.server_cores,
+                "client cores": stats.client_cores,
+            })
+
+    def measure_inserts(frames):
+        for _, column in alternate(list(columns), options.rounds):
+            cluster.wait_until_idle()
+            in_flight = math.ceil(options.inserts_in_flight / columns[column])
+            with Session(cluster.addresses * columns[column]) as session:
+                measurements = saturate.drive_writes(
+                    cluster, session, frames, in_flight, CLOSED_LOOP_RAMP_SECONDS, options.seconds,
+                )
+            results.add_to(column, "Insert", measurements)
+
     with cluster.running():
-        for title, (cql, rows) in QUERIES.items():
+        if options.only != "insert":
+            load_time_series(options, cluster)
             partitions = range(options.rows // options.partition_rows)
-            workload = encode_workload(cluster, cql, partitions, rows)
-            for _, column in alternate(list(columns), options.rounds):
-                addresses = cluster.addresses * columns[column]
-                stats = closed_loop(options, cluster, workload, addresses)
-                results.add_to(column, title, {
-                    "requests/s": len(stats.latencies) / options.seconds,
-                    "server cores": stats.server_cores,
-                    "client cores": stats.client_cores,
-                })
+            for title, (cql, rows) in QUERIES.items():
+                measure_reads(title, encode_workload(cluster, cql, partitions, rows))
+        if options.only != "reads":
+            measure_inserts(encode_inserts(cluster))
     return results
 
 
@@ -265,14 +271,12 @@ def parse_options():
     def one_cluster(options):
         return [create_cluster(options, options.nodes)]
 
-    command(
-        commands, replication, lambda options: [create_cluster(options, n) for n in (1, 3)],
-        None, rows=1_000_000, seconds=15,
+    subparser = command(
+        commands, connections, one_cluster, None,
+        rows=1_000_000, seconds=5, in_flight=IN_FLIGHT, inserts_in_flight=4096,
     )
-    command(
-        commands, connections, one_cluster, load_time_series,
-        rows=1_000_000, seconds=5, in_flight=IN_FLIGHT,
-    ).set_defaults(nodes=1, partition_rows=PARTITION_ROWS)
+    subparser.set_defaults(nodes=1, partition_rows=PARTITION_ROWS)
+    subparser.add_argument("--only", choices=["reads", "insert"], help="default: both")
     command(
         commands, overload, one_cluster, load_time_series, rows=1_000_000, partition_rows=1000,
         seconds=4, in_flight=256, max_in_flight=saturate.STREAMS,
