@@ -1,6 +1,6 @@
 """Measures the server CPU that CDC adds to a write, and the delay from a write to Kafka.
 
-Takes under four minutes and needs an idle machine with two cores or more, Java 17 and Maven.
+Needs an idle machine with two cores or more. The delay also needs Java 17 and Maven.
 
 The CPU time of a write includes publishing, a flush of all tables and the compactions that follow,
 but no consumer. The delay runs from the write's timestamp to the broker's LogAppendTime.
@@ -20,11 +20,12 @@ from pathlib import Path
 import launcher
 from harness import paired
 from harness.common import (
-    ROOT, add_binary_option, build_helenus, process_cpu_seconds, use_client_packages,
+    ROOT, add_binary_option, build_helenus, process_cpu_seconds, rotated, use_client_packages,
 )
 
 KAFKA = ROOT / "tests/tools/kafka"
 TABLE = "helenus_bench.rows_5"
+OVERHEAD_TARGET_PERCENT = 60
 PARTITIONS = 3
 RATE = 5_000
 WARM_UP_SECONDS, DELAY_SECONDS = 5, 30
@@ -34,10 +35,13 @@ wait_for = functools.partial(launcher.wait_for, interval=0.2)
 
 
 class Cluster(paired.Cluster):
-    def __init__(self, *arguments, cdc, **options):
+    def __init__(self, *arguments, cdc=False, other_cdc=False, **options):
         super().__init__(*arguments, **options)
         self.cdc = cdc
         self.shell(f"ALTER TABLE {TABLE} WITH cdc = {cdc}")
+        if other_cdc:
+            self.shell("CREATE TABLE helenus_bench.other (k int PRIMARY KEY) WITH cdc = true")
+            self.shell("INSERT INTO helenus_bench.other (k) VALUES (1)")
 
     def published_rows(self):
         output = self.shell(f"SELECT JSON sum(end_offset) AS n FROM {TABLE}_cdc_streams WHERE bucket = 0")
@@ -68,19 +72,37 @@ class Cluster(paired.Cluster):
 
 def compare(title, start, nodes, sync, requests, rounds):
     """Alternates the order, with new nodes for every measurement."""
-    results = {False: [], True: []}
+    variants = {"plain": {}, "captured": {"cdc": True}}
+    if sync == "group":
+        variants["another table captured"] = {"other_cdc": True}
+    # Small memtables make a short run flush and compact as a long one does.
+    settings = ["memtable.flush_size=8MiB", f"commit_log.sync={sync}"]
+    results = {name: [] for name in variants}
     for index in range(rounds):
-        for cdc in (False, True) if index % 2 else (True, False):
+        for name in rotated(list(variants), index):
             with contextlib.ExitStack() as stack:
-                # Small memtables make a short run flush and compact as a long one does.
-                settings = ["memtable.flush_size=8MiB", f"commit_log.sync={sync}"]
-                cluster = start(stack, cdc=cdc, nodes=nodes, settings=settings)
-                results[cdc].append(cluster.measure(requests))
-    (plain, _), (captured, rows) = zip(*results[False]), zip(*results[True])
-    ratios = [(cost / base - 1) * 100 for cost, base in zip(captured, plain)]
-    overhead = f"{statistics.median(ratios):+.0f}% ({min(ratios):+.0f} to {max(ratios):+.0f})"
-    plain, captured, rows = (f"{statistics.median(values):.2f}" for values in (plain, captured, rows))
-    print(f"| {title} | {plain} | {captured} | {overhead} | {rows} |", flush=True)
+                cluster = start(stack, nodes=nodes, settings=settings, **variants[name])
+                results[name].append(cluster.measure(requests))
+    plain = [cost for cost, _ in results.pop("plain")]
+    for name, samples in results.items():
+        costs, rows = zip(*samples)
+        overheads = [(cost / base - 1) * 100 for cost, base in zip(costs, plain)]
+        overhead = statistics.median(overheads)
+        if name == "captured":
+            target = f"under {OVERHEAD_TARGET_PERCENT}%"
+            status = "met" if overhead < OVERHEAD_TARGET_PERCENT else "missed"
+        else:
+            target = "0%"
+            status = "within the noise" if min(overheads) <= 0 else "missed"
+        cells = [
+            f"{title}, {name}",
+            f"{statistics.median(plain):.2f}",
+            f"{statistics.median(costs):.2f}",
+            f"{overhead:+.0f}% ({min(overheads):+.0f} to {max(overheads):+.0f})",
+            f"{statistics.median(rows):.2f}",
+            f"{target}: {status}",
+        ]
+        print(f"| {' | '.join(cells)} |", flush=True)
 
 
 def measure_delay(start, stack, directory, scale):
@@ -140,15 +162,18 @@ def main():
     add_binary_option(parser)
     parser.add_argument("--rounds", type=int, default=5, help="0 measures only the delay")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the number of writes")
+    parser.add_argument("--no-kafka", action="store_true", help="measure only the CPU time")
     arguments = parser.parse_args()
-    use_client_packages()
+    if not arguments.no_kafka:
+        use_client_packages()
     with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
         directory, scale = Path(directory), arguments.scale
         start = functools.partial(Cluster, binary=arguments.binary or build_helenus())
         if arguments.rounds:
-            print("| Writes | µs CPU | With CDC | Overhead (range) | Log rows per write |")
-            print("| --- | --- | --- | --- | --- |")
+            print("| Writes | µs CPU | With CDC | Overhead (range) | Log rows per write | Target |")
+            print("| --- | --- | --- | --- | --- | --- |")
             compare("One node", start, 1, "group", int(200_000 * scale), arguments.rounds)
             compare("One node, periodic sync", start, 1, "periodic", int(200_000 * scale), arguments.rounds)
             compare("Three nodes, QUORUM", start, 3, "group", int(80_000 * scale), arguments.rounds)
-        measure_delay(start, stack, directory, scale)
+        if not arguments.no_kafka:
+            measure_delay(start, stack, directory, scale)
