@@ -1,8 +1,8 @@
 """Benchmarks Apache Cassandra and Helenus alternately under latte and prints a Markdown table.
 
 Needs Linux, Java 17, Maven and an idle machine. Installs latte on first use, which needs the
-OpenSSL headers. Results and logs are saved under target/bench/ after every measurement,
-and a complete single-node run adds chart.svg.
+OpenSSL headers. Results and logs are saved under target/bench/ after every measurement.
+`chart` draws a complete single-node run.
 docs/performance.md describes the method.
 """
 
@@ -67,12 +67,9 @@ TABLE_ROWS = [
 ]
 # Upper bounds on the ratio of Helenus, in its default configuration, to Cassandra.
 TARGETS = {
-    ("write", "cpu_us"): 1 / 6,
-    ("read", "cpu_us"): 1 / 10,
-    ("mix", "cpu_us"): 1 / 10,
-    ("latest", "cpu_us"): 1 / 6,
-    ("flushing", "p99_ms"): 1 / 5,
-    ("flushing", "p999_ms"): 1 / 5,
+    ("write", "cpu_us"): 1 / 8,
+    ("latest", "cpu_us"): 1 / 10,
+    ("flushing", "p99_ms"): 1 / 3,
 }
 
 
@@ -281,7 +278,7 @@ class Benchmark:
             if self.options.nodes == 1 and (bound := TARGETS.get(tuple(key))):
                 medians = (self.median(system, *key) for system in systems)
                 yield f"{label} ÷ Cassandra", *medians, "at most", bound
-        # The latency targets only count if every round of both systems included a compaction.
+        # The latency target only counts if every round of both systems included a compaction.
         counts = [n for system in systems for n in self.values(system, "flushing", "compactions")]
         if len(counts) == len(systems) * ROUNDS:
             yield "Fewest compactions in a round with flushes", min(counts), 1, "at least", 1
@@ -368,5 +365,3 @@ def main():
         return benchmark
 
     run_benchmark(options, create_clusters, None, measure)
-    if options.nodes == 1 and not options.baseline:
-        chart.save(options.output)

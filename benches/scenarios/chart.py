@@ -1,4 +1,4 @@
-"""Draws chart.svg in the results directory of a single-node `cassandra` run."""
+"""Draws chart.svg from a single-node `cassandra` run, in its directory, and a `quorum` run."""
 
 import argparse
 import json
@@ -8,17 +8,18 @@ import time
 
 from harness.common import ROUNDS, existing_path
 from harness.report import format_number
+from scenarios import quorum
 
 SYSTEMS = {"cassandra": "Cassandra 5.0", "durable": "Helenus, default (durable)"}
 # Title, and the label, workload and metric of each pair of bars. Bars share a panel's scale.
 PANELS = {
-    "Server CPU per request, µs": [
+    "One node: server CPU per request, µs": [
         ("Write", "write", "cpu_us"),
         ("Read", "read", "cpu_us"),
         ("50/50 mix", "mix", "cpu_us"),
         ("Latest 20 rows", "latest", "cpu_us"),
     ],
-    "Latency during flushes and compactions, ms": [
+    "One node: latency during flushes and compactions, ms": [
         ("p99", "flushing", "p99_ms"),
         ("p99.9", "flushing", "p999_ms"),
     ],
@@ -61,7 +62,28 @@ def select_values(results, system, workload, metric):
     ]
 
 
-def draw(options, results, date):
+def draw_quorum_panel(elements, y, results):
+    """Appends the panel for three nodes at `y`, and returns its lower edge."""
+    title = "Three nodes, RF 3, QUORUM: CPU per request of all nodes together, µs (lower is better)"
+    elements.append(text(MARGIN, y + 22, title, "title"))
+    y += 34
+    series = {}
+    for size in quorum.VALUE_BYTES:
+        for function in ("write", "read"):
+            label = quorum.label(3, f"{function} {size}")
+            values = results.get(label, {}).get(quorum.HELENUS, [])
+            if len(values) < ROUNDS:
+                sys.exit(f"the results are incomplete: {label}")
+            series[f"{function.title()}, {size}"] = values
+    scale = BAR_WIDTH / max(max(values) for values in series.values())
+    for label, values in series.items():
+        elements.append(text(MARGIN, y + BAR_HEIGHT - 3, label))
+        elements += bar(y, "durable", values, scale)
+        y += BAR_HEIGHT + 8
+    return y
+
+
+def draw(options, results, quorum_results, date):
     elements = []
     y = MARGIN
     for index, (system, title) in enumerate(SYSTEMS.items()):
@@ -85,13 +107,15 @@ def draw(options, results, date):
                 elements += bar(y, system, values, scale)
                 y += BAR_HEIGHT + 2
             y += 10
+    y = draw_quorum_panel(elements, y, quorum_results)
     caption = [
         f"{date}. One node, {options.cores} cores shared with the load generator (latte). Median "
         f"and range of {ROUNDS} alternating rounds.",
         f"{options.rows:,} key-value rows and {options.partitions:,} time series partitions. "
         f"Latency: 50/50 mix at {options.throttled_rate:,} requests/s, half of",
-        "Cassandra's maximum. Helenus syncs its commit log before it acknowledges a write; "
-        "Cassandra syncs periodically.",
+        "Cassandra's maximum. Helenus syncs its commit log before it acknowledges a write; Cassandra",
+        "syncs periodically. Three nodes: a separate run, without Cassandra, because three JVMs "
+        "starve on so few cores.",
     ]
     for line in caption:
         y += 18
@@ -106,14 +130,18 @@ def draw(options, results, date):
     ])
 
 
-def save(directory):
+def save(directory, quorum_directory):
     options = argparse.Namespace(**json.loads((directory / "options.json").read_text()))
     results = [*map(json.loads, (directory / "results.jsonl").read_text().splitlines())]
     date = time.strftime("%Y-%m-%d", time.strptime(directory.name[:8], "%Y%m%d"))
-    (directory / "chart.svg").write_text(draw(options, results, date), encoding="utf-8")
+    quorum_results = json.loads((quorum_directory / "results.json").read_text())
+    image = draw(options, results, quorum_results, date)
+    (directory / "chart.svg").write_text(image, encoding="utf-8")
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("directory", type=existing_path, help="a directory in target/bench")
-    save(parser.parse_args().directory)
+    for name in ("cassandra", "quorum"):
+        parser.add_argument(name, type=existing_path, help="that run's directory in target/bench")
+    options = parser.parse_args()
+    save(options.cassandra, options.quorum)
