@@ -15,6 +15,7 @@ import launcher
 ROOT = Path(__file__).resolve().parents[2]
 WORKLOAD_DIR = ROOT / "benches/workloads"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
+DIST_BINARY = TARGET / "pgo/helenus"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "helenus-bench"
 STARTED = time.monotonic()
 CORES = len(os.sched_getaffinity(0))
@@ -91,15 +92,14 @@ def existing_path(text):
 def add_binary_option(parser):
     parser.add_argument(
         "--binary", type=existing_path, metavar="PATH",
-        help="Helenus binary (default: build target/dist/helenus)",
+        help="Helenus binary (default: build it with `cargo xtask dist`)",
     )
 
 
 def build_helenus():
     progress("building Helenus")
-    command = ["cargo", "build", "--profile=dist", "--bin", "helenus", "--target-dir", TARGET]
-    subprocess.check_call(command, cwd=ROOT)
-    return TARGET / "dist/helenus"
+    subprocess.check_call([ROOT / "benches/dist"])
+    return DIST_BINARY
 
 
 def virtual_environment(name, requirements):

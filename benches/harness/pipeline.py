@@ -19,6 +19,7 @@ HEADER = struct.Struct(">BBhBi")
 INT = struct.Struct(">i")
 ERROR, STARTUP, PREPARE, EXECUTE = 0x00, 0x01, 0x09, 0x0A
 VALUES, SKIP_METADATA, SERIAL_CONSISTENCY = 0x01, 0x02, 0x10
+WARNING = 0x08
 CONSISTENCY_CODES = {"ONE": 1, "QUORUM": 4, "ALL": 5, "SERIAL": 8}
 # Any other error fails the run.
 TRANSIENT_ERRORS = {
@@ -82,8 +83,16 @@ def first_column(result):
     return numbers
 
 
+def skip_warnings(body):
+    offset = 2
+    for _ in range(int.from_bytes(body[:2], "big")):
+        offset += 2 + int.from_bytes(body[offset:offset + 2], "big")
+    return body[offset:]
+
+
 class Connection:
-    def __init__(self, address):
+    def __init__(self, address, allow_warnings=False):
+        self.allow_warnings = allow_warnings
         self.address, self.input, self.output = address, b"", []
         self.socket = socket.create_connection((address, CQL_PORT))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -104,16 +113,19 @@ class Connection:
             end = start + HEADER.size + length
             if end > len(data):
                 break
-            if flags:
+            body = data[end - length:end]
+            if flags == WARNING and self.allow_warnings:
+                body = skip_warnings(body)
+            elif flags:
                 raise BenchmarkError(f"{self.address} sent a warning: {data[start:end]!r}")
-            yield stream, opcode, data[end - length:end]
+            yield stream, opcode, body
             start = end
         self.input = data[start:]
 
 
 class Session(contextlib.AbstractContextManager):
-    def __init__(self, addresses, throw_on_overload=False):
-        self.connections = [Connection(address) for address in addresses]
+    def __init__(self, addresses, throw_on_overload=False, allow_warnings=False):
+        self.connections = [Connection(address, allow_warnings) for address in addresses]
         throw = b"\0\x11THROW_ON_OVERLOAD\0\x01%d" % throw_on_overload
         self.broadcast(STARTUP, b"\0\x02\0\x0bCQL_VERSION\0\x053.0.0" + throw)
 

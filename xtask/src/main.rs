@@ -16,6 +16,7 @@ cargo xtask                         list the steps and benchmarks
 cargo xtask ci [STEP]...            run these CI steps, or all of them
 cargo xtask extended [STEP]...      run these extended suites, or all of them
 cargo xtask bench NAME [ARGUMENT]...
+cargo xtask dist [--help]           build the profile-guided binary
 
 A step first runs the steps that it needs. Its output goes to target/xtask/STEP.log.
 JOBS=N sets the number of CI steps that run at once.";
@@ -50,6 +51,7 @@ fn run(arguments: &[&str]) -> io::Result<bool> {
         // Several of these measure latency.
         ["extended", names @ ..] => runner::run(&steps::select(EXTENDED, names)?, 1),
         ["bench", rest @ ..] => Ok(runner::command("benches/run").args(rest).status()?.success()),
+        ["dist", rest @ ..] => Ok(runner::command("benches/dist").args(rest).status()?.success()),
         [other, ..] => Err(io::Error::other(format!("unknown command '{other}'\n\n{USAGE}"))),
     }
 }
