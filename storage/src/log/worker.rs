@@ -49,6 +49,8 @@ const PAGE_BYTES: u64 = 4 << 10;
 /// file's extents, which doubles its cost on ext4. With zeros written ahead, most syncs only
 /// overwrite data.
 const ZERO_AHEAD_BYTES: u64 = 256 << 10;
+/// Larger groups update the extents so often anyway that the zeros would only take disk bandwidth.
+const ZERO_AHEAD_GROUP_BYTES_MAX: usize = 64 << 10;
 
 const RETAINED_BUFFER_BYTES_MAX: usize = 4 << 20;
 
@@ -309,7 +311,9 @@ impl CommitLog {
     fn write_group(&self, group: &mut Group) -> std::io::Result<()> {
         let offset = group.offset();
         if self.durability.acknowledges_after_sync() {
-            let is_zeroed_ahead = group.segment.is_new && group.enters_unit(ZERO_AHEAD_BYTES);
+            let is_zeroed_ahead = group.segment.is_new
+                && group.bytes.len() <= ZERO_AHEAD_GROUP_BYTES_MAX
+                && group.enters_unit(ZERO_AHEAD_BYTES);
             let unit = if is_zeroed_ahead { ZERO_AHEAD_BYTES } else { PAGE_BYTES };
             return group.segment.file.write_direct(offset, &group.bytes, group.aligned_end(unit));
         }
