@@ -25,6 +25,8 @@ use crate::error::{CdcError, Result};
 /// A change is encoded in parts of about this size. Each of its rows repeats the partition key, so
 /// they can be thousands of times larger than its mutation.
 const PART_BYTES: usize = 4 << 20;
+/// The typical size of a log row beyond that of its change.
+const LOG_ROW_OVERHEAD_BYTES: usize = 256;
 
 /// Identifies a change on every replica and in every redelivery: a keyed hash of its mutation.
 pub(crate) type ChangeId = u128;
@@ -238,6 +240,7 @@ impl<'a> Encoder<'a> {
         events: &[Event<'_>],
         first_event: usize,
     ) -> Result<Option<usize>> {
+        let row_bytes = LOG_ROW_OVERHEAD_BYTES + entry.mutation.len() / events.len().max(1);
         let part_end = self.bytes.len() + PART_BYTES;
         let liveness = Liveness::expiring(entry.captured_micros, self.schema.ttl(), self.expiry);
         for (index, event) in events.iter().enumerate().skip(first_event) {
@@ -249,7 +252,7 @@ impl<'a> Encoder<'a> {
             if self.bytes.len() >= part_end && !is_range_end {
                 return Ok(Some(index));
             }
-            let mut row = LogRow { row: RowBuilder::new(), liveness };
+            let mut row = LogRow { row: RowBuilder::with_capacity(row_bytes), liveness };
             row.set(LogColumn::Id, &event_id(id, index));
             row.set(LogColumn::Operation, &[event.operation as u8]);
             row.set(LogColumn::Timestamp, &event.timestamp.to_be_bytes());
@@ -343,7 +346,10 @@ fn split_row<'a>(
         }
         _ => None,
     };
-    let entries = row.entries().collect::<std::result::Result<SmallVec<[_; 8]>, _>>()?;
+    let mut entries = SmallVec::<[_; 8]>::new();
+    for entry in row.entries() {
+        entries.push(entry?);
+    }
     let inserted = row.liveness().map(|live| (live.timestamp, lifetime(live.ttl, live.expiry)));
     let main_group = inserted.or_else(|| entries.iter().find_map(live_group));
     let group = |entry: &Entry<'_>| {
@@ -353,6 +359,13 @@ fn split_row<'a>(
         let deletion_group = main_group.filter(|(main_timestamp, _)| *main_timestamp == timestamp);
         live_group(entry).or(deletion_group).unwrap_or((timestamp, None))
     };
+    if let Some((timestamp, lifetime)) = main_group
+        && entries.iter().all(|entry| group(entry) == (timestamp, lifetime))
+    {
+        let operation = if inserted.is_some() { Operation::Insert } else { Operation::Update };
+        events.push(Event { operation, timestamp, lifetime, position, entries });
+        return Ok(());
+    }
     // `None` stands for the row's liveness. The sort is stable, which keeps the column order.
     let mut items: SmallVec<[_; 8]> = inserted.map(|group| (group, None)).into_iter().collect();
     items.extend(entries.iter().map(|entry| (group(entry), Some(*entry))));
