@@ -13,6 +13,7 @@ use helenus_storage::model::{
     MutationRef, PartitionKey, PositionRange, ReadTime, RowRef, Slice, TableId, TableUpdateRef,
     live_row, merge_rows, position,
 };
+use helenus_storage::replica::emit_plain_page;
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RecentWrites, Sink};
 
 use helenus_common::error::Result;
@@ -362,6 +363,20 @@ impl PartitionRows {
         let status = read.try_read(coordinator, &mut collector, budget)?;
         meter.check()?;
         Ok(status)
+    }
+
+    /// Like [`Self::collect`], for a page on which several replicas agree. Returns `false`, with nothing
+    /// collected, if the page needs a full read.
+    pub(crate) fn collect_page(
+        &mut self,
+        page: &[u8],
+        command: &ReadCommand,
+        meter: &Meter,
+    ) -> Result<bool> {
+        let mut collector = RowCollector { partition: self, meter };
+        let status = emit_plain_page(page, command, &mut collector).map_err(storage_error)?;
+        meter.check()?;
+        Ok(status.is_some())
     }
 
     fn apply(

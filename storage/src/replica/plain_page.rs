@@ -11,7 +11,7 @@ use crate::model::mutation::read_deletion;
 use crate::model::{Deletion, PartitionHeader, Slice};
 use crate::read::{Flow, LiveRowState, Partitions, ReadCommand, ReadStatus, Sink};
 
-/// Emits the live rows of a page that this process has built for all of `command`.
+/// Emits the live rows of a page that several replicas have built for all of `command`.
 ///
 /// Returns `None`, with nothing emitted, if the page needs a [`super::Reconciliation`]: it is
 /// incomplete, has range tombstones, or may have several partitions.

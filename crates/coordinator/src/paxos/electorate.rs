@@ -15,7 +15,7 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 use futures_util::FutureExt;
 use helenus_cluster::consistency_level::BlockFor;
-use helenus_cluster::placement::{NodeIndex, Placement, Replicas};
+use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
@@ -96,7 +96,7 @@ pub(super) struct Electorate {
     /// Groups of previous replicas whose quorums must be intersected, with their replication factor.
     previous: Vec<(usize, Vec<NodeIndex>)>,
     /// The live replicas whose votes count: this node, then the others in order of preference.
-    voters: Vec<NodeIndex>,
+    voters: NodeIndexes,
     /// The number of voters that a round contacts at first.
     contact_count: AtomicUsize,
 }
@@ -146,7 +146,7 @@ impl Electorate {
             consistency,
             block_for,
             previous,
-            voters: voters.into_vec(),
+            voters,
             contact_count,
         };
         let voters = &electorate.voters;
@@ -291,7 +291,7 @@ impl Electorate {
             Ok::<_, ReplicaError>(response)
         });
         let mut reports = Vec::new();
-        let mut agreed = Vec::new();
+        let mut agreed = NodeIndexes::new();
         let mut failures = Vec::new();
         let mut incomplete = Vec::new();
         let mut timer = None;
@@ -366,7 +366,7 @@ impl Electorate {
             }
             let can_succeed = |remote: &[(NodeIndex, Call<Encoded<Response>>)]| {
                 let outstanding = remote.iter().map(|(index, _)| *index).chain(local);
-                let nodes: Vec<NodeIndex> = agreed.iter().copied().chain(outstanding).collect();
+                let nodes: NodeIndexes = agreed.iter().copied().chain(outstanding).collect();
                 self.is_decisive(&nodes, &incomplete)
             };
             while !can_succeed(&remote) {

@@ -29,7 +29,9 @@ use super::message::{
 };
 use super::store::Scope;
 use crate::locks::{LockKey, PartitionGuard};
-use crate::read::{Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS};
+use crate::read::{
+    PLAIN_PAGE_BYTES_MAX, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
+};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, SelectedRows};
 use crate::update::{Update, UpdateParams};
@@ -540,10 +542,21 @@ impl Proposer {
     ) -> Result<SelectedRows> {
         let params = read_params(self.consistency);
         let Partition { keyspace, table, key } = &self.partition;
-        let read = self.coordinator.read_pages(&self.context, *keyspace, command, params, pages)?;
-        let RowsRead { read, partition, meter } =
-            *self.collect(read, PartitionRows::for_conditional_update(first_timestamp)).await?;
         let mut rows = SelectedRows::default();
+        let mut partition = PartitionRows::for_conditional_update(first_timestamp);
+        let meter = Meter::new(WorkClass::Exempt, self.context.account.clone());
+        if let [page, _, ..] = pages.pages.as_slice()
+            && page.len() <= PLAIN_PAGE_BYTES_MAX
+            && pages.are_equal()
+            && partition.collect_page(page, &command, &meter)?
+        {
+            // Acceptors report only durable data.
+            rows.insert(*table, key.clone(), partition, LogPosition::START);
+            rows.retain_memory(&meter);
+            return Ok(rows);
+        }
+        let read = self.coordinator.read_pages(&self.context, *keyspace, command, params, pages)?;
+        let RowsRead { read, partition, meter } = *Box::pin(self.collect(read, partition)).await?;
         rows.insert(*table, key.clone(), partition, read.newest_position());
         rows.retain_memory(&meter);
         Ok(rows)

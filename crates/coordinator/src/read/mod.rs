@@ -74,6 +74,7 @@ pub use error::ReadError;
 pub use latency::{LatencyTracker, ReplicaRank, SpeculativeRetryPolicy};
 pub use metrics::ReadMetrics;
 pub use plan::ScanRange;
+pub(crate) use point::PLAIN_PAGE_BYTES_MAX;
 pub(crate) use probe::Verification;
 pub use replicated::ReplicatedRead;
 pub use source::{Read, ReadParams, ResumePoint};
