@@ -91,7 +91,10 @@ impl RowBuilder {
         let is_next_single_cell = cell.column.0 > self.last_entry.column
             && cell.path.is_none()
             && self.deletion.is_none();
-        let Some(base) = self.base.filter(|_| is_next_single_cell) else {
+        if !is_next_single_cell {
+            return self.push(&Entry::Cell(cell));
+        }
+        let Some(base) = self.base else {
             return self.push(&Entry::Cell(cell));
         };
         // The cell is in order, and nothing can shadow it.
