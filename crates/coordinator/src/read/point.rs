@@ -53,7 +53,7 @@ impl PointPlan {
     }
 }
 
-/// What the local replica has observed.
+/// Statistics of the local replica's read.
 #[derive(Clone, Copy, Default)]
 pub(super) struct LocalStats {
     pub(super) scanned: ScanCounts,
