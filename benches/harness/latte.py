@@ -21,7 +21,6 @@ FUNCTIONS = {
     "mix": ("key_value.rn", 0.5),
     "write_partition": ("time_series.rn", 0),
     "latest": ("time_series.rn", 20),
-    "write_wide_rows": ("wide_rows.rn", 0),
     "read_event": ("events.rn", 1),
 }
 

@@ -1,4 +1,4 @@
-"""A closed-loop load generator for protocol v4. latte has no SERIAL and hides result rows.
+"""A load generator for protocol v4. latte has no SERIAL and hides result rows.
 
 A client is a generator that yields one request at a time and receives the body of its RESULT, or
 `None` after a timeout or a similar error. Requests rotate over one connection per node.
@@ -27,6 +27,8 @@ TRANSIENT_ERRORS = {
     0x1300: "ReadFailure", 0x1500: "WriteFailure", 0x1700: "CasWriteUnknown",
 }
 Stats = collections.namedtuple("Stats", "seconds client_cpu_seconds latencies errors")
+Sample = collections.namedtuple("Sample", "kind due latency")
+STREAM_IDS = 1 << 15
 
 
 def query(address, cql, consistency):
@@ -195,3 +197,40 @@ class Session(contextlib.AbstractContextManager):
                         body = None
                     resume(stream, body)
         return Stats(time.monotonic() - start, time.thread_time() - cpu_start, latencies, errors)
+
+    def run_at_rate(self, requests, rate):
+        """Sends `rate` of `requests` per second in an open loop, and returns a `Sample` for each.
+
+        A request is a pair of a kind and a body. Its latency counts from the monotonic time at
+        which it was due. Any error fails the run.
+        """
+        by_socket = {each.socket: each for each in self.connections}
+        pending = {}
+        samples = []
+
+        def receive(timeout):
+            readable, _, _ = select.select(by_socket, [], [], timeout)
+            for ready in readable:
+                for stream, opcode, body in by_socket[ready].receive():
+                    if opcode == ERROR:
+                        raise BenchmarkError(f"a request failed: {body!r}")
+                    kind, due = pending.pop(stream)
+                    samples.append(Sample(kind, due, time.monotonic() - due))
+            return readable
+
+        start = time.monotonic()
+        for index, (kind, body) in enumerate(requests):
+            due = start + index / rate
+            receive(0)
+            while (remaining := due - time.monotonic()) > 0:
+                receive(remaining)
+            stream = index % STREAM_IDS
+            if stream in pending:
+                raise BenchmarkError("a request received no response")
+            pending[stream] = kind, due
+            connection = self.connections[index % len(self.connections)]
+            connection.socket.sendall(HEADER.pack(4, 0, stream, EXECUTE, len(body)) + body)
+        while pending:
+            if not receive(REQUEST_TIMEOUT_SECONDS):
+                raise BenchmarkError(f"{len(pending)} requests received no response")
+        return samples

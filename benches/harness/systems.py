@@ -127,6 +127,13 @@ class Cluster:
         if self.image.exists():
             return progress(f"{self.title}: using {self.image}")
         progress(f"{self.title}: loading {self.rows:,} rows")
+        self.create_image(load)
+        for path in self.data.glob("*/log"):
+            path.unlink()
+        self.data.rename(self.image)
+
+    def create_image(self, load):
+        """Fills the nodes' directories, and leaves the nodes stopped."""
         self.start()
         with self.running():
             load(self.options, self)
@@ -135,9 +142,6 @@ class Cluster:
             progress(f"{self.title}: waiting for compactions")
         self.send_signal(signal.SIGCONT)
         self.shut_down()
-        for path in self.data.glob("*/log"):
-            path.unlink()
-        self.data.rename(self.image)
 
     def restore(self):
         """Starts the nodes on a fresh copy of the image, and leaves them suspended."""
@@ -250,6 +254,9 @@ class Cassandra(Cluster):
         "unlogged_batch_across_partitions_warn_threshold: 1000",
     ]
 
+    def environment(self, _node):
+        return {**os.environ, "HEAP": "4G" if self.size == 1 else "3G"}
+
     def start_node(self, node):
         directory = self.directory(node)
         command = [*self.wrapper, CASSANDRA, "start", directory]
@@ -258,7 +265,7 @@ class Cassandra(Cluster):
             timeouts = [*TIMEOUT_SETTINGS, "request_timeout", "native_transport_timeout"]
             command += [f"{name}: {REQUEST_TIMEOUT_SECONDS}s" for name in timeouts]
         command += [*self.tuning, *self.settings]
-        environment = {**os.environ, "HEAP": "4G" if self.size == 1 else "3G"}
+        environment = self.environment(node)
         (directory / "log").symlink_to(self.log(node))
         with self.log(node).open("a") as log:
             child = subprocess.Popen(
