@@ -43,9 +43,11 @@ pub mod memtable;
 pub mod metrics;
 pub mod model;
 pub mod options;
+pub mod persistent_map;
 pub mod read;
 pub mod replica;
 pub mod sstable;
+mod worklist;
 
 pub use engine::{
     AbortedCompactions, CorruptSsTable, Digest, Engine, IndexStatus, Ingest, IngestOutcome, Job,

@@ -397,7 +397,7 @@ impl CommitLog {
             .collect()
     }
 
-    /// Returns the base of the oldest dirty segment and the tables that must be flushed to free it.
+    /// Returns the base of the oldest dirty segment and up to 64 of the tables that pin it.
     #[must_use]
     pub fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
         self.sealed_segments.oldest_dirty()

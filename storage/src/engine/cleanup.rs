@@ -75,7 +75,7 @@ impl EngineInner {
                 |(start, end): &&(Token, Token)| *start <= highest.token && lowest.token <= *end;
             tokens.iter().filter(overlaps).any(|(start, end)| {
                 self.next_token(file, *start)
-                    .inspect_err(|error| table.corruption.record(error, view.sstables()))
+                    .inspect_err(|error| table.record_corruption(error, view.sstables()))
                     .map_or(true, |next| next.is_some_and(|next| next <= *end))
             })
         };

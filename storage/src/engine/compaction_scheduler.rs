@@ -2,17 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use super::registry::TableRegistry;
 use super::table::{CompactionState, Table};
 use crate::compaction::{CompactionRequest, CompactionScope, RateLimiter};
 use crate::model::TableId;
+use crate::worklist::Worklists;
 
 /// Interval at which tables are re-evaluated even if their SSTables have not changed.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -22,8 +21,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Wakes, postpones and throttles the compactions of all tables.
 pub(crate) struct CompactionScheduler {
     clock: Arc<dyn Clock>,
-    /// Notified when a compaction or an index build may be available.
-    pub(super) signal: Arc<Signal>,
+    worklists: Arc<Worklists>,
     pub(crate) rate_limiter: RateLimiter,
     /// No other lock is acquired while this one is held.
     state: Mutex<State>,
@@ -37,16 +35,15 @@ struct State {
 }
 
 impl CompactionScheduler {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> CompactionScheduler {
-        let signal = Arc::new(Signal::new());
+    pub(super) fn new(clock: Arc<dyn Clock>, worklists: Arc<Worklists>) -> CompactionScheduler {
         let rate_limiter = RateLimiter::default();
-        CompactionScheduler { clock, signal, rate_limiter, state: Mutex::default() }
+        CompactionScheduler { clock, worklists, rate_limiter, state: Mutex::default() }
     }
 
     /// Schedules the table for re-evaluation after its SSTables or options have changed.
     pub(crate) fn schedule(&self, table: &Table) {
-        table.needs_compaction.store(true, Ordering::Release);
-        self.signal.notify_all();
+        self.worklists.reevaluate(table.id);
+        self.worklists.compaction_signal.notify_all();
     }
 
     /// Queues an operator's request, and ends any postponement of the table or its SSTables.
@@ -80,20 +77,22 @@ impl CompactionScheduler {
         tables: &TableRegistry,
         plan: impl Fn(&Arc<Table>, &mut CompactionState) -> Option<J>,
     ) -> Option<J> {
-        let is_full_scan = self.begin_full_scan();
-        for table in tables.load_full().values() {
-            if !table.needs_compaction.swap(false, Ordering::AcqRel) && !is_full_scan {
-                continue;
+        if self.begin_full_scan() {
+            for table in tables.load_full().keys() {
+                self.worklists.reevaluate(*table);
             }
+        }
+        for (table, entry) in tables.listed(&self.worklists.compaction) {
             let mut compactions = table.compactions();
             // Checked under the lock, so that no compaction starts after `stop_compactions`.
             if self.is_postponed(table.id) {
-                table.needs_compaction.store(true, Ordering::Release);
-            } else if let Some(job) = plan(table, &mut compactions) {
-                // The remaining files may allow another compaction.
-                table.needs_compaction.store(true, Ordering::Release);
+                continue;
+            }
+            if let Some(job) = plan(&table, &mut compactions) {
+                // The table stays listed, since the remaining files may allow another compaction.
                 return Some(job);
             }
+            entry.remove();
         }
         None
     }

@@ -123,17 +123,22 @@ impl Engine {
     /// than two pending compactions.
     pub fn has_compaction_backlog(&self) -> bool {
         let now = self.inner.purge_clock.now().seconds;
-        self.inner.tables.load().values().any(|table| {
-            let is_enabled = table.options.load().compaction.enabled;
-            if !is_enabled || self.inner.compactions.is_postponed(table.id) {
-                return false;
+        for (table, entry) in self.inner.tables.listed(&self.inner.worklists.backlog) {
+            if self.inner.compactions.is_postponed(table.id) {
+                continue;
             }
-            let view = table.view.load();
-            let files: Vec<Candidate> =
-                view.sstables().iter().map(|file| candidate(file)).collect();
-            CompactionPlanner::new(&self.inner, table).strategy().pending_compactions(&files, now)
-                > BACKLOG_THRESHOLD
-        })
+            if table.options.load().compaction.enabled {
+                let view = table.view.load();
+                let files: Vec<Candidate> =
+                    view.sstables().iter().map(|file| candidate(file)).collect();
+                let planner = CompactionPlanner::new(&self.inner, &table);
+                if planner.strategy().pending_compactions(&files, now) > BACKLOG_THRESHOLD {
+                    return true;
+                }
+            }
+            entry.remove();
+        }
+        false
     }
 
     /// Returns all running compactions, oldest first.
@@ -176,14 +181,14 @@ impl Engine {
             }
             stopped_count += count;
         }
-        self.inner.compactions.signal.notify_all();
+        self.inner.worklists.compaction_signal.notify_all();
         Ok(stopped_count)
     }
 
     /// Limits the combined write rate of all compactions. Zero means unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
         self.inner.compactions.rate_limiter.set_rate(bytes_per_second);
-        self.inner.compactions.signal.notify_all();
+        self.inner.worklists.compaction_signal.notify_all();
     }
 
     /// Returns the limit set by [`Engine::set_compaction_rate`].

@@ -35,7 +35,9 @@ impl EngineInner {
         }
         let active = self.memory.new_memtable(id, position);
         let state = self.manifest.state();
-        let table = Table::new(id, keyspace, options, active, Vec::new(), Vec::new(), &state);
+        let worklists = self.worklists.clone();
+        let table =
+            Table::new(id, keyspace, options, active, Default::default(), &state, worklists);
         self.tables.update(&ddl_guard, |tables| {
             tables.insert(id, table);
         });

@@ -1,5 +1,6 @@
 //! Decides which table to flush next, and tracks running and failed flushes.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,22 +10,29 @@ use helenus_platform::clock::Clock;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
-use super::registry::{TableRegistry, Tables};
+use super::memory::MemtablePool;
+use super::registry::TableRegistry;
 use super::table::Table;
 use crate::error::{Error, ErrorKind};
 use crate::log::CommitLog;
 use crate::model::{LogPosition, TableId};
 use crate::options::Options;
+use crate::worklist::Worklists;
 
 /// Fraction of memtable space that active memtables may use before the largest is flushed. The rest
 /// is reserved for memtables being flushed.
 const ACTIVE_RATIO_MAX: f64 = 0.4;
+/// A search for the largest memtable may select one more for every this many tables that it visits,
+/// which keeps its cost per flush constant.
+const TABLES_PER_EXTRA_FLUSH: usize = 64;
 /// Backoff after a failure, such as a full disk.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Schedules flushes on request, under memory pressure and under commit log pressure.
 pub(super) struct FlushScheduler {
     clock: Arc<dyn Clock>,
+    memory: Arc<MemtablePool>,
+    worklists: Arc<Worklists>,
     active_bytes_max: f64,
     log_bytes_max: u64,
     /// Notified when a flush may be available, has finished or has failed.
@@ -83,9 +91,16 @@ impl Drop for FlushClaim {
 }
 
 impl FlushScheduler {
-    pub(super) fn new(options: &Options, clock: Arc<dyn Clock>) -> Arc<FlushScheduler> {
+    pub(super) fn new(
+        options: &Options,
+        clock: Arc<dyn Clock>,
+        memory: Arc<MemtablePool>,
+        worklists: Arc<Worklists>,
+    ) -> Arc<FlushScheduler> {
         Arc::new(FlushScheduler {
             clock,
+            memory,
+            worklists,
             active_bytes_max: options.memtable_total_bytes_max as f64 * ACTIVE_RATIO_MAX,
             log_bytes_max: options.log_bytes_max,
             signal: Signal::new(),
@@ -98,7 +113,7 @@ impl FlushScheduler {
     /// Requests a flush of these tables.
     pub(super) fn request<'a>(&self, tables: impl IntoIterator<Item = &'a Arc<Table>>) {
         for table in tables {
-            table.needs_flush.store(true, Ordering::Release);
+            table.request_flush();
         }
         self.signal.notify_all();
     }
@@ -150,76 +165,102 @@ impl FlushScheduler {
         log: &CommitLog,
     ) -> Option<FlushClaim> {
         self.is_wakeup_pending.store(false, Ordering::Release);
-        let tables = tables.load_full();
-        let (claimed, retry_at) = {
-            let state = self.state.lock();
-            (state.claimed.clone(), state.retry_at.clone())
-        };
-        let unclaimed = tables.values().filter(|table| !claimed.contains(&table.id));
         // A table backing off after a failed flush must not delay the others.
         let now = self.clock.monotonic();
-        let is_backing_off =
-            |table: &&Arc<Table>| retry_at.get(&table.id).is_some_and(|until| now < *until);
-        let (backing_off, ready): (Vec<&Arc<Table>>, Vec<&Arc<Table>>) =
-            unclaimed.partition(is_backing_off);
-        let pick = |unclaimed| self.pick(unclaimed, &tables, log);
-        self.claim(pick(&ready).or_else(|| pick(&backing_off))?)
+        for wants_backing_off in [false, true] {
+            let is_eligible = |table: &Table| {
+                let state = self.state.lock();
+                let is_backing_off =
+                    state.retry_at.get(&table.id).is_some_and(|until| now < *until);
+                is_backing_off == wants_backing_off && !state.claimed.contains(&table.id)
+            };
+            let table = self
+                .pick_requested(tables, is_eligible)
+                .or_else(|| self.pick_for_memory_pressure(tables, is_eligible))
+                .or_else(|| self.pick_for_log_pressure(tables, log, is_eligible));
+            if let Some(table) = table {
+                return self.claim(&table);
+            }
+            if self.state.lock().retry_at.is_empty() {
+                break;
+            }
+        }
+        None
     }
 
-    fn pick<'a>(
+    /// Picks a table with a requested flush or a switched memtable.
+    fn pick_requested(
         &self,
-        unclaimed: &[&'a Arc<Table>],
-        tables: &Tables,
-        log: &CommitLog,
-    ) -> Option<&'a Arc<Table>> {
-        let has_work = |table: &&&Arc<Table>| {
+        tables: &TableRegistry,
+        is_eligible: impl Fn(&Table) -> bool,
+    ) -> Option<Arc<Table>> {
+        for (table, entry) in tables.listed(&self.worklists.flush) {
+            if !is_eligible(&table) {
+                continue;
+            }
             // Clear the flag before inspecting the memtable, so that a concurrent request for a
             // newer write is not lost.
             let is_requested = table.needs_flush.swap(false, Ordering::AcqRel);
             let view = table.view.load();
-            if view.active.is_idle() && view.flushing.is_empty() {
-                return false;
+            if view.flushing.is_empty() && (!is_requested || view.active.is_idle()) {
+                entry.remove();
+                continue;
             }
             if is_requested {
-                table.needs_flush.store(true, Ordering::Release);
+                table.request_flush();
             }
-            !view.flushing.is_empty() || is_requested
-        };
-        unclaimed
-            .iter()
-            .find(has_work)
-            .or_else(|| self.pick_for_memory_pressure(unclaimed, tables))
-            .or_else(|| self.pick_for_log_pressure(unclaimed, log))
-            .copied()
+            return Some(table);
+        }
+        None
     }
 
-    /// Picks the table with the largest active memtable if their total size exceeds the limit.
-    fn pick_for_memory_pressure<'b, 'a>(
+    /// Picks the table with the largest active memtable if their total size exceeds the limit. Among
+    /// many tables, also requests flushes of a few that are at least half as large.
+    fn pick_for_memory_pressure(
         &self,
-        unclaimed: &'b [&'a Arc<Table>],
-        tables: &Tables,
-    ) -> Option<&'b &'a Arc<Table>> {
-        let active_bytes = |table: &Arc<Table>| table.view.load().active.update_accounting();
-        let total: usize = tables.values().map(active_bytes).sum();
-        if (total as f64) < self.active_bytes_max {
+        tables: &TableRegistry,
+        is_eligible: impl Fn(&Table) -> bool,
+    ) -> Option<Arc<Table>> {
+        if (self.memory.bytes() as f64) < self.active_bytes_max {
             return None;
         }
-        let largest = unclaimed.iter().max_by_key(|table| active_bytes(table))?;
-        (!largest.view.load().active.memtable.is_empty()).then_some(largest)
+        let tables = tables.load_full();
+        let mut total_bytes = 0;
+        let mut candidates = Vec::new();
+        for table in tables.values() {
+            let active = &table.view.load().active;
+            let bytes = active.update_accounting();
+            total_bytes += bytes;
+            if bytes > 0 && !active.memtable.is_empty() && is_eligible(table) {
+                candidates.push((bytes, table));
+            }
+        }
+        if (total_bytes as f64) < self.active_bytes_max {
+            return None;
+        }
+        candidates.sort_unstable_by_key(|(bytes, table)| Reverse((*bytes, table.id)));
+        let ((largest_bytes, largest), others) = candidates.split_first()?;
+        for (bytes, table) in others.iter().take(tables.len() / TABLES_PER_EXTRA_FLUSH) {
+            if *bytes >= largest_bytes / 2 {
+                table.request_flush();
+            }
+        }
+        Some(Arc::clone(largest))
     }
 
     /// Picks a table that pins the oldest segment if the log exceeds its size limit.
-    fn pick_for_log_pressure<'b, 'a>(
+    fn pick_for_log_pressure(
         &self,
-        unclaimed: &'b [&'a Arc<Table>],
+        tables: &TableRegistry,
         log: &CommitLog,
-    ) -> Option<&'b &'a Arc<Table>> {
+        is_eligible: impl Fn(&Table) -> bool,
+    ) -> Option<Arc<Table>> {
         if !self.log_exceeds_limit(log.written()) {
             return None;
         }
-        let (_, dirty_tables) = log.oldest_dirty()?;
-        unclaimed.iter().find(|table| {
-            dirty_tables.contains(&table.id) && table.view.load().oldest_unflushed().is_some()
-        })
+        let (_, dirty_ids) = log.oldest_dirty()?;
+        let mut dirty_tables = dirty_ids.into_iter().filter_map(|id| tables.get(id).ok());
+        dirty_tables
+            .find(|table| is_eligible(table) && table.view.load().oldest_unflushed().is_some())
     }
 }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::disk::Disk;
-use helenus_platform::signal::Signal;
 
 use super::{Engine, EngineInner, JobStep, Table, TableView};
 use crate::error::{Error, ErrorKind, Result};
@@ -17,6 +16,7 @@ use crate::index::{DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOption
 use crate::model::{SsTableId, TableId};
 use crate::read::Budget;
 use crate::sstable::{BlockCache, SsTable, file_name};
+use crate::worklist::Worklists;
 
 /// Delay before a table's failed build is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ pub(super) fn open_index_files(
     table_dir: &std::path::Path,
     view: &TableView,
     cache: &BlockCache,
-    rebuild_signal: &Arc<Signal>,
+    worklists: &Arc<Worklists>,
 ) -> Result<Vec<Error>> {
     let dir = table_dir.join(DIRECTORY_NAME);
     let mut discarded = Vec::new();
@@ -77,7 +77,7 @@ pub(super) fn open_index_files(
             if file.id() != base.id() {
                 return Err(Error::corrupt("index file of another SSTable").at_file(&path, None));
             }
-            let file = IndexFile::open(file, &view.indexes, rebuild_signal.clone())?;
+            let file = IndexFile::open(file, &view.indexes, worklists.clone())?;
             base.replace_index_file(Some(file));
             Ok(())
         };
@@ -113,7 +113,7 @@ impl EngineInner {
 
     /// Advances a build, and attaches its file once it is complete.
     fn step_index_build(&self, builder: &mut IndexBuilder, budget: &mut Budget) -> Result<bool> {
-        let Some(file) = builder.step(&self.cache, &self.compactions.signal, budget)? else {
+        let Some(file) = builder.step(&self.cache, &self.worklists, budget)? else {
             return Ok(false);
         };
         self.metrics.index_files_built.add(1);
@@ -182,20 +182,24 @@ fn is_up_to_date(base: &SsTable, indexes: &[IndexOptions]) -> bool {
 impl IndexBuildJob {
     /// Claims the smallest SSTable with an outdated index file, in the first table that has one.
     pub(super) fn claim_next(inner: &EngineInner) -> Option<IndexBuildJob> {
-        inner.tables.load().values().find_map(|table| {
+        for (table, entry) in inner.tables.listed(&inner.worklists.index_build) {
             let view = table.view.load();
             let is_due = |base: &&Arc<SsTable>| {
                 !is_up_to_date(base, &view.indexes) && !table.corruption.contains(base.id())
             };
-            let base =
-                view.sstables().iter().filter(is_due).min_by_key(|base| base.file_bytes())?;
             let state = &mut table.compactions().index_build;
             if state.running.is_some() || state.retry_at > Some(inner.clock.monotonic()) {
-                return None;
+                continue;
             }
+            let due = view.sstables().iter().filter(is_due);
+            let Some(base) = due.min_by_key(|base| base.file_bytes()) else {
+                entry.remove();
+                continue;
+            };
             state.running = Some((base.id(), 0));
-            Some(IndexBuildJob { table: table.clone(), base: base.clone(), builder: None })
-        })
+            return Some(IndexBuildJob { table: table.clone(), base: base.clone(), builder: None });
+        }
+        None
     }
 
     pub(super) fn step(&mut self, inner: &EngineInner, budget: &mut Budget) -> Result<JobStep> {
@@ -307,7 +311,7 @@ impl Engine {
             base.replace_index_file(None);
         }
         table.compactions().index_build.retry_at = None;
-        self.inner.compactions.signal.notify_all();
+        self.inner.worklists.request_index_build(table.id);
         Ok(())
     }
 }

@@ -89,6 +89,7 @@ use crate::read::{
 };
 use crate::replica::ReplicaRead;
 use crate::sstable::{BlockCache, SsTable, WriterOptions};
+use crate::worklist::Worklists;
 pub(crate) use clock::{PurgeTime, TrustedClock};
 use compaction_scheduler::CompactionScheduler;
 pub(crate) use corruption::UnreadableSsTable;
@@ -135,6 +136,7 @@ pub(crate) struct EngineInner {
     space_shortage: disk_status::ShortageCell,
     /// Set once any table has an incomplete range, so that healthy nodes skip the lookup.
     has_had_incomplete: AtomicBool,
+    worklists: Arc<Worklists>,
     flushes: Arc<FlushScheduler>,
     lifecycle: Lifecycle,
     verify_signal: Signal,
@@ -148,6 +150,19 @@ impl EngineInner {
     /// every second.
     fn disk_full(&self) -> Option<Arc<Error>> {
         self.log.disk_full_error().or_else(|| self.flushes.disk_full_error(&self.tables))
+    }
+
+    /// Returns the tables with a corrupt SSTable or an incomplete range.
+    fn damaged_tables(&self) -> Vec<Arc<Table>> {
+        let mut tables = Vec::new();
+        for (table, entry) in self.tables.listed(&self.worklists.damaged) {
+            if table.corrupt_sstable_count() == 0 && table.view.load().incomplete.is_empty() {
+                entry.remove();
+            } else {
+                tables.push(table);
+            }
+        }
+        tables
     }
 
     /// Recycles commit log segments that are no longer needed.
@@ -511,8 +526,10 @@ impl Engine {
             JobKind::IndexBuild => {
                 IndexBuildJob::claim_next(inner).map(|job| JobState::IndexBuild(Box::new(job)))
             }
-            JobKind::Verification => VerifyJob::claim_next(&inner.tables)
-                .map(|job| JobState::Verification(Box::new(job))),
+            JobKind::Verification => {
+                VerifyJob::claim_next(&inner.tables, &inner.worklists.verification)
+                    .map(|job| JobState::Verification(Box::new(job)))
+            }
         };
         job_state.map(|job_state| Job::new(&self.inner, job_state))
     }
@@ -522,7 +539,7 @@ impl Engine {
         match kind {
             JobKind::LogSync => self.inner.log.work_signal(),
             JobKind::Flush => &self.inner.flushes.signal,
-            JobKind::Compaction | JobKind::IndexBuild => &self.inner.compactions.signal,
+            JobKind::Compaction | JobKind::IndexBuild => &self.inner.worklists.compaction_signal,
             JobKind::Verification => &self.inner.verify_signal,
         }
     }
@@ -547,8 +564,13 @@ impl Engine {
     /// Returns whether all writes before `position` are in SSTables.
     pub fn is_flushed(&self, table: Option<TableId>, position: LogPosition) -> bool {
         let tables = self.inner.tables.load();
-        let mut selected = tables.values().filter(|t| table.is_none_or(|table| table == t.id));
-        selected.all(|table| table.view.load().is_flushed(position))
+        let is_flushed = |table: &Arc<Table>| table.view.load().is_flushed(position);
+        if let Some(table) = table {
+            return tables.get(&table).is_none_or(is_flushed);
+        }
+        // While a flush of all tables is running, the first of these gives the answer.
+        let mut pending = self.inner.tables.listed(&self.inner.worklists.flush);
+        pending.all(|(table, _)| is_flushed(&table)) && tables.values().all(is_flushed)
     }
 
     /// Starts a snapshot of exactly the data written so far to the tables in `targets`.
@@ -578,7 +600,7 @@ impl Engine {
     ///
     /// Only reads that need the corrupt data fail.
     pub fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
-        self.inner.tables.load().values().flat_map(|table| table.corrupt_sstables()).collect()
+        self.inner.damaged_tables().iter().flat_map(|table| table.corrupt_sstables()).collect()
     }
 
     /// Requests background verification of every byte of a table's SSTables and index files.
@@ -589,6 +611,7 @@ impl Engine {
         let state = &mut table.compactions().verification;
         if *state == VerificationState::Idle {
             *state = VerificationState::Requested;
+            self.inner.worklists.verification.insert(table.id);
             self.inner.verify_signal.notify_all();
         }
         Ok(())
@@ -620,16 +643,14 @@ impl Engine {
     pub fn metrics(&self) -> &Metrics {
         let inner = &self.inner;
         inner.metrics.memtable_bytes_now.set(inner.memory.bytes() as u64);
-        let corrupt_count = |table: &Arc<Table>| {
-            (table.view.load().unreadable.len() + table.corruption.count()) as u64
-        };
-        inner
-            .metrics
-            .sstables_corrupt_now
-            .set(inner.tables.load().values().map(corrupt_count).sum());
-        let incomplete_count = |table: &Arc<Table>| table.view.load().incomplete.len() as u64;
-        let tables = inner.tables.load();
-        inner.metrics.incomplete_ranges_now.set(tables.values().map(incomplete_count).sum());
+        let mut corrupt_count = 0;
+        let mut incomplete_count = 0;
+        for table in inner.damaged_tables() {
+            corrupt_count += table.corrupt_sstable_count();
+            incomplete_count += table.view.load().incomplete.len();
+        }
+        inner.metrics.sstables_corrupt_now.set(corrupt_count as u64);
+        inner.metrics.incomplete_ranges_now.set(incomplete_count as u64);
         inner.metrics.clock_jumps_now.set(inner.purge_clock.jumps());
         &inner.metrics
     }
@@ -687,7 +708,7 @@ impl Engine {
             return Ok(());
         }
         inner.flushes.signal.notify_all();
-        inner.compactions.signal.notify_all();
+        inner.worklists.compaction_signal.notify_all();
         inner.verify_signal.notify_all();
         inner.memory.progress_signal.notify_all();
         let _exclusive = inner.lifecycle.exclude_writers();

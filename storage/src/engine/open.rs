@@ -12,6 +12,7 @@
 //! 6. Replay the log into memtables, skipping data that was flushed, truncated or dropped
 //!    (`replay`).
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -28,6 +29,7 @@ use super::lifecycle::Lifecycle;
 use super::memory::MemtablePool;
 use super::registry::{TableRegistry, Tables};
 use super::replay::replay;
+use super::table::OpenedSsTables;
 use super::{EngineInner, Table, TrustedClock, fault_injection};
 use crate::compaction::DiskSpace;
 use crate::error::{Error, ErrorKind, Result};
@@ -37,6 +39,7 @@ use crate::metrics::Metrics;
 use crate::model::{KeyspaceId, LogPosition, TableId};
 use crate::options::{Options, TableOptions};
 use crate::sstable::{BlockCache, SsTable, UNFINISHED_SUFFIX, file_name, parse_file_name};
+use crate::worklist::Worklists;
 
 pub(super) fn open(
     options: Options,
@@ -53,22 +56,26 @@ pub(super) fn open(
     let metrics = Metrics::default();
     let cache = BlockCache::new(options.block_cache_bytes as u64);
     let memory = MemtablePool::new(&options);
-    let compactions = CompactionScheduler::new(clock.clone());
+    let worklists = Arc::new(Worklists::default());
+    let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
     let mut tables = Tables::new();
     let mut discarded_index_files = Vec::new();
     for (id, keyspace, table_options) in listed_tables {
-        let (files, unreadable) = open_files(&manifest, *id, &cache)
+        let files = open_files(&manifest, *id, &cache)
             .map_err(|error| error.in_table(table_options.display_name(*id)))?;
         let active = memory.new_memtable(*id, LogPosition::START);
         let table_options = table_options.clone();
         let state = manifest.state();
-        let table = Table::new(*id, *keyspace, table_options, active, files, unreadable, &state);
+        let table =
+            Table::new(*id, *keyspace, table_options, active, files, &state, worklists.clone());
         let dir = manifest.directory().table_dir(*id);
         let discarded =
-            open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &compactions.signal)?;
+            open_index_files(disk.as_ref(), &dir, &table.view.load(), &cache, &worklists)?;
         metrics.index_files_corrupt.add(discarded.len() as u64);
         discarded_index_files.extend(discarded.into_iter().map(|e| e.in_table(table.name())));
         tables.insert(*id, table);
+        worklists.reevaluate(*id);
+        worklists.damaged.insert(*id);
     }
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;
@@ -76,7 +83,8 @@ pub(super) fn open(
     let gap_max = options.clock_gap_max_seconds;
     let jump_max = options.clock_jump_max_seconds;
     let inner = Arc::new(EngineInner {
-        flushes: FlushScheduler::new(&options, clock.clone()),
+        flushes: FlushScheduler::new(&options, clock.clone(), memory.clone(), worklists.clone()),
+        worklists,
         compactions,
         disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
@@ -143,14 +151,11 @@ fn drop_unlisted_tables(
 ) -> Result<()> {
     let state = manifest.state();
     let position = state.last_position();
-    let is_listed = |id: &TableId| listed_tables.iter().any(|(listed_id, _, _)| listed_id == id);
-    let unlisted_ids = state.tables.keys().filter(|id| !is_listed(id));
+    let listed_ids: BTreeSet<TableId> = listed_tables.iter().map(|(id, ..)| *id).collect();
+    let unlisted_ids = state.tables.keys().filter(|id| !listed_ids.contains(id));
     let edits: Vec<Edit> = unlisted_ids.map(|&table| Edit::DropTable { table, position }).collect();
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
-
-/// The SSTables that were opened, and those that could not be.
-type OpenedSsTables = (Vec<Arc<SsTable>>, Vec<Arc<UnreadableSsTable>>);
 
 /// Opens all SSTables of a table.
 fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result<OpenedSsTables> {

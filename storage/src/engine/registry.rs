@@ -1,6 +1,5 @@
 //! The set of open tables.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,9 +9,11 @@ use parking_lot::{Mutex, MutexGuard};
 use super::table::Table;
 use crate::error::{Error, ErrorKind, ErrorLocation, Result};
 use crate::model::{SsTableId, TableId};
+use crate::persistent_map::PersistentMap;
 use crate::sstable::parse_file_name;
+use crate::worklist::{Worklist, WorklistEntry};
 
-pub(super) type Tables = BTreeMap<TableId, Arc<Table>>;
+pub(super) type Tables = PersistentMap<TableId, Arc<Table>>;
 
 /// A copy-on-write map of an engine's tables.
 pub(crate) struct TableRegistry {
@@ -39,6 +40,20 @@ impl TableRegistry {
     #[inline]
     pub(super) fn get(&self, id: TableId) -> Result<Arc<Table>> {
         self.load().get(&id).cloned().ok_or_else(|| table_not_found(id))
+    }
+
+    /// Iterates over the tables of a worklist, and removes those that were dropped.
+    pub(super) fn listed<'a>(
+        &self,
+        list: &'a Worklist,
+    ) -> impl Iterator<Item = (Arc<Table>, WorklistEntry<'a>)> {
+        list.entries().filter_map(|entry| {
+            let Some(table) = self.load().get(&entry.table).cloned() else {
+                entry.remove();
+                return None;
+            };
+            Some((table, entry))
+        })
     }
 
     pub(super) fn lock_for_ddl(&self) -> MutexGuard<'_, ()> {

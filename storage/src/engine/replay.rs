@@ -214,9 +214,6 @@ impl Replayer<'_> {
             progress.skipped_errors.extend(skipped.into_iter().map(|error| (current.index, error)));
         }
         drop(progress);
-        for table in self.tables.values() {
-            table.view.load().active.update_accounting();
-        }
         if self.inner.memory.is_full() {
             self.is_full.store(true, Ordering::Release);
         }
@@ -241,6 +238,7 @@ impl Replayer<'_> {
                 let handle = &table.view.load().active;
                 let summary = UpdateSummary::new(&update)?;
                 handle.memtable.apply_validated(mutation.key(), &update, &summary, record.end)?;
+                handle.update_accounting();
                 table.repairs.record_arrival(summary.deletion_time_min());
                 is_applied = true;
             }

@@ -11,6 +11,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use helenus_platform::disk::Disk;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,6 +43,8 @@ pub struct Snapshot {
     inner: Arc<EngineInner>,
     position: LogPosition,
     table_snapshots: Vec<(Arc<Table>, Arc<PendingTableSnapshot>)>,
+    /// The number of leading `table_snapshots` that are known to have succeeded.
+    linked_count: AtomicUsize,
 }
 
 /// One table's part of a snapshot, pending until its files are linked.
@@ -110,7 +113,12 @@ impl EngineInner {
             table_snapshots.push((table.clone(), table_snapshot));
         }
         self.flushes.signal.notify_all();
-        Ok(Snapshot { inner: self.clone(), position, table_snapshots })
+        Ok(Snapshot {
+            inner: self.clone(),
+            position,
+            table_snapshots,
+            linked_count: AtomicUsize::new(0),
+        })
     }
 }
 
@@ -138,10 +146,12 @@ impl Snapshot {
     /// Like [`Snapshot::poll`], but also returns the SSTables that are missing from the disk. Their
     /// links do not exist.
     pub fn poll_with_missing(&self) -> Option<Result<Vec<SnapshotFile>>> {
-        let mut files = Vec::new();
-        for (table, table_snapshot) in &self.table_snapshots {
+        let linked_count = self.linked_count.load(Ordering::Relaxed);
+        for (index, (table, table_snapshot)) in
+            self.table_snapshots.iter().enumerate().skip(linked_count)
+        {
             match &*table_snapshot.result() {
-                Some(Ok(linked_files)) => files.extend(linked_files.iter().cloned()),
+                Some(Ok(_)) => self.linked_count.store(index + 1, Ordering::Relaxed),
                 Some(Err(error)) => {
                     return Some(Err(
                         Error::new(error.kind(), error.to_string()).in_table(table.name())
@@ -156,6 +166,12 @@ impl Snapshot {
                     return Some(Err(Error::new(ErrorKind::Closed, "the engine is closed")));
                 }
                 None => return None,
+            }
+        }
+        let mut files = Vec::new();
+        for (_, table_snapshot) in &self.table_snapshots {
+            if let Some(Ok(linked_files)) = &*table_snapshot.result() {
+                files.extend_from_slice(linked_files);
             }
         }
         Some(Ok(files))
@@ -221,7 +237,7 @@ fn link_sstables(
             Err(error) => return Err(Error::io("linking an SSTable into a snapshot", from, error)),
         };
         if is_missing {
-            table.corruption.record(&missing_file(from), view.sstables());
+            table.record_corruption(&missing_file(from), view.sstables());
         }
         let tokens = (bounds.token_min, bounds.token_max);
         let source = from.to_owned();

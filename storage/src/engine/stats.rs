@@ -60,6 +60,20 @@ impl TableStats {
 }
 
 impl Engine {
+    /// Returns the sum of [`TableStats::disk_bytes`] over all tables, without the other statistics.
+    pub fn disk_bytes(&self) -> u64 {
+        let mut bytes = 0;
+        for table in self.inner.tables.load_full().values() {
+            let view = table.view.load();
+            bytes += view.unreadable.iter().map(|file| file.file_bytes).sum::<u64>();
+            for file in view.sstables() {
+                bytes += file.file_bytes();
+                bytes += file.index_file().map_or(0, |index| index.sstable.file_bytes());
+            }
+        }
+        bytes
+    }
+
     /// Returns the file names and sizes of a table's SSTables.
     pub fn table_files(&self, table: TableId) -> Vec<(String, u64)> {
         let Ok(table) = self.inner.tables.get(table) else { return Vec::new() };

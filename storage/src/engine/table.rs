@@ -27,6 +27,7 @@ use crate::model::{DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, 
 use crate::options::TableOptions;
 use crate::read::Partitions;
 use crate::sstable::SsTable;
+use crate::worklist::Worklists;
 
 /// An immutable snapshot of a table's memtables and SSTables. Readers hold it as long as they need;
 /// changes install a new one.
@@ -105,6 +106,9 @@ impl TableView {
     }
 }
 
+/// The SSTables that were opened, and those that could not be.
+pub(super) type OpenedSsTables = (Vec<Arc<SsTable>>, Vec<Arc<UnreadableSsTable>>);
+
 /// A table of an open engine.
 pub(crate) struct Table {
     // Immutable.
@@ -126,8 +130,7 @@ pub(crate) struct Table {
     pub(crate) cleanup_count: AtomicU64,
     /// Set when a flush is requested or the memtable exceeds its size limit.
     pub(crate) needs_flush: AtomicBool,
-    /// Set when SSTables or options have changed since the strategy last ran.
-    pub(crate) needs_compaction: AtomicBool,
+    worklists: Arc<Worklists>,
     /// Point reads.
     pub(crate) reads: OperationStats,
     /// Range scans.
@@ -175,9 +178,9 @@ impl Table {
         keyspace: KeyspaceId,
         options: TableOptions,
         active: Arc<MemtableHandle>,
-        sstables: Vec<Arc<SsTable>>,
-        unreadable: Vec<Arc<UnreadableSsTable>>,
+        (sstables, unreadable): OpenedSsTables,
         manifest: &ManifestState,
+        worklists: Arc<Worklists>,
     ) -> Arc<Table> {
         let stored = manifest.tables.get(&id);
         let late_tombstones = stored.map(|table| table.late_tombstones.clone()).unwrap_or_default();
@@ -205,7 +208,7 @@ impl Table {
             truncated_at: AtomicU64::new(0),
             cleanup_count: AtomicU64::new(0),
             needs_flush: AtomicBool::new(false),
-            needs_compaction: AtomicBool::new(true),
+            worklists,
             reads: OperationStats::default(),
             scans: OperationStats::default(),
             writes: OperationStats::default(),
@@ -235,8 +238,24 @@ impl Table {
     /// Records any SSTable corruption that `error` reports, and adds the table's name to it.
     #[cold]
     pub(crate) fn report_error(&self, error: Error) -> Error {
-        self.corruption.record(&error, self.view.load().sstables());
+        self.record_corruption(&error, self.view.load().sstables());
         error.in_table(self.name())
+    }
+
+    /// Marks the one of `sstables` that `error` names as corrupt. Ignores unrelated errors.
+    pub(super) fn record_corruption(&self, error: &Error, sstables: &[Arc<SsTable>]) {
+        self.corruption.record(error, sstables);
+        self.worklists.damaged.insert(self.id);
+    }
+
+    /// Requests a flush of the active memtable. The caller wakes the flush worker.
+    pub(super) fn request_flush(&self) {
+        self.needs_flush.store(true, Ordering::Release);
+        self.worklists.flush.insert(self.id);
+    }
+
+    pub(super) fn corrupt_sstable_count(&self) -> usize {
+        self.view.load().unreadable.len() + self.corruption.count()
     }
 
     pub(super) fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
@@ -275,6 +294,7 @@ impl Table {
     pub(super) fn set_incomplete(&self, _: &MutexGuard<'_, ()>, tokens: &[(Token, Token)]) {
         let view = TableView::clone(&self.view.load());
         self.view.store(Arc::new(TableView { incomplete: tokens.into(), ..view }));
+        self.worklists.damaged.insert(self.id);
     }
 
     /// Installs a new active memtable and queues the current one for flushing. Requires the view
@@ -289,6 +309,7 @@ impl Table {
             flushing,
             ..TableView::clone(&view)
         }));
+        self.worklists.flush.insert(self.id);
     }
 
     /// Replaces a flushed memtable with its SSTables.

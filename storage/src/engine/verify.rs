@@ -10,6 +10,7 @@ use super::{JobStep, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
 use crate::sstable::{SsTable, Verification};
+use crate::worklist::Worklist;
 
 /// Verification state of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,8 +34,9 @@ pub(super) struct VerifyJob {
 
 impl VerifyJob {
     /// Claims the next requested verification.
-    pub(super) fn claim_next(tables: &TableRegistry) -> Option<VerifyJob> {
-        tables.load().values().find_map(|table| {
+    pub(super) fn claim_next(tables: &TableRegistry, requested: &Worklist) -> Option<VerifyJob> {
+        tables.listed(requested).find_map(|(table, entry)| {
+            entry.remove();
             let state = &mut table.compactions().verification;
             if *state != VerificationState::Requested {
                 return None;
@@ -78,7 +80,7 @@ impl VerifyJob {
     fn record(&mut self, base: &SsTable, error: Error) {
         let view = self.table.view.load();
         let Some(file) = &self.index_file else {
-            self.table.corruption.record(&error, view.sstables());
+            self.table.record_corruption(&error, view.sstables());
             return;
         };
         let is_attached = base.index_file().is_some_and(|current| Arc::ptr_eq(&current, file));

@@ -189,6 +189,7 @@ impl EngineInner {
         drop(guard);
         let exceeds_limit = bytes >= self.options.memtable_bytes_max && !is_blocking_flush;
         if exceeds_limit && !table.needs_flush.swap(true, Ordering::AcqRel) || is_blocking_flush {
+            self.worklists.flush.insert(table.id);
             self.flushes.signal.notify_all();
         }
     }

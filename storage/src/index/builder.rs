@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use helenus_platform::codec::Put;
 use helenus_platform::disk::Disk;
-use helenus_platform::signal::Signal;
 
 use super::file::{
     BLOCK_KEYS, CATALOG, DIRECTORY_NAME, IndexFile, VERSION, key_block_position, partition_key,
@@ -22,6 +21,7 @@ use crate::read::{Budget, RowKey};
 use crate::sstable::{
     BlockCache, BlockingAccess, SsTable, SsTableCursor, SsTableWriter, WriterOptions,
 };
+use crate::worklist::Worklists;
 
 /// Lookups read isolated terms and keys, so blocks are smaller than those of a table.
 const BLOCK_BYTES: usize = 4 << 10;
@@ -204,7 +204,7 @@ impl IndexBuilder {
     pub(crate) fn step(
         &mut self,
         cache: &BlockCache,
-        rebuild_signal: &Arc<Signal>,
+        worklists: &Arc<Worklists>,
         budget: &mut Budget,
     ) -> Result<Option<IndexFile>> {
         let blocks = BlockingAccess::new(Some(cache));
@@ -225,7 +225,7 @@ impl IndexBuilder {
             };
             let Some(header) = header.map_err(|stop| stop.into_error(&self.base))? else {
                 let file = self.finish(cache)?;
-                return IndexFile::open(file, &self.indexes, rebuild_signal.clone()).map(Some);
+                return IndexFile::open(file, &self.indexes, worklists.clone()).map(Some);
             };
             self.cursor.slice(&PositionRange::full(), false);
             self.last_token = Some(header.key.token);

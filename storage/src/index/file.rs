@@ -11,7 +11,6 @@
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_platform::signal::Signal;
 use roaring::RoaringBitmap;
 
 use super::options::{IndexId, IndexKind, IndexOptions};
@@ -23,6 +22,7 @@ use crate::model::{
 };
 use crate::read::RowKey;
 use crate::sstable::{BlockAccess, BlockingAccess, ReadStop, SsTable, SsTableCursor};
+use crate::worklist::Worklists;
 
 /// The subdirectory of a table's directory that holds its index files.
 pub(crate) const DIRECTORY_NAME: &str = "index";
@@ -117,8 +117,8 @@ pub(crate) struct IndexFile {
     pub(super) segments: Vec<Segment>,
     /// The first error in reading the file. It is then ignored until it has been rebuilt.
     failure: OnceLock<Error>,
-    /// Wakes the worker that rebuilds the file.
-    rebuild_signal: Arc<Signal>,
+    /// Receives the request to rebuild the file.
+    worklists: Arc<Worklists>,
 }
 
 /// The in-memory part of a segment.
@@ -156,7 +156,7 @@ impl IndexFile {
     pub(crate) fn open(
         sstable: Arc<SsTable>,
         indexes: &[IndexOptions],
-        rebuild_signal: Arc<Signal>,
+        worklists: Arc<Worklists>,
     ) -> Result<IndexFile> {
         let mut catalog = read_values(&sstable, CATALOG, &PositionRange::full())?.into_iter();
         let header = catalog.next().unwrap_or_default();
@@ -183,7 +183,7 @@ impl IndexFile {
             }
             segments.push(Segment { block_starts, graphs });
         }
-        Ok(IndexFile { sstable, ids, segments, failure: OnceLock::new(), rebuild_signal })
+        Ok(IndexFile { sstable, ids, segments, failure: OnceLock::new(), worklists })
     }
 
     /// Returns the ordinal of an index, unless the file lacks it or has failed.
@@ -198,7 +198,7 @@ impl IndexFile {
     /// Takes the file out of service and requests a rebuild.
     pub(crate) fn fail(&self, error: Error) {
         if self.failure.set(error).is_ok() {
-            self.rebuild_signal.notify_all();
+            self.worklists.request_index_build(self.sstable.header().table);
         }
     }
 

@@ -7,6 +7,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::model::{LogPosition, TableId};
 
+const REPORTED_TABLES_MAX: usize = 64;
+
 /// For each table, the interval from the start of its first record to the end of its last.
 pub(crate) type DirtyIntervals = BTreeMap<TableId, (u64, u64)>;
 
@@ -59,22 +61,41 @@ impl SealedSegments {
     }
 
     /// Returns the fully durable segments whose dirty intervals have all been flushed.
+    ///
+    /// A flushed interval is discarded, so that it is not checked after every later flush. No segment
+    /// may be removed concurrently.
     pub(crate) fn recyclable(
         &self,
         durable: u64,
         is_flushed: &dyn Fn(TableId, LogPosition, LogPosition) -> bool,
     ) -> Vec<SealedSegment> {
-        // Call `is_flushed` outside the lock, since it may take locks of its own.
-        let mut candidates = self.lock().clone();
-        candidates.retain(|sealed| {
-            let is_all_flushed = |dirty: &DirtyIntervals| {
-                dirty.iter().all(|(table, (start, end))| {
-                    is_flushed(*table, LogPosition(*start), LogPosition(*end))
-                })
-            };
-            sealed.end <= durable && sealed.dirty.as_ref().is_some_and(is_all_flushed)
-        });
-        candidates
+        let mut recyclable = Vec::new();
+        for index in 0..self.len() {
+            // Call `is_flushed` outside the lock, since it may take locks of its own.
+            while let Some((table, (start, end))) = self.first_dirty(index, durable)
+                && is_flushed(table, LogPosition(start), LogPosition(end))
+            {
+                if let Some(dirty) =
+                    self.lock().get_mut(index).and_then(|sealed| sealed.dirty.as_mut())
+                {
+                    dirty.remove(&table);
+                }
+            }
+            if let Some(sealed) = self.lock().get(index)
+                && sealed.end <= durable
+                && sealed.dirty.as_ref().is_some_and(BTreeMap::is_empty)
+            {
+                recyclable.push(sealed.clone());
+            }
+        }
+        recyclable
+    }
+
+    fn first_dirty(&self, index: usize, durable: u64) -> Option<(TableId, (u64, u64))> {
+        let segments = self.lock();
+        let sealed = segments.get(index).filter(|sealed| sealed.end <= durable)?;
+        let (table, interval) = sealed.dirty.as_ref()?.first_key_value()?;
+        Some((*table, *interval))
     }
 
     /// Returns the base of each segment and of its predecessor.
@@ -86,14 +107,12 @@ impl SealedSegments {
         self.lock().len()
     }
 
-    /// Returns the base and dirty tables of the oldest dirty segment.
+    /// Returns the base and the first dirty tables of the oldest dirty segment.
     pub(crate) fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
-        let sealed = self.lock();
-        let dirty_intervals = |sealed: &SealedSegment| {
-            sealed.dirty.as_ref().filter(|dirty_intervals| !dirty_intervals.is_empty()).cloned()
-        };
-        let (base, dirty_intervals) =
-            sealed.iter().find_map(|sealed| Some((sealed.base, dirty_intervals(sealed)?)))?;
-        Some((LogPosition(base), dirty_intervals.into_keys().collect()))
+        self.lock().iter().find_map(|sealed| {
+            let dirty = sealed.dirty.as_ref().filter(|dirty| !dirty.is_empty())?;
+            let tables = dirty.keys().copied().take(REPORTED_TABLES_MAX);
+            Some((LogPosition(sealed.base), tables.collect()))
+        })
     }
 }

@@ -143,7 +143,8 @@ impl Manifest {
                 return Err(Error::new(kind, message).at(location));
             }
         }
-        *self.state.lock() = Arc::new(state.clone());
+        let state = Arc::new(state);
+        *self.state.lock() = state.clone();
         if writer.file.needs_rollover() {
             // The edits are durable in the old file, so this commit has not failed.
             match self.roll_over(writer, &state) {

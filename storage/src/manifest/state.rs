@@ -1,10 +1,12 @@
 //! The manifest's state: the result of applying all edits.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::edit::{Edit, LateTombstones, TokenRanges};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
+use crate::persistent_map::PersistentMap;
 
 /// The persistent metadata of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,9 +26,9 @@ pub(crate) struct ManifestState {
     /// Base positions of recycled segments that live segments may still name as their predecessor.
     pub(crate) log_gaps: BTreeSet<LogPosition>,
     /// Live tables.
-    pub(crate) tables: BTreeMap<TableId, TableState>,
+    pub(crate) tables: PersistentMap<TableId, Arc<TableState>>,
     /// Dropped tables, with the log position of the drop.
-    pub(crate) dropped: BTreeMap<TableId, LogPosition>,
+    pub(crate) dropped: PersistentMap<TableId, LogPosition>,
 }
 
 /// The metadata of a live table.
@@ -129,7 +131,7 @@ impl ManifestState {
                     late_tombstones: LateTombstones::default(),
                     incomplete: Vec::new(),
                 };
-                self.tables.insert(*table, state);
+                self.tables.insert(*table, Arc::new(state));
             }
             Edit::DropTable { table, position } => {
                 self.tables.remove(table);
@@ -195,7 +197,7 @@ impl ManifestState {
     }
 
     fn table_mut(&mut self, table: &TableId) -> Result<&mut TableState, &'static str> {
-        self.tables.get_mut(table).ok_or("edit for an unknown table")
+        self.tables.get_mut(table).map(Arc::make_mut).ok_or("edit for an unknown table")
     }
 
     /// Returns the edits that rebuild this state from scratch.
