@@ -213,7 +213,7 @@ impl Manifest {
     }
 
     /// Decodes the definitions.
-    pub(crate) fn schema(&self) -> Result<Schema> {
+    pub fn schema(&self) -> Result<Schema> {
         let corrupt =
             |detail: String| BackupError::corrupt(format!("{}'s schema", self.name), detail);
         let mut changes = Vec::new();

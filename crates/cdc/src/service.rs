@@ -175,7 +175,7 @@ impl CdcService {
             let schema = metadata.schema();
             if schema_epoch.replace(schema.epoch) != Some(schema.epoch) {
                 // A publisher also runs without changes, to publish truncations.
-                let tables = schema.tables().values().filter(|table| table.has_change_log());
+                let tables = schema.captured_tables();
                 queues.extend(tables.map(|table| QueueId::changes(table.id)));
             }
             for queue in queues.into_iter().filter(|queue| running.insert(*queue)) {

@@ -91,10 +91,9 @@ impl Checkpoints {
         after: &TopologySnapshot<'_>,
         operations: &Operations,
     ) {
-        let keyspaces: BTreeSet<_> = after.schema.keyspaces().values().map(|k| k.id).collect();
         let is_active = |id| operations.active().any(|operation| operation.id == id);
         self.tokens.retain(|key, _| {
-            keyspaces.contains(&key.keyspace) && key.rebuild.is_none_or(is_active)
+            after.schema.keyspace_by_id(key.keyspace).is_some() && key.rebuild.is_none_or(is_active)
         });
         if before.ring_epoch == after.ring_epoch {
             return;
@@ -127,7 +126,7 @@ struct Layout {
 
 impl Layout {
     fn new(state: &TopologySnapshot<'_>, keyspace: KeyspaceId) -> Option<Layout> {
-        let next = &state.schema.keyspaces().values().find(|k| k.id == keyspace)?.options;
+        let next = &state.schema.keyspace_by_id(keyspace)?.options;
         let current = state.previous_replication.get(&keyspace).unwrap_or(&next.replication);
         let current = Strategy::parse(current).ok()?;
         let next = Strategy::parse(&next.replication).ok()?;

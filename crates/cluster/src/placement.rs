@@ -15,10 +15,12 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, PartitionBound, Token};
+use helenus_storage::persistent_map::PersistentMap;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 use crate::members::Member;
+use crate::ownership_transition::Replication;
 use crate::quorums::stale_replicas;
 use crate::ring::{MemberIndex, ReplicaMap, Ring, Strategy};
 use crate::state::ClusterState;
@@ -99,7 +101,7 @@ impl Replicas {
 /// The replicas of every token range of one keyspace.
 #[derive(Clone, Debug)]
 pub struct Placement {
-    /// Epoch of the cluster state that this placement reflects.
+    /// Epoch of the cluster state that this placement was computed from. Later states may share it.
     pub epoch: u64,
     /// All members that have not left.
     pub nodes: Arc<[ReplicaNode]>,
@@ -432,6 +434,46 @@ pub fn nodes(state: &ClusterState, local_host: &HostId) -> Arc<[ReplicaNode]> {
     state.members.active().map(node).collect()
 }
 
+/// Returns whether a keyspace with the same options has the same placement in both states.
+pub fn has_same_topology(first: &ClusterState, second: &ClusterState) -> bool {
+    first.ring_epoch == second.ring_epoch
+        && (Arc::ptr_eq(&first.members, &second.members) || first.members == second.members)
+        && first.suspended == second.suspended
+        && first.transition == second.transition
+        && first.previous_replication == second.previous_replication
+}
+
+/// Computes placements in one state, once for all keyspaces that are replicated alike.
+#[derive(Debug)]
+pub struct SharedPlacements<'a> {
+    state: &'a ClusterState,
+    local_host: HostId,
+    /// By the future, current and previous replication options.
+    placements: BTreeMap<[Option<&'a Replication>; 3], Arc<Placement>>,
+}
+
+impl<'a> SharedPlacements<'a> {
+    /// Prepares to compute placements as seen from `local_host`.
+    pub fn new(state: &'a ClusterState, local_host: HostId) -> SharedPlacements<'a> {
+        SharedPlacements { state, local_host, placements: BTreeMap::new() }
+    }
+
+    /// Returns the equivalent of [`Placement::new`].
+    pub fn get(&mut self, keyspace: &'a Keyspace) -> Arc<Placement> {
+        let state = self.state;
+        let key = [
+            (keyspace.kind == KeyspaceKind::User).then_some(&keyspace.options.replication),
+            state.previous_replication.get(&keyspace.id),
+            state
+                .transition
+                .as_ref()
+                .and_then(|transition| transition.replications.get(&keyspace.id)),
+        ];
+        let compute = || Arc::new(Placement::new(state, keyspace, &self.local_host));
+        self.placements.entry(key).or_insert_with(compute).clone()
+    }
+}
+
 /// Lazily computes and caches the placements of all keyspaces.
 #[derive(Debug)]
 pub struct PlacementProvider {
@@ -443,7 +485,7 @@ pub struct PlacementProvider {
 #[derive(Debug, Default)]
 struct PlacementCache {
     epoch: u64,
-    by_keyspace: BTreeMap<KeyspaceId, Arc<Placement>>,
+    by_keyspace: PersistentMap<KeyspaceId, Arc<Placement>>,
     /// The state that the placements were computed from.
     source_state: Option<Arc<ClusterState>>,
 }
@@ -471,30 +513,25 @@ impl PlacementProvider {
         if cache.epoch == state.epoch {
             return cache;
         }
-        let same_members = cache.source_state.as_ref().is_some_and(|cached| {
-            (Arc::ptr_eq(&cached.members, &state.members) || cached.members == state.members)
-                && cached.suspended == state.suspended
-        });
-        let mut by_keyspace = BTreeMap::new();
-        for keyspace in state.schema.keyspaces().values() {
-            let cached = cache.by_keyspace.get(&keyspace.id).filter(|_| same_members);
-            let old_keyspace = cache
-                .source_state
-                .as_ref()
-                .and_then(|old_state| old_state.schema.keyspace(&keyspace.name));
-            let previous_replication =
-                |state: &ClusterState| state.previous_replication.get(&keyspace.id).cloned();
-            let transition = |state: &ClusterState| state.transition.clone();
-            let is_unchanged = old_keyspace
-                .is_some_and(|old_keyspace| old_keyspace.options == keyspace.options)
-                && cache.source_state.as_deref().and_then(transition) == transition(state)
-                && cache.source_state.as_deref().and_then(previous_replication)
-                    == previous_replication(state);
-            let placement = match cached.filter(|_| is_unchanged) {
-                Some(cached) => Placement { epoch: state.epoch, ..Placement::clone(cached) },
-                None => Placement::new(state, keyspace, &self.local_host),
-            };
-            by_keyspace.insert(keyspace.id, Arc::new(placement));
+        let mut by_keyspace = PersistentMap::new();
+        let mut old_keyspaces = &PersistentMap::new();
+        if let Some(cached) = &cache.source_state
+            && has_same_topology(cached, state)
+        {
+            by_keyspace = cache.by_keyspace.clone();
+            old_keyspaces = cached.schema.keyspaces();
+        }
+        let mut placements = SharedPlacements::new(state, self.local_host);
+        for entry in state.schema.keyspaces().changes_since(old_keyspaces) {
+            if let Some(old) = entry.old {
+                if entry.new.is_some_and(|new| new.id == old.id && new.options == old.options) {
+                    continue;
+                }
+                by_keyspace.remove(&old.id);
+            }
+            if let Some(new) = entry.new {
+                by_keyspace.insert(new.id, placements.get(new));
+            }
         }
         let source_state = Some(state.clone());
         let rebuilt = Arc::new(PlacementCache { epoch: state.epoch, by_keyspace, source_state });

@@ -10,6 +10,7 @@ use helenus_common::error::Error;
 use helenus_gossip::HostId;
 use helenus_platform::random::Random;
 use helenus_storage::model::{KeyspaceId, TableId};
+use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
 use super::change::{Change, ProposalId, decode_payload, strip_version};
@@ -83,7 +84,7 @@ pub struct ClusterState {
     /// The bound of each keyspace's last Paxos repair.
     paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
     /// The epoch of each table's last truncation.
-    truncation_epochs: Arc<BTreeMap<TableId, u64>>,
+    truncation_epochs: Arc<PersistentMap<TableId, u64>>,
     /// Oldest first.
     recent_proposals: Arc<VecDeque<(u64, ProposalId)>>,
 }
@@ -196,6 +197,11 @@ impl ClusterState {
         self.paxos_repairs.get(&keyspace).copied().unwrap_or(0)
     }
 
+    /// Returns whether a Paxos repair may have been recorded, or a keyspace dropped, since `earlier`.
+    pub fn has_paxos_repairs_since(&self, earlier: &ClusterState) -> bool {
+        !Arc::ptr_eq(&self.paxos_repairs, &earlier.paxos_repairs)
+    }
+
     /// Iterates over the truncated tables and the epoch of each one's last truncation.
     pub fn truncations(&self) -> impl Iterator<Item = (TableId, u64)> + '_ {
         self.truncation_epochs.iter().map(|(table, epoch)| (*table, *epoch))
@@ -287,14 +293,13 @@ impl ClusterState {
             new_state.schema = Arc::new(self.schema.apply_all(&schema_delta, epoch)?);
         }
         new_state.roles = self.next_roles(changes)?;
-        let mut truncation_epochs = BTreeMap::clone(&self.truncation_epochs);
         for change in &schema_delta {
-            if let helenus_schema::Change::Truncate { table } = change {
-                truncation_epochs.insert(*table, epoch);
+            if let helenus_schema::Change::Truncate { table } = change
+                && new_state.schema.table_by_id(*table).is_some()
+            {
+                Arc::make_mut(&mut new_state.truncation_epochs).insert(*table, epoch);
             }
         }
-        truncation_epochs.retain(|table, _| new_state.schema.table_by_id(*table).is_some());
-        new_state.truncation_epochs = Arc::new(truncation_epochs);
         self.track_replication_changes(&mut new_state, &schema_delta);
         let mut members = None;
         let mut completed_keyspaces = BTreeMap::new();
@@ -355,6 +360,8 @@ impl ClusterState {
                 Change::RepairSequence { host, sequence } => {
                     Arc::make_mut(&mut new_state.replica_repairs).record_sequence(*host, *sequence);
                 }
+                Change::PaxosRepaired { keyspace, .. }
+                    if new_state.schema.keyspace_by_id(*keyspace).is_none() => {}
                 Change::PaxosRepaired { keyspace, ballot } => {
                     let bound = new_state.paxos_repaired(*keyspace).max(*ballot);
                     Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
@@ -364,9 +371,7 @@ impl ClusterState {
         }
         new_state.repairs.prune(&new_state.schema);
         if !schema_delta.is_empty() {
-            let keyspaces = new_state.schema.keyspaces();
-            Arc::make_mut(&mut new_state.paxos_repairs)
-                .retain(|id, _| keyspaces.values().any(|keyspace| keyspace.id == *id));
+            new_state.prune_dropped(&self.schema);
         }
         if let Some(members) = members {
             new_state.set_members(members)?;
@@ -379,6 +384,22 @@ impl ClusterState {
         }
         self.update_transition(&mut new_state, completed_keyspaces);
         Ok(new_state)
+    }
+
+    /// Removes what is recorded about the tables and keyspaces that were dropped since `old_schema`.
+    fn prune_dropped(&mut self, old_schema: &Schema) {
+        for entry in self.schema.tables().changes_since(old_schema.tables()) {
+            if entry.new.is_none() {
+                Arc::make_mut(&mut self.truncation_epochs).remove(entry.key);
+            }
+        }
+        for entry in self.schema.keyspaces().changes_since(old_schema.keyspaces()) {
+            if let Some(old) = entry.old
+                && self.schema.keyspace_by_id(old.id).is_none()
+            {
+                Arc::make_mut(&mut self.paxos_repairs).remove(&old.id);
+            }
+        }
     }
 
     /// Applies the role changes. Dropping a keyspace or table also removes the grants on it, so that
@@ -483,9 +504,7 @@ impl ClusterState {
                 new_state.ring_epoch = new_state.epoch;
             }
         }
-        let ids = new_state.schema.keyspaces().values().map(|keyspace| keyspace.id);
-        let ids: BTreeSet<KeyspaceId> = ids.collect();
-        previous_replication.retain(|keyspace, _| ids.contains(keyspace));
+        previous_replication.retain(|id, _| new_state.schema.keyspace_by_id(*id).is_some());
         new_state.previous_replication = Arc::new(previous_replication);
     }
 
@@ -566,7 +585,7 @@ impl ClusterState {
             schema_version: self.schema.epoch,
             next_keyspace_id: self.schema.next_keyspace_id().0,
             next_table_id: self.schema.next_table_id().0,
-            truncation_epochs: BTreeMap::clone(&self.truncation_epochs),
+            truncation_epochs: self.truncations().collect(),
             recent_proposals: VecDeque::clone(&self.recent_proposals),
             ring_epoch: self.ring_epoch,
             previous_replication: BTreeMap::clone(&self.previous_replication),
@@ -595,7 +614,7 @@ impl ClusterState {
         state.schema = Arc::new(schema);
         state.epoch = epoch;
         state.repair_reset_epoch = epoch;
-        state.truncation_epochs = Arc::new(encoded.truncation_epochs);
+        state.truncation_epochs = Arc::new(encoded.truncation_epochs.into_iter().collect());
         state.recent_proposals = Arc::new(encoded.recent_proposals);
         state.previous_replication = Arc::new(encoded.previous_replication);
         state.streamed_epochs = Arc::new(encoded.streamed_epochs);

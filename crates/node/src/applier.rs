@@ -130,13 +130,10 @@ impl Applier for EngineApplier {
     }
 
     fn on_published(&self, old_state: &ClusterState, new_state: &ClusterState) {
-        if old_state
-            .schema
-            .tables()
-            .keys()
-            .any(|table| new_state.schema.table_by_id(*table).is_none())
-        {
-            self.latencies.retain(|table| new_state.schema.table_by_id(table).is_some());
+        for entry in new_state.schema.tables().changes_since(old_state.schema.tables()) {
+            if entry.new.is_none() {
+                self.latencies.remove(*entry.key);
+            }
         }
         for change in schema_events(&old_state.schema, &new_state.schema) {
             self.events.publish(Event::Schema(change));
@@ -256,8 +253,7 @@ pub(super) fn regained_table_ranges(
         }
     }
     for (keyspace, tokens) in regained {
-        let keyspace =
-            new_state.schema.keyspaces().values().filter(|candidate| candidate.id == keyspace);
+        let keyspace = new_state.schema.keyspace_by_id(keyspace).into_iter();
         let tables = keyspace.flat_map(|keyspace| keyspace.tables.values());
         let stored_tables =
             tables.filter(|table| table.source == TableSource::Stored && existed_before(table));

@@ -1,11 +1,11 @@
 //! Derives client schema change events by comparing two schemas.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
 use helenus_schema::Schema;
+use helenus_storage::persistent_map::PersistentMap;
 
 /// Returns the events between two schemas, in dependency order.
 pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<SchemaChange> {
@@ -13,18 +13,18 @@ pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
     if old_schema.schema_version == new_schema.schema_version {
         return events;
     }
-    let old_keyspaces = old_schema.keyspaces();
-    let new_keyspaces = new_schema.keyspaces();
-    for name in old_keyspaces.keys().filter(|name| !new_keyspaces.contains_key(*name)) {
-        events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
+    let changes = new_schema.keyspaces().changes_since(old_schema.keyspaces());
+    for entry in changes.iter().filter(|entry| entry.new.is_none()) {
+        events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, entry.key));
     }
-    for (name, new) in new_keyspaces {
+    for entry in changes {
+        let name = entry.key;
+        let Some(new) = entry.new else { continue };
         // A keyspace that was dropped and recreated has a different id.
-        let old = old_keyspaces.get(name).filter(|old| old.id == new.id);
+        let old = entry.old.filter(|old| old.id == new.id);
         match old {
-            Some(old) if Arc::ptr_eq(old, new) => continue,
             None => {
-                if old_keyspaces.contains_key(name) {
+                if entry.old.is_some() {
                     events.push(SchemaChange::keyspace(SchemaChangeKind::Dropped, name));
                 }
                 events.push(SchemaChange::keyspace(SchemaChangeKind::Created, name));
@@ -34,8 +34,8 @@ pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
             }
             Some(_) => {}
         }
-        let no_tables = BTreeMap::new();
-        let no_types = BTreeMap::new();
+        let no_tables = PersistentMap::new();
+        let no_types = PersistentMap::new();
         let old_tables = old.map_or(&no_tables, |old| &old.tables);
         let old_types = old.map_or(&no_types, |old| &old.types);
         // Tables depend on types, so types are created first and dropped last.
@@ -58,21 +58,25 @@ pub(super) fn schema_events(old_schema: &Schema, new_schema: &Schema) -> Vec<Sch
 fn diff_objects<T: PartialEq>(
     target: SchemaTarget,
     keyspace: &str,
-    old_items: &BTreeMap<String, Arc<T>>,
-    new_items: &BTreeMap<String, Arc<T>>,
+    old_items: &PersistentMap<String, Arc<T>>,
+    new_items: &PersistentMap<String, Arc<T>>,
     is_same: impl Fn(&T, &T) -> bool,
 ) -> Vec<SchemaChange> {
     let event = |kind, name: &str| SchemaChange::object(kind, target, keyspace, name);
     let mut events = Vec::new();
-    for (name, old) in old_items {
-        if new_items.get(name).is_none_or(|new| !is_same(old, new)) {
-            events.push(event(SchemaChangeKind::Dropped, name));
+    let changes = new_items.changes_since(old_items);
+    for entry in &changes {
+        let Some(old) = entry.old else { continue };
+        if entry.new.is_none_or(|new| !is_same(old, new)) {
+            events.push(event(SchemaChangeKind::Dropped, entry.key));
         }
     }
-    for (name, new) in new_items {
-        match old_items.get(name).filter(|old| is_same(old, new)) {
+    for entry in changes {
+        let name = entry.key;
+        let Some(new) = entry.new else { continue };
+        match entry.old.filter(|old| is_same(old, new)) {
             None => events.push(event(SchemaChangeKind::Created, name)),
-            Some(old) if !Arc::ptr_eq(old, new) && old != new => {
+            Some(old) if old != new => {
                 events.push(event(SchemaChangeKind::Updated, name));
             }
             Some(_) => {}

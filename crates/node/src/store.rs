@@ -188,9 +188,7 @@ impl LocalStore {
 
     /// Returns the total size of SSTables and index files in bytes.
     pub fn load_bytes(&self) -> u64 {
-        let engine = &self.engine;
-        let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
-        stats.map(|stats| stats.disk_bytes()).sum()
+        self.engine.disk_bytes()
     }
 
     /// Switches to a new counter id, because some local counter shards are or will be lost. Blocks
@@ -321,7 +319,7 @@ fn open_engine(
     let engine = crate::reserve::for_flush(open).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
-        if tables.iter().any(|(id, ..)| *id == table) {
+        if engine.table_stats(table).is_some() {
             if epoch > applied_epoch {
                 // The node stopped, or ran out of disk space, before applying the truncation.
                 engine.truncate(table, epoch).map_err(engine_error)?

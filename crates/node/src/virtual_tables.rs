@@ -34,7 +34,6 @@ use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_query::system_auth;
 use helenus_replica::Workers;
 use helenus_request_stats::{StatementStatsTable, TableLatencies};
-use helenus_schema::system::rows as schema_rows;
 use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
 use helenus_schema::{Schema, Table};
 use helenus_telemetry::{OperationType, Tracer};
@@ -72,9 +71,6 @@ impl VirtualTableProvider for NodeVirtualTables {
     ) -> Result<Vec<VirtualRow>> {
         let key_bytes: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|k| &*k.key).collect());
         let key_filter = key_bytes.as_deref();
-        if let Some(rows) = schema_rows::rows(schema, &table.keyspace, &table.name, key_filter) {
-            return Ok(rows);
-        }
         Ok(match (table.keyspace.as_str(), table.name.as_str()) {
             ("system", "local") => vec![self.local_row(schema)],
             ("system", "peers") => self.peers(schema),

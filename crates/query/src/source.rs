@@ -7,11 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::functions::time::timeuuid_at;
-use cql_lite::types::key::clustering::{KeyColumn, original_key, row as row_position};
+use cql_lite::types::key::clustering::{
+    ClusteringReader, KeyColumn, original_key, row as row_position,
+};
 use cql_lite::types::key::path;
 use cql_lite::types::{CqlType, partition_key, serialization};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::storage_error;
+use helenus_schema::system::rows::SchemaSelection;
 use helenus_storage::model::{
     Cell, ColumnId, Liveness, PartitionBound, PartitionKey, PositionRange, RowBuilder, RowRef,
     Slice,
@@ -54,35 +57,63 @@ const SCHEMA_ROW_COST: usize = 1_000;
 const SCHEMA_ROW_BYTES: usize = 384;
 /// The row of a table is as large as those of this many columns.
 const SCHEMA_ROWS_PER_TABLE: usize = 8;
+/// The cost of looking up a table or type by name, in nanoseconds.
+const SCHEMA_LOOKUP_COST: usize = 50;
 
-/// Charges for computing the rows of `table`, if they grow with the schema. They are computed at
-/// once for the keyspaces in `keys`, or for all.
-pub(crate) fn charge_schema_rows(
+/// Computes the rows of a virtual table in the partitions `keys`, or in all. The result may include
+/// rows of other partitions, and rows outside `slices`.
+pub(crate) fn virtual_rows(
     request: &Request<'_>,
     table: &Table,
     keys: Option<&[PartitionKey]>,
-) -> Result<()> {
-    if table.keyspace != "system_schema" {
-        return Ok(());
-    }
-    request.meter.charge(keys.map_or(0, <[_]>::len) * request.schema.keyspaces().len())?;
-    for keyspace in request.schema.keyspaces().values() {
-        if keys.is_some_and(|keys| !keys.iter().any(|key| *key.key == *keyspace.name.as_bytes())) {
-            continue;
+    slices: &[PositionRange],
+) -> Result<Vec<VirtualRow>> {
+    let keyspaces: Option<Vec<_>> =
+        keys.map(|keys| keys.iter().map(|key| key.key.to_vec()).collect());
+    let names = first_clustering_values(table, slices);
+    let selection =
+        SchemaSelection::new(request.schema, table, keyspaces.as_deref(), names.as_deref());
+    let Some(selection) = selection else {
+        return request.services.virtual_tables.rows(request.schema, table, keys);
+    };
+    let lookups = selection.keyspaces.len() * names.as_ref().map_or(0, Vec::len);
+    request.meter.charge(SCHEMA_LOOKUP_COST * lookups)?;
+    let tables = selection.tables();
+    let rows = match table.name.as_str() {
+        "columns" => tables.map(|table| table.column_count()).sum(),
+        "dropped_columns" => tables.map(|table| table.dropped.len()).sum(),
+        "column_masks" => tables.map(|table| table.masks.len()).sum(),
+        "indexes" => tables.map(|table| table.indexes.len()).sum(),
+        "types" => selection.types().map(|udt| udt.fields.len()).sum(),
+        "tables" => SCHEMA_ROWS_PER_TABLE * tables.count(),
+        _ => selection.keyspaces.len(),
+    };
+    request.meter.charge(SCHEMA_ROW_COST * rows)?;
+    request.meter.allocate(SCHEMA_ROW_BYTES * rows)?;
+    Ok(selection.rows())
+}
+
+/// Returns the values that `slices` allow in the first clustering column, or `None` if a slice
+/// allows more than one.
+fn first_clustering_values(table: &Table, slices: &[PositionRange]) -> Option<Vec<Vec<u8>>> {
+    let column = table.clustering.first()?;
+    let column = KeyColumn { ty: &column.ty, descending: column.descending };
+    let first_value = |position: &[u8]| {
+        let mut reader = ClusteringReader::new(position, None).ok()?;
+        let mut value = Vec::new();
+        let is_present = !reader.at_end() && reader.next(column, &mut value).ok()?;
+        is_present.then_some(value)
+    };
+    let mut values = Vec::new();
+    for slice in slices {
+        let value = first_value(&slice.start)?;
+        if value != first_value(&slice.end)? {
+            return None;
         }
-        let tables = keyspace.tables.values();
-        let rows = match table.name.as_str() {
-            "columns" => tables.map(|table| table.column_count()).sum(),
-            "dropped_columns" => tables.map(|table| table.dropped.len()).sum(),
-            "column_masks" => tables.map(|table| table.masks.len()).sum(),
-            "types" => keyspace.types.values().map(|udt| udt.fields.len()).sum(),
-            "tables" => SCHEMA_ROWS_PER_TABLE * tables.len(),
-            _ => 1,
-        };
-        request.meter.charge(SCHEMA_ROW_COST * rows)?;
-        request.meter.allocate(SCHEMA_ROW_BYTES * rows)?;
+        values.push(value);
     }
-    Ok(())
+    values.dedup();
+    Some(values)
 }
 
 /// One partition of a virtual table.

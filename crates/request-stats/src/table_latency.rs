@@ -2,7 +2,6 @@
 //!
 //! Recording is lock-free and only allocates on a table's first use.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, Cache};
 use helenus_platform::histogram::{BucketCounts, DecayedSnapshot, DecayingHistogram};
 use helenus_storage::model::TableId;
+use helenus_storage::persistent_map::PersistentMap;
 use helenus_telemetry::OperationType;
 
 /// The tables that a request accesses.
@@ -60,7 +60,7 @@ struct Latency {
 /// Indexed by [`OperationType`] and allocated on first use.
 type LatenciesByKind = [OnceLock<Box<Latency>>; 3];
 
-type TableMap = BTreeMap<TableId, Arc<LatenciesByKind>>;
+type TableMap = PersistentMap<TableId, Arc<LatenciesByKind>>;
 type SharedTableMap = ArcSwap<TableMap>;
 
 /// Coordinator latencies of every table that clients have accessed.
@@ -121,18 +121,19 @@ impl TableLatencies {
     fn get_or_insert(&self, table: TableId) -> Arc<LatenciesByKind> {
         let mut latencies = Arc::default();
         self.tables.rcu(|tables| {
-            let mut tables = BTreeMap::clone(tables);
-            latencies = Arc::clone(tables.entry(table).or_default());
+            let mut tables = PersistentMap::clone(tables);
+            latencies = tables.get(&table).cloned().unwrap_or_default();
+            tables.insert(table, Arc::clone(&latencies));
             tables
         });
         latencies
     }
 
-    /// Removes the tables for which `keep` returns false.
-    pub fn retain(&self, keep: impl Fn(TableId) -> bool) {
+    /// Discards the latencies of a dropped table.
+    pub fn remove(&self, table: TableId) {
         self.tables.rcu(|tables| {
-            let mut tables = BTreeMap::clone(tables);
-            tables.retain(|table, _| keep(*table));
+            let mut tables = PersistentMap::clone(tables);
+            tables.remove(&table);
             tables
         });
     }
@@ -224,7 +225,7 @@ mod tests {
             0
         );
         recorder.release_cache();
-        latencies.retain(|table| table == second);
+        latencies.remove(first);
         assert_eq!(
             (stats_for(second, OperationType::Write).0, stats_for(first, OperationType::Write).0),
             (1, 0)

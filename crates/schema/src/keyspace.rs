@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cql_lite::types::UdtType;
 use helenus_storage::model::KeyspaceId;
+use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
 use super::table::Table;
@@ -48,9 +49,9 @@ pub struct Keyspace {
     /// The keyspace options.
     pub options: KeyspaceOptions,
     /// Tables by name.
-    pub tables: BTreeMap<String, Arc<Table>>,
+    pub tables: PersistentMap<String, Arc<Table>>,
     /// User-defined types by name.
-    pub types: BTreeMap<String, Arc<UdtType>>,
+    pub types: PersistentMap<String, Arc<UdtType>>,
 }
 
 impl Keyspace {
@@ -68,6 +69,13 @@ impl Keyspace {
 
     /// Creates an empty keyspace.
     pub fn new(id: KeyspaceId, name: String, kind: KeyspaceKind, options: KeyspaceOptions) -> Self {
-        Keyspace { id, name, kind, options, tables: BTreeMap::new(), types: BTreeMap::new() }
+        Keyspace {
+            id,
+            name,
+            kind,
+            options,
+            tables: PersistentMap::new(),
+            types: PersistentMap::new(),
+        }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A statement is planned and executed against one `Arc<Schema>`. DDL is planned into [`Change`]s,
 //! which produce the next snapshot when applied. Everything is ordered by name or id, so iteration
-//! order is the same on every node.
+//! order is the same on every node. Successive snapshots share what a change does not touch.
 
 pub mod cdc;
 mod change;
@@ -21,17 +21,17 @@ pub mod system;
 mod table;
 #[cfg(test)]
 mod tests;
+mod totals;
 pub mod type_codec;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
-use helenus_common::encoding;
 use helenus_storage::model::{KeyspaceId, TableId};
-use md5::{Digest, Md5};
+use helenus_storage::persistent_map::PersistentMap;
 
 use error::Result;
+use totals::Totals;
 
 pub use change::{Change, KeyspaceDefinition};
 pub use column::{Column, ColumnKind};
@@ -61,11 +61,13 @@ pub struct Schema {
     /// A digest of all user-modifiable definitions, so that nodes with equal schemas agree on it.
     /// Exposed as `system.local.schema_version`.
     pub schema_version: [u8; 16],
-    keyspaces: BTreeMap<String, Arc<Keyspace>>,
-    tables: BTreeMap<TableId, Arc<Table>>,
+    keyspaces: PersistentMap<String, Arc<Keyspace>>,
+    tables: PersistentMap<TableId, Arc<Table>>,
     next_keyspace_id: u32,
     next_table_id: u32,
-    has_change_logs: bool,
+    keyspace_names: PersistentMap<KeyspaceId, Arc<str>>,
+    captured_tables: PersistentMap<TableId, Arc<Table>>,
+    totals: Totals,
 }
 
 impl Default for Schema {
@@ -77,17 +79,17 @@ impl Default for Schema {
 impl Schema {
     /// Creates a schema without keyspaces.
     pub fn new() -> Schema {
-        let mut schema = Schema {
+        Schema {
             epoch: 0,
-            schema_version: [0; 16],
-            keyspaces: BTreeMap::new(),
-            tables: BTreeMap::new(),
+            schema_version: Totals::default().schema_version(),
+            keyspaces: PersistentMap::new(),
+            tables: PersistentMap::new(),
             next_keyspace_id: FIRST_USER_KEYSPACE_ID,
             next_table_id: FIRST_USER_TABLE_ID,
-            has_change_logs: false,
-        };
-        schema.refresh_schema_version();
-        schema
+            keyspace_names: PersistentMap::new(),
+            captured_tables: PersistentMap::new(),
+            totals: Totals::default(),
+        }
     }
 
     /// Creates the initial schema, containing the given system keyspaces.
@@ -99,18 +101,23 @@ impl Schema {
             }
             schema.keyspaces.insert(keyspace.name.clone(), Arc::new(keyspace));
         }
-        schema.refresh_schema_version();
+        schema.update_derived_fields(&Schema::new());
         schema
     }
 
     /// Returns all keyspaces, keyed by name.
-    pub fn keyspaces(&self) -> &BTreeMap<String, Arc<Keyspace>> {
+    pub fn keyspaces(&self) -> &PersistentMap<String, Arc<Keyspace>> {
         &self.keyspaces
     }
 
     /// Looks up a keyspace by name.
     pub fn keyspace(&self, name: &str) -> Option<&Arc<Keyspace>> {
         self.keyspaces.get(name)
+    }
+
+    /// Looks up a keyspace by id.
+    pub fn keyspace_by_id(&self, id: KeyspaceId) -> Option<&Arc<Keyspace>> {
+        self.keyspace(self.keyspace_names.get(&id)?)
     }
 
     /// Looks up a table by name.
@@ -124,19 +131,39 @@ impl Schema {
     }
 
     /// Returns all tables, keyed by id.
-    pub fn tables(&self) -> &BTreeMap<TableId, Arc<Table>> {
+    pub fn tables(&self) -> &PersistentMap<TableId, Arc<Table>> {
         &self.tables
     }
 
     /// Returns whether the changes of any table are captured.
     #[inline]
     pub fn has_change_logs(&self) -> bool {
-        self.has_change_logs
+        !self.captured_tables.is_empty()
+    }
+
+    /// Iterates over the tables whose changes are captured.
+    pub fn captured_tables(&self) -> impl Iterator<Item = &Arc<Table>> {
+        self.captured_tables.values()
+    }
+
+    /// Returns the number of user keyspaces.
+    pub fn user_keyspace_count(&self) -> usize {
+        self.totals.user_keyspaces
+    }
+
+    /// Returns the number of tables in user keyspaces.
+    pub fn user_table_count(&self) -> usize {
+        self.totals.user_tables
+    }
+
+    /// Returns the encoded size of [`Schema::as_changes`], in bytes.
+    pub fn encoded_bytes(&self) -> usize {
+        self.totals.encoded_bytes
     }
 
     /// Returns the sum of [`Keyspace::column_count`] over all keyspaces.
     pub fn column_count(&self) -> usize {
-        self.keyspaces.values().map(|keyspace| keyspace.column_count()).sum()
+        self.totals.columns
     }
 
     /// Looks up a user-defined type by name.
@@ -169,8 +196,7 @@ impl Schema {
             next.apply_change(change)?;
         }
         next.epoch = epoch;
-        next.has_change_logs = next.tables.values().any(|table| table.has_change_log());
-        next.refresh_schema_version();
+        next.update_derived_fields(self);
         Ok(next)
     }
 
@@ -234,17 +260,8 @@ impl Schema {
     pub fn as_changes(&self) -> Vec<Change> {
         let mut changes = Vec::new();
         for keyspace in self.keyspaces.values() {
-            let is_user = keyspace.kind == KeyspaceKind::User;
-            if !is_user && keyspace.options == system::default_options(&keyspace.name) {
-                continue;
-            }
-            changes.push(Change::PutKeyspace(KeyspaceDefinition {
-                id: keyspace.id,
-                name: keyspace.name.clone(),
-                kind: keyspace.kind,
-                options: keyspace.options.clone(),
-            }));
-            if !is_user {
+            changes.extend(totals::keyspace_change(keyspace));
+            if keyspace.kind != KeyspaceKind::User {
                 continue;
             }
             changes.extend(keyspace.types.values().map(|udt| Change::PutType(Arc::clone(udt))));
@@ -253,18 +270,23 @@ impl Schema {
         changes
     }
 
-    fn refresh_schema_version(&mut self) {
-        let mut digest = Md5::new();
-        let mut bytes = Vec::new();
-        for change in self.as_changes() {
-            bytes.clear();
-            encoding::encode_into(&change, &mut bytes);
-            digest.update(&bytes);
+    /// Updates the totals and secondary maps, which still describe `old`.
+    fn update_derived_fields(&mut self, old: &Schema) {
+        for entry in self.keyspaces.changes_since(&old.keyspaces) {
+            self.totals.replace_keyspace(entry.old.map(Arc::as_ref), entry.new.map(Arc::as_ref));
+            if let Some(keyspace) = entry.old {
+                self.keyspace_names.remove(&keyspace.id);
+            }
+            if let Some(keyspace) = entry.new {
+                self.keyspace_names.insert(keyspace.id, keyspace.name.as_str().into());
+            }
         }
-        let mut uuid: [u8; 16] = digest.finalize().into();
-        // An RFC 4122 version 3 (name-based, MD5) UUID, like Cassandra's schema versions.
-        uuid[6] = (uuid[6] & 0x0f) | 0x30;
-        uuid[8] = (uuid[8] & 0x3f) | 0x80;
-        self.schema_version = uuid;
+        for entry in self.tables.changes_since(&old.tables) {
+            self.captured_tables.remove(entry.key);
+            if let Some(table) = entry.new.filter(|table| table.has_change_log()) {
+                self.captured_tables.insert(table.id, Arc::clone(table));
+            }
+        }
+        self.schema_version = self.totals.schema_version();
     }
 }

@@ -29,7 +29,7 @@ use helenus_coordinator::paxos::message::Partition;
 use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
-use helenus_platform::signal::{any_notified, wait_for};
+use helenus_platform::signal::wait_for;
 use helenus_replica::{ReplicaError, Workers, failure, paxos_table};
 use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
@@ -484,7 +484,10 @@ pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
 /// Purges this node's Paxos state after each repair, until stopped. Blocks on disk I/O.
 pub(crate) async fn run_purge(context: &PaxosRepairContext) {
     loop {
-        let changed = any_notified([context.topology.metadata().signal()]);
+        let metadata = context.topology.metadata();
+        let state = metadata.state();
+        let changed =
+            metadata.signal().wait_until(|| metadata.state().has_paxos_repairs_since(&state));
         let Ok(result) = context.topology.tasks.unless_stopped(purge(context)).await else {
             return;
         };

@@ -414,7 +414,7 @@ impl PaxosStore {
     pub async fn purge(&self, state: &ClusterState) -> Result<bool> {
         let (stored, mut drops, mut has_changed) = (self.bounds.read().clone(), Vec::new(), false);
         let mut keyspaces = self.replicated_keyspaces();
-        let existing = keyspaces.clone();
+        let existing = std::collections::BTreeSet::from_iter(keyspaces.iter().copied());
         keyspaces.extend(stored.keys().filter(|keyspace| !existing.contains(keyspace)));
         for keyspace in keyspaces {
             let is_dropped =

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! snapshots/<tag>/manifest.json                 written last: commits the snapshot
-//! snapshots/<tag>/schema.cql                    the schema as a CQL script, for reference
+//! snapshots/<tag>/schema.cql                    its tables as a CQL script, for reference
 //! snapshots/<tag>/<keyspace>/<table>-<id>/      hard links to the SSTables
 //! ```
 //!
@@ -161,14 +161,18 @@ impl Snapshots {
         };
         create_dir(dir)?;
         let mut manifest = Manifest::new(tag, self.clock.wall_micros(), self.cluster_id, state);
-        for keyspace in state.schema.keyspaces().values() {
-            if tables.iter().any(|table| table.keyspace == keyspace.name) {
-                manifest.add_keyspace(state, keyspace, tables);
+        let mut by_keyspace = BTreeMap::<&str, Vec<Arc<Table>>>::new();
+        for table in tables {
+            by_keyspace.entry(&table.keyspace).or_default().push(table.clone());
+        }
+        for (name, tables) in by_keyspace {
+            if let Some(keyspace) = state.schema.keyspace(name) {
+                manifest.add_keyspace(state, keyspace, &tables);
             }
         }
         let mut node = NodeEntry::new(state, self.host_id, tables);
         node.record_incomplete_ranges(&self.engine);
-        let script = helenus_query::schema_script(&state.schema);
+        let script = helenus_query::schema_script(&manifest.schema()?);
         self.write_file(&dir.join(SCHEMA_FILE_NAME), script.as_bytes())?;
         let mut targets = Vec::new();
         for table in tables {

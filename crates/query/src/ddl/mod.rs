@@ -125,7 +125,8 @@ pub(crate) fn check_cdc_tables(schema: &Schema, plan: &DdlPlan) -> Result<()> {
         Some(Change::PutTable(table)) => schema.table_by_id(table.id),
         Some(Change::DropTable { keyspace, id, .. }) => {
             let mut tables = existing_keyspace(schema, keyspace)?.tables.values();
-            schema.table_by_id(*id).filter(|_| tables.any(|table| table.has_change_log()))
+            let dropped = schema.table_by_id(*id).filter(|table| table.is_cdc_table());
+            dropped.filter(|_| tables.any(|table| table.has_change_log()))
         }
         _ => None,
     };

@@ -3,7 +3,7 @@
 use cql_lite::types::CqlType;
 
 use helenus_common::error::Result;
-use helenus_schema::{KeyspaceKind, Properties, Schema, Table, TableOptions, TableSource};
+use helenus_schema::{Properties, Schema, TableOptions};
 
 use super::{Guardrail, Violation};
 use crate::config::GuardrailConfig;
@@ -54,10 +54,7 @@ impl<'a> DefinitionGuard<'a> {
 
     /// Checks that another keyspace may be created.
     pub(crate) fn check_new_keyspace(&mut self, schema: &Schema, name: &str) -> Result<()> {
-        let keyspaces = schema.keyspaces().values();
-        let existing_count =
-            keyspaces.filter(|keyspace| keyspace.kind == KeyspaceKind::User).count();
-        let count = existing_count as u64 + 1;
+        let count = schema.user_keyspace_count() as u64 + 1;
         let limit = self.limits.keyspaces;
         let warning = KEYSPACES.check_max(limit, count, |violation| match violation {
             Violation::Warning(threshold) => format!(
@@ -75,12 +72,7 @@ impl<'a> DefinitionGuard<'a> {
 
     /// Checks that another table may be created.
     pub(crate) fn check_new_table(&mut self, schema: &Schema, name: &str) -> Result<()> {
-        let is_user_table = |table: &Table| {
-            let keyspace = schema.keyspace(&table.keyspace);
-            keyspace.is_some_and(|keyspace| keyspace.kind == KeyspaceKind::User)
-        };
-        let tables = schema.tables().values().filter(|table| table.source == TableSource::Stored);
-        let count = tables.filter(|table| is_user_table(table)).count() as u64 + 1;
+        let count = schema.user_table_count() as u64 + 1;
         let warning = TABLES.check_max(self.limits.tables, count, |violation| match violation {
             Violation::Warning(threshold) => format!(
                 "Creating table {name}, current number of tables {count} exceeds warning \

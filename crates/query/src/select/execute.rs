@@ -28,7 +28,7 @@ use crate::restriction::{
 };
 use crate::row::PooledRow;
 use crate::services::Services;
-use crate::source::{RemoteRows, VirtualTableRead, charge_schema_rows};
+use crate::source::{RemoteRows, VirtualTableRead, virtual_rows};
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
@@ -760,8 +760,7 @@ fn open_virtual_table(
         keys.iter().filter(|key| visibility.includes_partition(&key.key)).cloned().collect()
     });
     let keys = keys.as_deref();
-    charge_schema_rows(request, &plan.table, keys)?;
-    let mut rows = virtual_tables.rows(request.schema, &plan.table, keys)?;
+    let mut rows = virtual_rows(request, &plan.table, keys, &command.slices)?;
     rows.retain(|row| visibility.includes_row(row));
     super::client_addresses::translate(request, &plan.table, &mut rows);
     let remote = keys.and_then(|keys| virtual_tables.remote_rows(&plan.table, keys));

@@ -1,5 +1,7 @@
 //! DDL behaviour that cannot be tested against responses recorded from Cassandra 5.0.
 
+use helenus_schema::{Schema, system};
+
 use super::harness::TestNode;
 
 fn describe_with_internals(node: &TestNode) -> String {
@@ -129,5 +131,56 @@ fn missing_features_are_reported_as_unsupported() {
     ] {
         let message = node.run(statement).err().map(|error| error.message).unwrap_or_default();
         assert!(message.contains("not supported by Helenus"), "{statement}: {message}");
+    }
+}
+
+#[test]
+fn schema_totals_do_not_depend_on_history() {
+    let node = TestNode::with_keyspace();
+    let replication = "replication = {'class': 'SimpleStrategy', 'replication_factor': 2}";
+    let mut previous_version = node.services.metadata.schema().schema_version;
+    for (statement, table_count) in [
+        ("CREATE TYPE u (x int)", 0),
+        ("CREATE TABLE a (k int PRIMARY KEY, v u, w int)", 1),
+        ("CREATE TABLE b (k int PRIMARY KEY)", 2),
+        ("ALTER TYPE u ADD y int", 2),
+        ("ALTER TABLE a DROP w", 2),
+        (&format!("ALTER KEYSPACE ks WITH {replication}"), 2),
+        ("DROP TABLE b", 1),
+        ("DROP KEYSPACE ks", 0),
+    ] {
+        node.run(statement).unwrap();
+        let schema = node.services.metadata.schema();
+        let initial = Schema::with_system_keyspaces(system::keyspaces());
+        let rebuilt = initial.apply_all(&schema.as_changes(), schema.epoch).unwrap();
+        assert_eq!(schema.schema_version, rebuilt.schema_version, "{statement}");
+        assert_eq!(schema.encoded_bytes(), rebuilt.encoded_bytes(), "{statement}");
+        assert_eq!(schema.user_table_count(), table_count, "{statement}");
+        let columns = schema.keyspaces().values().map(|keyspace| keyspace.column_count());
+        assert_eq!(schema.column_count(), columns.sum::<usize>(), "{statement}");
+        assert_ne!(schema.schema_version, previous_version, "{statement}");
+        previous_version = schema.schema_version;
+    }
+}
+
+#[test]
+fn schema_tables_are_restricted_by_name() {
+    let node = TestNode::with_keyspace();
+    for name in ["a", "ab", "b"] {
+        node.run(&format!("CREATE TABLE {name} (k int PRIMARY KEY, v int)")).unwrap();
+    }
+    for (restriction, row_count) in [
+        ("table_name = 'a'", 2),
+        ("table_name = ''", 0),
+        ("table_name IN ('b', 'a', 'c')", 4),
+        ("table_name = 'a' AND column_name IN ('k', 'v')", 2),
+        ("table_name = 'ab' AND column_name > 'k'", 1),
+        ("table_name >= 'a' AND table_name < 'b'", 4),
+        ("table_name <= 'ab'", 4),
+        ("(table_name, column_name) > ('a', 'k')", 5),
+    ] {
+        let select = "SELECT * FROM system_schema.columns WHERE keyspace_name = 'ks'";
+        let result = node.run(&format!("{select} AND {restriction}")).unwrap();
+        assert_eq!(result.literals().len(), row_count, "{restriction}");
     }
 }

@@ -35,7 +35,6 @@ use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_replica::{Workers, WriteWaitQueue, storage_error};
-use helenus_schema::system::rows as schema_rows;
 use helenus_schema::{Change, Schema, Table};
 
 /// 2024-01-01 00:00:00 UTC, in microseconds.
@@ -84,16 +83,11 @@ fn initial_member() -> Member {
     }
 }
 
-struct SchemaTables;
+struct NoLiveState;
 
-impl VirtualTableProvider for SchemaTables {
-    fn rows(
-        &self,
-        schema: &Schema,
-        table: &Table,
-        _: Option<&[PartitionKey]>,
-    ) -> Result<Vec<VirtualRow>> {
-        Ok(schema_rows::rows(schema, &table.keyspace, &table.name, None).unwrap_or_default())
+impl VirtualTableProvider for NoLiveState {
+    fn rows(&self, _: &Schema, _: &Table, _: Option<&[PartitionKey]>) -> Result<Vec<VirtualRow>> {
+        Ok(Vec::new())
     }
 }
 
@@ -221,7 +215,7 @@ impl TestNode {
             workers,
             runtime: Arc::new(runtime.clone()),
             timeouts: Timeouts::default(),
-            virtual_tables: Arc::new(SchemaTables),
+            virtual_tables: Arc::new(NoLiveState),
             clock: shared_clock.clone(),
             random,
             timestamps,

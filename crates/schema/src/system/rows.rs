@@ -3,82 +3,82 @@
 //! A row holds its values in `Table::columns` order.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cql_lite::types::text::{cast_text, hex};
-use cql_lite::types::{CqlType, serialization};
+use cql_lite::types::{CqlType, UdtType, serialization};
+use helenus_storage::persistent_map::PersistentMap;
 
 use super::super::{Column, IndexClass, Keyspace, KeyspaceKind, Schema, Table, TableOptions};
 use super::values::{Cell, bigint, boolean, booleans, double, int, map, text, texts, uuid};
 
-/// The keyspace names to return rows for, or `None` for all.
-///
-/// The keyspace name is the partition key of all these tables, so unselected keyspaces are skipped.
-pub type KeyspaceFilter<'a> = Option<&'a [&'a [u8]]>;
+/// The definitions that a read of a schema table covers.
+#[derive(Debug)]
+pub struct SchemaSelection<'a> {
+    table: &'a Table,
+    /// The selected keyspaces.
+    pub keyspaces: Vec<&'a Keyspace>,
+    names: Option<&'a [Vec<u8>]>,
+}
 
-/// Returns the rows of a table, or `None` if it is not derived from the schema.
-#[must_use]
-pub fn rows(
-    schema: &Schema,
-    keyspace: &str,
-    table: &str,
-    filter: KeyspaceFilter<'_>,
-) -> Option<Vec<Vec<Cell>>> {
-    let regular_keyspaces = |schema| regular_keyspaces(schema, filter);
-    let virtual_keyspaces = |schema| virtual_keyspaces(schema, filter);
-    match (keyspace, table) {
-        ("system_schema", "keyspaces") => {
-            Some(regular_keyspaces(schema).map(keyspace_row).collect())
+impl<'a> SchemaSelection<'a> {
+    /// Selects rows of `table`, or returns `None` if it is not derived from the schema.
+    ///
+    /// `keyspaces` restricts the partition key. `names` restricts the first clustering column, which
+    /// names a table or type. `None` selects all.
+    pub fn new(
+        schema: &'a Schema,
+        table: &'a Table,
+        keyspaces: Option<&[Vec<u8>]>,
+        names: Option<&'a [Vec<u8>]>,
+    ) -> Option<SchemaSelection<'a>> {
+        let is_virtual = match table.keyspace.as_str() {
+            "system_schema" => false,
+            "system_virtual_schema" => true,
+            _ => return None,
+        };
+        let mut keyspaces = select(schema.keyspaces(), keyspaces);
+        keyspaces.retain(|keyspace| (keyspace.kind == KeyspaceKind::Virtual) == is_virtual);
+        Some(SchemaSelection { table, keyspaces, names })
+    }
+
+    /// Iterates over the selected tables.
+    pub fn tables(&self) -> impl Iterator<Item = &'a Table> {
+        self.keyspaces.iter().flat_map(|keyspace| select(&keyspace.tables, self.names))
+    }
+
+    /// Iterates over the selected types.
+    pub fn types(&self) -> impl Iterator<Item = &'a UdtType> {
+        self.keyspaces.iter().flat_map(|keyspace| select(&keyspace.types, self.names))
+    }
+
+    /// Computes the selected rows.
+    #[must_use]
+    pub fn rows(&self) -> Vec<Vec<Cell>> {
+        let keyspaces = self.keyspaces.iter().copied();
+        match (self.table.keyspace.as_str(), self.table.name.as_str()) {
+            ("system_schema", "keyspaces") => keyspaces.map(keyspace_row).collect(),
+            ("system_schema", "tables") => self.tables().map(table_row).collect(),
+            (_, "keyspaces") => keyspaces.map(|keyspace| vec![text(&keyspace.name)]).collect(),
+            (_, "tables") => self.tables().map(virtual_table_row).collect(),
+            (_, "columns") => column_rows(self.tables()),
+            (_, "column_masks") => mask_rows(self.tables()),
+            (_, "dropped_columns") => dropped_column_rows(self.tables()),
+            (_, "indexes") => index_rows(self.tables()),
+            (_, "types") => type_rows(self.types()),
+            _ => Vec::new(),
         }
-        ("system_schema", "tables") => {
-            Some(tables(regular_keyspaces(schema)).map(table_row).collect())
-        }
-        ("system_schema", "columns") => Some(column_rows(regular_keyspaces(schema))),
-        ("system_schema", "column_masks") => Some(mask_rows(regular_keyspaces(schema))),
-        ("system_schema", "dropped_columns") => {
-            Some(dropped_column_rows(regular_keyspaces(schema)))
-        }
-        ("system_schema", "indexes") => Some(index_rows(regular_keyspaces(schema))),
-        ("system_schema", "types") => Some(type_rows(regular_keyspaces(schema))),
-        ("system_schema", _) => Some(Vec::new()),
-        ("system_virtual_schema", "keyspaces") => {
-            Some(virtual_keyspaces(schema).map(|keyspace| vec![text(&keyspace.name)]).collect())
-        }
-        ("system_virtual_schema", "tables") => Some(
-            tables(virtual_keyspaces(schema))
-                .map(|t| vec![text(&t.keyspace), text(&t.name), text(&t.options.comment)])
-                .collect(),
-        ),
-        ("system_virtual_schema", "columns") => Some(column_rows(virtual_keyspaces(schema))),
-        _ => None,
     }
 }
 
-fn regular_keyspaces<'a>(
-    schema: &'a Schema,
-    filter: KeyspaceFilter<'a>,
-) -> impl Iterator<Item = &'a Keyspace> + use<'a> {
-    selected_keyspaces(schema, filter).filter(|keyspace| keyspace.kind != KeyspaceKind::Virtual)
+fn select<'a, T>(all: &'a PersistentMap<String, Arc<T>>, names: Option<&[Vec<u8>]>) -> Vec<&'a T> {
+    let Some(names) = names else { return all.values().map(Arc::as_ref).collect() };
+    let names = names.iter().filter_map(|name| std::str::from_utf8(name).ok());
+    names.filter_map(|name| all.get(name)).map(Arc::as_ref).collect()
 }
 
-fn virtual_keyspaces<'a>(
-    schema: &'a Schema,
-    filter: KeyspaceFilter<'a>,
-) -> impl Iterator<Item = &'a Keyspace> + use<'a> {
-    selected_keyspaces(schema, filter).filter(|keyspace| keyspace.kind == KeyspaceKind::Virtual)
-}
-
-fn selected_keyspaces<'a>(
-    schema: &'a Schema,
-    filter: KeyspaceFilter<'a>,
-) -> impl Iterator<Item = &'a Keyspace> + use<'a> {
-    let is_selected = move |keyspace: &&Keyspace| {
-        filter.is_none_or(|names| names.contains(&keyspace.name.as_bytes()))
-    };
-    schema.keyspaces().values().map(AsRef::as_ref).filter(is_selected)
-}
-
-fn tables<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> impl Iterator<Item = &'a Table> {
-    keyspaces.flat_map(|keyspace| keyspace.tables.values().map(AsRef::as_ref))
+fn virtual_table_row(table: &Table) -> Vec<Cell> {
+    vec![text(&table.keyspace), text(&table.name), text(&table.options.comment)]
 }
 
 fn text_map(entries: &BTreeMap<String, String>) -> Cell {
@@ -128,7 +128,7 @@ fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {
     ])
 }
 
-fn column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
+fn column_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
     let row = |table: &Table, column: &Column| {
         vec![
             text(&table.keyspace),
@@ -141,12 +141,12 @@ fn column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cel
             text(column.ty.to_string()),
         ]
     };
-    tables(keyspaces).flat_map(|table| table.columns().map(move |c| row(table, c))).collect()
+    tables.flat_map(|table| table.columns().map(move |c| row(table, c))).collect()
 }
 
-fn mask_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
+fn mask_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
     let mut rows = Vec::new();
-    for table in tables(keyspaces) {
+    for table in tables {
         for (column, mask) in table.masked_columns() {
             let arguments = mask.typed_arguments(&column.ty);
             let values = arguments.iter().map(|(ty, value)| argument_text(ty, (*value)?));
@@ -183,8 +183,8 @@ fn argument_text(ty: &CqlType, value: &[u8]) -> Option<String> {
     Some(fields?.join(":"))
 }
 
-fn index_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
-    tables(keyspaces)
+fn index_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
+    tables
         .flat_map(|table| {
             table.indexes.iter().map(|index| {
                 vec![
@@ -199,8 +199,8 @@ fn index_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell
         .collect()
 }
 
-fn dropped_column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
-    tables(keyspaces)
+fn dropped_column_rows<'a>(tables: impl Iterator<Item = &'a Table>) -> Vec<Vec<Cell>> {
+    tables
         .flat_map(|table| {
             table.dropped.values().map(|dropped| {
                 vec![
@@ -216,9 +216,8 @@ fn dropped_column_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec
         .collect()
 }
 
-fn type_rows<'a>(keyspaces: impl Iterator<Item = &'a Keyspace>) -> Vec<Vec<Cell>> {
-    keyspaces
-        .flat_map(|keyspace| keyspace.types.values())
+fn type_rows<'a>(types: impl Iterator<Item = &'a UdtType>) -> Vec<Vec<Cell>> {
+    types
         .map(|udt| {
             vec![
                 text(&udt.keyspace),
