@@ -222,6 +222,16 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
+        name: "scale",
+        summary: "A simulation of $SIM_NODES (200) nodes with $SIM_TABLES (2000) tables",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "export SIM_NODES=${SIM_NODES:-200} SIM_TABLES=${SIM_TABLES:-2000}",
+            "cargo test --package helenus-sim --test it node::scale -- --nocapture",
+        ],
+    },
+    Step {
         name: "fuzz",
         summary: "Each fuzz target for $FUZZ_SECONDS (60)",
         needs: &[],

@@ -17,6 +17,7 @@ mod replacement;
 mod replication;
 mod roles;
 mod rollback;
+mod scale;
 mod sick_member;
 mod sick_participant;
 mod sick_replica;
