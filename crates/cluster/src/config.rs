@@ -1,7 +1,8 @@
 //! The configuration keys of token allocation.
 
-use helenus_common::config::format::Number;
+use helenus_common::config::format::{Number, Size};
 use helenus_common::config::key;
+use helenus_common::config::units::{GIB, KIB, MIB};
 use helenus_common::config_section;
 
 /// The upper bound of `cluster.num_tokens`.
@@ -21,5 +22,15 @@ config_section! {
             "cluster.allocate_tokens_for_local_replication_factor",
             Number(1, ALLOCATION_FACTOR_MAX as u64),
         ),
+    }
+}
+
+config_section! {
+    /// Settings of the metadata log.
+    pub struct MetadataConfig {
+        /// The metadata log is compacted once it exceeds both this size and half of its last snapshot.
+        log_size: u64 = MIB => key("cluster.metadata_log_size", Size(KIB, GIB)),
+        /// Size of the chunks in which a metadata snapshot is sent, one per round trip.
+        chunk_size: u64 = 256 * KIB => key("cluster.metadata_chunk_size", Size(256, 4 * MIB)),
     }
 }

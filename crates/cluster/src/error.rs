@@ -179,10 +179,10 @@ pub enum MetadataError {
     #[error("a change of {0} bytes exceeds the limit of {ENTRY_BYTES_MAX} bytes")]
     ChangeTooLarge(usize),
     #[error(
-        "the schema and membership would take {bytes} bytes, exceeding the limit of {max}: drop \
+        "the schema would take {bytes} bytes, exceeding the limit of {max}: drop \
          unused schema objects"
     )]
-    StateTooLarge { bytes: usize, max: usize },
+    SchemaTooLarge { bytes: usize, max: usize },
     #[error(
         "the schema would have {columns} columns and fields, above the limit of {max}; drop unused \
          tables or types"
@@ -231,7 +231,7 @@ impl From<MetadataError> for ClientError {
             MetadataError::TypeTooComplex
             | MetadataError::FieldTooLarge(_)
             | MetadataError::ChangeTooLarge(_)
-            | MetadataError::StateTooLarge { .. }
+            | MetadataError::SchemaTooLarge { .. }
             | MetadataError::TooManyColumns { .. }
             | MetadataError::Membership(_) => ClientError::invalid(error.to_string()),
             _ => ClientError::server(error.to_string()),

@@ -65,7 +65,7 @@ pub use self::shared::{Applier, MetadataContext, RaftStatus};
 pub use super::transport::JoinRequest;
 
 const INBOX_CAPACITY: usize = 1024;
-/// An impaired member queues no more Raft messages than this, since each may hold a snapshot.
+/// An impaired member queues no more Raft messages than this, since each may hold large entries.
 const IMPAIRED_INBOX_LEN_MAX: usize = 16;
 
 /// A node's handle to the cluster metadata; see the module documentation.

@@ -35,11 +35,6 @@ use super::raft::{Config, Entry, HardState, Log, Snapshot};
 
 pub use super::raft::ENTRY_BYTES_MAX;
 
-/// Sanity limit: a larger file cannot be a metadata log.
-const FILE_BYTES_MAX: u64 = 1 << 30;
-/// Log size above which the log is compacted into a snapshot.
-const LOG_BYTES_BEFORE_SNAPSHOT: u64 = 1 << 20;
-
 /// An error from the metadata log.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataLogError {
@@ -134,10 +129,39 @@ pub struct MetadataLog {
     salt: u32,
     // Updated by writes.
     base_index: u64,
+    snapshot_bytes: u64,
     file: Arc<dyn File>,
     path: PathBuf,
     end_offset: u64,
     failed: bool,
+}
+
+/// Writes snapshot files, which may take long, while the log remains in use.
+pub struct SnapshotWriter {
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
+    cluster_id: ClusterId,
+}
+
+/// A snapshot in a synced temporary file, for [`MetadataLog::install`] or [`MetadataLog::discard`].
+pub struct StagedSnapshot {
+    /// The file's contents.
+    pub snapshot: Snapshot,
+    path: PathBuf,
+}
+
+impl SnapshotWriter {
+    /// Writes `snapshot` to a temporary file, which is removed when the log is next opened.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors, which leave the log unchanged.
+    pub fn stage(&self, snapshot: Snapshot) -> Result<StagedSnapshot> {
+        let bytes = encode_snapshot_file(&snapshot, &self.cluster_id);
+        let path =
+            write_temporary(self.disk.as_ref(), &self.dir, &snapshot_name(snapshot.index), &bytes)?;
+        Ok(StagedSnapshot { snapshot, path })
+    }
 }
 
 fn io_error(
@@ -266,6 +290,7 @@ impl MetadataLog {
             cluster_id,
             salt: cluster_salt(&cluster_id),
             base_index: base,
+            snapshot_bytes: snapshot.as_ref().map_or(0, |snapshot| snapshot.state.len() as u64),
             file,
             path,
             end_offset: end,
@@ -284,10 +309,21 @@ impl MetadataLog {
         (self.path.clone(), self.dir.join(snapshot_name(self.base_index)))
     }
 
-    /// Returns whether the log is large enough that [`Self::replace`] should be called.
+    /// Returns whether the log exceeds both `bytes_min` and half of its snapshot. Compaction then
+    /// costs a constant amount per appended byte.
     #[must_use]
-    pub fn needs_compaction(&self) -> bool {
-        self.end_offset > LOG_BYTES_BEFORE_SNAPSHOT
+    pub fn needs_compaction(&self, bytes_min: u64) -> bool {
+        self.end_offset > bytes_min.max(self.snapshot_bytes / 2)
+    }
+
+    /// Returns a handle with which another worker can write a snapshot for this log.
+    #[must_use]
+    pub fn snapshot_writer(&self) -> SnapshotWriter {
+        SnapshotWriter {
+            disk: self.disk.clone(),
+            dir: self.dir.clone(),
+            cluster_id: self.cluster_id,
+        }
     }
 
     /// Durably writes a vote and entries. Call [`Self::write_marker`] next.
@@ -332,36 +368,67 @@ impl MetadataLog {
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
-        if self.failed {
-            return Err(MetadataLogError::Failed);
-        }
-        if snapshot.index == self.base_index {
-            return Ok(());
-        }
-        let result = self.try_replace(snapshot, vote, entries, commit);
-        self.failed |= leaves_unknown_state(&result);
-        result
+        let staged = self.snapshot_writer().stage(snapshot.clone())?;
+        self.install(&staged, vote, entries, commit)
     }
 
-    fn try_replace(
+    /// Like [`Self::replace`], for a snapshot that is already written. It must be newer than the
+    /// current one.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::save`]. If the disk is full, `staged` is discarded.
+    pub fn install(
         &mut self,
-        snapshot: &Snapshot,
+        staged: &StagedSnapshot,
         vote: &HardState,
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
+        debug_assert!(staged.snapshot.index > self.base_index);
+        if self.failed {
+            return Err(MetadataLogError::Failed);
+        }
+        let result = self.try_install(staged, vote, entries, commit);
+        self.failed |= leaves_unknown_state(&result);
+        if matches!(result, Err(MetadataLogError::DiskFull { .. })) {
+            self.discard(staged)?;
+        }
+        result
+    }
+
+    /// Removes the file of a snapshot that will not be installed.
+    ///
+    /// # Errors
+    ///
+    /// Fails on I/O errors.
+    pub fn discard(&self, staged: &StagedSnapshot) -> Result<()> {
+        self.disk.remove(&staged.path).map_err(io_error("removing", &staged.path))
+    }
+
+    fn try_install(
+        &mut self,
+        staged: &StagedSnapshot,
+        vote: &HardState,
+        entries: &[Entry],
+        commit: u64,
+    ) -> Result<()> {
+        let snapshot = &staged.snapshot;
         let disk = self.disk.clone();
         let base = snapshot.index;
         // Write the log first: if recovery finds the snapshot, it must find the log that follows
         // it.
         let bytes = encode_log_file(&self.cluster_id, (base, snapshot.term), vote, entries, commit);
         write_atomically(disk.as_ref(), &self.dir, &log_name(base), &bytes)?;
-        let snapshot_bytes = encode_snapshot_file(snapshot, &self.cluster_id);
-        write_atomically(disk.as_ref(), &self.dir, &snapshot_name(base), &snapshot_bytes)?;
+        rename_durably(disk.as_ref(), &staged.path, &self.dir, &snapshot_name(base))?;
         let path = self.dir.join(log_name(base));
         self.file = disk.open_write(&path).map_err(io_error("opening", &path))?;
         (self.path, self.base_index, self.end_offset) = (path, base, bytes.len() as u64);
-        self.remove_obsolete_files(&list_file_names(disk.as_ref(), &self.dir)?)
+        self.snapshot_bytes = snapshot.state.len() as u64;
+        let mut names = list_file_names(disk.as_ref(), &self.dir)?;
+        // Another worker may be staging a snapshot.
+        names.retain(|name| !name.ends_with(".tmp"));
+        self.remove_obsolete_files(&names)
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
@@ -432,13 +499,21 @@ fn list_file_names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>> {
 }
 
 fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
-    let path = dir.join(name);
-    let temporary = dir.join(format!("{name}.tmp"));
-    for stale_path in [&temporary, &path] {
-        if disk.exists(stale_path).map_err(io_error("checking for", stale_path))? {
-            disk.remove(stale_path).map_err(io_error("removing", stale_path))?;
-        }
+    remove_if_present(disk, &dir.join(name))?;
+    let temporary = write_temporary(disk, dir, name, bytes)?;
+    rename_durably(disk, &temporary, dir, name)
+}
+
+fn remove_if_present(disk: &dyn Disk, path: &Path) -> Result<()> {
+    if disk.exists(path).map_err(io_error("checking for", path))? {
+        disk.remove(path).map_err(io_error("removing", path))?;
     }
+    Ok(())
+}
+
+fn write_temporary(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<PathBuf> {
+    let temporary = dir.join(format!("{name}.tmp"));
+    remove_if_present(disk, &temporary)?;
     // The log holds password hashes.
     let file = disk.create(&temporary).map_err(io_or_disk_full("creating", &temporary))?;
     if let Err(error) = file.write_all_at(0, bytes) {
@@ -448,18 +523,25 @@ fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Re
         return Err(io_or_disk_full("writing", &temporary)(error));
     }
     file.sync_data().map_err(io_error("syncing", &temporary))?;
-    disk.rename(&temporary, &path).map_err(io_error("renaming to", &path))?;
+    Ok(temporary)
+}
+
+fn rename_durably(disk: &dyn Disk, temporary: &Path, dir: &Path, name: &str) -> Result<()> {
+    let path = dir.join(name);
+    disk.rename(temporary, &path).map_err(io_error("renaming to", &path))?;
     disk.sync_dir(dir).map_err(io_error("syncing", dir))
 }
 
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {
     let file = disk.open(path).map_err(io_error("opening", path))?;
     let len = file.len().map_err(io_error("reading the size of", path))?;
-    if len > FILE_BYTES_MAX {
-        let reason = "file too large";
-        return Err(MetadataLogError::Corrupt { path: path.to_path_buf(), offset: len, reason });
-    }
-    let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
+    let len = usize::try_from(len).unwrap_or(usize::MAX);
+    let mut bytes = Vec::new();
+    bytes
+        .try_reserve_exact(len)
+        .map_err(std::io::Error::from)
+        .map_err(io_error("reading", path))?;
+    bytes.resize(len, 0);
     file.read_exact_at(0, &mut bytes).map_err(io_error("reading", path))?;
     Ok(bytes)
 }

@@ -537,6 +537,7 @@ impl Node {
             liveness: membership.liveness.clone(),
             local_member: local_member(config, &self.identity(), &membership.addresses),
             raft_timeouts: RaftTimeouts::default(),
+            config: config.cluster.metadata.clone(),
         });
         self.clock_monitor().start(&self.shared.tasks);
         self.shared.maintenance.start(config.commit_log.sync);

@@ -15,23 +15,24 @@ use crate::error::{MetadataError, StateError};
 use crate::raft::{Entry, Message, Snapshot};
 use crate::state::{ClusterState, schema_changes};
 
-/// Checks that this build can decode the message's entries or snapshot. Undecodable data must never
-/// be persisted.
+/// Checks that this build can decode the message's entries. Undecodable data must never be
+/// persisted.
 pub(super) fn check_decodable(message: &Message) -> Result<(), StateError> {
-    match message {
-        Message::AppendEntries { entries, .. } => {
-            let payloads = entries.iter().filter(|entry| !entry.payload.is_empty());
-            payloads
-                .map(|entry| decode_payload(&entry.payload))
-                .try_for_each(|result| result.map(drop))
-        }
-        Message::InstallSnapshot { snapshot, .. } => {
-            ClusterState::decode(&snapshot.state, snapshot.index).map(drop)
-        }
-        Message::RequestVote { .. }
-        | Message::RequestVoteResponse { .. }
-        | Message::AppendEntriesResponse { .. } => Ok(()),
+    let Message::AppendEntries { entries, .. } = message else { return Ok(()) };
+    for entry in entries.iter().filter(|entry| !entry.payload.is_empty()) {
+        decode_payload(&entry.payload)?;
     }
+    Ok(())
+}
+
+/// Like [`check_decodable`], for a snapshot whose chunks have all arrived.
+pub(super) fn is_decodable(snapshot: &Snapshot) -> bool {
+    let epoch = snapshot.index;
+    if let Err(error) = ClusterState::decode(&snapshot.state, epoch) {
+        tracing::error!(%error, epoch, "cannot decode the leader's metadata snapshot");
+        return false;
+    }
+    true
 }
 
 pub(super) struct ApplyWorker {
@@ -62,6 +63,17 @@ impl ApplyWorker {
                         MetadataError::Applier(ClientError::new(*error.kind, message))
                     });
                     drop(reply.try_send(result));
+                    continue;
+                }
+                ApplyTask::StageSnapshot { term, config, writer } => {
+                    let state = self.inner.state.load_full();
+                    let snapshot =
+                        Snapshot { index: state.epoch, term, config, state: state.encode() };
+                    let input = Input::SnapshotStaged(writer.stage(snapshot));
+                    if let Ok((_, inbox)) = self.inner.context() {
+                        // This fails only if the driver has stopped.
+                        drop(tasks.unless_stopped(inbox.send(input)).await);
+                    }
                     continue;
                 }
                 ApplyTask::Entry(entry) => {

@@ -102,23 +102,24 @@ fn encode_and_validate_payload(
     Ok(payload)
 }
 
-/// Limits the encoded state, which a joining or lagging node receives in a single message.
-const STATE_BYTES_MAX: usize = 16 << 20;
+/// Keeps huge comments or types from exhausting the memory of every member. Ordinary tables reach
+/// [`COLUMNS_MAX`] first.
+const SCHEMA_BYTES_MAX: usize = 256 << 20;
 
 /// Limits the columns and fields of all definitions, since every driver reads them when it connects.
 const COLUMNS_MAX: usize = 400_000;
 
-/// Rejects changes that grow the state beyond its limits. Shrinking it is always allowed.
+/// Rejects changes that grow the schema beyond its limits. Shrinking it is always allowed.
 fn check_size(old_state: &ClusterState, new_state: &ClusterState) -> Result<()> {
     let columns = new_state.schema.column_count();
     if columns > COLUMNS_MAX && columns > old_state.schema.column_count() {
         return Err(MetadataError::TooManyColumns { columns, max: COLUMNS_MAX });
     }
-    let bytes = new_state.encode().len();
-    if bytes <= STATE_BYTES_MAX || bytes <= old_state.encode().len() {
+    let bytes = new_state.schema.encoded_bytes();
+    if bytes <= SCHEMA_BYTES_MAX || bytes <= old_state.schema.encoded_bytes() {
         return Ok(());
     }
-    Err(MetadataError::StateTooLarge { bytes, max: STATE_BYTES_MAX })
+    Err(MetadataError::SchemaTooLarge { bytes, max: SCHEMA_BYTES_MAX })
 }
 
 /// Changes that are valid on the state that they were planned against.
@@ -147,9 +148,7 @@ fn validate(
         payload = Bytes::from(encode_and_validate_payload(&id, &changes, &schema_delta)?);
         new_state = state.with_changes(state.epoch + 1, id, &changes)?;
     }
-    if !schema_delta.is_empty() || !Arc::ptr_eq(&state.roles, &new_state.roles) {
-        check_size(state, &new_state)?;
-    }
+    check_size(state, &new_state)?;
     Ok(Some(ValidatedChanges { schema_delta, payload, new_state }))
 }
 
@@ -225,7 +224,7 @@ impl<'a> Proposer<'a> {
             if remaining.is_zero() || inner.is_stopping() {
                 return Err(self.commit_timeout_error(proposed, timeout).into());
             }
-            // This takes time in proportion to the whole schema. The permit admits one at a time.
+            // A large change takes long to plan. The permit admits one at a time.
             let validated = helenus_platform::runtime::block_in_place(|| -> Result<_, E> {
                 let changes = plan(&old_state)?;
                 Ok(validate(&old_state, id, changes)?)

@@ -2,7 +2,7 @@
 //! sending messages or applying entries. It blocks only on its own disk, including when the disk is
 //! full.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,16 +12,20 @@ use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::runtime::Supervisor;
 
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus};
-use super::{recovery, relay};
+use super::{apply, recovery, relay};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
-use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered};
-use crate::raft::{Config, Message, ProposeError, Raft, Role, Snapshot, Unpersisted};
+use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered, StagedSnapshot};
+use crate::raft::{Config, Message, ProposeError, Raft, Role, SnapshotOptions, Unpersisted};
 use crate::transport::{MemberReport, Proposal, RequestBody, Response};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
 const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Limits compactions while the applier is so far behind that they leave the log large.
+const COMPACTION_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const COMPACTION_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct RaftDriver {
     inner: Arc<Inner>,
@@ -35,8 +39,18 @@ pub(super) struct RaftDriver {
     last_dispatched: u64,
     /// Inputs received while the disk was full.
     deferred: VecDeque<Input>,
-    /// Earliest time to retry a snapshot that failed for lack of disk space.
-    next_compaction_at: Duration,
+    compaction: Compaction,
+    /// The last logged failure of each peer that has not responded since.
+    failures: BTreeMap<HostId, String>,
+}
+
+/// The progress of log compaction. The applier encodes and writes the snapshot, so that heartbeats
+/// continue meanwhile.
+enum Compaction {
+    /// The next compaction may start at this monotonic time.
+    Idle(Duration),
+    Staging,
+    Staged(Result<StagedSnapshot, MetadataLogError>),
 }
 
 /// The response to an input, sent once all state is persisted.
@@ -55,12 +69,15 @@ impl RaftDriver {
         inbox: Receiver<Input>,
         sender: Sender<Input>,
     ) -> RaftDriver {
-        let Recovered { log: entries, vote, commit_index: commit, .. } = recovered;
+        let Recovered { log: entries, vote, commit_index: commit, snapshot } = recovered;
         let last_dispatched = inner.state.load().epoch;
         let now = inner.clock.monotonic();
         let id = inner.host_id;
         let random = context.random.clone();
         let raft = Raft::new(id, context.raft_timeouts, random, vote, entries, commit, now);
+        let chunk_bytes = context.config.chunk_size as usize;
+        let options = SnapshotOptions { chunk_bytes, is_valid: apply::is_decodable };
+        let raft = raft.with_snapshot(snapshot, options);
         let driver = RaftDriver {
             inner,
             context,
@@ -70,7 +87,8 @@ impl RaftDriver {
             sender,
             last_dispatched,
             deferred: VecDeque::new(),
-            next_compaction_at: Duration::ZERO,
+            compaction: Compaction::Idle(Duration::ZERO),
+            failures: BTreeMap::new(),
         };
         driver.publish_status();
         driver
@@ -97,7 +115,7 @@ impl RaftDriver {
                 Some(None | Some(Input::Stop)) => return,
                 Some(Some(input)) => self.handle_input(input),
             };
-            if let Err(error) = self.persist().await {
+            if let Err(error) = self.persist().await.and_then(|()| self.advance_compaction()) {
                 self.publish_no_leader();
                 self.inner.fail(error.into());
                 return;
@@ -130,6 +148,9 @@ impl RaftDriver {
                 PendingResponse::Proposal(reply, response)
             }
             Input::Message { from, message, reply } => {
+                if reply.is_none() {
+                    self.failures.remove(&from);
+                }
                 match (self.raft.receive(from, message, now), reply) {
                     (Some(message), Some(reply)) => PendingResponse::Message(reply, message),
                     _ => PendingResponse::None,
@@ -148,12 +169,28 @@ impl RaftDriver {
                 };
                 PendingResponse::Proposal(reply, response)
             }
-            Input::RpcFailed(peer) => {
+            Input::SnapshotStaged(result) => {
+                self.compaction = Compaction::Staged(result);
+                PendingResponse::None
+            }
+            Input::RpcFailed { peer, reason } => {
+                if let Some(reason) = reason {
+                    self.log_failure(peer, reason);
+                }
                 self.raft.on_request_failed(&peer, now);
                 PendingResponse::None
             }
             Input::Applied | Input::Stop => PendingResponse::None,
         }
+    }
+
+    fn log_failure(&mut self, host: HostId, reason: String) {
+        if self.failures.get(&host) == Some(&reason) {
+            return;
+        }
+        let peer = self.inner.describe_peer(&host);
+        tracing::warn!(%peer, reason, "cannot replicate metadata, retrying");
+        self.failures.insert(host, reason);
     }
 
     /// Returns the term and index of the last log entry.
@@ -240,6 +277,8 @@ impl RaftDriver {
             let commit = self.raft.commit_index();
             self.log.replace(snapshot, &vote, &unpersisted.entries, commit)?;
             self.raft.on_persisted(now);
+            let bytes = snapshot.state.len();
+            tracing::info!(epoch = snapshot.index, bytes, "received a metadata snapshot");
             self.last_dispatched = snapshot.index;
             self.inner.enqueue_apply(ApplyTask::Snapshot(snapshot.clone()));
         } else if unpersisted.hard_state.is_some() || !unpersisted.entries.is_empty() {
@@ -248,25 +287,51 @@ impl RaftDriver {
             // A skipped marker is covered by the next one.
             ignore_disk_full(self.log.write_marker(self.raft.commit_index()))?;
         }
-        if self.log.needs_compaction() && now >= self.next_compaction_at {
-            // While the disk is full, the log keeps growing.
-            self.next_compaction_at = now + DISK_FULL_RETRY_INTERVAL;
-            ignore_disk_full(self.compact())?;
-        }
         Ok(())
     }
 
-    fn compact(&mut self) -> Result<(), MetadataLogError> {
-        let Some(snapshot) = self.snapshot() else { return Ok(()) };
-        let index = snapshot.index;
-        let remaining_entries = self.raft.log().entries_from(index + 1).to_vec();
-        self.log.replace(
-            &snapshot,
-            &self.raft.hard_state(),
-            &remaining_entries,
-            self.raft.commit_index(),
-        )?;
-        self.raft.compact(index);
+    /// Starts or completes a compaction. All Raft state must be persisted.
+    fn advance_compaction(&mut self) -> Result<(), MetadataLogError> {
+        let now = self.inner.clock.monotonic();
+        self.compaction = match std::mem::replace(&mut self.compaction, Compaction::Staging) {
+            Compaction::Idle(start) if now >= start => self.start_compaction(now),
+            Compaction::Staged(result) => match result.and_then(|staged| self.install(staged, now))
+            {
+                Ok(()) => Compaction::Idle(now + COMPACTION_INTERVAL_MIN),
+                Err(error @ MetadataLogError::DiskFull { .. }) => {
+                    tracing::warn!(%error, "disk full, metadata log compaction is postponed");
+                    Compaction::Idle(now + COMPACTION_RETRY_INTERVAL)
+                }
+                Err(error) => return Err(error),
+            },
+            unchanged => unchanged,
+        };
+        Ok(())
+    }
+
+    fn start_compaction(&self, now: Duration) -> Compaction {
+        let index = self.last_dispatched;
+        if self.log.needs_compaction(self.context.config.log_size)
+            && index > self.raft.snapshot_index()
+            && let Some(term) = self.raft.log().term_at(index)
+        {
+            let config = self.raft.log().config_at(index).clone();
+            let writer = self.log.snapshot_writer();
+            self.inner.enqueue_apply(ApplyTask::StageSnapshot { term, config, writer });
+            return Compaction::Staging;
+        }
+        Compaction::Idle(now)
+    }
+
+    fn install(&mut self, staged: StagedSnapshot, now: Duration) -> Result<(), MetadataLogError> {
+        let index = staged.snapshot.index;
+        if index <= self.raft.snapshot_index() {
+            // The leader has sent a newer snapshot in the meantime.
+            return self.log.discard(&staged);
+        }
+        let entries = self.raft.log().entries_from(index + 1);
+        self.log.install(&staged, &self.raft.hard_state(), entries, self.raft.commit_index())?;
+        self.raft.compact(staged.snapshot, now);
         Ok(())
     }
 
@@ -275,15 +340,6 @@ impl RaftDriver {
         let term = self.raft.term();
         let status = RaftStatus { role: Role::Follower, term, leader: None };
         self.inner.raft_status.store(Arc::new(status));
-    }
-
-    /// Returns a snapshot of the applied state.
-    fn snapshot(&self) -> Option<Snapshot> {
-        let state = self.inner.state.load_full();
-        let index = state.epoch;
-        let log = self.raft.log();
-        let term = log.term_at(index)?;
-        Some(Snapshot { index, term, config: log.config_at(index).clone(), state: state.encode() })
     }
 
     fn publish_status(&self) {
@@ -318,14 +374,6 @@ impl RaftDriver {
     }
 
     fn send_messages(&mut self, tasks: &Supervisor) {
-        let peers = self.raft.take_snapshot_requests();
-        if !peers.is_empty()
-            && let Some(snapshot) = self.snapshot()
-        {
-            for peer in peers {
-                self.raft.send_snapshot(peer, snapshot.clone());
-            }
-        }
         for (peer, message) in self.raft.take_messages() {
             self.send_rpc(tasks, peer, message);
         }
@@ -337,6 +385,15 @@ impl RaftDriver {
             // The peer's address is unknown until the entry that adds it is applied.
             self.raft.on_request_failed(&peer, self.inner.clock.monotonic());
             return;
+        }
+        let mut timeout_reason = None;
+        if let Message::InstallSnapshot { chunk, .. } = &message {
+            timeout_reason = Some("no response to a snapshot chunk".to_owned());
+            if chunk.offset == 0 && !chunk.data.is_empty() {
+                let peer = self.inner.describe_peer(&peer);
+                let bytes = chunk.total_bytes;
+                tracing::info!(%peer, epoch = chunk.index, bytes, "sending a metadata snapshot");
+            }
         }
         let sender = self.sender.clone();
         let inner = self.inner.clone();
@@ -352,7 +409,17 @@ impl RaftDriver {
                     let (reply, _) = channel::bounded(1);
                     Input::Propose { base, config, payload, reply }
                 }
-                _ => Input::RpcFailed(peer),
+                Some(Response::Rejected(reason))
+                    if reason != MetadataError::Stopping.to_string() =>
+                {
+                    Input::RpcFailed { peer, reason: Some(reason) }
+                }
+                Some(Response::Impaired) => Input::RpcFailed {
+                    peer,
+                    reason: Some("its disk is stalled, full or has failed".to_owned()),
+                },
+                Some(_) => Input::RpcFailed { peer, reason: None },
+                None => Input::RpcFailed { peer, reason: timeout_reason },
             };
             // A full inbox drops the response, as the network might.
             drop(sender.try_send(input));

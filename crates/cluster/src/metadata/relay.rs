@@ -100,7 +100,12 @@ async fn send(
     next_hop: HostId,
     request: Request,
 ) -> Option<Response> {
-    context.transport.call(inner.address_of(&next_hop)?, request).await.ok()
+    let to = inner.address_of(&next_hop)?;
+    let result = context.transport.call(to, request).await;
+    if let Err(error) = &result {
+        tracing::debug!(peer = %to.address, %error, "metadata request failed");
+    }
+    result.ok()
 }
 
 /// Passes on a request that names this member as its relay, and returns the response.

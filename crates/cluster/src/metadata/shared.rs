@@ -21,9 +21,12 @@ use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use crate::change::ProposalId;
+use crate::config::MetadataConfig;
 use crate::error::MetadataError;
 use crate::members::Member;
-use crate::metadata_log::{MetadataLog, Recovered};
+use crate::metadata_log::{
+    MetadataLog, MetadataLogError, Recovered, SnapshotWriter, StagedSnapshot,
+};
 use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot, VoteFloor};
 use crate::state::ClusterState;
 use crate::transport::{
@@ -90,6 +93,8 @@ pub struct MetadataContext {
     pub local_member: Member,
     /// Raft timeouts.
     pub raft_timeouts: RaftTimeouts,
+    /// The sizes of the log and of snapshot chunks.
+    pub config: MetadataConfig,
 }
 
 /// A node's status in the Raft group.
@@ -118,8 +123,10 @@ pub(super) enum Input {
         survivors: BTreeSet<HostId>,
         reply: Sender<Response>,
     },
-    /// A request to this peer failed or timed out.
-    RpcFailed(HostId),
+    /// A request to `peer` failed or timed out. There is no `reason` if that only shows it to be down.
+    RpcFailed { peer: HostId, reason: Option<String> },
+    /// The result of [`ApplyTask::StageSnapshot`].
+    SnapshotStaged(Result<StagedSnapshot, MetadataLogError>),
     /// The applier made progress.
     Applied,
     /// The node is stopping.
@@ -132,6 +139,8 @@ pub(super) enum ApplyTask {
     Entry(Entry),
     /// A snapshot that replaces entries the leader has compacted.
     Snapshot(Snapshot),
+    /// A request to write a snapshot of the preceding entry, which has this term and configuration.
+    StageSnapshot { term: u64, config: Arc<Config>, writer: SnapshotWriter },
     /// Preparation for a local proposal.
     Prepare {
         old_state: Arc<ClusterState>,

@@ -114,6 +114,31 @@ fn snapshot_replaces_earlier_entries() {
 }
 
 #[test]
+fn log_grows_to_half_of_its_snapshot() {
+    let (disk, mut log) = new_log();
+    append(&mut log, 1, &[0; 2000]);
+    assert!(log.needs_compaction(1000) && !log.needs_compaction(3000));
+    log.replace(&snapshot(1, &[0; 6000]), &HardState::default(), &[], 1).unwrap();
+    append(&mut log, 2, &[0; 2000]);
+    assert!(!log.needs_compaction(1000));
+    let (mut log, _) = open(&disk).unwrap();
+    assert!(!log.needs_compaction(1000));
+    append(&mut log, 3, &[0; 2000]);
+    assert!(log.needs_compaction(1000));
+}
+
+#[test]
+fn staged_snapshot_outlives_a_newer_one_but_not_a_restart() {
+    let (disk, mut log) = new_log();
+    let overtaken = log.snapshot_writer().stage(snapshot(1, b"one")).unwrap();
+    log.replace(&snapshot(2, b"two"), &HardState::default(), &[], 2).unwrap();
+    log.discard(&overtaken).unwrap();
+    log.snapshot_writer().stage(snapshot(3, b"three")).unwrap();
+    assert_eq!(open(&disk).unwrap().1.snapshot, Some(snapshot(2, b"two")));
+    assert_eq!(list_file_names(disk.as_ref(), Path::new(DIR)).unwrap().len(), 2);
+}
+
+#[test]
 fn torn_tail_is_dropped_at_every_length() {
     let (disk, mut log) = new_log();
     append(&mut log, 1, b"kept");

@@ -73,7 +73,7 @@ impl Raft {
     /// Updates the set of replication targets to match the current configuration.
     pub(super) fn sync_peers_with_config(&mut self, now: Duration) {
         let config = self.config().clone();
-        self.peers.retain(|id, _| config.members().any(|member| member == id));
+        self.peers.retain(|id, _| config.voters.contains(id) || config.learners.contains(id));
         let next_index = self.log.last_index() + 1;
         for id in config.members().filter(|id| **id != self.id) {
             self.peers.entry(*id).or_insert(Progress {
@@ -83,6 +83,7 @@ impl Raft {
                 last_response: now,
                 next_heartbeat: now,
                 sent_commit_index: 0,
+                snapshot_offset: None,
             });
         }
     }

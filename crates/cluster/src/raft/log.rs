@@ -7,7 +7,7 @@ use helenus_common::encoding;
 use minicbor::{Decode, Encode};
 
 use super::Config;
-use super::message::{ENTRY_BYTES_MAX, STATE_BYTES_MAX};
+use super::message::ENTRY_BYTES_MAX;
 
 /// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -31,20 +31,15 @@ pub struct Entry {
 }
 
 /// The state at a log index, replacing all entries up to it.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// The last included index.
-    #[n(0)]
     pub index: u64,
     /// The last included term.
-    #[n(1)]
     pub term: u64,
     /// The configuration at `index`.
-    #[cbor(n(2), with = "encoding::arc")]
     pub config: Arc<Config>,
     /// The encoded state.
-    #[cbor(n(3), encode_with = "encoding::bytes::encode")]
-    #[cbor(decode_with = "encoding::bytes::bounded::<STATE_BYTES_MAX>")]
     pub state: Bytes,
 }
 

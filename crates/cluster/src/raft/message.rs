@@ -3,15 +3,16 @@
 //! Messages are untrusted input: lengths and counts are bounded before use.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::sync::Arc;
+
+use bytes::Bytes;
 use helenus_common::encoding;
 use minicbor::{Decode, Decoder, Encode, decode};
 
-use super::{Entry, Snapshot};
+use super::{Config, Entry};
 
 /// Maximum payload size of an entry, far above any real one.
 pub const ENTRY_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of a snapshot's state.
-pub const STATE_BYTES_MAX: usize = 256 << 20;
 /// Far above any real term. Larger values are rejected so that incrementing cannot overflow.
 const TERM_MAX: u64 = 1 << 62;
 /// Maximum number of entries in one message.
@@ -71,7 +72,7 @@ pub enum Message {
         #[cbor(n(4), decode_with = "encoding::bounded::<ENTRIES_MAX, _>")]
         entries: Vec<Entry>,
     },
-    /// The response to `AppendEntries` or `InstallSnapshot`.
+    /// The response to `AppendEntries` or to the `InstallSnapshot` that completes a snapshot.
     #[n(3)]
     AppendEntriesResponse {
         /// The responder's current term.
@@ -84,16 +85,52 @@ pub enum Message {
         #[n(2)]
         index: u64,
     },
-    /// Sends the leader's state to a follower whose next entry has been compacted.
+    /// Sends part of the leader's snapshot to a follower whose next entry has been compacted.
     #[n(4)]
     InstallSnapshot {
         /// The leader's term.
         #[cbor(n(0), decode_with = "at_most::<TERM_MAX>")]
         term: u64,
-        /// The snapshot to install.
+        /// The part.
         #[n(1)]
-        snapshot: Snapshot,
+        chunk: SnapshotChunk,
     },
+    /// The response to `InstallSnapshot` while the snapshot is incomplete.
+    #[n(5)]
+    InstallSnapshotResponse {
+        /// The responder's current term.
+        #[cbor(n(0), decode_with = "at_most::<TERM_MAX>")]
+        term: u64,
+        /// The snapshot's last included index.
+        #[n(1)]
+        index: u64,
+        /// The number of bytes that the follower has.
+        #[n(2)]
+        offset: u64,
+    },
+}
+
+/// Consecutive bytes of a [`Snapshot`](super::Snapshot).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SnapshotChunk {
+    /// The last included index.
+    #[cbor(n(0), decode_with = "at_most::<PREV_INDEX_MAX>")]
+    pub index: u64,
+    /// The last included term.
+    #[n(1)]
+    pub term: u64,
+    /// The configuration at `index`.
+    #[cbor(n(2), with = "encoding::arc")]
+    pub config: Arc<Config>,
+    /// The size of the encoded state.
+    #[n(3)]
+    pub total_bytes: u64,
+    /// The position of `data` in the encoded state.
+    #[n(4)]
+    pub offset: u64,
+    /// Empty if the leader only asks for the follower's offset.
+    #[cbor(n(5), with = "encoding::bytes")]
+    pub data: Bytes,
 }
 
 fn at_most<const MAX: u64>(

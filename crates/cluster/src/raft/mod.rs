@@ -23,6 +23,7 @@ mod election;
 mod log;
 mod message;
 mod replication;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -36,7 +37,9 @@ use helenus_platform::random::Random;
 
 pub use config::Config;
 pub use log::{Entry, Log, Snapshot};
-pub use message::{ENTRY_BYTES_MAX, Message, STATE_BYTES_MAX};
+pub use message::{ENTRY_BYTES_MAX, Message, SnapshotChunk};
+use snapshot::IncomingSnapshot;
+pub use snapshot::SnapshotOptions;
 
 /// Raft timeouts and intervals.
 #[derive(Clone, Copy, Debug)]
@@ -140,6 +143,8 @@ struct Progress {
     next_heartbeat: Duration,
     /// The commit index last sent to the peer.
     sent_commit_index: u64,
+    /// The bytes of the snapshot that the peer has reported since the last failed request.
+    snapshot_offset: Option<u64>,
 }
 
 /// One member of a Raft group; see the module documentation.
@@ -148,7 +153,10 @@ pub struct Raft {
     id: HostId,
     timeouts: RaftTimeouts,
     random: Arc<dyn Random>,
+    snapshot_options: SnapshotOptions,
     // Persistent state.
+    /// Covers at least the entries that precede `log`.
+    snapshot: Option<Snapshot>,
     hard_state: HardState,
     log: Log,
     // Persistence tracking.
@@ -168,8 +176,7 @@ pub struct Raft {
     /// The election timeout, or on a leader the time of the next quorum check.
     deadline: Duration,
     outbox: Vec<(HostId, Message)>,
-    /// Peers whose next entry has been compacted.
-    needs_snapshot: BTreeSet<HostId>,
+    incoming_snapshot: IncomingSnapshot,
 }
 
 impl std::fmt::Debug for Raft {
@@ -219,7 +226,9 @@ impl Raft {
             last_leader_contact: None,
             deadline: Duration::ZERO,
             outbox: Vec::new(),
-            needs_snapshot: BTreeSet::new(),
+            snapshot_options: SnapshotOptions::default(),
+            snapshot: None,
+            incoming_snapshot: IncomingSnapshot::default(),
         };
         raft.reset_election_timer(now);
         if raft.is_sole_voter() {
@@ -375,8 +384,12 @@ impl Raft {
                 self.handle_append_response(from, term, success, index, now);
                 None
             }
-            Message::InstallSnapshot { term, snapshot } => {
-                Some(self.handle_install_snapshot(from, term, snapshot, now))
+            Message::InstallSnapshot { term, chunk } => {
+                Some(self.handle_install_snapshot(from, term, chunk, now))
+            }
+            Message::InstallSnapshotResponse { term, index, offset } => {
+                self.handle_snapshot_response(from, term, index, offset, now);
+                None
             }
         }
     }
@@ -438,22 +451,13 @@ impl Raft {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Takes the peers that need [`Raft::send_snapshot`].
-    pub fn take_snapshot_requests(&mut self) -> BTreeSet<HostId> {
-        std::mem::take(&mut self.needs_snapshot)
-    }
-
     /// Reports that a request to `peer` failed or timed out.
     pub fn on_request_failed(&mut self, peer: &HostId, now: Duration) {
         if let Some(peer) = self.peers.get_mut(peer) {
             peer.in_flight_until = None;
+            peer.snapshot_offset = None;
             peer.next_heartbeat = now + self.timeouts.heartbeat;
         }
-    }
-
-    /// Discards entries up to `index`, which the caller has stored in a snapshot.
-    pub fn compact(&mut self, index: u64) {
-        self.log.compact(index.min(self.commit_index));
     }
 
     fn reset_election_timer(&mut self, now: Duration) {
@@ -472,6 +476,7 @@ impl Raft {
             self.hard_state = HardState { term, voted_for: None };
             self.hard_state_dirty = true;
             self.leader = None;
+            self.incoming_snapshot = IncomingSnapshot::default();
         }
         if leader.is_some() {
             self.leader = leader;
@@ -483,7 +488,6 @@ impl Raft {
         self.role = Role::Follower;
         self.votes_granted.clear();
         self.peers.clear();
-        self.needs_snapshot.clear();
         self.reset_election_timer(now);
     }
 }

@@ -1,11 +1,11 @@
-//! Log replication: `AppendEntries`, `InstallSnapshot` and commit index advancement.
+//! Log replication: `AppendEntries` and commit index advancement.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use helenus_gossip::HostId;
 
-use super::{Entry, Log, Message, Raft, Role, Snapshot};
+use super::{Entry, Message, Raft, Role};
 
 /// Byte budget for the entries in one message. At least one entry is always sent.
 const APPEND_BYTES_MAX: usize = 1 << 20;
@@ -19,7 +19,7 @@ impl Raft {
         }
     }
 
-    fn send_append(&mut self, to: HostId, now: Duration) {
+    pub(super) fn send_append(&mut self, to: HostId, now: Duration) {
         let is_voter = self.config().voters.contains(&to);
         let Some(peer) = self.peers.get_mut(&to) else { return };
         if peer.in_flight_until.is_some_and(|until| until > now) {
@@ -38,7 +38,8 @@ impl Raft {
         peer.sent_commit_index = self.commit_index;
         let prev_log_index = peer.next_index - 1;
         let Some(prev_log_term) = self.log.term_at(prev_log_index) else {
-            self.needs_snapshot.insert(to);
+            let offset = peer.snapshot_offset;
+            self.send_chunk(to, offset);
             return;
         };
         let term = self.hard_state.term;
@@ -50,16 +51,8 @@ impl Raft {
         ));
     }
 
-    /// Sends a snapshot to a peer returned by [`Raft::take_snapshot_requests`].
-    pub fn send_snapshot(&mut self, to: HostId, snapshot: Snapshot) {
-        let term = self.hard_state.term;
-        if self.role == Role::Leader && self.peers.contains_key(&to) {
-            self.outbox.push((to, Message::InstallSnapshot { term, snapshot }));
-        }
-    }
-
     /// Follows `from` as the leader of `term`. Returns `false` if the term is stale.
-    fn accept_leader(&mut self, from: HostId, term: u64, now: Duration) -> bool {
+    pub(super) fn accept_leader(&mut self, from: HostId, term: u64, now: Duration) -> bool {
         // A term has at most one leader, so reject a second claimant.
         let conflicting_leader =
             self.leader.is_some_and(|leader| leader != from) && term == self.hard_state.term;
@@ -127,34 +120,6 @@ impl Raft {
         }
     }
 
-    pub(super) fn handle_install_snapshot(
-        &mut self,
-        from: HostId,
-        term: u64,
-        snapshot: Snapshot,
-        now: Duration,
-    ) -> Message {
-        if !self.accept_leader(from, term, now) {
-            let index = self.commit_index;
-            return Message::AppendEntriesResponse {
-                term: self.hard_state.term,
-                success: false,
-                index,
-            };
-        }
-        let index = snapshot.index;
-        if self.log.term_at(index) == Some(snapshot.term) {
-            // The log already covers the snapshot. Keep it, since later entries may have been
-            // acknowledged.
-            self.commit_index = self.commit_index.max(index);
-        } else if index > self.commit_index {
-            self.log = Log::new(index, snapshot.term, snapshot.config.clone());
-            (self.commit_index, self.persisted_index) = (index, index);
-            self.unpersisted_snapshot = Some(snapshot);
-        }
-        Message::AppendEntriesResponse { term: self.hard_state.term, success: true, index }
-    }
-
     pub(super) fn handle_append_response(
         &mut self,
         from: HostId,
@@ -173,6 +138,7 @@ impl Raft {
         }
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.last_response = now;
+        peer.snapshot_offset = None;
         peer.in_flight_until = None;
         if success {
             peer.match_index = peer.match_index.max(index.min(last_index));

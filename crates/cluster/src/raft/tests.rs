@@ -238,6 +238,103 @@ fn conflicting_entry_is_overwritten_unless_committed() {
     }
 }
 
+fn only_chunk(snapshot: Snapshot) -> SnapshotChunk {
+    let Snapshot { index, term, config, state } = snapshot;
+    SnapshotChunk { index, term, config, total_bytes: state.len() as u64, offset: 0, data: state }
+}
+
+/// Commits an entry on a sole voter, and compacts it into a snapshot of 200 bytes.
+fn commit_and_compact(leader: &mut Raft, now: Duration) -> Snapshot {
+    let index = leader.propose(leader.commit_index(), Bytes::new(), None, 0, now).unwrap();
+    persist(leader, now);
+    let state = (0..200).map(|byte: u8| byte ^ index as u8).collect();
+    let snapshot = Snapshot { index, term: leader.term(), config: leader.config().clone(), state };
+    leader.compact(snapshot.clone(), now);
+    snapshot
+}
+
+#[test]
+fn snapshot_transfer_survives_loss_duplicates_restart_and_compaction() {
+    for seed in 0..50 {
+        let random = SeededRandom::new(seed);
+        let options = SnapshotOptions { chunk_bytes: 7, ..SnapshotOptions::default() };
+        let mut leader = member(1, config(&[1], &[2])).with_snapshot(None, options);
+        let mut follower = member(2, Config::default());
+        let mut now = millis(10_000);
+        let mut snapshot = commit_and_compact(&mut leader, now);
+        leader.take_messages();
+        let mut in_flight = Vec::new();
+        let mut chunk_count = 0;
+        while follower.commit_index() == 0 {
+            now += millis(50);
+            assert!(now < millis(100_000), "seed {seed}");
+            leader.tick(now);
+            for (to, message) in leader.take_messages() {
+                assert!(
+                    matches!(&message, Message::InstallSnapshot { chunk, .. } if chunk.data.len() <= 7)
+                );
+                in_flight.push((to, message));
+                chunk_count += 1;
+                match chunk_count {
+                    10 => follower = member(2, Config::default()),
+                    20 => snapshot = commit_and_compact(&mut leader, now),
+                    _ => {}
+                }
+            }
+            if in_flight.is_empty() {
+                continue;
+            }
+            let (to, message) = in_flight.remove(random.below(in_flight.len() as u64) as usize);
+            match random.below(10) {
+                0 => {
+                    leader.on_request_failed(&id(2), now);
+                    continue;
+                }
+                1 => in_flight.push((to, message.clone())),
+                _ => {}
+            }
+            if to == id(1) {
+                leader.receive(id(2), message, now);
+            } else {
+                in_flight.push((id(1), follower.receive(id(1), message, now).unwrap()));
+            }
+        }
+        assert_eq!(persist(&mut follower, now).snapshot, Some(snapshot), "seed {seed}");
+        assert!(chunk_count < 120, "seed {seed}: {chunk_count} chunks");
+    }
+}
+
+#[test]
+fn invalid_or_overlong_snapshot_is_requested_again() {
+    let snapshot = commit_and_compact(&mut member(1, config(&[1], &[])), millis(0));
+    let options = SnapshotOptions { is_valid: |snapshot| snapshot.state[0] == 1, chunk_bytes: 1 };
+    let mut follower = member(2, Config::default()).with_snapshot(None, options);
+    let valid = only_chunk(snapshot);
+    let invalid = SnapshotChunk { data: vec![0; 200].into(), ..valid.clone() };
+    let overlong = SnapshotChunk { total_bytes: 199, ..valid.clone() };
+    let mut send =
+        |chunk| follower.receive(id(1), Message::InstallSnapshot { term: 1, chunk }, millis(0));
+    for chunk in [invalid, overlong] {
+        assert_eq!(
+            send(chunk),
+            Some(Message::InstallSnapshotResponse { term: 1, index: 1, offset: 0 })
+        );
+    }
+    assert_eq!(
+        send(valid),
+        Some(Message::AppendEntriesResponse { term: 1, success: true, index: 1 })
+    );
+}
+
+#[test]
+fn compaction_keeps_one_generation_for_responsive_follower() {
+    let mut leader = member(1, config(&[1], &[2]));
+    commit_and_compact(&mut leader, millis(0));
+    assert_eq!(leader.log().base_index(), 0);
+    commit_and_compact(&mut leader, millis(0));
+    assert_eq!(leader.log().base_index(), 2);
+}
+
 #[test]
 fn snapshot_replaces_log_only_if_not_covered() {
     let snapshot = |index| Snapshot {
@@ -247,7 +344,7 @@ fn snapshot_replaces_log_only_if_not_covered() {
         state: Bytes::from_static(b"state"),
     };
     let mut raft = member(2, Config::default());
-    let install = |index| Message::InstallSnapshot { term: 1, snapshot: snapshot(index) };
+    let install = |index| Message::InstallSnapshot { term: 1, chunk: only_chunk(snapshot(index)) };
     let reply = raft.receive(id(1), install(5), millis(0)).unwrap();
     assert_eq!(reply, Message::AppendEntriesResponse { term: 1, success: true, index: 5 });
     assert_eq!(persist(&mut raft, millis(0)).snapshot, Some(snapshot(5)));
@@ -294,7 +391,8 @@ fn messages_round_trip_and_decoder_survives_corruption() {
             entries: vec![entry],
         },
         Message::AppendEntriesResponse { term: 3, success: false, index: 5 },
-        Message::InstallSnapshot { term: 3, snapshot },
+        Message::InstallSnapshot { term: 3, chunk: only_chunk(snapshot) },
+        Message::InstallSnapshotResponse { term: 3, index: 9, offset: 2 },
     ];
     for message in messages {
         let bytes = encoding::encode(&message);

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use helenus_cluster::config::TokenConfig;
+use helenus_cluster::config::{MetadataConfig, TokenConfig};
 use helenus_common::config::format::{
     Auto, Choice, Custom, List, Number, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
     list_items, parse_optional,
@@ -58,6 +58,8 @@ config_section! {
         /// it above the time that a node needs to restart at another address.
         replace_delay: Duration = 10 * SECOND
             => key("cluster.replace_delay", Time(Duration::ZERO, HOUR)),
+        /// The metadata log.
+        metadata: MetadataConfig => Nested,
         /// Token allocation.
         tokens: TokenConfig => Nested,
         /// Streaming.

@@ -170,6 +170,7 @@ impl TestNode {
             liveness: Arc::new(AlwaysUp),
             local_member: member,
             raft_timeouts: Default::default(),
+            config: Default::default(),
         });
         let metadata = Arc::new(metadata);
         let timestamps = Arc::new(TimestampGenerator::new(shared_clock.clone(), 0));

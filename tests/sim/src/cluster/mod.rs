@@ -311,6 +311,10 @@ impl Options {
             // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
             config.clock.max_offset = Duration::ZERO;
         }
+        if self.seed % 3 == 1 {
+            // Members that join or were down then catch up through a snapshot.
+            config.cluster.metadata.log_size = 1 << 10;
+        }
         if self.workload == Workload::Deletions {
             config.cluster.hints.window = GC_GRACE - Duration::from_secs(2);
             config.cluster.replace_delay = Duration::from_secs(2);

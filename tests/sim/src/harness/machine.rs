@@ -131,6 +131,7 @@ impl Machine {
         config.listen.storage_port = INTERNODE_PORT;
         config.cluster.seeds = seeds;
         config.commit_log.segment_size = 1 << 16;
+        config.cluster.metadata.chunk_size = 1 << 10;
         // A snapshot blocks on a flush inside a statement, which would deadlock a single
         // thread.
         config.snapshot.auto_snapshot = false;

@@ -22,6 +22,7 @@ use helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT;
 use helenus_gossip::HostId;
 use helenus_node::Node;
 use helenus_platform::disk::Disk;
+use helenus_platform::net::Latency;
 use helenus_platform::runtime::BoxFuture;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 use helenus_sim::SimCluster;
@@ -320,4 +321,38 @@ fn lagging_member_applies_truncation_from_snapshot() {
     cluster.run_until("node 1 catches up", || state(&cluster, 1).epoch >= current.epoch);
     assert_eq!(local_rows(), 0);
     assert_eq!(state(&cluster, 1).schema.schema_version, current.schema.schema_version);
+}
+
+#[test]
+fn node_joins_through_interrupted_snapshot_larger_than_a_message() {
+    let mut cluster = SimCluster::new(11, 3)
+        .configure(|_, config| config.cluster.metadata.chunk_size = 128 << 10);
+    cluster.start_with_seeds(0, &[]);
+    cluster.await_serving([0]);
+    add_node(&mut cluster, 1, 0);
+    await_voters(&cluster, 2);
+    cluster.create_keyspace("k", 1);
+    let comment = "x".repeat(1_000_000);
+    for table in 0..20 {
+        cluster.ddl(&format!(
+            "CREATE TABLE k.t{table} (a int PRIMARY KEY) WITH comment = '{comment}'"
+        ));
+    }
+    cluster.run_for(Duration::from_secs(3));
+    let files = cluster.disk(0).list("/data/metadata".as_ref()).unwrap();
+    let snapshot = files.iter().find(|file| file.name.starts_with("snapshot-")).unwrap();
+    let path = format!("/data/metadata/{}", snapshot.name);
+    assert!(cluster.disk(0).open(path.as_ref()).unwrap().len().unwrap() > 17 << 20);
+    let status = cluster.node(0).metadata().raft_status();
+
+    let delay = Duration::from_millis(5);
+    cluster.set_latency(0, 2, Latency { min: delay, max: delay, ..Latency::default() });
+    cluster.start_with_seeds(2, &[0]);
+    cluster.await_log(0, "sending a metadata snapshot");
+    cluster.crash(2);
+    cluster.await_log(0, "no response to a snapshot chunk");
+    cluster.restart(2);
+    cluster.await_log(2, "received a metadata snapshot");
+    assert_eq!(state(&cluster, 2).schema.schema_version, state(&cluster, 0).schema.schema_version);
+    assert_eq!(cluster.node(0).metadata().raft_status(), status);
 }
