@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::Repair;
+use helenus_admin::{DisableHandoff, Repair};
+use helenus_cluster::change::Change;
+use helenus_cluster::error::MetadataError;
+use helenus_schema::Table;
 use helenus_sim::SimCluster;
 use helenus_storage::model::Token;
 
@@ -12,6 +15,7 @@ use super::replacement::host;
 use crate::env_number;
 
 const KEYSPACES: usize = 4;
+const TABLES_PER_ENTRY: usize = 100;
 const ROWS_PER_NODE: usize = 5;
 /// Simulated time allowed for each join or replacement.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -55,7 +59,7 @@ fn start_cluster(nodes: usize) -> SimCluster {
         config.cluster.seeds.truncate(1);
         config.cluster.metadata.log_size = 4 << 10;
         config.cluster.metadata.chunk_size = 8 << 10;
-        config.cluster.hints.window = Duration::ZERO;
+        config.cluster.tokens.num_tokens = env_number("SIM_TOKENS").unwrap_or(16) as usize;
         config.repair.enabled = false;
     });
     let mut count = 0;
@@ -70,6 +74,33 @@ fn start_cluster(nodes: usize) -> SimCluster {
     }
     cluster.await_all_up();
     cluster
+}
+
+/// Creates one table, and copies of it in batches.
+fn create_tables(cluster: &SimCluster, count: usize) {
+    for keyspace in 0..KEYSPACES {
+        cluster.create_keyspace(&format!("k{keyspace}"), 3);
+    }
+    cluster.ddl("CREATE TABLE k0.t0 (a int PRIMARY KEY, b text)");
+    let schema = cluster.node(0).metadata().schema();
+    let template = schema.table("k0", "t0").unwrap();
+    let mut changes = Vec::new();
+    for number in 1..count {
+        let mut table = Table::clone(template);
+        table.id.0 += number as u32;
+        table.uuid = (number as u128).to_be_bytes();
+        table.keyspace = format!("k{}", number % KEYSPACES);
+        table.name = format!("t{number}");
+        changes.push(Change::Schema(helenus_schema::Change::PutTable(table.into())));
+    }
+    for batch in changes.chunks(TABLES_PER_ENTRY) {
+        let node = cluster.node(0);
+        let batch = batch.to_vec();
+        cluster.block_on(async move {
+            node.metadata().change::<MetadataError>(|_| Ok(batch.clone())).await.unwrap();
+        });
+    }
+    report(cluster, "created the tables");
 }
 
 fn local_rows(cluster: &SimCluster, node: usize, tables: &[String]) -> usize {
@@ -94,17 +125,12 @@ fn large_cluster_repairs_runs_ddl_and_replaces_a_node() {
     let nodes = env_number("SIM_NODES").unwrap_or(6) as usize;
     let tables = env_number("SIM_TABLES").unwrap_or(40) as usize;
     let mut cluster = start_cluster(nodes);
-    for keyspace in 0..KEYSPACES {
-        cluster.create_keyspace(&format!("k{keyspace}"), 3);
-    }
-    for table in 0..tables {
-        cluster.ddl(&format!("CREATE TABLE {} (a int PRIMARY KEY, b text)", table_name(table)));
-    }
-    report(&cluster, "created the tables");
+    create_tables(&cluster, tables);
 
     // One node misses its rows, and no hints are stored.
     let victim = nodes - 1;
     let written: Vec<String> = (0..KEYSPACES).map(table_name).collect();
+    cluster.admin(0, DisableHandoff).unwrap();
     cluster.stop(victim);
     for table in &written {
         for row in 0..ROWS_PER_NODE * nodes {
