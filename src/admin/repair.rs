@@ -71,7 +71,7 @@ pub(crate) struct RepairArgs {
     /// Synchronize the live replicas even if others are down (also -force)
     #[arg(long)]
     force: bool,
-    /// Has no effect: every repair is a full repair (also -full)
+    /// Compare all data, not only what has arrived since the last repair (also -full)
     #[arg(long)]
     full: bool,
     /// Has no effect: replicas are compared concurrently (also -seq, -dcpar)
@@ -111,6 +111,7 @@ impl From<RepairArgs> for Repair {
             local_data_center: args.in_local_dc,
             hosts: args.in_hosts,
             force: args.force,
+            full: args.full,
             preview: args.preview,
         }
     }
@@ -129,8 +130,10 @@ fn write_repair(out: Out<'_>, summary: RepairSummary) -> io::Result<()> {
     ]
     .map(format_size);
     writeln!(out, "{} complete", if summary.is_preview { "Repair preview" } else { "Repair" })?;
+    writeln!(out, "Mode            : {}", summary.mode())?;
     writeln!(out, "Tables          : {tables}")?;
     writeln!(out, "Ranges compared : {ranges_compared} ({compared})")?;
+    writeln!(out, "Read            : {} on this node", format_size(summary.bytes_read))?;
     if ranges_skipped > 0 {
         writeln!(out, "Ranges skipped  : {ranges_skipped}")?;
     }

@@ -53,7 +53,7 @@ pub use engine::{
     AbortedCompactions, CorruptSsTable, Digest, Engine, IndexStatus, Ingest, IngestOutcome, Job,
     JobKind, JobStep, Quarantine, QuarantineReport, ReadTracker, RunningCompaction, SalvageMode,
     ScanOptions, Snapshot, SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink,
-    SsTableExport, TableLatencies, TableStats, WriteOutcome,
+    SsTableExport, TableLatencies, TableStats, UnrepairedData, WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};

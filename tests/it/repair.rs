@@ -78,6 +78,9 @@ async fn repair_command_previews_transfers_and_reports() {
     assert_eq!(execute(&session, "SELECT k FROM app.t", Consistency::One).await, 0);
     let second = helenus_ok(dir, &["repair", "-pr"]);
     assert!(second.contains("Differences     : none"), "{second}");
+    assert!(second.contains("Mode            : incremental"), "{second}");
+    let full = helenus_ok(dir, &["repair", "--full"]);
+    assert!(full.contains("Mode            : full"), "{full}");
     let status = helenus_ok(dir, &["status"]);
     assert!(status.contains("Oldest unrepaired range: ") && !status.contains("never"), "{status}");
 

@@ -15,7 +15,9 @@ use super::checkpoint::StreamingCheckpoint;
 use super::error::StateError;
 use super::members::Member;
 use super::operation::TopologyOperation;
+use super::repair_history::FullRepair;
 use super::suspension::SkippedRanges;
+use super::table_set::TableSet;
 
 const PAYLOAD_VERSION: u8 = 3;
 
@@ -75,8 +77,7 @@ pub enum Change {
     /// A member has durably streamed some of its ranges.
     #[n(9)]
     RangesStreamed(#[n(0)] StreamingCheckpoint),
-    /// A repair completed durably on every replica, pending ones included. Never lowers a recorded
-    /// time.
+    /// The form of [`Change::RangesRepaired`] in older data directories.
     #[n(10)]
     Repaired {
         /// The repaired tables. Those that no longer exist are ignored.
@@ -85,8 +86,7 @@ pub enum Change {
         /// The repaired token ranges, inclusive.
         #[n(1)]
         tokens: Vec<(Token, Token)>,
-        /// The earliest time that `Engine::prepare_repair` returned on any replica, in seconds
-        /// since the Unix epoch.
+        /// The time of the repair, in seconds since the Unix epoch.
         #[n(2)]
         repaired_at: i64,
     },
@@ -126,6 +126,28 @@ pub enum Change {
         /// The table.
         #[n(0)]
         table: TableId,
+    },
+    /// Repairs completed durably on every replica, pending ones included. Never lowers a recorded
+    /// time.
+    #[n(15)]
+    RangesRepaired {
+        /// The repaired tables. Those that no longer exist are ignored.
+        #[n(0)]
+        tables: TableSet,
+        /// Inclusive token ranges, each with the earliest time that `Engine::prepare_repair`
+        /// returned on any replica, in seconds since the Unix epoch.
+        #[n(1)]
+        ranges: Vec<(Token, Token, i64)>,
+    },
+    /// Repairs that the same entry records compared all data. Replaces earlier records.
+    #[n(16)]
+    RangesFullyRepaired {
+        /// The repaired tables. Those that no longer exist are ignored.
+        #[n(0)]
+        tables: TableSet,
+        /// Inclusive token ranges and their repairs.
+        #[n(1)]
+        ranges: Vec<(Token, Token, FullRepair)>,
     },
     /// [Suspends](crate::suspension) a member that has ranges to stream, and drops its checkpoints.
     #[n(45)]

@@ -134,6 +134,12 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             let tokens: Vec<(i64, i64)> = tokens.iter().map(|(a, b)| (a.0, b.0)).collect();
             emit(&format!("    repaired {tables:?} at {repaired_at} s, token ranges {tokens:?}"));
         }
+        Change::RangesRepaired { tables, ranges } => {
+            emit(&format!("    repaired tables {tables:?} in {ranges:?}"));
+        }
+        Change::RangesFullyRepaired { tables, ranges } => {
+            emit(&format!("    fully repaired tables {tables:?} in {ranges:?}"));
+        }
         Change::RepairNeeded { host, at } => {
             emit(&format!("    member {host} may have missed writes until {at}"));
         }

@@ -31,5 +31,6 @@ pub mod replica_repairs;
 pub mod ring;
 pub mod state;
 pub mod suspension;
+pub mod table_set;
 mod topology_snapshot;
 pub mod transport;

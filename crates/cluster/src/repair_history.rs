@@ -4,32 +4,119 @@
 //! held the range's older tombstones, and every later replica streams from one of them. A range
 //! that had a single replica has no record, so it stops purging as soon as a second replica is
 //! pending.
+//!
+//! Tables that are repaired together share one record per range, and ranges share their sets of
+//! tables. Memory and snapshots therefore grow with ranges plus tables, not with their product.
 
-use std::collections::BTreeMap;
+mod range_records;
+
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use helenus_gossip::HostId;
+use helenus_platform::murmur3;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{RepairTimes, TableId, Token};
+use minicbor::{Decode, Encode};
 
+use self::range_records::RangeRecords;
 use super::change::Change;
+use super::table_set::TableSet;
+
+/// A repair that compared all data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct FullRepair {
+    /// Seconds since the Unix epoch.
+    #[n(0)]
+    pub repaired_at: i64,
+    /// Identifies the set of replicas that took part.
+    #[n(1)]
+    pub replicas_hash: i64,
+}
+
+impl FullRepair {
+    /// Describes a full repair among `replicas`.
+    pub fn new(repaired_at: i64, replicas: &BTreeSet<HostId>) -> FullRepair {
+        let bytes: Vec<u8> = replicas.iter().flat_map(|host| host.0).collect();
+        FullRepair { repaired_at, replicas_hash: murmur3::token(&bytes) }
+    }
+}
 
 /// The recorded repairs of all tables. Times are in seconds since the Unix epoch, and token ranges
 /// are inclusive.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct RepairHistory {
-    tables: BTreeMap<TableId, Arc<RepairTimes>>,
+    /// Includes every table that has a record, and no dropped table.
+    tables: TableSet,
+    times: RangeRecords<i64>,
+    full_repairs: RangeRecords<FullRepair>,
 }
 
 impl RepairHistory {
     /// Returns the time of the oldest repair in the range, or `None` if part of it was never
     /// repaired.
     pub fn repaired_at(&self, table: TableId, first: Token, last: Token) -> Option<i64> {
-        Some(self.times(table)?.oldest(first, last)).filter(|time| *time != RepairTimes::NEVER)
+        let oldest = self.times.values(table, (first, last)).map(|(.., time)| time).min()?;
+        oldest.filter(|time| *time != RepairTimes::NEVER)
     }
 
-    /// Returns the repair times of a table, or `None` if it has no recorded repair.
-    pub fn times(&self, table: TableId) -> Option<&Arc<RepairTimes>> {
-        self.tables.get(&table)
+    /// Divides `tables` into non-empty groups that have the same times throughout `tokens`.
+    pub fn group(&self, tables: &TableSet, tokens: &[(Token, Token)]) -> Vec<TableSet> {
+        self.times.group(tables, tokens)
+    }
+
+    /// Returns the [groups](Self::group) of `tables` with their times. `tokens` must be ascending
+    /// and disjoint, and all other tokens are marked as needing no repair.
+    pub fn times(
+        &self,
+        tables: &TableSet,
+        tokens: &[(Token, Token)],
+    ) -> Vec<(TableSet, RepairTimes)> {
+        let with_times = |group: TableSet| {
+            let table = group.first()?;
+            let parts = tokens.iter().flat_map(|range| self.times.values(table, *range));
+            let parts =
+                parts.map(|(first, last, time)| (first, last, time.unwrap_or(RepairTimes::NEVER)));
+            Some((group, RepairTimes::from_ranges(parts)))
+        };
+        self.group(tables, tokens).into_iter().filter_map(with_times).collect()
+    }
+
+    /// Returns the tables whose [times](Self::times) in `tokens` differ from those in `old`.
+    pub fn changed_since(&self, old: &RepairHistory, tokens: &[(Token, Token)]) -> TableSet {
+        let mut tokens = tokens.to_vec();
+        tokens.retain(|range| !self.times.agrees_with(&old.times, *range));
+        let mut changed = TableSet::default();
+        for (group, times) in self.times(&self.tables, &tokens) {
+            for (tables, old_times) in old.times(&group, &tokens) {
+                if times != old_times {
+                    changed.insert_all(&tables);
+                }
+            }
+        }
+        // These tables were dropped, or their history was reset.
+        changed.insert_all(&old.tables.difference(&self.tables));
+        changed
+    }
+
+    /// Returns those of `tables` for which part of `tokens` has no full repair that `is_valid`.
+    pub fn without_full_repair(
+        &self,
+        tables: &TableSet,
+        tokens: &[(Token, Token)],
+        is_valid: impl Fn(FullRepair) -> bool,
+    ) -> TableSet {
+        let is_repaired = |table| {
+            let mut parts = tokens.iter().flat_map(|range| self.full_repairs.values(table, *range));
+            parts.all(|(.., repair)| repair.is_some_and(&is_valid))
+        };
+        let mut unrepaired = TableSet::default();
+        for group in self.full_repairs.group(tables, tokens) {
+            if !group.first().is_some_and(is_repaired) {
+                unrepaired.insert_all(&group);
+            }
+        }
+        unrepaired
     }
 
     /// Returns the deletion time below which some replica may have purged tombstones in the range.
@@ -42,40 +129,76 @@ impl RepairHistory {
         if !table.options.purge_requires_repair() {
             return past_grace;
         }
-        let times = self.times(table.id);
-        past_grace.min(times.map_or(RepairTimes::NEVER, |times| times.newest(first, last)))
+        let newest = self.times.values(table.id, (first, last)).filter_map(|(.., time)| time).max();
+        past_grace.min(newest.unwrap_or(RepairTimes::NEVER))
     }
 
-    pub(super) fn record(&mut self, tables: &[TableId], tokens: &[(Token, Token)], time: i64) {
-        for table in tables {
-            let times = Arc::make_mut(self.tables.entry(*table).or_default());
-            for (first, last) in tokens.iter() {
-                times.raise(*first, *last, time);
+    /// Applies a change that records repairs, and ignores any other.
+    pub(super) fn record(&mut self, change: &Change, schema: &Schema) {
+        match change {
+            Change::Repaired { tables, tokens, repaired_at } => {
+                let tables = tables.iter().copied().collect();
+                let ranges = tokens.iter().map(|&(first, last)| (first, last, *repaired_at));
+                self.record(&Change::RangesRepaired { tables, ranges: ranges.collect() }, schema);
             }
+            Change::RangesRepaired { tables, ranges } => {
+                let tables = self.add_tables(tables, schema);
+                for &(first, last, time) in ranges {
+                    self.times.set(&tables, (first, last, time), |current| current > time);
+                }
+            }
+            Change::RangesFullyRepaired { tables, ranges } => {
+                let tables = self.add_tables(tables, schema);
+                for range in ranges {
+                    self.full_repairs.set(&tables, *range, |_| false);
+                }
+            }
+            _ => {}
         }
     }
 
-    pub(super) fn reset(&mut self, table: TableId) {
-        self.tables.remove(&table);
+    /// Adds and returns those of `tables` that exist.
+    fn add_tables(&mut self, tables: &TableSet, schema: &Schema) -> TableSet {
+        for table in tables.difference(&self.tables).iter() {
+            if schema.table_by_id(table).is_some() {
+                self.tables.insert(table);
+            }
+        }
+        tables.intersection(&self.tables)
     }
 
-    /// Removes the tables that are not in `schema`.
-    pub(super) fn prune(self: &mut Arc<Self>, schema: &Schema) {
-        let exists = |table: &TableId| schema.table_by_id(*table).is_some();
-        if !self.tables.keys().all(exists) {
-            Arc::make_mut(self).tables.retain(|table, _| exists(table));
+    pub(super) fn reset(&mut self, table: TableId) {
+        self.remove(&TableSet::from_iter([table]));
+    }
+
+    fn remove(&mut self, tables: &TableSet) {
+        self.tables = self.tables.difference(tables);
+        self.times.remove(tables);
+        self.full_repairs.remove(tables);
+    }
+
+    /// Removes the tables that `changes` have dropped from `schema`.
+    pub(super) fn prune(self: &mut Arc<Self>, schema: &Schema, changes: &[helenus_schema::Change]) {
+        use helenus_schema::Change::{DropKeyspace, DropTable};
+        if !changes.iter().any(|change| matches!(change, DropKeyspace { .. } | DropTable { .. })) {
+            return;
+        }
+        let is_dropped = |table: &TableId| schema.table_by_id(*table).is_none();
+        let dropped: TableSet = self.tables.iter().filter(is_dropped).collect();
+        if !dropped.is_empty() {
+            Arc::make_mut(self).remove(&dropped);
         }
     }
 
     /// Returns the changes that rebuild the history from empty.
-    pub(super) fn as_changes(&self) -> impl Iterator<Item = Change> + '_ {
-        self.tables.iter().flat_map(|(table, times)| {
-            let repaired = times.iter().filter(|(.., time)| *time != RepairTimes::NEVER);
-            repaired.map(|(first, last, repaired_at)| Change::Repaired {
-                tables: vec![*table],
-                tokens: vec![(first, last)],
-                repaired_at,
-            })
-        })
+    pub(super) fn as_changes(&self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (tables, ranges) in self.times.by_tables() {
+            changes.push(Change::RangesRepaired { tables: tables.clone(), ranges });
+        }
+        for (tables, ranges) in self.full_repairs.by_tables() {
+            changes.push(Change::RangesFullyRepaired { tables: tables.clone(), ranges });
+        }
+        changes
     }
 }

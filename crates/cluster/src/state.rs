@@ -347,8 +347,10 @@ impl ClusterState {
                 Change::SkippedRangesRepaired(ranges) => {
                     Arc::make_mut(&mut new_state.skipped_ranges).retain(|other| other != ranges);
                 }
-                Change::Repaired { tables, tokens, repaired_at } => {
-                    Arc::make_mut(&mut new_state.repairs).record(tables, tokens, *repaired_at);
+                Change::Repaired { .. }
+                | Change::RangesRepaired { .. }
+                | Change::RangesFullyRepaired { .. } => {
+                    Arc::make_mut(&mut new_state.repairs).record(change, &new_state.schema);
                 }
                 Change::ResetRepairHistory { table } => {
                     Arc::make_mut(&mut new_state.repairs).reset(*table);
@@ -369,7 +371,7 @@ impl ClusterState {
                 Change::Schema(_) | Change::Role(_) => {}
             }
         }
-        new_state.repairs.prune(&new_state.schema);
+        new_state.repairs.prune(&new_state.schema, &schema_delta);
         if !schema_delta.is_empty() {
             new_state.prune_dropped(&self.schema);
         }

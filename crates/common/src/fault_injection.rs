@@ -32,6 +32,8 @@ pub enum InjectedFault {
     ReplaceFromSingleReplica,
     /// Tombstones are purged after `gc_grace_seconds` even if no repair has covered them.
     PurgeBeforeRepair,
+    /// An incremental repair ignores the partitions that received writes with old timestamps.
+    RepairSkipsLateWrite,
     /// A node ignores that its peers have seen writes which its data directory lacks.
     SkipRollbackCheck,
     /// A node trusts its system clock, whatever it shows.

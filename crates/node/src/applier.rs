@@ -6,16 +6,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cql_lite::wire::Event;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
-use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token};
+use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, ErrorKind, TableOptions};
+use parking_lot::Mutex;
 
+use super::repair_times::RepairTimesApplier;
 use super::rollback::withdraw_tables;
 use super::run_history::RunHistory;
 use super::schema_events::schema_events;
 use super::snapshots::Snapshots;
 use helenus_cluster::identity::{IdentityError, IdentityFile};
 use helenus_cluster::metadata::Applier;
-use helenus_cluster::placement::{PlacedRange, Placement};
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::LocalCounterId;
@@ -39,6 +40,7 @@ pub(super) struct EngineApplier {
     /// The id of this node's counter shards.
     pub(super) counter_id: Arc<LocalCounterId>,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) repair_times: Mutex<RepairTimesApplier>,
     /// Whether the last change failed because the disk is full.
     pub(super) disk_full: AtomicBool,
 }
@@ -121,8 +123,8 @@ impl Applier for EngineApplier {
             self.identity.get().host_id,
         )
         .map_err(|error| self.engine_error("marking skipped ranges incomplete", &error))?;
-        set_repair_times(&self.engine, Some(old_state), new_state, &self.identity.get().host_id)
-            .map_err(|error| self.engine_error("applying the repair history", &error))
+        let result = self.repair_times.lock().apply(old_state, new_state, changes);
+        result.map_err(|error| self.engine_error("applying the repair history", &error))
     }
 
     fn is_disk_full(&self) -> bool {
@@ -281,52 +283,6 @@ pub(super) fn withhold_skipped_ranges(
             if keyspace == skipped.keyspace {
                 engine.mark_ranges_incomplete(table, &skipped.incomplete)?;
             }
-        }
-    }
-    Ok(())
-}
-
-/// Passes the repair history to the engine, for the tables where it may differ from `old_state`.
-///
-/// Ranges that this node does not share with another replica need no repair. That includes the
-/// ranges it no longer replicates, whose data is removed before it can regain them.
-pub(super) fn set_repair_times(
-    engine: &Engine,
-    old_state: Option<&ClusterState>,
-    state: &ClusterState,
-    local_id: &HostId,
-) -> helenus_storage::Result<()> {
-    let same_placement = old_state.filter(|old| {
-        old.required_epoch() == state.required_epoch() && old.transition == state.transition
-    });
-    let is_changed = |table: &&Arc<Table>| {
-        let times = state.repairs.times(table.id);
-        table.source == TableSource::Stored
-            && same_placement.is_none_or(|old| old.repairs.times(table.id) != times)
-    };
-    for keyspace in state.schema.keyspaces().values() {
-        let tables: Vec<&Arc<Table>> = keyspace.tables.values().filter(is_changed).collect();
-        if tables.is_empty() {
-            continue;
-        }
-        let placement = Placement::new(state, keyspace, local_id);
-        let local = placement.local_index();
-        let mut exempt_ranges = placement.ranges();
-        exempt_ranges.retain(|range| {
-            let mut replicas = range.replicas.natural.iter().chain(&range.replicas.pending);
-            #[cfg(feature = "fault-injection")]
-            if helenus_common::fault_injection::InjectedFault::PurgeBeforeRepair.is_active() {
-                return true;
-            }
-            replicas.clone().count() == 1 || !replicas.any(|replica| Some(*replica) == local)
-        });
-        for table in tables {
-            let times = state.repairs.times(table.id);
-            let mut times = times.map(|times| RepairTimes::clone(times)).unwrap_or_default();
-            for (first, last) in exempt_ranges.iter().filter_map(PlacedRange::tokens) {
-                times.raise(first, last, RepairTimes::NOT_REQUIRED);
-            }
-            engine.set_repair_times(table.id, times)?;
         }
     }
     Ok(())

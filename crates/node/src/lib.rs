@@ -48,6 +48,7 @@ mod open;
 mod queues;
 mod readiness;
 mod remote_traces;
+mod repair_times;
 mod replication;
 pub mod reports;
 mod request_history;

@@ -50,6 +50,7 @@ use crate::metrics::{MetricsService, NodeMetrics};
 use crate::open::{OpenError, explain_write_denied, local_member, open_standalone};
 use crate::queues::{QueueUsage, queue_usage};
 use crate::readiness::{NotReady, Readiness};
+use crate::repair_times::RepairTimesApplier;
 use crate::replication::Replication;
 use crate::reserve::Reserve;
 use crate::serve::{ClientServer, ServerHandle};
@@ -527,6 +528,8 @@ impl Node {
             latencies: self.shared.managed.latencies.clone(),
             counter_id: store.counter_id.clone(),
             clock: platform.clock.clone(),
+            repair_times: RepairTimesApplier::new(store.engine.clone(), store.metadata.host_id())
+                .into(),
             disk_full: AtomicBool::new(false),
         });
         store.metadata.start(MetadataContext {

@@ -22,12 +22,12 @@ use parking_lot::Mutex;
 
 use crate::Platform;
 use crate::applier::{
-    cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, set_repair_times,
-    withhold_skipped_ranges,
+    cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, withhold_skipped_ranges,
 };
 use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
+use crate::repair_times::RepairTimesApplier;
 use crate::run_history::RunHistory;
 use crate::snapshots::Snapshots;
 
@@ -342,7 +342,8 @@ fn open_engine(
     // An epoch is recorded before its ranges are marked, so `applied_epoch` proves nothing.
     withhold_skipped_ranges(&engine, 0, &metadata.state(), identity.host_id)
         .map_err(engine_error)?;
-    set_repair_times(&engine, None, &metadata.state(), &identity.host_id).map_err(engine_error)?;
+    let mut repair_times = RepairTimesApplier::new(engine.clone(), identity.host_id);
+    repair_times.apply_all(&metadata.state()).map_err(engine_error)?;
     for corruption in engine.log_corruption() {
         tracing::error!(%corruption, "commit_log.skip_corrupt: acknowledged writes may be lost");
     }

@@ -40,6 +40,10 @@ config_section! {
         /// Maximum time between scheduled repairs of a range. A table with a short gc_grace_seconds
         /// is repaired more often: three times per grace period.
         interval: Duration = DAY => key("repair.interval", Time(5 * SECOND, 365 * DAY)),
+        /// Time after which the next repair of a range compares all data, instead of only what has
+        /// arrived since the last repair; 0 makes every repair a full repair.
+        full_interval: Duration = 14 * DAY
+            => key("repair.full_interval", Time(Duration::ZERO, 365 * DAY)),
         /// Maximum rate at which this node's scheduled repairs compare and transfer data. Does not
         /// limit `helenus repair`.
         throughput: u64 = 16 * MIB => key("repair.throughput", Rate(MIB, TIB)),

@@ -110,6 +110,7 @@ impl CompactionJob {
             return Ok(JobStep::Done);
         }
         if let Some(error) = self.space_error.take() {
+            shared.release_recent_inputs();
             return Err(error);
         }
         if self.output.is_some() {
@@ -245,6 +246,7 @@ impl CompactionJob {
         let mut edits = self.removal_edits();
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         shared.commit_files(edits, &files)?;
+        shared.keep_recent_inputs(&sstables_guard, table, &self.inputs, &files);
         table.install_compaction(&sstables_guard, &self.plan.inputs, &files);
         drop(sstables_guard);
         shared.remove_files(&self.inputs)?;

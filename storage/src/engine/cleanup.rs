@@ -28,6 +28,7 @@ impl EngineInner {
         let table = self.tables.get(id)?;
         let change_guard = table.lock_view();
         table.ingests.record_cleanup(tokens);
+        table.recent_inputs.clear();
         let view = table.view.load_full();
         let sstables = self.sstables_overlapping(&table, &view, tokens);
         let mut memtables = view.flushing.iter().chain([&view.active]);

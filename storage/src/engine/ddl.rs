@@ -136,6 +136,7 @@ impl EngineInner {
             self.lifecycle.fail(Arc::new(cause.in_table(table.name())));
         })?;
         self.propagate_manifest_failure();
+        table.recent_inputs.clear();
         drop(change_guard);
         self.remove_files(view.sstables())?;
         for file in view.unreadable.iter() {

@@ -23,6 +23,12 @@ pub(super) struct ShortageCell {
     shortage: Mutex<Option<SpaceShortage>>,
 }
 
+impl ShortageCell {
+    pub(super) fn is_set(&self) -> bool {
+        self.is_set.load(Ordering::Relaxed)
+    }
+}
+
 impl Engine {
     /// Sets or clears the shortage that [`Engine::check_disk_space`] and [`Engine::disk_full`]
     /// report.
@@ -31,6 +37,10 @@ impl Engine {
         let mut current = cell.shortage.lock();
         *current = shortage;
         cell.is_set.store(shortage.is_some(), Ordering::Relaxed);
+        drop(current);
+        if shortage.is_some() {
+            self.inner.release_recent_inputs();
+        }
     }
 
     /// Checks whether a write should be admitted. [`Engine::write`] itself does not.
@@ -41,7 +51,7 @@ impl Engine {
     #[inline]
     pub fn check_disk_space(&self, is_read_repair: bool) -> Result<()> {
         let cell = &self.inner.space_shortage;
-        if !cell.is_set.load(Ordering::Relaxed) {
+        if !cell.is_set() {
             return Ok(());
         }
         let Some(shortage) = *cell.shortage.lock() else { return Ok(()) };

@@ -203,7 +203,7 @@ fn commit_flush(
     let to_covered_edit =
         |&(start, end): &LogInterval| Edit::FlushedInterval { table: table.id, start, end };
     edits.extend(target.log_intervals.iter().map(to_covered_edit));
-    edits.extend(table.late_tombstones_edit(&inner.manifest.state()));
+    edits.extend(table.late_arrival_edits(&inner.manifest.state()));
     inner.commit_files(edits, &files)?;
     table.install_flush(&change_guard, &target.handle, &files);
     table.link_ready_snapshots(&change_guard, inner.manifest.directory().disk.as_ref());

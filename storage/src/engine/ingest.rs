@@ -74,8 +74,8 @@ pub struct Ingest {
     tokens: TokenRanges,
     staged: Vec<Arc<SsTable>>,
     incoming: Option<IncomingFile>,
-    /// Whether the table's tombstones must wait for another repair after the commit.
-    postpones_purge: bool,
+    /// See [`Ingest::mark_as_repair`].
+    is_repair: bool,
 }
 
 /// The file being received.
@@ -98,15 +98,7 @@ impl Engine {
         let inner = self.inner.clone();
         let tokens = Vec::new();
         let staged = Vec::new();
-        Ok(Ingest {
-            inner,
-            table,
-            cleaned_up,
-            tokens,
-            staged,
-            incoming: None,
-            postpones_purge: true,
-        })
+        Ok(Ingest { inner, table, cleaned_up, tokens, staged, incoming: None, is_repair: false })
     }
 
     /// Returns the free disk space that flushes, the commit log and running compactions do not
@@ -228,8 +220,9 @@ impl Ingest {
     /// Any other ingest may contain tombstones that no repair has covered, so it postpones purging
     /// until the next one. Here the source keeps such tombstones for as long as necessary. Without
     /// this exception, repairs that always find a difference would never allow a purge.
+    /// Likewise, the source remembers any late write that the next repair must compare.
     pub fn mark_as_repair(&mut self) {
-        self.postpones_purge = false;
+        self.is_repair = true;
     }
 
     /// Adds all staged files to the table, durably and atomically.
@@ -261,11 +254,16 @@ impl Ingest {
                 let edits = files.iter().flat_map(|file| sstable_added_edits(table.id, file));
                 let has_tombstones =
                     files.iter().any(|file| file.stats().min_local_deletion_time != i64::MAX);
-                if has_tombstones && ingest.postpones_purge {
+                if has_tombstones && !ingest.is_repair {
                     // The statistics lack the write times of expiring cells, so assume the worst.
                     table.repairs.record_arrival(i64::MIN);
                 }
-                let edits = edits.chain(table.late_tombstones_edit(&inner.manifest.state()));
+                if !ingest.is_repair {
+                    for file in &files {
+                        table.late_writes.record_file(file);
+                    }
+                }
+                let edits = edits.chain(table.late_arrival_edits(&inner.manifest.state()));
                 inner.commit_files(edits.collect(), &files)?;
                 table.install_compaction(&change_guard, &[], &files);
                 drop(change_guard);

@@ -104,6 +104,9 @@ pub(super) fn open(
         discarded_index_files,
     });
     let corruption = replay(&inner, log_replay, &state)?;
+    if !corruption.is_empty() {
+        inner.require_full_repair()?;
+    }
     // Cannot fail: the engine is not shared yet.
     let _ = inner.log_corruption.set(corruption);
     inner.recycle_log()?;

@@ -169,7 +169,10 @@ impl Engine {
         if current[..] == tokens[..] {
             return Ok(());
         }
-        inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.clone() }])?;
+        table.record_loss(&tokens);
+        let mut edits = table.late_arrival_edits(&inner.manifest.state());
+        edits.push(Edit::IncompleteRanges { table: table.id, tokens: tokens.clone() });
+        inner.commit(edits)?;
         inner.has_had_incomplete.store(true, Ordering::Release);
         table.set_incomplete(&change_guard, &tokens);
         Ok(())
@@ -280,6 +283,8 @@ impl Quarantine {
             Edit::IncompleteRanges { table: table.id, tokens: all_incomplete.clone() },
         ];
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
+        table.record_loss(&lost);
+        edits.extend(table.late_arrival_edits(&inner.manifest.state()));
         // The copy inherits the unfinished cleanups of the original.
         let inherited = inner.manifest.state().cleanup_ranges_in_sstable(table.id, self.id);
         if !inherited.is_empty() && !files.is_empty() {

@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use super::{Engine, Table};
 use crate::error::Result;
 use crate::manifest::{Edit, LateTombstones, ManifestState};
+use crate::memtable::UpdateSummary;
 use crate::model::{RepairTimes, TableId, Token};
 
 /// Maximum number of late arrivals tracked separately.
@@ -123,6 +124,10 @@ impl RepairTracker {
         self.coverage.load().late.repair_started_at
     }
 
+    pub(super) fn times(&self) -> Arc<RepairTimes> {
+        self.coverage.load().times.clone()
+    }
+
     /// Applies `change`, which must call [`Coverage::raise_start`].
     fn update(&self, change: impl FnOnce(&mut Coverage)) {
         let _guard = self.update_lock.lock();
@@ -143,53 +148,100 @@ impl Table {
         }
     }
 
-    /// Returns the edit that persists the late tombstones, unless `state` already has them. Commit
-    /// it under the view lock.
-    pub(crate) fn late_tombstones_edit(&self, state: &ManifestState) -> Option<Edit> {
+    /// Records the arrival of a write; see [`RepairTracker::record_arrival`].
+    #[inline]
+    pub(super) fn record_write(&self, token: Token, summary: &UpdateSummary<'_>) {
+        // In this order, a repair that starts in between either compares a tombstone with an old
+        // timestamp or makes it late.
+        self.late_writes.record((token, token), summary.timestamp_min());
+        self.repairs.record_arrival(summary.deletion_time_min());
+    }
+
+    /// Returns the edits that persist the late tombstones and writes, unless `state` already has
+    /// them. Commit them under the view lock.
+    pub(crate) fn late_arrival_edits(&self, state: &ManifestState) -> Vec<Edit> {
+        let mut edits = Vec::new();
+        let Some(stored) = state.tables.get(&self.id) else { return edits };
         let late = self.repairs.coverage.load().late.clone();
-        let is_changed = state.tables.get(&self.id)?.late_tombstones != late;
-        is_changed.then_some(Edit::LateTombstones { table: self.id, late })
+        if stored.late_tombstones != late {
+            edits.push(Edit::LateTombstones { table: self.id, late });
+        }
+        let late = self.late_writes.records();
+        if stored.late_writes != late {
+            edits.push(Edit::LateWrites { table: self.id, late });
+        }
+        edits
     }
 }
 
 impl Engine {
-    /// Sets the time of each range's last repair.
+    /// Sets the time of each range's last repair, for all of `tables`.
     ///
     /// A table with [`only_purge_repaired`](crate::CompactionOptions::only_purge_repaired) purges
     /// nothing until this is called. The times are not persisted.
-    pub fn set_repair_times(&self, table: TableId, times: RepairTimes) -> Result<()> {
-        let table = self.inner.tables.get(table)?;
+    pub fn set_repair_times(
+        &self,
+        tables: impl IntoIterator<Item = TableId>,
+        times: RepairTimes,
+    ) -> Result<()> {
         let repairs = times.iter().map(|(.., time)| time);
         let newest = repairs.filter(|time| *time != RepairTimes::NOT_REQUIRED).max();
+        let newest = newest.unwrap_or(RepairTimes::NEVER);
         let oldest = times.oldest(Token(i64::MIN), Token(i64::MAX));
-        table.repairs.update(|coverage| {
-            coverage.raise_start(newest.unwrap_or(RepairTimes::NEVER));
-            coverage.late.arrivals.retain(|(start, _)| *start >= oldest);
-            coverage.times = Arc::new(times);
-        });
-        table.compactions().last_expired_check = None;
-        self.inner.compactions.schedule(&table);
+        let times = Arc::new(times);
+        for table in tables {
+            let table = self.inner.tables.get(table)?;
+            table.repairs.update(|coverage| {
+                coverage.raise_start(newest);
+                coverage.late.arrivals.retain(|(start, _)| *start >= oldest);
+                coverage.times = times.clone();
+            });
+            table.late_writes.raise_start(newest);
+            table.late_writes.prune(&times);
+            table.recent_inputs.prune(oldest);
+            table.compactions().last_expired_check = None;
+            if !table.view.load().sstables().is_empty() {
+                self.inner.compactions.schedule(&table);
+            }
+        }
         Ok(())
     }
 
-    /// Marks the start of a repair on this replica, and returns its trusted time in seconds since
-    /// the Unix epoch. All earlier writes are durable on return. Blocks on disk I/O.
+    /// Marks the start of a repair of `tables` on this replica, and returns its trusted time in
+    /// seconds since the Unix epoch. Ignores dropped tables. All earlier writes are durable on
+    /// return. Blocks on at most one sync each of the commit log and the manifest.
     ///
     /// The repair must scan afterwards, and must not be recorded with a later time.
-    pub fn prepare_repair(&self, table: TableId) -> Result<i64> {
+    pub fn prepare_repair(&self, tables: impl IntoIterator<Item = TableId>) -> Result<i64> {
         let inner = &self.inner;
         let _close_guard = inner.lifecycle.block_close();
         inner.lifecycle.check_not_closed()?;
-        let table = inner.tables.get(table)?;
+        let registry = inner.tables.load_full();
         let now = inner.purge_clock.now().seconds;
-        table.repairs.update(|coverage| coverage.raise_start(now));
+        let mut edits = Vec::new();
+        for table in tables.into_iter().filter_map(|id| registry.get(&id)) {
+            table.repairs.update(|coverage| coverage.raise_start(now));
+            table.late_writes.raise_start(now);
+            // Waits for an ingest that was recorded before the start but is not yet visible.
+            drop(table.lock_view());
+            let seconds = table.repairs.latest_start();
+            let state = inner.manifest.state();
+            let stored = state.tables.get(&table.id);
+            if stored.is_some_and(|stored| stored.late_tombstones.repair_started_at < seconds) {
+                edits.push(Edit::RepairStarted { table: table.id, seconds });
+            }
+        }
         inner.log.sync()?;
-        // This also waits for an ingest that was recorded before the start but is not yet visible.
-        let _change_guard = table.lock_view();
-        if let Some(edit) = table.late_tombstones_edit(&inner.manifest.state()) {
-            inner.commit(vec![edit])?;
+        if !edits.is_empty() {
+            inner.commit(edits)?;
         }
         Ok(now)
+    }
+
+    /// Returns an upper bound for the time of every repair of the table that has started on this
+    /// replica, in seconds since the Unix epoch.
+    pub fn latest_repair_start(&self, table: TableId) -> Result<i64> {
+        Ok(self.inner.tables.get(table)?.repairs.latest_start())
     }
 }
 

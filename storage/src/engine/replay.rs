@@ -239,7 +239,7 @@ impl Replayer<'_> {
                 let summary = UpdateSummary::new(&update)?;
                 handle.memtable.apply_validated(mutation.key(), &update, &summary, record.end)?;
                 handle.update_accounting();
-                table.repairs.record_arrival(summary.deletion_time_min());
+                table.record_write(token, &summary);
                 is_applied = true;
             }
         }

@@ -37,11 +37,22 @@ pub struct ScanOptions {
     /// Tombstones with an earlier local deletion time are omitted, with the data that they shadow.
     #[n(1)]
     pub gc_before: i64,
+    /// Data and tombstones with a lower timestamp, in microseconds, are omitted, and files that
+    /// hold nothing else are not read. Unless this is `i64::MIN`, the scan may include data that
+    /// compaction has purged, so its items may be compared but must not be copied.
+    #[n(2)]
+    pub since: i64,
 }
 
 impl ScanOptions {
     /// Keeps all tombstones and the values of expired cells.
-    pub const KEEP_ALL: ScanOptions = ScanOptions { now: i64::MIN, gc_before: i64::MIN };
+    pub const KEEP_ALL: ScanOptions =
+        ScanOptions { now: i64::MIN, gc_before: i64::MIN, since: i64::MIN };
+
+    /// Returns a deletion that shadows what `since` omits.
+    fn cutoff(&self) -> Deletion {
+        self.since.checked_sub(1).map_or(Deletion::NONE, |last| Deletion::new(last, i64::MAX))
+    }
 }
 
 /// Receives the items of a [`SpanScanner`] in storage order. Shadowed data and the cells of dropped
@@ -197,7 +208,11 @@ impl SpanScanner {
         match &self.input {
             // A dropped table appears empty.
             ScanInput::Table(table) if table.is_dropped() => Err(table_not_found(table.id)),
-            ScanInput::Table(table) => result.map_err(|error| table.report_error(error)),
+            ScanInput::Table(table) => result.map_err(|error| {
+                // Nothing else would remove a kept input that is corrupt.
+                table.recent_inputs.clear();
+                table.report_error(error)
+            }),
             ScanInput::File(_) => result,
         }
     }
@@ -267,7 +282,7 @@ impl SpanScanner {
         self.end = self.spans[self.run_end - 1].end.ceiling();
         match &self.input {
             ScanInput::Table(table) => {
-                let view = table.view.load_full();
+                let mut view = table.view.load_full();
                 let start = &self.start;
                 let end = &self.end;
                 let range = Partitions::Range { start: start.clone(), end: end.clone() };
@@ -285,8 +300,13 @@ impl SpanScanner {
                     }
                 }
                 let command = ReadCommand::new(table.id, range, 0);
-                self.partitions.begin_range(&view, start, end, &command, &self.inner.metrics);
                 self.view = Arc::downgrade(&view);
+                let since = self.filter.options.since;
+                if since > i64::MIN {
+                    let sstables = table.recent_inputs.files_since(view.sstables(), since).into();
+                    view = Arc::new(TableView { sstables, ..TableView::clone(&view) });
+                }
+                self.partitions.begin_range(&view, start, end, &command, &self.inner.metrics);
             }
             ScanInput::File(file) => {
                 self.partitions = PartitionScanner::default();
@@ -301,7 +321,7 @@ impl SpanScanner {
         let mut header = self.partitions.header()?.clone();
         budget.spend_row(header.key.key.len());
         let deletion = header.deletion;
-        header.deletion = self.filter.unless_past_grace(deletion);
+        header.deletion = self.filter.unless_omitted(deletion);
         if let Some(row) = header.static_row.take() {
             budget.spend_row(row.len());
             header.static_row = self.filter.apply(&row, deletion)?.map(Slice::copy);
@@ -367,7 +387,7 @@ impl SpanScanner {
                 current.scanned_until = budget.is_exhausted().then(|| Slice::copy(position));
                 let is_shadowed = current.deletion.deletes(after.timestamp);
                 current.open_deletion = if is_shadowed { Deletion::NONE } else { after };
-                let after = self.filter.unless_past_grace(current.open_deletion);
+                let after = self.filter.unless_omitted(current.open_deletion);
                 let before = std::mem::replace(&mut current.emitted_deletion, after);
                 if before != after {
                     current.ensure_started(self.index, sink)?;
@@ -409,19 +429,24 @@ impl CurrentSlice {
 }
 
 impl RowFilter {
-    fn unless_past_grace(&self, deletion: Deletion) -> Deletion {
+    fn unless_omitted(&self, deletion: Deletion) -> Deletion {
         let is_past_grace = deletion.local_deletion_time < self.options.gc_before;
-        if is_past_grace { Deletion::NONE } else { deletion }
+        if is_past_grace || deletion.timestamp < self.options.since {
+            Deletion::NONE
+        } else {
+            deletion
+        }
     }
 
     /// Returns the canonical form of a row, or `None` if nothing remains. A live row is not copied.
     fn apply<'a>(&'a mut self, bytes: &'a [u8], covering: Deletion) -> Result<Option<&'a [u8]>> {
         let RowFilter { options, dropped_columns, columns, scratch } = self;
+        let covering = covering.newer(options.cutoff());
         let row = RowRef::parse(bytes)?;
         let is_unchanged = is_permanently_live(row, covering, dropped_columns)?;
         if !is_unchanged {
             scratch.clear();
-            let ScanOptions { now, gc_before } = *options;
+            let ScanOptions { now, gc_before, .. } = *options;
             let all = &ColumnSet::All;
             let time = ReadTime::at(now);
             let stats =

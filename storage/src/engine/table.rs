@@ -13,8 +13,10 @@ use super::compactions::AbortedCompactions;
 use super::corruption::{CorruptSsTable, CorruptionTracker, UnreadableSsTable};
 use super::indexes::IndexBuildState;
 use super::ingest::OpenIngests;
+use super::late_writes::LateWriteTracker;
 use super::memory::MemtableHandle;
 use super::operations::OperationStats;
+use super::recent_inputs::RecentInputs;
 use super::repair::RepairTracker;
 use super::snapshot::PendingTableSnapshot;
 use super::verify::VerificationState;
@@ -138,6 +140,8 @@ pub(crate) struct Table {
     pub(crate) writes: OperationStats,
     pub(crate) corruption: CorruptionTracker,
     pub(crate) repairs: RepairTracker,
+    pub(crate) late_writes: LateWriteTracker,
+    pub(crate) recent_inputs: RecentInputs,
     pub(crate) ingests: OpenIngests,
 
     /// Held while a change is committed to the manifest and then to `view`. Never taken by reads or
@@ -184,6 +188,7 @@ impl Table {
     ) -> Arc<Table> {
         let stored = manifest.tables.get(&id);
         let late_tombstones = stored.map(|table| table.late_tombstones.clone()).unwrap_or_default();
+        let late_writes = stored.map(|table| table.late_writes.clone()).unwrap_or_default();
         let sstables = sstables.into();
         let unreadable = unreadable.into();
         let dropped_columns = options.dropped_columns.clone();
@@ -215,6 +220,8 @@ impl Table {
             view_lock: Mutex::new(()),
             compactions: Mutex::new(CompactionState::default()),
             corruption: CorruptionTracker::default(),
+            late_writes: LateWriteTracker::new(late_tombstones.repair_started_at, late_writes),
+            recent_inputs: RecentInputs::default(),
             repairs: RepairTracker::new(late_tombstones),
             ingests: OpenIngests::default(),
             pending_snapshots: Mutex::new(Vec::new()),
@@ -336,6 +343,7 @@ impl Table {
         let view = self.view.load_full();
         let sstables = replace_sstables(&view.sstables, removed, added);
         self.corruption.remove_where(|id| removed.contains(id));
+        self.recent_inputs.remove(removed);
         let remaining = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
         let unreadable = remaining.cloned().collect();
         self.view.store(Arc::new(TableView { sstables, unreadable, ..TableView::clone(&view) }));

@@ -94,7 +94,7 @@ impl EngineInner {
             if let Some(guard) = guards.get(*table) {
                 let memtable = &guard.handle().memtable;
                 memtable.apply_validated(*key, update, summary, appended.end)?;
-                tables[*table].repairs.record_arrival(summary.deletion_time_min());
+                tables[*table].record_write(key.token, summary);
             }
         }
         for (table, guard) in tables.iter().zip(guards) {

@@ -24,6 +24,8 @@
 //! | 17 | cleanup complete | table, log position: all cleanups up to it have finished |
 //! | 20 | late tombstones | table, zigzag latest repair start, count, pairs of zigzag times |
 //! | 21 | incomplete ranges | table, count, token ranges that lost data to corruption |
+//! | 22 | late writes | table, count, each with zigzag repair start, two tokens and a timestamp |
+//! | 23 | repair started | table, zigzag time: raises the latest repair start |
 //!
 //! In a cleanup, each token range is a pair of zigzag varints. Partitions in those inclusive ranges
 //! are removed from log records before the position and from the listed SSTables.
@@ -31,7 +33,7 @@
 //! Worked example, kind 7 for table 3 and positions 0 to 300: `07 03 00 ac 02`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
@@ -50,6 +52,10 @@ pub(crate) struct LateTombstones {
     /// Pairs of a repair start and the earliest deletion time that arrived after it.
     pub(crate) arrivals: Vec<(i64, i64)>,
 }
+
+/// The lowest timestamp that arrived after a repair start, in seconds since the Unix epoch, in an
+/// inclusive token range (see `engine::late_writes`).
+pub(crate) type LateWrites = BTreeMap<(i64, (Token, Token)), i64>;
 
 /// One change to the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +126,17 @@ pub(crate) enum Edit {
         table: TableId,
         position: LogPosition,
     },
+    /// Ignored if the table was dropped.
+    RepairStarted {
+        table: TableId,
+        seconds: i64,
+    },
     /// Replaces the previous value.
+    LateWrites {
+        table: TableId,
+        late: LateWrites,
+    },
+    /// Replaces the previous arrivals, and never lowers the repair start.
     LateTombstones {
         table: TableId,
         late: LateTombstones,
@@ -151,6 +167,8 @@ const CLEANUP: u8 = 16;
 const CLEANUP_COMPLETE: u8 = 17;
 const LATE_TOMBSTONES: u8 = 20;
 const INCOMPLETE_RANGES: u8 = 21;
+const LATE_WRITES: u8 = 22;
+const REPAIR_STARTED: u8 = 23;
 /// Maximum length of a commit log file name.
 const NAME_BYTES_MAX: usize = 255;
 
@@ -225,6 +243,18 @@ impl Edit {
             }
             Edit::CleanupComplete { table, position } => {
                 put_varints(out, CLEANUP_COMPLETE, &[table.0.into(), position.0]);
+            }
+            Edit::RepairStarted { table, seconds } => {
+                put_varints(out, REPAIR_STARTED, &[table.0.into()]);
+                out.put_zigzag(*seconds);
+            }
+            Edit::LateWrites { table, late } => {
+                put_varints(out, LATE_WRITES, &[table.0.into(), late.len() as u64]);
+                for (&(start, (first, last)), &timestamp) in late {
+                    for number in [start, first.0, last.0, timestamp] {
+                        out.put_zigzag(number);
+                    }
+                }
             }
             Edit::LateTombstones { table, late } => {
                 put_varints(out, LATE_TOMBSTONES, &[table.0.into()]);
@@ -309,6 +339,12 @@ impl Edit {
                 table: read_table_id(reader)?,
                 position: read_position(reader)?,
             },
+            REPAIR_STARTED => {
+                Edit::RepairStarted { table: read_table_id(reader)?, seconds: reader.zigzag()? }
+            }
+            LATE_WRITES => {
+                Edit::LateWrites { table: read_table_id(reader)?, late: read_late_writes(reader)? }
+            }
             LATE_TOMBSTONES => Edit::LateTombstones {
                 table: read_table_id(reader)?,
                 late: LateTombstones {
@@ -377,6 +413,12 @@ impl fmt::Display for Edit {
             Edit::CleanupComplete { table, position } => {
                 write!(f, "cleanup of table {} complete up to position {}", table.0, position.0)
             }
+            Edit::RepairStarted { table, seconds } => {
+                write!(f, "table {}: repair started at {seconds} s", table.0)
+            }
+            Edit::LateWrites { table, late } => {
+                write!(f, "table {}: late writes {late:?}", table.0)
+            }
             Edit::LateTombstones { table, late } => {
                 write!(f, "table {}: repair started at {} s", table.0, late.repair_started_at)?;
                 write!(f, ", late tombstones {:?}", late.arrivals)
@@ -410,6 +452,16 @@ fn read_pairs<T>(reader: &mut Reader<'_>, wrap: fn(i64) -> T) -> Result<Vec<(T, 
         return Err(reader.error("pair count exceeds the remaining bytes"));
     }
     (0..count).map(|_| Ok((wrap(reader.zigzag()?), wrap(reader.zigzag()?)))).collect()
+}
+
+fn read_late_writes(reader: &mut Reader<'_>) -> Result<LateWrites, CodecError> {
+    let mut late = LateWrites::new();
+    for _ in 0..reader.varint()? {
+        let start = reader.zigzag()?;
+        let tokens = (Token(reader.zigzag()?), Token(reader.zigzag()?));
+        late.insert((start, tokens), reader.zigzag()?);
+    }
+    Ok(late)
 }
 
 fn read_sstable_ids(reader: &mut Reader<'_>) -> Result<Vec<SsTableId>, CodecError> {
@@ -473,6 +525,8 @@ mod tests {
                 sstables: vec![id],
             },
             Edit::CleanupComplete { table, position },
+            Edit::RepairStarted { table, seconds: 9 },
+            Edit::LateWrites { table, late: [((9, (Token(-9), Token(4))), i64::MIN)].into() },
             Edit::LateTombstones {
                 table,
                 late: LateTombstones { repair_started_at: 9, arrivals: vec![(8, i64::MIN)] },

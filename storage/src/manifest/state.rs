@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::edit::{Edit, LateTombstones, TokenRanges};
+use super::edit::{Edit, LateTombstones, LateWrites, TokenRanges};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::persistent_map::PersistentMap;
@@ -47,6 +47,7 @@ pub(crate) struct TableState {
     /// Cleanups whose data may still be in SSTables or the log, oldest first.
     pub(crate) cleanups: Vec<PendingCleanup>,
     pub(crate) late_tombstones: LateTombstones,
+    pub(crate) late_writes: LateWrites,
     /// Token ranges that lost data to corruption. Ascending and disjoint.
     pub(crate) incomplete: TokenRanges,
 }
@@ -129,6 +130,7 @@ impl ManifestState {
                     quarantined: BTreeSet::new(),
                     cleanups: Vec::new(),
                     late_tombstones: LateTombstones::default(),
+                    late_writes: LateWrites::new(),
                     incomplete: Vec::new(),
                 };
                 self.tables.insert(*table, Arc::new(state));
@@ -156,7 +158,15 @@ impl ManifestState {
                 self.table_mut(table)?.cleanups.retain(|cleanup| cleanup.position > *position);
             }
             Edit::LateTombstones { table, late } => {
-                self.table_mut(table)?.late_tombstones.clone_from(late);
+                let stored = &mut self.table_mut(table)?.late_tombstones;
+                stored.repair_started_at = stored.repair_started_at.max(late.repair_started_at);
+                stored.arrivals.clone_from(&late.arrivals);
+            }
+            Edit::LateWrites { table, late } => self.table_mut(table)?.late_writes.clone_from(late),
+            Edit::RepairStarted { table, .. } if self.dropped.contains_key(table) => {}
+            Edit::RepairStarted { table, seconds } => {
+                let stored = &mut self.table_mut(table)?.late_tombstones;
+                stored.repair_started_at = stored.repair_started_at.max(*seconds);
             }
             Edit::IncompleteRanges { table, tokens } => {
                 self.table_mut(table)?.incomplete.clone_from(tokens);
@@ -237,6 +247,9 @@ impl ManifestState {
             }));
             if state.late_tombstones != LateTombstones::default() {
                 edits.push(Edit::LateTombstones { table, late: state.late_tombstones.clone() });
+            }
+            if !state.late_writes.is_empty() {
+                edits.push(Edit::LateWrites { table, late: state.late_writes.clone() });
             }
             if !state.incomplete.is_empty() {
                 edits.push(Edit::IncompleteRanges { table, tokens: state.incomplete.clone() });

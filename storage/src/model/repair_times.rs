@@ -27,20 +27,20 @@ impl RepairTimes {
         RepairTimes { ranges: vec![(Token(i64::MIN), time)] }
     }
 
-    /// Raises the time of the inclusive range to at least `time`.
-    pub fn raise(&mut self, first: Token, last: Token, time: i64) {
-        if first > last {
-            return;
+    /// Returns a map with the times of ascending, disjoint, inclusive ranges. Other tokens need no
+    /// repair.
+    pub fn from_ranges(times: impl IntoIterator<Item = (Token, Token, i64)>) -> RepairTimes {
+        let mut ranges = vec![(Token(i64::MIN), RepairTimes::NOT_REQUIRED)];
+        for (first, last, time) in times {
+            ranges.pop_if(|(start, _)| *start == first);
+            ranges.push((first, time));
+            if let Some(next) = last.0.checked_add(1) {
+                ranges.push((Token(next), RepairTimes::NOT_REQUIRED));
+            }
         }
-        let start = self.split_at(first);
-        let end = match last.0.checked_add(1) {
-            Some(next) => self.split_at(Token(next)),
-            None => self.ranges.len(),
-        };
-        for (_, current) in &mut self.ranges[start..end] {
-            *current = time.max(*current);
-        }
-        self.ranges.dedup_by_key(|(_, time)| *time);
+        debug_assert!(ranges.is_sorted_by_key(|(start, _)| *start));
+        ranges.dedup_by_key(|(_, time)| *time);
+        RepairTimes { ranges }
     }
 
     /// Returns the oldest time in the inclusive range.
@@ -68,51 +68,21 @@ impl RepairTimes {
     fn index_of(&self, token: Token) -> usize {
         self.ranges.partition_point(|(first, _)| *first <= token) - 1
     }
-
-    /// Ensures that a range starts at `token`, and returns its index.
-    fn split_at(&mut self, token: Token) -> usize {
-        let index = self.index_of(token);
-        let (first, time) = self.ranges[index];
-        if first == token {
-            return index;
-        }
-        self.ranges.insert(index + 1, (token, time));
-        index + 1
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use helenus_platform::random::{Random, SeededRandom};
-
     use super::*;
 
     #[test]
-    fn matches_model_and_stays_coalesced() {
-        let tokens = [i64::MIN, i64::MIN + 1, -1, 0, 1, 2, 3, i64::MAX - 1, i64::MAX].map(Token);
-        let random = SeededRandom::new(1);
-        let range = || {
-            let [a, b] = [(); 2].map(|()| random.next_u64() as usize % tokens.len());
-            (a.min(b), a.max(b))
-        };
-        let mut times = RepairTimes::default();
-        let mut model = [RepairTimes::NEVER; 9];
-        for round in 0..500 {
-            let (first, last) = range();
-            let time = round / 10 + (random.next_u64() % 3) as i64;
-            times.raise(tokens[first], tokens[last], time);
-            for old in model[first..=last].iter_mut() {
-                *old = time.max(*old);
-            }
-            for (token, expected) in tokens.iter().zip(model) {
-                assert_eq!(times.oldest(*token, *token), expected);
-            }
-            let (first, last) = range();
-            let newest = times.newest(tokens[first], tokens[last]);
-            assert_eq!(Some(&newest), model[first..=last].iter().max());
-            assert!(times.ranges.windows(2).all(|pair| pair[0].1 != pair[1].1));
-        }
-        times.raise(Token(i64::MIN), Token(i64::MAX), 1000);
-        assert_eq!(times, RepairTimes::uniform(1000));
+    fn ranges_are_coalesced_and_gaps_need_no_repair() {
+        let range = |(first, last, time)| (Token(first), Token(last), time);
+        let times =
+            RepairTimes::from_ranges([(i64::MIN, 0, 5), (1, 2, 5), (7, i64::MAX, 3)].map(range));
+        let expected = [(i64::MIN, 2, 5), (3, 6, RepairTimes::NOT_REQUIRED), (7, i64::MAX, 3)];
+        assert!(times.iter().eq(expected.map(range)));
+        assert_eq!(times.oldest(Token(2), Token(6)), 5);
+        assert_eq!(times.oldest(Token(2), Token(7)), 3);
+        assert_eq!(times.newest(Token(0), Token(2)), 5);
     }
 }

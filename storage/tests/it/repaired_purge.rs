@@ -35,13 +35,13 @@ fn advance(db: &TestDb, seconds: i64) {
 }
 
 fn set_repaired_at(db: &TestDb, time: i64) {
-    db.engine().set_repair_times(TABLE, RepairTimes::uniform(time)).unwrap();
+    db.engine().set_repair_times([TABLE], RepairTimes::uniform(time)).unwrap();
 }
 
 /// Records a repair of all tokens that starts a second from now, and returns its time.
 fn repair(db: &TestDb) -> i64 {
     advance(db, 1);
-    let time = db.engine().prepare_repair(TABLE).unwrap();
+    let time = db.engine().prepare_repair([TABLE]).unwrap();
     set_repaired_at(db, time);
     time
 }
@@ -93,10 +93,12 @@ fn ranges_are_purged_independently() {
         db.write(&[&delete(n, 1, 10, db.now())]).unwrap();
     }
     advance(&db, 2 * GRACE);
-    let mut times = RepairTimes::default();
-    times.raise(key(0).token, key(0).token, db.engine().prepare_repair(TABLE).unwrap());
-    times.raise(key(4).token, key(4).token, RepairTimes::NOT_REQUIRED);
-    db.engine().set_repair_times(TABLE, times).unwrap();
+    let repaired_at = db.engine().prepare_repair([TABLE]).unwrap();
+    let mut ranges = [(0, repaired_at), (2, RepairTimes::NEVER)]
+        .map(|(n, time)| (key(n).token, key(n).token, time));
+    ranges.sort_unstable();
+    let times = RepairTimes::from_ranges(ranges);
+    db.engine().set_repair_times([TABLE], times).unwrap();
     assert_eq!(tombstones_after_compaction(&db), 1);
     assert!(page_has_tombstone(&db, 2));
 }
@@ -106,7 +108,7 @@ fn late_tombstone_waits_for_next_repair_across_restarts() {
     for is_flushed in [false, true] {
         let mut db = open_db(false);
         advance(&db, 1000);
-        let repaired_at = db.engine().prepare_repair(TABLE).unwrap();
+        let repaired_at = db.engine().prepare_repair([TABLE]).unwrap();
         db.write(&[&delete(0, 1, 10, repaired_at - 500)]).unwrap();
         set_repaired_at(&db, repaired_at);
         assert!(page_has_tombstone(&db, 0));
@@ -142,7 +144,7 @@ fn purging_progresses_under_continuous_late_deletes() {
     for round in 0..50 {
         db.write(&[&delete(0, 2 * round, 10, db.now())]).unwrap();
         advance(&db, GRACE);
-        let repaired_at = db.engine().prepare_repair(TABLE).unwrap();
+        let repaired_at = db.engine().prepare_repair([TABLE]).unwrap();
         db.write(&[&delete(0, 2 * round + 1, 10, repaired_at - 1)]).unwrap();
         set_repaired_at(&db, repaired_at);
         advance(&db, 2 * GRACE);

@@ -49,6 +49,8 @@ pub struct Repair {
     pub hosts: Vec<String>,
     /// Omits down replicas instead of failing.
     pub force: bool,
+    /// Compares all data, even what an earlier repair has covered.
+    pub full: bool,
     /// Only measures the differences.
     pub preview: bool,
 }
@@ -67,6 +69,7 @@ impl Command for Repair {
             token_range: self.tokens,
             hosts: repair_hosts(node, self)?,
             force: self.force,
+            is_full: self.full,
             is_preview: self.preview,
         };
         let service = node.replication.as_ref().map(|replication| replication.repair.clone());

@@ -13,6 +13,8 @@
 //! the other replicas, and then compares the whole batch again so that they pull from it. Every
 //! level scans afresh, so writes that were in flight during the first pass cause no transfer.
 
+mod incremental;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
 use parking_lot::Mutex;
 
 use super::error::{RepairError, Result};
-use super::job::Tokens;
+use super::job::{RepairKind, Tokens, table_name};
 use super::message::{Request, Response};
 use super::participant::{ScanLimits, ScannedNodes};
 use super::{RepairService, RepairSummary};
@@ -71,6 +73,12 @@ impl Mismatch {
         self.remote.is_some_and(|remote| remote.bytes == 0)
     }
 
+    /// Returns whether a level can divide the node. The last level scans it again in any case, since
+    /// the mismatch may be a write in flight.
+    fn needs_level(&self, node_bytes: u64) -> bool {
+        self.local.bytes > node_bytes || LEVEL_BYTES.last() == Some(&node_bytes)
+    }
+
     /// Returns whether expanding the node cannot reduce the transfer.
     fn is_leaf(&self) -> bool {
         self.is_remote_empty() || self.remote.is_some() && self.local.bytes == 0
@@ -100,6 +108,8 @@ pub(super) struct Comparison<'a> {
     pub(super) table: &'a Table,
     pub(super) peers: &'a [HostId],
     pub(super) mode: Mode,
+    /// Shown as the activity of `task`, unless that belongs to another operation.
+    pub(super) kind: Option<RepairKind>,
     pub(super) will_record: bool,
     pub(super) options: ScanOptions,
     /// The comparison fails if the ring changes from this epoch.
@@ -111,33 +121,53 @@ pub(super) struct Comparison<'a> {
 
 impl Comparison<'_> {
     /// Compares the ranges. Calls `on_progress` with each number of ranges that it has passed.
-    pub(super) async fn run(&self, tokens: &[Tokens], on_progress: impl Fn(u64)) -> Result<()> {
-        let spans = merge_tokens(tokens.to_vec())
-            .into_iter()
-            .map(|(first, last)| TableSpan::tokens(first, last));
-        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], spans);
-        let mut batch = vec![Vec::new(); self.peers.len()];
+    pub(super) async fn run(
+        &self,
+        tokens: &[Tokens],
+        on_progress: impl Fn(u64) + Sync,
+    ) -> Result<()> {
+        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], token_spans(tokens));
         let mut passed = 0;
+        let mut report =
+            |cursor: &LevelCursor| on_progress(cursor.newly_passed(tokens, &mut passed));
+        while let Some(batch) = self.next_batch(&mut cursor, &mut report).await? {
+            self.resolve(&batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares top-level nodes until their mismatches fill a batch. Returns `None` at the end.
+    async fn next_batch(
+        &self,
+        cursor: &mut LevelCursor,
+        mut on_segment: impl FnMut(&LevelCursor),
+    ) -> Result<Option<Vec<Vec<Mismatch>>>> {
+        let is_full = |mismatches: &Vec<Mismatch>| {
+            mismatches.len() >= BATCH_SPANS
+                || mismatches.iter().map(Mismatch::bytes).sum::<u64>() >= BATCH_BYTES
+        };
+        let mut batch = vec![Vec::new(); self.peers.len()];
         while !cursor.remaining.is_empty() {
-            let segment = self.compare_next(&mut cursor, self.peers).await?;
+            self.show_activity();
+            let segment = self.compare_next(cursor, self.peers).await?;
             self.summary.lock().bytes_compared += segment.local_bytes;
             for (all, new) in batch.iter_mut().zip(segment.mismatches) {
                 all.extend(new);
             }
-            let is_full = |mismatches: &Vec<Mismatch>| {
-                mismatches.len() >= BATCH_SPANS
-                    || mismatches.iter().map(Mismatch::bytes).sum::<u64>() >= BATCH_BYTES
-            };
             if cursor.remaining.is_empty() || batch.iter().any(is_full) {
-                self.resolve(&batch).await?;
-                batch.iter_mut().for_each(Vec::clear);
+                return Ok(Some(batch));
             }
-            let next = cursor.remaining.first().and_then(TableSpan::token_range);
-            let is_passed = |range: &&Tokens| next.is_none_or(|(first, _)| range.1 < first);
-            let count = tokens.iter().filter(is_passed).count() as u64;
-            on_progress(count - std::mem::replace(&mut passed, count));
+            on_segment(cursor);
         }
-        Ok(())
+        on_segment(cursor);
+        Ok(None)
+    }
+
+    fn show_activity(&self) {
+        let Some(kind) = self.kind else { return };
+        let name = table_name(self.table);
+        let mib_read = self.summary.lock().bytes_read >> 20;
+        self.task.set_activity(format!("{name} ({}, {mib_read} MiB read)", kind.name()));
     }
 
     /// Transfers the differences within each peer's mismatching top-level nodes.
@@ -217,7 +247,8 @@ impl Comparison<'_> {
         let mut leaves = Vec::new();
         for node_bytes in LEVEL_BYTES.into_iter().skip(1) {
             leaves.extend(parents.extract_if(.., |parent| parent.is_leaf()));
-            let mut cursor = LevelCursor::new(node_bytes, parents.drain(..).map(|node| node.span));
+            let divided = parents.extract_if(.., |parent| parent.needs_level(node_bytes));
+            let mut cursor = LevelCursor::new(node_bytes, divided.map(|node| node.span));
             while !cursor.remaining.is_empty() {
                 let segment = self.compare_next(&mut cursor, std::slice::from_ref(peer)).await?;
                 let children: Vec<Mismatch> = segment.mismatches.into_iter().flatten().collect();
@@ -308,7 +339,9 @@ impl Comparison<'_> {
             }
             Ok(nodes)
         });
-        self.guard(scan).await
+        let nodes = self.guard(scan).await?;
+        self.summary.lock().bytes_read += nodes.bytes_read;
+        Ok(nodes)
     }
 
     /// Returns a peer's digests of a non-empty prefix of `spans`, and the end of that prefix.
@@ -402,4 +435,16 @@ impl LevelCursor {
         let remaining = TableSpan::normalize(spans);
         LevelCursor { node_bytes, remaining, next_nodes: None }
     }
+
+    /// Updates the number of `tokens` that lie before the cursor, and returns its increase.
+    fn newly_passed(&self, tokens: &[Tokens], passed: &mut u64) -> u64 {
+        let next = self.remaining.iter().find_map(TableSpan::token_range);
+        let is_passed = |range: &&Tokens| next.is_none_or(|(first, _)| range.1 < first);
+        let count = tokens.iter().filter(is_passed).count() as u64;
+        count - std::mem::replace(passed, count)
+    }
+}
+
+fn token_spans(tokens: &[Tokens]) -> impl Iterator<Item = TableSpan> + use<> {
+    merge_tokens(tokens.to_vec()).into_iter().map(|(first, last)| TableSpan::tokens(first, last))
 }

@@ -1,17 +1,39 @@
-//! Divides tables into repair jobs: token ranges that share their replicas.
+//! Divides tables into repair jobs: batches of tables in token ranges that share their replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use helenus_cluster::repair_history::FullRepair;
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_schema::{Keyspace, KeyspaceKind, Table, TableSource};
-use helenus_storage::model::Token;
+use helenus_storage::model::{TableId, Token};
 
 use super::RepairService;
+use super::message::ITEMS_MAX;
 
-/// A table above this size gets one job per token range, so that a failure loses less work.
-const GROUPED_TABLE_BYTES_MAX: u64 = 1 << 30;
+/// Limits the total size of a job's tables, so that a failure loses little work. A larger table gets
+/// one job per token range.
+const JOB_BYTES_MAX: u64 = 1 << 30;
+const JOB_TABLES_MAX: usize = 4096;
+
+/// Which data a repair compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum RepairKind {
+    Full,
+    /// Only what has arrived since the last repair.
+    Incremental,
+}
+
+impl RepairKind {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            RepairKind::Full => "full",
+            RepairKind::Incremental => "incremental",
+        }
+    }
+}
 
 /// An inclusive token range.
 pub(super) type Tokens = (Token, Token);
@@ -26,9 +48,11 @@ pub(super) struct ReplicatedRange {
     pub(super) pending: Vec<HostId>,
 }
 
-/// Token ranges of one table that are repaired together.
+/// Tables and token ranges that are repaired together.
+#[derive(Clone)]
 pub(super) struct RepairJob {
-    pub(super) table: Arc<Table>,
+    /// Of one keyspace, and not empty.
+    pub(super) tables: TableSet,
     /// Sorted and disjoint.
     pub(super) tokens: Vec<Tokens>,
     /// The natural and pending replicas, including this node.
@@ -36,10 +60,59 @@ pub(super) struct RepairJob {
 }
 
 impl RepairJob {
-    /// Returns the oldest repair time of the ranges, or `None` if one was never repaired.
+    pub(super) fn oldest_table(&self) -> TableId {
+        self.tables.first().unwrap_or_else(|| unreachable!("a job has a table"))
+    }
+
+    /// Divides the job into jobs whose tables have the same repair times.
+    pub(super) fn split_by_history(&self, state: &ClusterState) -> Vec<RepairJob> {
+        let groups = state.repairs.group(&self.tables, &self.tokens).into_iter();
+        groups.map(|tables| RepairJob { tables, ..self.clone() }).collect()
+    }
+
+    /// Returns the oldest repair time of the ranges, or `None` if one was never repaired. The job
+    /// must come from [`Self::split_by_history`].
     pub(super) fn repaired_at(&self, state: &ClusterState) -> Option<i64> {
-        let times = self.tokens.iter();
-        times.map(|(first, last)| state.repairs.repaired_at(self.table.id, *first, *last)).min()?
+        let table = self.oldest_table();
+        self.tokens
+            .iter()
+            .map(|(first, last)| state.repairs.repaired_at(table, *first, *last))
+            .min()?
+    }
+
+    /// Returns the tables for which an incremental repair among all replicas is not enough.
+    pub(super) fn tables_needing_full_repair(
+        &self,
+        service: &RepairService,
+        state: &ClusterState,
+    ) -> TableSet {
+        let now = service.now_seconds();
+        let current = FullRepair::new(now, &self.replicas);
+        let mut tables = state.repairs.without_full_repair(&self.tables, &self.tokens, |repair| {
+            repair.replicas_hash == current.replicas_hash
+                && now.abs_diff(repair.repaired_at) < service.config.full_interval.as_secs()
+        });
+        for job in self.split_by_history(state) {
+            let repaired_at = job.repaired_at(state);
+            for table in job.tables.iter().filter_map(|id| state.schema.table_by_id(id)) {
+                // A replica may have purged a tombstone that the others never received.
+                let past_grace = now.saturating_sub(i64::from(table.options.gc_grace_seconds));
+                if !table.options.purge_requires_repair() && repaired_at < Some(past_grace) {
+                    tables.insert(table.id);
+                }
+            }
+        }
+        tables
+    }
+
+    /// Names the tables for a message.
+    pub(super) fn describe(&self, state: &ClusterState) -> String {
+        let table = state.schema.table_by_id(self.oldest_table());
+        let name = table.map(|table| table_name(table)).unwrap_or_default();
+        match self.tables.len() {
+            1 => name,
+            count => format!("{name} and {} more", count - 1),
+        }
     }
 }
 
@@ -80,20 +153,45 @@ pub(super) fn replicated_ranges(
     ranges
 }
 
-/// Returns the jobs that repair `ranges`, which must be in token order, of `table`.
+/// Returns the jobs that repair `ranges`, which must be in token order, of `tables`.
 pub(super) fn jobs(
     service: &RepairService,
-    table: &Arc<Table>,
+    tables: &TableSet,
     ranges: &[ReplicatedRange],
 ) -> Vec<RepairJob> {
-    let is_large = service.table_bytes(table.id) > GROUPED_TABLE_BYTES_MAX;
-    let mut groups: BTreeMap<(Option<Tokens>, BTreeSet<HostId>), Vec<Tokens>> = BTreeMap::new();
+    let mut groups: BTreeMap<BTreeSet<HostId>, Vec<Tokens>> = BTreeMap::new();
     for range in ranges {
         let replicas = range.natural.iter().chain(&range.pending).copied().collect();
-        groups.entry((is_large.then_some(range.tokens), replicas)).or_default().push(range.tokens);
+        groups.entry(replicas).or_default().push(range.tokens);
     }
-    let job = |((_, replicas), tokens)| RepairJob { table: table.clone(), tokens, replicas };
-    groups.into_iter().map(job).collect()
+    let mut batches: Vec<(Vec<TableId>, u64)> = Vec::new();
+    for table in tables.iter() {
+        let bytes = service.table_bytes(table);
+        match batches.last_mut() {
+            Some((batch, total))
+                if batch.len() < JOB_TABLES_MAX && *total + bytes <= JOB_BYTES_MAX =>
+            {
+                batch.push(table);
+                *total += bytes;
+            }
+            _ => batches.push((vec![table], bytes)),
+        }
+    }
+    let mut jobs = Vec::new();
+    for (batch, bytes) in batches {
+        let tables = TableSet::from_iter(batch);
+        let ranges_per_job = if bytes > JOB_BYTES_MAX { 1 } else { ITEMS_MAX };
+        for (replicas, tokens) in &groups {
+            for tokens in tokens.chunks(ranges_per_job) {
+                jobs.push(RepairJob {
+                    tables: tables.clone(),
+                    tokens: tokens.to_vec(),
+                    replicas: replicas.clone(),
+                });
+            }
+        }
+    }
+    jobs
 }
 
 pub(super) fn intersection(first: Tokens, second: Tokens) -> Option<Tokens> {

@@ -1,17 +1,20 @@
 //! Repair requests and responses. The layout is specified in `docs/format/repair.md`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
+use std::collections::BTreeMap;
+
+use helenus_cluster::table_set::TableSet;
 use helenus_common::encoding::{self, EncodeResult};
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_storage::model::TableId;
-use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
+use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan, UnrepairedData};
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 
 use super::job::Tokens;
 
-/// Sanity limit for decoding lists, far above what a coordinator sends.
-const ITEMS_MAX: usize = 1 << 14;
+/// The maximum length of a list.
+pub(super) const ITEMS_MAX: usize = 1 << 14;
 /// Decoding caps sizes in bytes, which keeps their sums from overflowing.
 const SIZE_MAX: u64 = u32::MAX as u64;
 
@@ -67,14 +70,8 @@ pub(super) struct Header {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(flat)]
 pub(super) enum Request {
-    /// Returns the ranges that cannot be repaired and, if `will_record`, marks the repair's start.
     #[n(0)]
-    Prepare {
-        #[n(0)]
-        table: TableId,
-        #[n(1)]
-        will_record: bool,
-    },
+    Prepare(#[n(0)] Prepare),
     /// Returns the digests of a prefix of the spans.
     #[n(1)]
     Digest {
@@ -98,6 +95,30 @@ pub(super) enum Request {
     /// Makes everything that the receiver has scanned durable.
     #[n(3)]
     Finish,
+    /// Returns token ranges that include all partitions with data in the spans.
+    #[n(4)]
+    Locate {
+        #[n(0)]
+        table: TableId,
+        #[n(1)]
+        options: ScanOptions,
+        #[cbor(n(2), encode_with = "encode_spans", decode_with = "decode_spans")]
+        spans: Vec<TableSpan>,
+    },
+}
+
+/// Asks what must be compared and, if `will_record`, marks the repair's start.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(super) struct Prepare {
+    #[n(0)]
+    pub(super) tables: TableSet,
+    /// Those of `tables` that are repaired in full.
+    #[n(1)]
+    pub(super) full_tables: TableSet,
+    #[cbor(n(2), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
+    pub(super) tokens: Vec<Tokens>,
+    #[n(3)]
+    pub(super) will_record: bool,
 }
 
 /// A replica's state at the start of a repair.
@@ -109,9 +130,19 @@ pub(super) struct Prepared {
     /// Seconds since the Unix epoch.
     #[n(1)]
     pub(super) started_at: i64,
-    #[n(2)]
+    /// Omits the tables that are in the default state: complete, and empty or unchanged.
+    #[cbor(n(2), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
+    pub(super) tables: BTreeMap<TableId, PreparedTable>,
+}
+
+/// A replica's state of one table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub(super) struct PreparedTable {
+    #[n(0)]
+    pub(super) unrepaired: UnrepairedData,
+    #[n(1)]
     pub(super) has_pending_cleanup: bool,
-    #[cbor(n(3), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
+    #[cbor(n(2), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
     pub(super) incomplete_ranges: Vec<Tokens>,
 }
 
@@ -139,6 +170,13 @@ pub(super) enum Response {
         generation: u64,
         #[n(1)]
         sequence: u64,
+    },
+    #[n(4)]
+    Located {
+        #[cbor(n(0), decode_with = "encoding::bounded::<ITEMS_MAX, _>")]
+        tokens: Vec<Tokens>,
+        #[cbor(n(1), decode_with = "decode_size")]
+        bytes_read: u64,
     },
 }
 
@@ -217,9 +255,15 @@ mod tests {
         let adjacent =
             TableSpan { start: first.end.clone(), ..TableSpan::tokens(Token(0), Token(4)) };
         let spans = vec![first, adjacent, TableSpan::tokens(Token(8), Token(9))];
-        let options = ScanOptions { now: 10, gc_before: i64::MIN };
+        let options = ScanOptions { now: 10, gc_before: i64::MIN, since: 5 };
         for request in [
-            Request::Prepare { table, will_record: true },
+            Request::Prepare(Prepare {
+                tables: TableSet::from_iter([table]),
+                full_tables: TableSet::default(),
+                tokens: vec![(Token(1), Token(2))],
+                will_record: true,
+            }),
+            Request::Locate { table, options, spans: spans.clone() },
             Request::Digest { table, options, spans: spans.clone() },
             Request::Fetch { table, will_record: false, spans },
             Request::Finish,
@@ -237,14 +281,16 @@ mod tests {
     #[test]
     fn responses_round_trip_and_reject_truncation() {
         let incomplete_ranges = vec![(Token(-1), Token(1))];
+        let unrepaired = UnrepairedData { since: Some(9), late: vec![(Token(2), Token(2), 1)] };
+        let table = PreparedTable { unrepaired, has_pending_cleanup: true, incomplete_ranges };
         let digests = vec![Digest { hash: u64::MAX, bytes: 900 }, Digest::default()];
         for response in [
             Response::Prepared(Prepared {
                 generation: 3,
                 started_at: 4,
-                has_pending_cleanup: true,
-                incomplete_ranges,
+                tables: [(TableId(5), table)].into(),
             }),
+            Response::Located { tokens: vec![(Token(3), Token(3))], bytes_read: 70 },
             Response::Digests { digests, partial_end: Some(TableSpan::ALL.end) },
             Response::Fetched { bytes: 1 << 20 },
             Response::Finished { generation: 3, sequence: 8 },

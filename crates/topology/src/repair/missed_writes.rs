@@ -23,9 +23,14 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(service: &RepairService) {
     let mut next_report = Duration::ZERO;
     let mut is_failing = false;
+    let mut tracked_epoch = None;
     loop {
         let is_final = service.supervisor.sleep(POLL_INTERVAL).await.is_err();
-        service.track_tables();
+        let schema_epoch = Some(service.metadata().schema().epoch);
+        if tracked_epoch != schema_epoch {
+            tracked_epoch = schema_epoch;
+            service.track_tables();
+        }
         let lost = service.hints.take_lost_targets();
         let stored = service.state_file.update(|state| state.unreported.extend(&lost));
         if let Err(error) = &stored {

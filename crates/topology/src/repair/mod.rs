@@ -2,7 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `comparison` | The Merkle comparison, driven by the coordinating replica |
+//! | `comparison` | The Merkle comparison, full or incremental, driven by the coordinating replica |
 //! | `participant` | The requests that every replica serves |
 //! | `session` | Runs jobs (`job`) and records them in the repair history |
 //! | `scheduler` | Decides which jobs are due |
@@ -38,6 +38,8 @@ use futures_util::future::{join_all, join3};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::table_set::TableSet;
 use helenus_common::task::{Task, TaskRegistry};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
@@ -61,8 +63,8 @@ use self::comparison::{Comparison, Mode};
 pub use self::error::RepairError;
 use self::error::Result;
 use self::job::{
-    RepairJob, ReplicatedRange, Tokens, intersection, replicated_ranges, stored_tables, table_name,
-    user_keyspaces,
+    RepairJob, RepairKind, ReplicatedRange, Tokens, intersection, replicated_ranges, stored_tables,
+    table_name, user_keyspaces,
 };
 use self::message::{ExchangeSequences, Header, Request, Response};
 pub use self::message::{RepairRequest, RepairResponse};
@@ -94,6 +96,8 @@ pub struct RepairScope {
     pub hosts: Option<BTreeSet<HostId>>,
     /// Omits the replicas that are not [available](RepairService::is_available) instead of failing.
     pub force: bool,
+    /// Compares all data, even what an earlier repair has covered.
+    pub is_full: bool,
     /// Only measures the differences.
     pub is_preview: bool,
 }
@@ -107,12 +111,16 @@ pub struct RepairSummary {
     pub tables: u64,
     /// Token ranges compared.
     pub ranges_compared: u64,
+    /// Those of the compared ranges that were repaired in full rather than incrementally.
+    pub ranges_full: u64,
     /// Token ranges recorded as repaired, which requires all their replicas.
     pub ranges_recorded: u64,
     /// Token ranges skipped. `warnings` has the reasons.
     pub ranges_skipped: u64,
     /// Uncompressed size of the local data that was compared.
     pub bytes_compared: u64,
+    /// Approximate uncompressed size of the local data that was read, over all passes.
+    pub bytes_read: u64,
     /// Merkle tree leaves that were transferred or, in a preview, that differ.
     pub spans_differing: u64,
     /// Uncompressed size of those leaves.
@@ -123,6 +131,17 @@ pub struct RepairSummary {
     pub digest_bytes: u64,
     /// Why ranges were skipped or not recorded.
     pub warnings: Vec<String>,
+}
+
+impl RepairSummary {
+    /// Returns `full`, `incremental` or, if the ranges differ in that, `mixed`.
+    pub fn mode(&self) -> &'static str {
+        match self.ranges_full {
+            0 => RepairKind::Incremental.name(),
+            count if count == self.ranges_compared => RepairKind::Full.name(),
+            _ => "mixed",
+        }
+    }
 }
 
 /// How long the ranges of a member or a table have gone without repair.
@@ -160,7 +179,8 @@ pub struct RepairContext<'a> {
 struct RepairMetrics {
     sessions_completed: Arc<Counter>,
     sessions_failed: Arc<Counter>,
-    scanned_bytes: Arc<Counter>,
+    full_scanned_bytes: Arc<Counter>,
+    incremental_scanned_bytes: Arc<Counter>,
     digest_bytes: Arc<Counter>,
     received_bytes: Arc<Counter>,
 }
@@ -286,12 +306,11 @@ impl RepairService {
     ) -> Result<RepairSummary> {
         let state = self.metadata().state();
         let mut jobs = Vec::new();
+        let selected: TableSet = scope.tables.iter().map(|table| table.id).collect();
         for keyspace in user_keyspaces(&state) {
-            let is_selected =
-                |table: &&Arc<Table>| scope.tables.iter().any(|selected| selected.id == table.id);
             let ranges = self.select_ranges(replicated_ranges(self, &state, keyspace), scope);
-            let tables = stored_tables(keyspace).filter(is_selected);
-            jobs.extend(tables.flat_map(|table| job::jobs(self, table, &ranges)));
+            let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
+            jobs.extend(job::jobs(self, &tables.intersection(&selected), &ranges));
         }
         let participants = |job: &RepairJob| -> BTreeSet<HostId> {
             let is_selected = |host: &HostId| {
@@ -304,14 +323,15 @@ impl RepairService {
         for job in &jobs {
             for host in participants(job) {
                 if let Some(reason) = self.lasting_fault(&host) {
-                    let table = table_name(&job.table);
+                    let table = job.describe(&state);
                     let peer = self.describe(&host);
                     return Err(RepairError::ReplicaRequired { table, peer, reason });
                 }
             }
         }
         let mode = if scope.is_preview { Mode::Preview } else { Mode::Synchronize };
-        let mut session = RepairSession::new(self, state, task, &jobs, mode, None);
+        let kind = if scope.is_full { RepairKind::Full } else { RepairKind::Incremental };
+        let mut session = RepairSession::new(self, state, task, &jobs, mode, kind, None);
         let mut outcome = Ok(());
         for job in &jobs {
             let hosts = participants(job);
@@ -350,7 +370,7 @@ impl RepairService {
         selected
     }
 
-    /// Compares the local replica with each source and fetches the spans that differ.
+    /// Compares all local data with each source and fetches the spans that differ.
     ///
     /// `tokens` are inclusive and in any order. Works on a pending replica and on incomplete local
     /// ranges, and records nothing in the repair history. On success, everything that the sources
@@ -378,6 +398,7 @@ impl RepairService {
                 table,
                 peers: &peers,
                 mode: Mode::Pull,
+                kind: None,
                 will_record: false,
                 options: self.scan_options(table, tokens),
                 ring_epoch: None,
@@ -391,6 +412,7 @@ impl RepairService {
         Ok(RepairSummary {
             tables: 1,
             ranges_compared: tokens.len() as u64,
+            ranges_full: tokens.len() as u64,
             ..summary.into_inner()
         })
     }
@@ -398,48 +420,66 @@ impl RepairService {
     /// Returns the repair age of each member that shares a range with another replica, or only that
     /// of `member`.
     pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
-        self.group_repair_ages(member, |_, replicas| replicas.to_vec())
-    }
-
-    /// Returns the repair age of each table that has more than one replica.
-    pub fn table_repair_ages(&self) -> Vec<RepairAge> {
-        self.group_repair_ages(None, |table, _| [table]).into_values().collect()
-    }
-
-    /// Counts each range of each table toward the groups that `groups_of` returns for its replicas.
-    fn group_repair_ages<Groups: IntoIterator<Item: Ord>>(
-        &self,
-        member: Option<HostId>,
-        groups_of: impl Fn(TableId, &[HostId]) -> Groups,
-    ) -> BTreeMap<Groups::Item, RepairAge> {
         let state = self.metadata().state();
-        let now = self.now_seconds();
-        let mut ages: BTreeMap<Groups::Item, RepairAge> = BTreeMap::new();
+        let mut ages: BTreeMap<HostId, RepairAge> = BTreeMap::new();
         for keyspace in user_keyspaces(&state) {
-            let mut ranges = replicated_ranges(self, &state, keyspace);
-            ranges.retain_mut(|range| {
+            let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
+            for mut range in replicated_ranges(self, &state, keyspace) {
                 range.natural.retain(|host| member.is_none_or(|member| member == *host));
-                !range.natural.is_empty()
-            });
-            for table in stored_tables(keyspace) {
-                let first_seen = self.first_seen(table.id).at;
-                for ReplicatedRange { tokens: (first, last), natural, .. } in &ranges {
-                    let repaired_at = state.repairs.repaired_at(table.id, *first, *last);
-                    // A replica that has lost its Paxos state limits a repair to the lowest ballot.
-                    let repaired_at = repaired_at.filter(|time| *time > 0);
-                    let seconds = now.saturating_sub(repaired_at.unwrap_or(first_seen));
-                    let seconds = u64::try_from(seconds).unwrap_or(0);
-                    for group in groups_of(table.id, natural) {
-                        let age = ages.entry(group).or_default();
-                        age.ranges_never_repaired += u64::from(repaired_at.is_none());
-                        if seconds > age.seconds || age.table.is_empty() {
-                            (age.seconds, age.table) = (seconds, table_name(table));
+                if range.natural.is_empty() {
+                    continue;
+                }
+                for group in state.repairs.group(&tables, &[range.tokens]) {
+                    let Some(oldest) = group.first().and_then(|id| state.schema.table_by_id(id))
+                    else {
+                        continue;
+                    };
+                    let group_age =
+                        self.age(oldest, oldest_repair(&state, oldest.id, &[range.tokens]));
+                    for host in &range.natural {
+                        let age = ages.entry(*host).or_default();
+                        age.ranges_never_repaired +=
+                            group_age.ranges_never_repaired * group.len() as u64;
+                        if group_age.seconds > age.seconds || age.table.is_empty() {
+                            age.seconds = group_age.seconds;
+                            age.table.clone_from(&group_age.table);
                         }
                     }
                 }
             }
         }
         ages
+    }
+
+    /// Returns the repair age of each table that has more than one replica.
+    pub fn table_repair_ages(&self) -> Vec<RepairAge> {
+        let state = self.metadata().state();
+        let mut ages = BTreeMap::new();
+        for keyspace in user_keyspaces(&state) {
+            let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
+            let ranges = replicated_ranges(self, &state, keyspace);
+            let tokens: Vec<Tokens> = ranges.iter().map(|range| range.tokens).collect();
+            if tokens.is_empty() {
+                continue;
+            }
+            for group in state.repairs.group(&tables, &tokens) {
+                let Some(first) = group.first() else { continue };
+                let oldest = oldest_repair(&state, first, &tokens);
+                for table in group.iter().filter_map(|id| state.schema.table_by_id(id)) {
+                    ages.insert(table.id, self.age(table, oldest));
+                }
+            }
+        }
+        ages.into_values().collect()
+    }
+
+    /// Converts a result of [`oldest_repair`].
+    fn age(&self, table: &Table, (mut since, ranges_never_repaired): (i64, u64)) -> RepairAge {
+        if ranges_never_repaired > 0 {
+            since = since.min(self.first_seen(table.id).at);
+        }
+        let seconds = u64::try_from(self.now_seconds().saturating_sub(since)).unwrap_or(0);
+        RepairAge { seconds, table: table_name(table), ranges_never_repaired }
     }
 
     /// Exchanges sequence numbers with every reachable member. Call it before the node announces
@@ -475,6 +515,7 @@ impl RepairService {
                 if self.config.allow_stale_directory =>
             {
                 tracing::warn!("serving from a stale data directory; deleted data may reappear");
+                self.engine().require_full_repair()?;
                 let adopted = self.state_file.update(|state| {
                     state.sequence = state.sequence.max(recorded);
                     state.unreported.insert(self.host_id());
@@ -512,7 +553,7 @@ impl RepairService {
         if *host == self.host_id() {
             return Ok((self.serve(*host, request).await?, 0));
         }
-        let needs_writes = !matches!(request, Request::Digest { .. });
+        let needs_writes = !matches!(request, Request::Digest { .. } | Request::Locate { .. });
         self.while_available(host, needs_writes, self.request(host, request)).await
     }
 
@@ -531,7 +572,7 @@ impl RepairService {
             _ => REQUEST_TIMEOUT,
         };
         let mut header = self.header_for(host);
-        if matches!(body, Request::Prepare { .. }) {
+        if matches!(body, Request::Prepare(_)) {
             // Streaming needs the current epoch, so detect a replica that lags before comparing.
             header.epoch = self.metadata().epoch();
         }
@@ -606,7 +647,8 @@ impl RepairService {
         let repairs = self.metadata().state().repairs.clone();
         let now = self.now_seconds();
         let horizon = |(first, last): &Tokens| repairs.purge_horizon(table, *first, *last, now);
-        ScanOptions { now, gc_before: tokens.iter().map(horizon).min().unwrap_or(i64::MIN) }
+        let gc_before = tokens.iter().map(horizon).min().unwrap_or(i64::MIN);
+        ScanOptions { now, gc_before, since: i64::MIN }
     }
 
     fn track_tables(&self) {
@@ -677,9 +719,30 @@ impl RepairService {
     }
 }
 
+/// Returns the oldest time of the repaired ranges among `tokens`, and the number of the others.
+fn oldest_repair(state: &ClusterState, table: TableId, tokens: &[Tokens]) -> (i64, u64) {
+    let mut oldest = i64::MAX;
+    let mut never_repaired = 0;
+    for (first, last) in tokens {
+        // A replica that has lost its Paxos state limits a repair to the lowest ballot.
+        match state.repairs.repaired_at(table, *first, *last).filter(|time| *time > 0) {
+            Some(time) => oldest = oldest.min(time),
+            None => never_repaired += 1,
+        }
+    }
+    (oldest, never_repaired)
+}
+
 impl RepairMetrics {
     fn new(registry: &Registry) -> RepairMetrics {
         let counter = |name, help| registry.counter(name, help, Vec::new());
+        let scanned_bytes = |kind: RepairKind| {
+            registry.counter(
+                "helenus_repair_scanned_bytes_total",
+                "Approximate bytes of local data read to compute digests, by `mode` of the scan.",
+                vec![("mode", kind.name().to_owned())],
+            )
+        };
         RepairMetrics {
             sessions_completed: counter(
                 "helenus_repair_sessions_completed_total",
@@ -689,10 +752,8 @@ impl RepairMetrics {
                 "helenus_repair_sessions_failed_total",
                 "Repair sessions that this node coordinated and that failed.",
             ),
-            scanned_bytes: counter(
-                "helenus_repair_scanned_bytes_total",
-                "Approximate bytes of local data read to compute digests.",
-            ),
+            full_scanned_bytes: scanned_bytes(RepairKind::Full),
+            incremental_scanned_bytes: scanned_bytes(RepairKind::Incremental),
             digest_bytes: counter(
                 "helenus_repair_digest_bytes_total",
                 "Bytes of span bounds and hashes exchanged in repairs that this node coordinated.",
@@ -701,6 +762,14 @@ impl RepairMetrics {
                 "helenus_repair_received_bytes_total",
                 "Bytes of table data that this node fetched during repairs.",
             ),
+        }
+    }
+
+    fn record_scan(&self, options: ScanOptions, bytes: u64) {
+        if options.since == i64::MIN {
+            self.full_scanned_bytes.add(bytes);
+        } else {
+            self.incremental_scanned_bytes.add(bytes);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! A replica's part in a repair: it serves the coordinator's requests and keeps no session state.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,20 +11,23 @@ use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;
-use helenus_storage::model::TableId;
-use helenus_storage::{Budget, Digest, ScanOptions, TableSpan};
+use helenus_storage::model::{Deletion, PartitionHeader, TableId, Token};
+use helenus_storage::{Budget, Digest, ErrorKind, ScanOptions, SpanSink, TableSpan};
 
 use super::RepairService;
 use super::error::{RepairError, Result};
-use super::job::intersection;
+use super::job::{Tokens, intersection};
 use super::message::{
-    ExchangeSequences, Prepared, RepairRequest, RepairResponse, Request, Response,
+    ExchangeSequences, ITEMS_MAX, Prepare, Prepared, PreparedTable, RepairRequest, RepairResponse,
+    Request, Response,
 };
 
 /// Work units between CPU yields: about 0.1 ms.
 const SLICE_UNITS: u64 = 500;
 /// Bytes scanned per work unit; see [`Budget`].
 const UNIT_BYTES: u64 = 64;
+/// A full repair flushes a memtable of this size, which incremental repairs could not skip.
+const FLUSH_BYTES_MIN: u64 = 1 << 20;
 const EPOCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) const INCOMPLETE_RANGE: &str = "the range lost data to corruption and is being restored";
@@ -104,8 +108,11 @@ impl RepairService {
         request: Request,
     ) -> Result<Response> {
         match request {
-            Request::Prepare { table, will_record } => {
-                self.run_blocking(move |service| service.prepare(table, will_record)).await
+            Request::Prepare(request) => {
+                self.run_blocking(move |service| service.prepare(&request)).await
+            }
+            Request::Locate { table, options, spans } => {
+                self.run_blocking(move |service| service.locate(table, options, &spans)).await
             }
             Request::Digest { table, options, spans } => {
                 self.run_blocking(move |service| service.digest(table, options, &spans)).await
@@ -133,23 +140,103 @@ impl RepairService {
         self.pool.run(work).await?
     }
 
-    fn prepare(&self, table: TableId, will_record: bool) -> Result<Response> {
-        let engine = self.engine();
+    fn prepare(&self, request: &Prepare) -> Result<Response> {
         let state = self.metadata().state();
-        let started_at = if will_record { engine.prepare_repair(table)? } else { i64::MIN };
+        let mut started_at = i64::MIN;
+        if request.will_record {
+            started_at = self.engine().prepare_repair(request.tables.iter())?;
+        }
+        let mut tables = BTreeMap::new();
+        let mut keyspaces = BTreeSet::new();
+        let mut late_count = 0;
+        for table in request.tables.iter().filter_map(|id| state.schema.table_by_id(id)) {
+            keyspaces.insert(&table.keyspace);
+            let mut prepared = match self.prepare_table(table.id, request) {
+                // The table was dropped just now.
+                Err(_) if self.engine().table_stats(table.id).is_none() => continue,
+                result => result?,
+            };
+            late_count += prepared.unrepaired.late.len();
+            if late_count > ITEMS_MAX {
+                for (.., timestamp) in std::mem::take(&mut prepared.unrepaired.late) {
+                    prepared.unrepaired.include_since(timestamp);
+                }
+            }
+            #[cfg(feature = "fault-injection")]
+            if helenus_common::fault_injection::InjectedFault::RepairSkipsLateWrite.is_active() {
+                prepared.unrepaired.late.clear();
+            }
+            if prepared != PreparedTable::default() {
+                tables.insert(table.id, prepared);
+            }
+        }
         // A Paxos value may be committed again until a Paxos repair covers it. The tombstones that
         // shadow it must stay until then.
-        let keyspace =
-            state.schema.table_by_id(table).and_then(|t| state.schema.keyspace(&t.keyspace));
-        let oldest_proposal = keyspace
-            .and_then(|keyspace| self.paxos.store.bounds(&state, keyspace.id).oldest_unrepaired());
-        Ok(Response::Prepared(Prepared {
-            generation: self.generation,
-            started_at: oldest_proposal
-                .map_or(started_at, |ballot| started_at.min(ballot.0 / 1_000_000)),
-            has_pending_cleanup: engine.has_pending_cleanup(table)?,
+        for keyspace in keyspaces.into_iter().filter_map(|name| state.schema.keyspace(name)) {
+            if let Some(ballot) = self.paxos.store.bounds(&state, keyspace.id).oldest_unrepaired() {
+                started_at = started_at.min(ballot.0 / 1_000_000);
+            }
+        }
+        Ok(Response::Prepared(Prepared { generation: self.generation, started_at, tables }))
+    }
+
+    fn prepare_table(&self, table: TableId, request: &Prepare) -> Result<PreparedTable> {
+        let engine = self.engine();
+        let is_full = request.full_tables.contains(table);
+        let unrepaired = engine.unrepaired_data(table, &request.tokens, is_full)?;
+        if is_full
+            && request.will_record
+            && unrepaired.since.is_some()
+            && engine
+                .table_stats(table)
+                .is_some_and(|stats| stats.memtable_bytes >= FLUSH_BYTES_MIN)
+        {
+            engine.flush(Some(table))?;
+        }
+        let has_pending_cleanup = match engine.has_pending_cleanup(table) {
+            // A cleanup that waits for a quarantine must not fail the other tables.
+            Err(error) if error.kind() == ErrorKind::Corrupt => true,
+            result => result?,
+        };
+        Ok(PreparedTable {
+            unrepaired,
+            has_pending_cleanup,
             incomplete_ranges: engine.incomplete_ranges(table),
-        }))
+        })
+    }
+
+    fn locate(
+        &self,
+        table: TableId,
+        options: ScanOptions,
+        spans: &[TableSpan],
+    ) -> Result<Response> {
+        let mut scanner = self.engine().scan(table, spans, options)?;
+        let mut sink = TokenSink(Vec::new());
+        let deadline = self.clock().monotonic() + ScanLimits::REQUEST.time;
+        let mut bytes_read = 0;
+        loop {
+            let mut budget = Budget::new(SLICE_UNITS);
+            let is_complete = scanner.step(&mut sink, &mut budget)?;
+            bytes_read += (SLICE_UNITS - budget.units) * UNIT_BYTES;
+            if is_complete {
+                break;
+            }
+            if sink.0.len() >= ITEMS_MAX / 2
+                || bytes_read >= ScanLimits::REQUEST.bytes
+                || self.clock().monotonic() >= deadline
+            {
+                // Any later token may have data.
+                let first = sink.0.last().map_or(Token(i64::MIN), |(token, _)| *token);
+                sink.0.push((first, Token(i64::MAX)));
+                break;
+            }
+            self.check_running()?;
+            yield_cpu();
+        }
+        self.metrics.record_scan(options, bytes_read);
+        self.check_complete(table, spans)?;
+        Ok(Response::Located { tokens: sink.0, bytes_read })
     }
 
     fn digest(
@@ -224,7 +311,7 @@ impl RepairService {
                 || digester.node_count() >= limits.nodes
                 || elapsed >= limits.time
             {
-                self.metrics.scanned_bytes.add(bytes_read);
+                self.metrics.record_scan(options, bytes_read);
                 return Ok(ScannedNodes { nodes: digester.finish()?, bytes_read });
             }
             self.check_running()?;
@@ -238,6 +325,28 @@ impl RepairService {
         self.engine().sync_log()?;
         let state = self.state_file.update(|state| state.sequence += 1)?;
         Ok(Response::Finished { generation: self.generation, sequence: state.sequence })
+    }
+}
+
+/// Collects the token of each partition.
+struct TokenSink(Vec<Tokens>);
+
+impl SpanSink for TokenSink {
+    fn partition(&mut self, _: usize, header: &PartitionHeader) -> helenus_storage::Result<()> {
+        self.0.push((header.key.token, header.key.token));
+        Ok(())
+    }
+
+    fn row(&mut self, _: &[u8], _: &[u8]) -> helenus_storage::Result<()> {
+        Ok(())
+    }
+
+    fn marker(&mut self, _: &[u8], _: Deletion, _: Deletion) -> helenus_storage::Result<()> {
+        Ok(())
+    }
+
+    fn end_partition(&mut self) -> helenus_storage::Result<()> {
+        Ok(())
     }
 }
 

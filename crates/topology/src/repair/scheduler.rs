@@ -11,16 +11,17 @@ use std::time::Duration;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::replica_repairs::ReplicaRepairs;
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::Token;
 
 use super::RepairService;
 use super::comparison::Mode;
 use super::error::Result;
-use super::job::{RepairJob, jobs, replicated_ranges, stored_tables, table_name, user_keyspaces};
+use super::job::{RepairJob, RepairKind, jobs, replicated_ranges, stored_tables, user_keyspaces};
 use super::session::RepairSession;
 
 const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -41,10 +42,10 @@ const FIRST_REPAIR_DELAY: Duration = Duration::from_secs(600);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 const BLOCKED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-type JobKey = (TableId, Token);
+type JobKey = (TableSet, Token);
 
 fn job_key(job: &RepairJob) -> JobKey {
-    (job.table.id, job.tokens.first().map_or(Token(i64::MIN), |(first, _)| *first))
+    (job.tables.clone(), job.tokens.first().map_or(Token(i64::MIN), |(first, _)| *first))
 }
 
 /// What this process knows about a job beyond the repair history. It prevents a repair loop when a
@@ -79,7 +80,7 @@ struct Plan {
 
 pub(super) struct Scheduler<'a> {
     service: &'a Arc<RepairService>,
-    /// Valid for `ring_epoch`.
+    /// Valid for `ring_epoch`. A job whose tables change starts afresh.
     history: BTreeMap<JobKey, JobHistory>,
     ring_epoch: u64,
     next_warning: Duration,
@@ -132,49 +133,38 @@ impl<'a> Scheduler<'a> {
 
     fn plan(&mut self, state: &Arc<ClusterState>) -> Plan {
         let service = self.service;
-        let local_host = self.service.host_id();
         if std::mem::replace(&mut self.ring_epoch, state.ring_epoch) != state.ring_epoch {
             self.history.clear();
         }
-        self.history.retain(|(table, _), _| state.schema.table_by_id(*table).is_some());
+        let jobs = self.coordinated_jobs(state);
+        let keys: BTreeSet<JobKey> = jobs.iter().map(|(job, _)| job_key(job)).collect();
+        self.history.retain(|key, _| keys.contains(key));
         let departed = state.members.all().filter(|member| member.state == MemberState::Left);
         let departed: Vec<HostId> = departed.map(|member| member.host_id).collect();
         let mut candidates = Vec::new();
         let mut blockers = BTreeMap::new();
-        for keyspace in user_keyspaces(state) {
-            let mut ranges = replicated_ranges(service, state, keyspace);
-            // Repairing a pending replica would duplicate its streams.
-            ranges.retain(|range| {
-                range.pending.is_empty()
-                    && range.natural.iter().find(|host| service.is_available(host))
-                        == Some(&local_host)
-            });
-            for table in stored_tables(keyspace) {
-                let period = self.period(table);
-                for job in jobs(service, table, &ranges) {
-                    let (live, down): (BTreeSet<HostId>, _) =
-                        job.replicas.iter().partition(|host| service.is_available(host));
-                    let mut due_in = self.periodic_wait(state, &job, period);
-                    if due_in <= 0.0 {
-                        blockers.extend(down.iter().map(|host| (*host, table)));
-                    }
-                    if live.len() > 1 && self.has_missed_writes(state, &job, &live, &departed) {
-                        due_in = f64::NEG_INFINITY;
-                    } else if !down.is_empty() && due_in <= 0.0 {
-                        continue;
-                    }
-                    let not_before = self.history.get(&job_key(&job)).map(|job| job.not_before);
-                    let backoff = not_before.unwrap_or_default().saturating_sub(self.now());
-                    // Jobs that are due soon join a session, which keeps log entries few.
-                    let can_join = down.is_empty() && due_in <= period.as_secs_f64() / 4.0;
-                    let is_new = job.repaired_at(state).is_none();
-                    let can_join = can_join && !is_new && backoff.is_zero();
-                    if !backoff.is_zero() {
-                        due_in = due_in.max(backoff.as_secs_f64());
-                    }
-                    candidates.push((due_in, can_join, job));
-                }
+        for (job, period) in jobs {
+            let (live, down): (BTreeSet<HostId>, _) =
+                job.replicas.iter().partition(|host| service.is_available(host));
+            let mut due_in = self.periodic_wait(state, &job, period);
+            if due_in <= 0.0 {
+                blockers.extend(down.iter().map(|host| (*host, job.describe(state))));
             }
+            if live.len() > 1 && self.has_missed_writes(state, &job, &live, &departed) {
+                due_in = f64::NEG_INFINITY;
+            } else if !down.is_empty() && due_in <= 0.0 {
+                continue;
+            }
+            let not_before = self.history.get(&job_key(&job)).map(|job| job.not_before);
+            let backoff = not_before.unwrap_or_default().saturating_sub(self.now());
+            // Jobs that are due soon join a session, which keeps log entries few.
+            let can_join = down.is_empty() && due_in <= period.as_secs_f64() / 4.0;
+            let is_new = job.repaired_at(state).is_none();
+            let can_join = can_join && !is_new && backoff.is_zero();
+            if !backoff.is_zero() {
+                due_in = due_in.max(backoff.as_secs_f64());
+            }
+            candidates.push((due_in, can_join, job));
         }
         self.warn_if_blocked(&blockers);
         candidates.sort_by(|first, second| first.0.total_cmp(&second.0));
@@ -186,6 +176,35 @@ impl<'a> Scheduler<'a> {
         }
         candidates.retain(|(due_in, can_join, _)| *due_in <= 0.0 || *can_join);
         Plan { jobs: candidates.into_iter().map(|(.., job)| job).collect(), next_due_in: None }
+    }
+
+    /// Returns the jobs of the ranges that this node coordinates, with their periods. The tables of a
+    /// job have the same period and repair times, so they are due together.
+    fn coordinated_jobs(&self, state: &Arc<ClusterState>) -> Vec<(RepairJob, Duration)> {
+        let service = self.service;
+        let local_host = service.host_id();
+        let mut coordinated = Vec::new();
+        for keyspace in user_keyspaces(state) {
+            let mut ranges = replicated_ranges(service, state, keyspace);
+            // Repairing a pending replica would duplicate its streams.
+            ranges.retain(|range| {
+                range.pending.is_empty()
+                    && range.natural.contains(&local_host)
+                    && range.natural.iter().find(|host| service.is_available(host))
+                        == Some(&local_host)
+            });
+            let mut by_period: BTreeMap<Duration, TableSet> = BTreeMap::new();
+            for table in stored_tables(keyspace) {
+                by_period.entry(self.period(table)).or_default().insert(table.id);
+            }
+            for (period, tables) in by_period {
+                for job in jobs(service, &tables, &ranges) {
+                    coordinated
+                        .extend(job.split_by_history(state).into_iter().map(|job| (job, period)));
+                }
+            }
+        }
+        coordinated
     }
 
     /// Returns the time between repairs of a table.
@@ -204,7 +223,7 @@ impl<'a> Scheduler<'a> {
         let age_of = |time: i64| service.now_seconds().saturating_sub(time) as f64;
         let Some(repaired_at) = job.repaired_at(state) else {
             let delay = period.min(FIRST_REPAIR_DELAY).as_secs_f64() * spread;
-            return delay - age_of(service.first_seen(job.table.id).at);
+            return delay - age_of(service.first_seen(job.oldest_table()).at);
         };
         let last_run = self.history.get(&job_key(job)).and_then(|job| job.completed_run);
         let run_age = last_run.map(|start| self.now().saturating_sub(start).as_secs_f64());
@@ -219,7 +238,7 @@ impl<'a> Scheduler<'a> {
         live: &BTreeSet<HostId>,
         departed: &[HostId],
     ) -> bool {
-        let first_seen = self.service.first_seen(job.table.id);
+        let first_seen = self.service.first_seen(job.oldest_table());
         let complete_until = job.repaired_at(state).or(first_seen.is_new.then_some(first_seen.at));
         let last_run = self.history.get(&job_key(job)).and_then(|job| job.synchronized.as_ref());
         let covered = last_run.filter(|(participants, _)| live.is_subset(participants));
@@ -231,7 +250,7 @@ impl<'a> Scheduler<'a> {
         })
     }
 
-    fn warn_if_blocked(&mut self, blockers: &BTreeMap<HostId, &Arc<Table>>) {
+    fn warn_if_blocked(&mut self, blockers: &BTreeMap<HostId, String>) {
         if blockers.is_empty() || self.now() < self.next_warning {
             return;
         }
@@ -240,7 +259,7 @@ impl<'a> Scheduler<'a> {
             tracing::warn!(
                 peer = self.service.describe(host),
                 reason = self.service.unavailability(host),
-                table = table_name(table),
+                table,
                 "a down replica blocks repair, and therefore tombstone purging: restart, replace \
                  or remove it"
             );
@@ -250,12 +269,22 @@ impl<'a> Scheduler<'a> {
     /// Runs jobs until their first commit, so that urgent work waits for no long session.
     async fn run_session(&mut self, state: &Arc<ClusterState>, jobs: &[RepairJob]) {
         let service = self.service;
-        let tables: BTreeSet<TableId> = jobs.iter().map(|job| job.table.id).collect();
+        let mut tables = TableSet::default();
+        for job in jobs {
+            tables.insert_all(&job.tables);
+        }
         let noun = if tables.len() == 1 { "table" } else { "tables" };
         let task = service.tasks.start("scheduled repair", format!("{} {noun}", tables.len()));
         let throughput = Some(service.config.throughput);
-        let mut session =
-            RepairSession::new(service, state.clone(), &task, jobs, Mode::Synchronize, throughput);
+        let mut session = RepairSession::new(
+            service,
+            state.clone(),
+            &task,
+            jobs,
+            Mode::Synchronize,
+            RepairKind::Incremental,
+            throughput,
+        );
         let mut runs = Vec::new();
         let mut failure = None;
         for job in jobs {

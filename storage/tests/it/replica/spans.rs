@@ -122,7 +122,8 @@ fn scan_is_independent_of_layout_and_of_neighboring_spans() {
             let mut spans = random_spans(&random);
             spans.retain(|_| random.next_bool(0.8));
             let now = cluster.now();
-            let options = ScanOptions { now, gc_before: now - random.below(150) as i64 };
+            let options =
+                ScanOptions { now, gc_before: now - random.below(150) as i64, since: i64::MIN };
             let together = scan(&cluster.replicas[0], table, &spans, options, 1 + random.below(30));
             let separately = spans.iter().enumerate().flat_map(|(index, span)| {
                 let items =
@@ -163,7 +164,8 @@ fn digests_are_independent_of_layout_and_division_and_detect_changes() {
         let (random, mut cluster) = (SeededRandom::new(!seed), TestCluster::new(seed, 2, 1 << 20));
         populate(&mut cluster, &random, 2);
         let now = cluster.now();
-        let options = ScanOptions { now, gc_before: now - random.below(150) as i64 };
+        let options =
+            ScanOptions { now, gc_before: now - random.below(150) as i64, since: i64::MIN };
         let digests = |cluster: &TestCluster, replica: usize, table, spans: &[TableSpan]| {
             digest_nodes(&cluster.replicas[replica], table, spans, options, u64::MAX, u64::MAX)
         };
