@@ -22,6 +22,7 @@ mod oracle;
 mod private_table;
 mod progress;
 mod purge;
+mod repairs;
 mod replicas;
 mod replication;
 mod schedule;
@@ -438,6 +439,7 @@ struct Simulation {
     next_compaction: Cell<Duration>,
     /// The ownership epoch and the number of serving nodes at the last check of all replicas.
     checked_replicas: Cell<(u64, usize)>,
+    repair_check: RefCell<repairs::RepairCheck>,
     events: RefCell<BTreeMap<String, u64>>,
     /// A metadata snapshot for each observed `ownership_epoch`.
     ownerships: Mutex<BTreeMap<u64, Arc<ClusterState>>>,
@@ -474,6 +476,7 @@ impl Simulation {
             next_periodic_check: Cell::default(),
             next_compaction: Cell::default(),
             checked_replicas: Cell::default(),
+            repair_check: RefCell::default(),
             events: RefCell::default(),
             ownerships: Mutex::default(),
             progress_during_faults: Cell::default(),
@@ -559,6 +562,7 @@ impl Simulation {
                 self.compare_metadata();
                 self.check_queues()?;
                 self.check_replicas_after_change()?;
+                self.check_recorded_repairs()?;
             }
             if matches!(self.options.workload, Workload::Deletions | Workload::Indexes)
                 && self.next_compaction.get() <= self.now()
@@ -606,6 +610,9 @@ impl Simulation {
         for line in self.cluster.log.lines() {
             if line.contains("suspending a pending replica") {
                 self.count("receivers suspended", 1);
+            }
+            if line.contains("repair session complete") && line.contains("incremental") {
+                self.count("incremental repairs", 1);
             }
             for (event, message, field) in [
                 ("bytes streamed", "streaming complete", " bytes="),

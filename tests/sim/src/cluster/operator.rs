@@ -37,7 +37,7 @@ pub(super) struct Inventory {
     /// The machines whose node may stop because it is no longer a member.
     pub(super) evicted: BTreeSet<usize>,
     /// Whether a replica is lost, or the replication factor is too low to lose one.
-    is_degraded: bool,
+    pub(super) is_degraded: bool,
     /// The corrupt SSTable that has yet to leave its node's table.
     corrupt_file: Option<(usize, TableId, String)>,
 }

@@ -25,10 +25,10 @@ const REPORTED_MAX: usize = 5;
 #[derive(Default)]
 pub(super) struct LocalData {
     pub(super) node: usize,
-    rows: BTreeMap<u64, (Timestamp, String)>,
+    pub(super) rows: BTreeMap<u64, (Timestamp, String)>,
     counters: BTreeMap<u64, i64>,
     /// Whether all of it would survive a power loss.
-    is_durable: bool,
+    pub(super) is_durable: bool,
     /// The partition being read.
     partition: u64,
 }
@@ -108,8 +108,12 @@ impl Replicas {
         self.ownership.replicas(key).into_iter().filter_map(|host| self.data.get(&host))
     }
 
-    fn describe(&self, key: u64) -> String {
+    pub(super) fn describe(&self, key: u64) -> String {
         self.of(key).map(|replica| replica.describe(key)).collect::<Vec<_>>().join(", ")
+    }
+
+    pub(super) fn factor(&self, key: u64) -> usize {
+        self.ownership.replicas(key).len()
     }
 
     /// Describes the QUORUM writes that some quorum of the known replicas lacks.
@@ -118,7 +122,7 @@ impl Replicas {
         for key in oracle.keys() {
             let is_stale =
                 |replica: &&LocalData| !oracle.satisfies_quorum_floor(key, &replica.value(key));
-            let factor = self.ownership.replicas(key).len();
+            let factor = self.factor(key);
             // A write quorum leaves out fewer than half of the replicas.
             if 2 * self.of(key).filter(is_stale).count() < factor {
                 continue;
@@ -284,7 +288,7 @@ impl Simulation {
     }
 }
 
-fn summarize(violations: &[String]) -> Result<(), String> {
+pub(super) fn summarize(violations: &[String]) -> Result<(), String> {
     match violations.len() {
         0 => Ok(()),
         count => {

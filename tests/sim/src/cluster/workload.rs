@@ -257,7 +257,11 @@ impl ClientTask {
     }
 
     fn new_write(&mut self, keys: Vec<(u64, Value)>) -> Write {
-        let preferred = self.context.clock.wall_micros() + self.skew_micros;
+        self.new_backdated_write(keys, 0)
+    }
+
+    fn new_backdated_write(&mut self, keys: Vec<(u64, Value)>, age_micros: i64) -> Write {
+        let preferred = self.context.clock.wall_micros() + self.skew_micros - age_micros;
         let mut oracle = locked(&self.context.oracle);
         let write = Write { timestamp: oracle.timestamp(preferred, self.number), keys };
         oracle.begin(&write);

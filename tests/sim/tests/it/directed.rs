@@ -21,6 +21,7 @@ const LOST_WRITE: &str = "hold the write acknowledged at QUORUM";
 const STALE_READ: &str = "at QUORUM: key";
 const LOST_HINT: &str = "hints did not converge";
 const RESURRECTED_ROW: &str = "resurrected row";
+const SKIPPED_WRITE: &str = "a recorded repair skipped";
 const INCOMPLETE_REPLICA: &str = "was on all replicas, but now";
 
 struct Scenario {
@@ -196,6 +197,19 @@ fn tombstones_wait_for_repair() {
     scenario.options.repair_scheduler = true;
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::PurgeBeforeRepair, RESURRECTED_ROW);
+}
+
+/// After the first, full repair, a node misses writes with old timestamps and their hints.
+#[test]
+fn incremental_repair_delivers_late_writes() {
+    let start = Duration::from_secs(9);
+    let mut scenario =
+        Scenario::new(3, 3).with_incident(start, IncidentKind::Outage, 0, Duration::from_secs(6));
+    scenario.options.workload = Workload::Deletions;
+    scenario.options.clients = 3;
+    scenario.options.repair_scheduler = true;
+    scenario.assert_passes();
+    scenario.assert_detects(InjectedFault::RepairSkipsLateWrite, SKIPPED_WRITE);
 }
 
 #[test]

@@ -8,6 +8,12 @@ use super::{
     ClientTask, ConsistencyModel, FIRST_COLD_KEY, ROWS_PER_PARTITION, WRITE_ONCE_KEYS_PER_CLIENT,
 };
 
+/// Some partitions get timestamps that precede every repair.
+fn timestamp_age_micros(partition: u64) -> i64 {
+    const HOUR: i64 = 3_600_000_000;
+    if partition.is_multiple_of(3) { HOUR } else { 0 }
+}
+
 impl ClientTask {
     pub(super) async fn write_cold_rows(&mut self) {
         let consistency = if self.random.next_bool(0.7) {
@@ -34,7 +40,7 @@ impl ClientTask {
             keys.push((p * ROWS_PER_PARTITION + c, Some(value.clone())));
         }
         self.cold_partitions.push(p);
-        let write = self.new_write(keys);
+        let write = self.new_backdated_write(keys, timestamp_age_micros(p));
         self.write_at(&(text + "APPLY BATCH"), write, consistency).await;
     }
 
@@ -52,7 +58,8 @@ impl ClientTask {
             3 => ("DELETE v FROM sim.cold".to_owned(), row, c..c + 1),
             _ => ("UPDATE sim.cold USING TTL 3 SET v = ''".to_owned(), row, c..c + 1),
         };
-        let write = self.new_write(rows.map(|c| (p * ROWS_PER_PARTITION + c, None)).collect());
+        let keys = rows.map(|c| (p * ROWS_PER_PARTITION + c, None)).collect();
+        let write = self.new_backdated_write(keys, timestamp_age_micros(p));
         let text = format!("{statement} WHERE p = {p}{restriction}");
         self.write_at(&text, write, consistency).await;
     }

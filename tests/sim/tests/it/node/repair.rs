@@ -1,5 +1,7 @@
 //! Anti-entropy repair: comparison, recording, scheduling and stale data directories.
 
+mod incremental;
+
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
@@ -87,16 +89,26 @@ fn repaired_at(cluster: &SimCluster) -> Option<i64> {
 }
 
 fn assert_in_sync(cluster: &SimCluster, node: usize) {
-    let summary = repair(cluster, node);
+    let summary = repair_with(cluster, node, Repair { full: true, ..Repair::default() }).unwrap();
     assert_eq!((summary.spans_differing, summary.bytes_transferred), (0, 0), "{summary:?}");
 }
 
 /// Writes rows directly into one replica of `k.t (a int PRIMARY KEY, v blob)`.
 fn write_locally(cluster: &SimCluster, node: usize, keys: impl Iterator<Item = u32>, value: &[u8]) {
+    write_locally_at(cluster, node, keys, value, value.len() as i64);
+}
+
+fn write_locally_at(
+    cluster: &SimCluster,
+    node: usize,
+    keys: impl Iterator<Item = u32>,
+    value: &[u8],
+    timestamp: i64,
+) {
     let (schema, engine) =
         (cluster.node(node).metadata().schema(), cluster.node(node).engine().clone());
     let (keyspace, table) = (schema.keyspace("k").unwrap().id, schema.table("k", "t").unwrap());
-    let (mut row, timestamp) = (RowBuilder::new(), value.len() as i64);
+    let mut row = RowBuilder::new();
     row.liveness(Liveness::new(timestamp));
     row.cell(Cell::live(table.column("v").unwrap().id, timestamp, value));
     let row = row.finish().unwrap();
