@@ -1,7 +1,8 @@
 """Measures a full repair of 100 differing rows, for Apache Cassandra and Helenus alternately.
 
 Also measures the latency of Helenus during scheduled repair. Needs Java 17, Maven and latte.
-docs/performance.md describes the method.
+docs/performance.md describes the method. With --incremental, it measures instead how much Helenus
+reads to repair a table of which 1% was overwritten.
 """
 
 import concurrent.futures
@@ -9,6 +10,7 @@ import contextlib
 import random
 import statistics
 import time
+from pathlib import Path
 
 from harness import report, systems
 from harness.common import MIB, BenchmarkError, alternate, progress, wait_until
@@ -20,6 +22,8 @@ DIFFERING_ROWS = 100
 # See key_value.rn.
 BATCH_ROWS, KEY_BYTES, VALUE_BYTES = 50, 10, 34
 STALE_NODE = NODES - 1
+SCANNED_BYTES = "helenus_repair_scanned_bytes_total"
+INCREMENTAL_PERCENT_MAX = 5
 RUNNING_REPAIRS = 'helenus_tasks{kind="scheduled repair"'
 
 
@@ -77,7 +81,7 @@ class Helenus(systems.Helenus):
             return sum(self.metric(node, name) for node in range(NODES))
 
         before, start = sent_bytes(), time.monotonic()
-        summary = self.admin(0, "repair", "bench", "key_value")
+        summary = self.admin(0, "repair", "--full", "bench", "key_value")
         seconds = time.monotonic() - start
         if summary["ranges_recorded"] != summary["ranges_compared"]:
             raise BenchmarkError(f"Helenus did not repair every range: {summary}")
@@ -99,6 +103,62 @@ class Helenus(systems.Helenus):
             "Second repair: rows transferred, KiB": second["bytes_transferred"] / 1024,
             "Second repair: all internode traffic, KiB": second_sent / 1024,
         }
+
+    def repair_reads(self, *flags):
+        """Returns a repair's duration, and the most that any node scanned and read from files."""
+        def file_bytes_read(node):
+            return int(Path(f"/proc/{self.pids[node]}/io").read_text().split()[1])
+
+        # Repair times have a resolution of one second.
+        time.sleep(1)
+        self.wait_until_idle()
+        scanned = [self.metric(node, SCANNED_BYTES) for node in range(NODES)]
+        read = [file_bytes_read(node) for node in range(NODES)]
+        start = time.monotonic()
+        self.admin(0, "repair", *flags, "bench", "key_value")
+        seconds = time.monotonic() - start
+        most_read = max(file_bytes_read(node) - read[node] for node in range(NODES))
+        most_scanned = max(self.metric(node, SCANNED_BYTES) - scanned[node] for node in range(NODES))
+        return seconds, most_scanned, most_read
+
+    @contextlib.contextmanager
+    def missed_writes(self):
+        """Makes one replica miss a current and an old write, which it must have on exit."""
+        def count_found():
+            select = "SELECT k FROM bench.key_value WHERE k = 0x{}"
+            address = self.address(STALE_NODE)
+            return sum(key in query(address, select.format(key.hex()), "ONE") for key in keys)
+
+        keys = [random.randbytes(KEY_BYTES) for _ in range(2)]
+        with self.stale_node_down():
+            for key, using in zip(keys, ["", "USING TIMESTAMP 1"]):
+                cql = f"INSERT INTO bench.key_value (k, a) VALUES (0x{key.hex()}, 0x01) {using}"
+                query(self.address(0), cql, "QUORUM")
+        self.wait_for_replicas()
+        if count_found():
+            raise BenchmarkError("the stale replica has the writes before the repair")
+        yield
+        if count_found() < len(keys):
+            raise BenchmarkError("the incremental repair skipped a missed write")
+
+    def incremental_repairs(self, latte):
+        repairs = {"Full": self.repair_reads("--full")}
+        for label, command in [("1% overwritten", "flush"), ("1% and compacted", "compact")]:
+            # Keys are hashed, so the first rows are spread over all tokens.
+            latte.run(self, "write", self.rows // 100, 0)
+            with self.missed_writes():
+                for node in range(NODES):
+                    self.admin(node, command, "bench", "key_value")
+                repairs[label] = self.repair_reads()
+        repairs["Unchanged"] = self.repair_reads()
+        _, full_scanned, _ = repairs["Full"]
+        size = self.sstable_bytes(0)
+        measurements = {"Data per node, MiB": size / MIB}
+        for label, (seconds, scanned, read) in repairs.items():
+            measurements[f"{label}: repair, s"] = seconds
+            measurements[f"{label}: scanned, % of a full repair"] = 100 * scanned / full_scanned
+            measurements[f"{label}: read from files, % of the data"] = 100 * read / size
+        return measurements
 
     def is_repairing(self):
         return any(self.metric(node, RUNNING_REPAIRS) for node in range(NODES))
@@ -170,6 +230,19 @@ def measure(options, clusters):
     return results
 
 
+def measure_incremental(options, clusters):
+    results = report.Results(options, (
+        f"{options.rows:,} key-value rows. With each overwrite, one replica misses two writes, one "
+        f"with an old timestamp. The target is to read at most {INCREMENTAL_PERCENT_MAX}%."
+    ))
+    latte = Latte(options.output, options.rows, consistency="ALL")
+    for _, cluster in alternate(clusters, options.rounds):
+        cluster.restore()
+        with cluster.running():
+            results.add(cluster.title, cluster.incremental_repairs(latte))
+    return results
+
+
 def main():
     parser = option_parser("repair", __doc__)
     add = parser.add_argument
@@ -177,7 +250,12 @@ def main():
     add("--rate", type=int, default=2000, help="foreground requests per second (default: 2000)")
     add("--seconds", type=int, default=10, help="of foreground load; 0 skips it (default: 10)")
     add("--no-warm-up", dest="warm_up", action="store_false", help="skip the untimed first repair")
+    add("--incremental", action="store_true", help="measure incremental repair, of Helenus only")
     arguments = parser.parse_args()
     if arguments.rows < 1000 or arguments.rows % BATCH_ROWS:
         parser.error(f"--rows must be at least 1000 and a multiple of {BATCH_ROWS}")
-    run_benchmark(arguments, create_clusters, load, measure)
+    if arguments.incremental:
+        arguments.system = "helenus"
+        run_benchmark(arguments, create_clusters, load, measure_incremental)
+    else:
+        run_benchmark(arguments, create_clusters, load, measure)
