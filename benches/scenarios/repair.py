@@ -118,8 +118,8 @@ class Helenus(systems.Helenus):
         self.admin(0, "repair", *flags, "bench", "key_value")
         seconds = time.monotonic() - start
         most_read = max(file_bytes_read(node) - read[node] for node in range(NODES))
-        most_scanned = max(self.metric(node, SCANNED_BYTES) - scanned[node] for node in range(NODES))
-        return seconds, most_scanned, most_read
+        scanned = [self.metric(node, SCANNED_BYTES) - scanned[node] for node in range(NODES)]
+        return seconds, max(scanned), most_read
 
     @contextlib.contextmanager
     def missed_writes(self):

@@ -6,7 +6,7 @@
 //!
 //! A late arrival is recorded with its tokens, its lowest timestamp and the start of the latest
 //! repair, until a repair that started later is recorded for those tokens. When there are too many
-//! records, those with the highest timestamps become one for all tokens. Writes above that timestamp
+//! records, those with the highest timestamps become one for all tokens. Writes with higher ones
 //! need no record, so a backfill soon costs one comparison per write, as an ordinary write does.
 //!
 //! Lost data is recorded like an arrival with the lowest possible timestamp. Records are committed

@@ -73,7 +73,7 @@ impl Mismatch {
         self.remote.is_some_and(|remote| remote.bytes == 0)
     }
 
-    /// Returns whether a level can divide the node. The last level scans it again in any case, since
+    /// Returns whether a level can divide the node. The last level always scans it again, since
     /// the mismatch may be a write in flight.
     fn needs_level(&self, node_bytes: u64) -> bool {
         self.local.bytes > node_bytes || LEVEL_BYTES.last() == Some(&node_bytes)

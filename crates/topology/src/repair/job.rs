@@ -13,7 +13,7 @@ use helenus_storage::model::{TableId, Token};
 use super::RepairService;
 use super::message::ITEMS_MAX;
 
-/// Limits the total size of a job's tables, so that a failure loses little work. A larger table gets
+/// Limits the size of a job's tables, so that a failure loses little work. A larger table gets
 /// one job per token range.
 const JOB_BYTES_MAX: u64 = 1 << 30;
 const JOB_TABLES_MAX: usize = 4096;

@@ -2,7 +2,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `comparison` | The Merkle comparison, full or incremental, driven by the coordinating replica |
+//! | `comparison` | The coordinating replica's Merkle comparison, full or incremental |
 //! | `participant` | The requests that every replica serves |
 //! | `session` | Runs jobs (`job`) and records them in the repair history |
 //! | `scheduler` | Decides which jobs are due |

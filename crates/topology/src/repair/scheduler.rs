@@ -178,7 +178,7 @@ impl<'a> Scheduler<'a> {
         Plan { jobs: candidates.into_iter().map(|(.., job)| job).collect(), next_due_in: None }
     }
 
-    /// Returns the jobs of the ranges that this node coordinates, with their periods. The tables of a
+    /// Returns the jobs that this node coordinates, with their periods. The tables of a
     /// job have the same period and repair times, so they are due together.
     fn coordinated_jobs(&self, state: &Arc<ClusterState>) -> Vec<(RepairJob, Duration)> {
         let service = self.service;

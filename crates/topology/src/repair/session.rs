@@ -179,7 +179,7 @@ impl<'a> RepairSession<'a> {
         service.unless_cancelled(self.task, try_join_all(hosts.iter().copied().map(prepare))).await
     }
 
-    /// Compares what the replicas have reported of one table. Returns the ranges that it did not skip.
+    /// Compares the unrepaired data of one table. Returns the ranges that it did not skip.
     async fn repair_table(
         &self,
         table: &Table,

@@ -1,4 +1,4 @@
-//! Incremental comparison: uses digests of recent data to choose the spans that are compared in full.
+//! Incremental comparison: digests of recent data select the spans that are compared in full.
 //!
 //! If all replicas have the same digest of a span's recent data, each holds everything that the
 //! others have received there since the last repair. Any other span is narrowed to the partitions
