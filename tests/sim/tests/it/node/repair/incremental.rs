@@ -21,7 +21,7 @@ fn repair_later(cluster: &SimCluster, node: usize) -> RepairSummary {
 
 #[test]
 fn one_percent_overwritten_reads_under_five_percent_and_finds_missed_writes() {
-    const ROWS: u32 = 15_000;
+    const ROWS: u32 = 25_000;
     let cluster = start(1, 3, KEY_VALUE, |config| {
         config.repair.enabled = false;
         config.commit_log.segment_size = 4 << 20;
