@@ -221,7 +221,7 @@ fn write_describecluster(out: Out<'_>, cluster: ClusterDescription) -> io::Resul
     writeln!(out, "Stats for all nodes:")?;
     writeln!(out, "\tLive: {}", count(&|member| member.up))?;
     writeln!(out, "\tJoining: {}", count(&|member| member.state == "joining"))?;
-    writeln!(out, "\tMoving: 0")?;
+    writeln!(out, "\tMoving: {}", count(&|member| member.state == "moving"))?;
     writeln!(out, "\tLeaving: {}", count(&|member| member.state == "leaving"))?;
     writeln!(out, "\tUnreachable: {}", count(&|member| !member.up))?;
     writeln!(out, "\nData Centers:")?;

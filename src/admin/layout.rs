@@ -63,6 +63,12 @@ pub(super) fn format_size(bytes: u64) -> String {
     format!("{value:.2} {unit}")
 }
 
+/// Formats the remaining time as nodetool does: `0h01m05s`.
+pub(super) fn format_remaining(seconds: f64) -> String {
+    let seconds = seconds.ceil() as u64;
+    format!("{}h{:02}m{:02}s", seconds / 3600, seconds / 60 % 60, seconds % 60)
+}
+
 /// Writes rows as left-aligned columns separated by two spaces.
 pub(super) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
     let columns = rows.first().map_or(0, Vec::len);

@@ -6,12 +6,12 @@ use clap::Subcommand;
 use helenus_admin::{
     AbortOperation, Cleanup, CleanupReport, Decommission, ForceRemovals, GetStreamThroughput,
     MetadataRecovery, OperationStatus, Operations, Rebuild, RecoverMetadata, RemoveNode,
-    ResumeOperation, SetStreamThroughput, StreamThroughput,
+    ResumeOperation, SetStreamThroughput, SetWeight, StreamThroughput,
 };
 
 use super::Topic;
 use super::args::{NodeArgs, TableArgs};
-use super::layout::{Out, format_size, header_row, write_columns};
+use super::layout::{Out, format_remaining, format_size, header_row, write_columns};
 
 pub(crate) const TOPIC: Topic = Topic {
     has_command: OperationsCommand::has_subcommand,
@@ -71,6 +71,20 @@ pub(crate) enum OperationsCommand {
         #[arg(long)]
         keyspace: Option<String>,
     },
+    /// Change this node's share of the data while it serves requests
+    #[command(
+        after_help = "The node gains or gives up tokens, a few at a time, until it has WEIGHT times \
+        its cluster.num_tokens. The change is permanent. It is rejected if a node lacks the disk \
+        space for what it would receive. `helenus status KEYSPACE` shows the tokens and \
+        shares.\n\nExamples:\n  helenus setweight 2\n  helenus setweight 0.75"
+    )]
+    Setweight {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// The new weight; a node joins with 1
+        #[arg(value_parser = parse_weight, allow_negative_numbers = true)]
+        weight: f64,
+    },
     /// Remove the data that this node no longer replicates
     #[command(
         after_help = "Runs automatically after each topology change. The command waits until that has \
@@ -88,9 +102,9 @@ pub(crate) enum OperationsCommand {
     },
     /// List, resume or abort topology operations
     #[command(
-        after_help = "Bootstrap, decommission, removenode, replace, rebuild and replication changes are \
-        recorded in the metadata log. Any node lists them, with what each is waiting \
-        for.\n\nExamples:\n  helenus operations\n  helenus operations resume 7 --force\n  helenus \
+        after_help = "Bootstrap, decommission, removenode, replace, rebuild, setweight and \
+        replication changes are recorded in the metadata log. Any node lists them, with what \
+        each is waiting for.\n\nExamples:\n  helenus operations\n  helenus operations resume 7 --force\n  helenus \
         operations abort 7",
         mut_args = |argument| argument.global(true)
     )]
@@ -153,6 +167,7 @@ impl OperationsCommand {
             Self::Rebuild { node, source_dc, keyspace } => {
                 node.execute(Rebuild { source_data_center: source_dc, keyspace })
             }
+            Self::Setweight { node, weight } => node.execute(SetWeight { weight }),
             Self::Cleanup { node, tables, .. } => {
                 node.execute_and_print(Cleanup(tables.into()), write_cleanup)
             }
@@ -182,11 +197,16 @@ pub(crate) enum OperationAction {
         #[arg(short, long)]
         force: bool,
     },
-    /// Abort an operation that has not changed ownership yet
+    /// Abort an operation; the steps that have changed ownership remain
     Abort {
         /// Operation id, as shown by `helenus operations`
         id: u64,
     },
+}
+
+fn parse_weight(text: &str) -> Result<f64, &'static str> {
+    let weight = text.parse::<f64>().ok().filter(|weight| weight.is_finite());
+    weight.ok_or("expected a number, such as 0.5 or 2")
 }
 
 fn operations(node: &NodeArgs, action: Option<OperationAction>) -> Result<(), String> {
@@ -220,17 +240,12 @@ fn write_operations(out: Out<'_>, operations: Vec<OperationStatus>) -> io::Resul
     }
     let mut rows = vec![header_row(["ID", "Kind", "Subject", "Phase", "Progress"])];
     for status in &operations {
-        let completed = status.ranges_completed;
-        let total = status.ranges_total;
         rows.push(vec![
             status.id.to_string(),
             status.kind.clone(),
             status.subject.clone(),
             format!("{}{}", status.phase, if status.forced { " (forced)" } else { "" }),
-            match total {
-                0 => "-".to_owned(),
-                _ => format!("{completed}/{total} ranges, {}", format_size(status.bytes)),
-            },
+            format_progress(status),
         ]);
     }
     write_columns(out, &rows)?;
@@ -240,6 +255,28 @@ fn write_operations(out: Out<'_>, operations: Vec<OperationStatus>) -> io::Resul
         }
     }
     Ok(())
+}
+
+fn format_progress(status: &OperationStatus) -> String {
+    let mut parts = Vec::new();
+    if let Some((owned, target)) = status.tokens {
+        parts.push(format!("tokens {owned} -> {target}"));
+    }
+    if status.ranges_total > 0 {
+        parts.push(format!("{}/{} ranges", status.ranges_completed, status.ranges_total));
+        let received = format_size(status.bytes);
+        parts.push(match status.bytes_total {
+            Some(total) => format!("{received} of about {}", format_size(total)),
+            None => received,
+        });
+    }
+    if let Some(seconds) = status.remaining_seconds {
+        parts.push(format!("{} left", format_remaining(seconds as f64)));
+    }
+    if parts.is_empty() {
+        return "-".to_owned();
+    }
+    parts.join(", ")
 }
 
 fn write_removal_status(out: Out<'_>, removals: Vec<OperationStatus>) -> io::Result<()> {

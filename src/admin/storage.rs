@@ -10,7 +10,7 @@ use helenus_admin::{
 
 use super::Topic;
 use super::args::{NodeArgs, TableArgs};
-use super::layout::{Out, SizeFormat, header_row, write_columns};
+use super::layout::{Out, SizeFormat, format_remaining, header_row, write_columns};
 use super::nodetool::only_value;
 
 pub(crate) const TOPIC: Topic = Topic {
@@ -311,12 +311,6 @@ fn write_compactionstats(
     let remaining = stats.active.iter().filter_map(|task| task.remaining_seconds).reduce(f64::max);
     let remaining = remaining.map_or_else(|| "n/a".to_owned(), format_remaining);
     writeln!(out, "active compaction remaining time  {remaining}")
-}
-
-/// Formats the remaining time as nodetool does: `0h01m05s`.
-fn format_remaining(seconds: f64) -> String {
-    let seconds = seconds.ceil() as u64;
-    format!("{}h{:02}m{:02}s", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
 #[cfg(test)]

@@ -13,11 +13,11 @@ pub const ALLOCATION_FACTOR_MAX: usize = 9;
 config_section! {
     /// The tokens that a node requests when it joins.
     pub struct TokenConfig {
-        /// Number of tokens of this node. Its share of the data is proportional to it. Cannot be
-        /// changed after the first start.
+        /// Number of tokens with which this node joins. Its share of the data is proportional to it.
+        /// Afterwards, `helenus setweight` changes the node's tokens to a multiple of this number.
         num_tokens: usize = 16 => key("cluster.num_tokens", Number(1, NUM_TOKENS_MAX as u64)),
         /// Replication factor in this node's data center for which its tokens balance ownership.
-        /// Used only when the node joins.
+        /// Used when the node joins or changes its weight.
         replication_factor: usize = 3 => key(
             "cluster.allocate_tokens_for_local_replication_factor",
             Number(1, ALLOCATION_FACTOR_MAX as u64),

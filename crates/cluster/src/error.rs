@@ -41,14 +41,6 @@ pub enum StateError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum MembershipError {
-    /// A replacement is configured with another number of tokens than its predecessor has.
-    #[error("to replace {host}, which has {num_tokens} tokens, set cluster.num_tokens to match")]
-    TokenCountMismatch {
-        /// The predecessor.
-        host: HostId,
-        /// Its number of tokens.
-        num_tokens: usize,
-    },
     #[error("no member has that host id")]
     UnknownMember,
     #[error("invalid member state transition from {from} to {to}")]

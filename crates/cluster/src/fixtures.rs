@@ -40,6 +40,7 @@ pub fn member(number: u8, data_center: &str, state: MemberState) -> Member {
         feature_level: 1,
         voter: true,
         replaces: None,
+        token_steps: Vec::new(),
     }
 }
 

@@ -66,7 +66,7 @@ pub struct Identity {
     /// Whether the last shutdown was clean.
     #[n(7)]
     pub stopped_cleanly: bool,
-    /// The node's tokens.
+    /// The node's initial tokens. Its member record has the current ones.
     #[cbor(n(8), decode_with = "encoding::bounded::<TOKENS_MAX, _>")]
     pub tokens: Vec<i64>,
 }

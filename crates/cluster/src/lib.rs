@@ -32,5 +32,6 @@ pub mod ring;
 pub mod state;
 pub mod suspension;
 pub mod table_set;
+pub mod token_steps;
 mod topology_snapshot;
 pub mod transport;

@@ -83,7 +83,8 @@ pub struct Member {
     /// The member's rack.
     #[cbor(n(4), decode_with = "encoding::bounded::<NAME_BYTES_MAX, _>")]
     pub rack: String,
-    /// The member's tokens in ascending order; empty once it has left.
+    /// The tokens that the member owns, or will own once it is normal, in ascending order. Empty
+    /// once it has left.
     #[cbor(n(5), decode_with = "encoding::bounded::<TOKENS_MAX, _>")]
     pub tokens: Vec<i64>,
     /// The member's lifecycle state.
@@ -99,9 +100,40 @@ pub struct Member {
     /// this one becomes `Normal`, and becomes `Left` in the same log entry. Never cleared.
     #[n(9)]
     pub replaces: Option<HostId>,
+    /// The member's tokens after each remaining [step](crate::token_steps) of a join or a weight
+    /// change. While the member is normal, the first step is a pending range movement.
+    #[cbor(n(10), default)]
+    pub token_steps: Vec<Vec<i64>>,
 }
 
 impl Member {
+    /// Returns the member's tokens after its last step.
+    pub fn target_tokens(&self) -> &[i64] {
+        self.token_steps.last().unwrap_or(&self.tokens)
+    }
+
+    /// Returns whether the member owns ranges and has steps left.
+    pub fn is_moving(&self) -> bool {
+        self.state == MemberState::Normal && !self.token_steps.is_empty()
+    }
+
+    /// Returns whether the remaining steps add tokens.
+    pub fn is_growing(&self) -> bool {
+        self.target_tokens().len() > self.tokens.len()
+    }
+
+    fn pending_tokens(&self) -> &[i64] {
+        match self.token_steps.first() {
+            Some(tokens) if self.is_moving() => tokens,
+            _ => &self.tokens,
+        }
+    }
+
+    /// Returns the tokens that the member has at any step.
+    fn reserved_tokens(&self) -> &[i64] {
+        if self.is_growing() { self.target_tokens() } else { &self.tokens }
+    }
+
     /// Returns whether `name` is the member's host id, or its internode address with or without
     /// the port.
     pub fn is_named(&self, name: &str) -> bool {
@@ -189,21 +221,36 @@ impl Members {
     /// Fails if a token has two owners or there are too many members.
     pub fn ring(&self) -> Result<Ring, RingError> {
         use MemberState::{Leaving, Normal, Removing};
-        self.ring_where(|member| matches!(member.state, Normal | Leaving | Removing))
+        let is_owner = |member: &Member| matches!(member.state, Normal | Leaving | Removing);
+        self.ring_where(is_owner, |member| &member.tokens)
     }
 
-    /// Builds the ring that results when all topology operations complete.
+    /// Builds the ring that results when all topology operations complete their current step.
     ///
     /// # Errors
     ///
     /// See [`Members::ring`].
     pub fn pending_ring(&self) -> Result<Ring, RingError> {
+        self.future_ring(Member::pending_tokens)
+    }
+
+    /// Builds the ring that results when all topology operations complete their last step.
+    ///
+    /// # Errors
+    ///
+    /// See [`Members::ring`].
+    pub fn target_ring(&self) -> Result<Ring, RingError> {
+        self.future_ring(Member::target_tokens)
+    }
+
+    fn future_ring(&self, tokens: fn(&Member) -> &[i64]) -> Result<Ring, RingError> {
         use MemberState::{Joining, Normal};
         let joining = self.active().filter(|member| member.state == Joining);
         let replaced: BTreeSet<HostId> = joining.filter_map(|member| member.replaces).collect();
-        self.ring_where(|member| {
+        let is_owner = |member: &Member| {
             matches!(member.state, Normal | Joining) && !replaced.contains(&member.host_id)
-        })
+        };
+        self.ring_where(is_owner, tokens)
     }
 
     /// Builds the ring of all members that hold tokens, used to keep tokens unique. A replacement
@@ -217,11 +264,19 @@ impl Members {
             return Err(RingError::TooManyMembers(self.by_host.len()));
         }
         let replaced: BTreeSet<HostId> = self.active().filter_map(|m| m.replaces).collect();
-        self.ring_where(|member| !replaced.contains(&member.host_id))
+        self.ring_where(|member| !replaced.contains(&member.host_id), Member::reserved_tokens)
     }
 
-    fn ring_where(&self, include: impl Fn(&Member) -> bool) -> Result<Ring, RingError> {
-        let members = self.active().filter(|member| include(member));
-        Ring::new(members.map(|member| member.to_ring_member()).collect())
+    fn ring_where(
+        &self,
+        include: impl Fn(&Member) -> bool,
+        tokens: fn(&Member) -> &[i64],
+    ) -> Result<Ring, RingError> {
+        let mut members = Vec::new();
+        for member in self.active().filter(|member| include(member)) {
+            let tokens = tokens(member).to_vec();
+            members.push(ring::Member { tokens, ..member.to_ring_member() });
+        }
+        Ring::new(members)
     }
 }

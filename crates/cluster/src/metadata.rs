@@ -321,22 +321,13 @@ impl Metadata {
         Ok(proposer.applied_by(epoch, hosts).await)
     }
 
-    /// Moves a member to the lifecycle state `state`.
+    /// Moves a member to the lifecycle state `state`. First checks `precondition` against the state
+    /// that the change is planned on, since other members may change state concurrently.
     ///
     /// # Errors
     ///
     /// Fails if the member is unknown or the transition is invalid, or as [`Metadata::change`]
     /// does.
-    pub async fn set_member_state(
-        &self,
-        host: HostId,
-        state: MemberState,
-    ) -> Result<ChangeOutcome> {
-        self.set_member_state_if(host, state, |_| Ok(())).await
-    }
-
-    /// Like [`Metadata::set_member_state`], but first checks `precondition` against the state that
-    /// the change is planned on, since other members may change state concurrently.
     pub async fn set_member_state_if<E: From<MetadataError>>(
         &self,
         host: HostId,
@@ -633,6 +624,7 @@ mod tests {
             feature_level: crate::members::FEATURE_LEVEL,
             voter: true,
             replaces: None,
+            token_steps: Vec::new(),
         };
         let clock = Arc::new(ManualClock::new(0));
         let metadata = Metadata::create(disk, clock, dir, ClusterId([1; 16]), member).unwrap();

@@ -1,10 +1,11 @@
-//! Topology operations: the records of bootstraps, decommissions, removals, replacements, rebuilds
-//! and replication changes.
+//! Topology operations: the records of bootstraps, decommissions, removals, replacements, rebuilds,
+//! weight changes and replication changes.
 //!
 //! Member states and replication options determine replica placement. A record adds an id, the
 //! operator's `--force` and a history. Its phase is recomputed from the cluster state with every log
 //! entry (`Operations::advance`), so the two cannot disagree. Only a rebuild, which changes no
-//! placement, is started and ended by writing its record.
+//! placement, is started and ended by writing its record. An operation of several
+//! [steps](crate::token_steps) stays in the streaming phase until its last one changes ownership.
 //!
 //! ```text
 //! Registered -> Streaming -> Transition -> Completed
@@ -20,7 +21,7 @@ use helenus_gossip::HostId;
 use helenus_storage::model::KeyspaceId;
 use minicbor::{Decode, Encode};
 
-use crate::members::{Member, MemberState};
+use crate::members::{Member, MemberState, Members};
 use crate::ring::NAME_BYTES_MAX;
 use crate::topology_snapshot::TopologySnapshot;
 
@@ -85,6 +86,12 @@ pub enum OperationKind {
         #[n(0)]
         keyspace: KeyspaceId,
     },
+    /// The normal member `host` gains or gives up tokens.
+    #[n(6)]
+    SetWeight {
+        #[n(0)]
+        host: HostId,
+    },
 }
 
 impl OperationKind {
@@ -97,18 +104,39 @@ impl OperationKind {
             Self::Replace { .. } => "replace",
             Self::Rebuild { .. } => "rebuild",
             Self::ReplicationChange { .. } => "replication change",
+            Self::SetWeight { .. } => "setweight",
         }
     }
 
-    /// Returns the member that joins, leaves or is rebuilt.
+    /// Returns the member that joins, leaves, changes its weight or is rebuilt.
     pub fn host(&self) -> Option<HostId> {
         match self {
             Self::Bootstrap { host }
             | Self::Decommission { host }
             | Self::RemoveNode { host }
             | Self::Replace { host, .. }
+            | Self::SetWeight { host }
             | Self::Rebuild { host, .. } => Some(*host),
             Self::ReplicationChange { .. } => None,
+        }
+    }
+
+    /// Returns the member whose [steps](crate::token_steps) belong to this operation.
+    pub fn stepping_host(&self) -> Option<HostId> {
+        match self {
+            Self::Bootstrap { host } | Self::Replace { host, .. } | Self::SetWeight { host } => {
+                Some(*host)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns whether `movement` is part of this operation. The later steps of a join look like a
+    /// weight change.
+    fn includes(&self, movement: &OperationKind) -> bool {
+        match movement {
+            Self::SetWeight { host } => self.stepping_host() == Some(*host),
+            _ => self == movement,
         }
     }
 }
@@ -130,7 +158,7 @@ pub enum OperationPhase {
     /// The operation has taken effect.
     #[n(4)]
     Completed = 4,
-    /// The operation ended without changing ownership.
+    /// The operation ended early. Only its completed steps have changed ownership.
     #[n(5)]
     Aborted = 5,
 }
@@ -173,10 +201,11 @@ pub struct TopologyOperation {
 }
 
 impl TopologyOperation {
-    /// Returns whether the log entry that led to `state` changed ownership on behalf of this
-    /// operation.
+    /// Returns whether the log entry that led from `old_members` to `state` made this operation's
+    /// last ownership change.
     fn has_changed_ownership(
         &self,
+        old_members: &Members,
         state: &TopologySnapshot<'_>,
         completed: &[KeyspaceId],
     ) -> bool {
@@ -184,8 +213,12 @@ impl TopologyOperation {
             state.members.get(host).is_some_and(|member| member.state == member_state)
         };
         match &self.kind {
-            OperationKind::Bootstrap { host } | OperationKind::Replace { host, .. } => {
-                is_in(host, MemberState::Normal)
+            OperationKind::Bootstrap { host }
+            | OperationKind::Replace { host, .. }
+            | OperationKind::SetWeight { host } => {
+                let target = old_members.get(host).map(|member| member.target_tokens());
+                let tokens = state.members.get(host).map(|member| member.tokens.as_slice());
+                is_in(host, MemberState::Normal) && tokens == target
             }
             OperationKind::RemoveNode { host } => is_in(host, MemberState::Left),
             OperationKind::ReplicationChange { keyspace } => completed.contains(keyspace),
@@ -230,16 +263,21 @@ impl Operations {
 
     /// Updates the records to match `state`. `completed` lists the keyspaces whose replication
     /// change was completed by the same log entry.
-    pub(super) fn advance(&mut self, state: &TopologySnapshot<'_>, completed: &[KeyspaceId]) {
+    pub(super) fn advance(
+        &mut self,
+        old_members: &Members,
+        state: &TopologySnapshot<'_>,
+        completed: &[KeyspaceId],
+    ) {
         use OperationPhase::{Aborted, Completed, Transition};
         let previous = self.clone();
         let mut unrecorded = range_movements(state);
         for operation in self.by_id.values_mut().filter(|record| !record.phase.is_finished()) {
             let member = operation.kind.host().and_then(|host| state.members.get(&host));
             let member_state = member.map(|member| member.state);
-            let movement = unrecorded.iter().position(|(kind, _)| *kind == operation.kind);
-            let has_changed_ownership =
-                operation.phase == Transition || operation.has_changed_ownership(state, completed);
+            let movement = unrecorded.iter().position(|(kind, _)| operation.kind.includes(kind));
+            let has_changed_ownership = operation.phase == Transition
+                || operation.has_changed_ownership(old_members, state, completed);
             operation.phase = match (&operation.kind, movement) {
                 (OperationKind::Rebuild { host, .. }, _) => {
                     let is_rebuildable = member_state == Some(MemberState::Normal)
@@ -283,6 +321,7 @@ fn range_movements(state: &TopologySnapshot<'_>) -> Vec<(OperationKind, Operatio
             MemberState::Joining => join,
             MemberState::Leaving => OperationKind::Decommission { host },
             MemberState::Removing => OperationKind::RemoveNode { host },
+            MemberState::Normal if member.is_moving() => OperationKind::SetWeight { host },
             MemberState::Normal | MemberState::LeftRing | MemberState::Left => return None,
         };
         // A replacement supersedes the operation of the member that it replaces.

@@ -54,6 +54,9 @@ pub fn transition_member(
             return Err(MembershipError::LastVoter);
         }
     }
+    if is_departure || state == MemberState::Leaving {
+        member.token_steps.clear();
+    }
     if state == MemberState::Left {
         member.voter = false;
         member.tokens.clear();
@@ -61,11 +64,14 @@ pub fn transition_member(
     Ok(member)
 }
 
-/// Returns the changes that abort the bootstrap, replacement, decommission or removal of `host`.
-/// Empty if it is in none that can be aborted. A joining member is removed, and a leaving one
-/// returns to normal.
+/// Returns the changes that abort the bootstrap, replacement, weight change, decommission or removal
+/// of `host`. Empty if it is in none that can be aborted. A joining member is removed, a moving one
+/// keeps the tokens that it has, and a leaving one returns to normal.
 pub fn abort_member_operation(state: &ClusterState, host: &HostId) -> Vec<Change> {
     let aborted = state.members.get(host).and_then(|member| {
+        if member.is_moving() {
+            return Some(Member { token_steps: Vec::new(), ..Member::clone(member) });
+        }
         let next_state = match member.state {
             MemberState::Registered | MemberState::Joining => MemberState::Left,
             MemberState::Leaving | MemberState::Removing => MemberState::Normal,
@@ -112,6 +118,7 @@ pub fn abort(state: &ClusterState, id: OperationId) -> Result<Vec<Change>, Membe
         }
         OperationKind::Bootstrap { host }
         | OperationKind::Replace { host, .. }
+        | OperationKind::SetWeight { host }
         | OperationKind::Decommission { host }
         | OperationKind::RemoveNode { host } => abort_member_operation(state, host),
     })

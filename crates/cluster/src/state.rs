@@ -48,7 +48,7 @@ pub struct ClusterState {
     pub lost_members: Arc<BTreeSet<HostId>>,
     /// The current token ring.
     pub ring: Arc<Ring>,
-    /// The ring after all topology operations complete.
+    /// The ring after all topology operations complete their current step.
     pub pending_ring: Arc<Ring>,
     /// The feature level that determines the disk and wire formats that nodes write. Every member
     /// supports it.
@@ -241,7 +241,8 @@ impl ClusterState {
     ) -> Result<ClusterState, StateError> {
         let mut new_state = self.apply_changes(epoch, changes)?;
         let mut operations = Operations::clone(&new_state.operations);
-        operations.advance(&new_state.topology(), &completed_replication_changes(changes));
+        let completed = completed_replication_changes(changes);
+        operations.advance(&self.members, &new_state.topology(), &completed);
         new_state.operations = Arc::new(operations);
         let mut checkpoints = Checkpoints::clone(&new_state.checkpoints);
         checkpoints.invalidate(&self.topology(), &new_state.topology(), &new_state.operations);
@@ -433,11 +434,8 @@ impl ClusterState {
         new_state: &mut ClusterState,
         completed_keyspaces: BTreeMap<KeyspaceId, Replication>,
     ) {
-        let owners = |ring: &Ring| -> BTreeSet<HostId> {
-            ring.members().iter().map(|member| member.host_id).collect()
-        };
-        let old_owners = owners(&self.ring);
-        let owners_changed = !old_owners.is_empty() && old_owners != owners(&new_state.ring);
+        let owners_changed =
+            !self.ring.members().is_empty() && !self.ring.has_same_owners(&new_state.ring);
         // An unfinished transition keeps its original ring.
         let ongoing =
             new_state.transition.take().map(|ongoing| OwnershipTransition::clone(&ongoing));

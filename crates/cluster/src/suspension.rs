@@ -41,14 +41,17 @@ pub struct SkippedRanges {
     pub incomplete: Vec<(Token, Token)>,
 }
 
-/// Returns the members that have ranges to stream, and those that are joining or suspended.
+/// Returns the members that have ranges to stream, and those that gain tokens or are suspended.
 pub fn receivers(state: &ClusterState) -> BTreeSet<HostId> {
     let mut hosts = BTreeSet::clone(&state.suspended);
     if !state.has_range_movements() {
         return hosts;
     }
-    let joining = state.members.active().filter(|member| member.state == MemberState::Joining);
-    hosts.extend(joining.map(|member| member.host_id));
+    for member in state.members.active() {
+        if member.state == MemberState::Joining || member.is_moving() && member.is_growing() {
+            hosts.insert(member.host_id);
+        }
+    }
     for keyspace in state.schema.keyspaces().values() {
         let placement = Placement::new(state, keyspace, &HostId::NIL);
         let targets =

@@ -145,6 +145,8 @@ verbs! {
     PaxosLease = 38, "paxos_lease", Normal;
     /// Ends that turn.
     PaxosLeaseReturn = 39, "paxos_lease_return", Normal;
+    /// Queries how much data a node stores, and how much more it can.
+    DiskUsage = 40, "disk_usage", Normal;
 }
 
 impl Verb {

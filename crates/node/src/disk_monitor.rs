@@ -150,8 +150,16 @@ impl DiskMonitor {
         let free_bytes = self.reserve.free_bytes()?.saturating_add(surplus_bytes);
         let minimum =
             self.reserve.scale_to_file_system(self.config.disk.min_free_space_per_drive)?;
-        let usage = self.usage_percentage(self.load_bytes + memtable_bytes, free_bytes);
         let guardrails = &self.config.guardrails;
+        let used_bytes = self.load_bytes + memtable_bytes;
+        // As in Cassandra, the files of other programs count as neither used nor available.
+        let capacity =
+            used_bytes.saturating_add(free_bytes).min(guardrails.data_disk_usage_max_disk_size);
+        let usage = used_bytes.saturating_mul(100).div_ceil(capacity.max(1));
+        let allowed_bytes = capacity / 100 * guardrails.data_disk_usage_percentage_fail.min(100);
+        let available_bytes =
+            allowed_bytes.saturating_sub(used_bytes).min(free_bytes.saturating_sub(minimum));
+        self.store.available_bytes.store(available_bytes, Ordering::Relaxed);
         // Resuming takes more space than continuing, so that the condition does not flap.
         let required_bytes = if self.is_full { minimum + minimum / 2 } else { minimum };
         let reason = if free_bytes < required_bytes {
@@ -182,12 +190,5 @@ impl DiskMonitor {
             |cause| format!("the disk is full: rejecting writes: {cause}; {SPACE_REMEDY}");
         set_condition(&self.store, Condition::DiskFull, engine.disk_full().map(describe));
         Ok(())
-    }
-
-    /// As in Cassandra, the files of other programs count as neither used nor available.
-    fn usage_percentage(&self, used_bytes: u64, free_bytes: u64) -> u64 {
-        let limit = self.config.guardrails.data_disk_usage_max_disk_size;
-        let available_bytes = used_bytes.saturating_add(free_bytes).min(limit);
-        used_bytes.saturating_mul(100).div_ceil(available_bytes.max(1))
     }
 }

@@ -195,7 +195,7 @@ impl Node {
             on_open(&node);
             if let Some(replication) = &shared.replication {
                 let join = async {
-                    shared.membership.join(|| replication.range_movements.progress()).await;
+                    shared.membership.join(&replication.range_movements).await;
                     shared.membership.await_promotion().await;
                     replication.rollback.await_catch_up().await;
                     node.clock_monitor().compare_with_peers().await;

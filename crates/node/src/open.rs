@@ -362,5 +362,6 @@ pub(super) fn local_member(config: &Config, identity: &Identity, addresses: &Add
         feature_level: FEATURE_LEVEL,
         voter: true,
         replaces: None,
+        token_steps: Vec::new(),
     }
 }

@@ -152,6 +152,7 @@ impl Replication {
             workers: store.workers.clone(),
             streams: streams.clone(),
             repair: repair.clone(),
+            available_bytes: store.available_bytes.clone(),
         };
         let range_movements =
             RangeMovementDriver::new(movement_context, config.timeouts, movement_config);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
@@ -48,6 +49,8 @@ pub struct LocalStore {
     pub metadata: Arc<Metadata>,
     /// The faults that the node has diagnosed in itself.
     pub health: Arc<Health>,
+    /// How much more the node can store before it rejects writes, at the last check of its disk.
+    pub(crate) available_bytes: Arc<AtomicU64>,
     /// The node's persistent identity.
     pub identity: Arc<IdentityFile>,
     /// The id of this node's counter shards. Its generation is stored in the identity.
@@ -168,6 +171,7 @@ impl LocalStore {
             engine,
             metadata,
             health: Arc::default(),
+            available_bytes: Arc::new(AtomicU64::new(u64::MAX)),
             identity,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             timestamps: Arc::new(TimestampGenerator::new(platform.clock.clone(), previous_ceiling)),

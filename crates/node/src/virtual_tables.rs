@@ -139,6 +139,8 @@ impl NodeVirtualTables {
     fn local_row(&self, schema: &Schema) -> Vec<Cell> {
         let config = &self.config;
         let identity = self.identity();
+        let state = self.metadata.state();
+        let member = state.members.get(&identity.host_id);
         let clients = self.addresses.clients;
         let internode = self.addresses.internode;
         vec![
@@ -160,7 +162,7 @@ impl NodeVirtualTables {
             inet(clients.ip()),
             int(i32::from(clients.port())),
             uuid(schema.schema_version),
-            token_set(&identity.tokens),
+            token_set(member.map_or(&identity.tokens, |member| member.target_tokens())),
             None,
         ]
     }

@@ -18,6 +18,7 @@ use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperatio
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::ring::{Ring, Strategy};
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::token_steps;
 use helenus_gossip::HostId;
 
 /// Returns the changes that change ownership for one operation, or for all that are ready. Empty
@@ -67,6 +68,14 @@ fn ownership_change(
     operation: &TopologyOperation,
     is_up: &impl Fn(&HostId) -> bool,
 ) -> Option<Vec<Change>> {
+    let member = operation.kind.stepping_host().and_then(|host| state.members.get(&host));
+    if let Some(member) = member.filter(|member| member.is_moving()) {
+        // A member with a full disk can still give up tokens.
+        if member.is_growing() && (!is_up(&member.host_id) || is_any_step_streaming(state)) {
+            return None;
+        }
+        return Some(vec![Change::PutMember(token_steps::advance(member)?)]);
+    }
     let transition = |host: &HostId, next_state| {
         transition_member(state, state.members.get(host)?, next_state).ok().map(Change::PutMember)
     };
@@ -92,7 +101,21 @@ fn ownership_change(
             }
             vec![Change::ReplicationChangeComplete { keyspace: *keyspace }]
         }
-        OperationKind::Decommission { .. } | OperationKind::Rebuild { .. } => return None,
+        OperationKind::Decommission { .. }
+        | OperationKind::Rebuild { .. }
+        | OperationKind::SetWeight { .. } => return None,
+    })
+}
+
+/// Returns whether a growing member that works has yet to finish streaming its step.
+///
+/// Growing members advance together, because each ring change restarts the transfers in flight.
+fn is_any_step_streaming(state: &ClusterState) -> bool {
+    state.members.active().any(|member| {
+        member.is_moving()
+            && member.is_growing()
+            && !state.suspended.contains(&member.host_id)
+            && !state.has_finished_streaming(&member.host_id)
     })
 }
 

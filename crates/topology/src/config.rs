@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Rate, Switch, Time};
+use helenus_common::config::format::{Rate, Size, Switch, Time};
 use helenus_common::config::key;
 use helenus_common::config::units::{DAY, MIB, MINUTE, SECOND, TIB};
 use helenus_common::config_section;
@@ -18,6 +18,9 @@ config_section! {
         /// requests stop waiting for it. It then has to stream those ranges from the start.
         pending_replica_timeout: Duration = 15 * SECOND
             => key("cluster.pending_replica_timeout", Time(SECOND, 7 * DAY)),
+        /// A join or weight change of this node takes one more step, up to five, for each such
+        /// amount of data that it moves. A joining node serves requests after its first step.
+        step_size: u64 = 8 * MIB => key("cluster.stream_step_size", Size(0, TIB)),
     }
 }
 

@@ -93,8 +93,10 @@ impl Leader<'_> {
 
     async fn abort_dead_joins(&mut self, state: &ClusterState) -> Result<()> {
         let is_joining = |state: &ClusterState, host: &HostId| {
-            let member_state = state.members.get(host).map(|member| member.state);
-            matches!(member_state, Some(MemberState::Registered | MemberState::Joining))
+            let Some(member) = state.members.get(host) else { return false };
+            // Its remaining steps could keep other operations from completing.
+            member.is_growing()
+                || matches!(member.state, MemberState::Registered | MemberState::Joining)
         };
         let now = self.context.clock.monotonic();
         let hosts = state.members.active().map(|member| member.host_id);
@@ -104,7 +106,7 @@ impl Leader<'_> {
         let timeout = self.bootstrap_timeout;
         let expired = self.down_since.iter().find(|(_, since)| now >= **since + timeout);
         let Some((host, _)) = expired else { return Ok(()) };
-        tracing::warn!(host_id = %host, ?timeout, "joining node is down, aborting its bootstrap");
+        tracing::warn!(host_id = %host, ?timeout, "node is down, aborting its bootstrap or weight change");
         let plan = |current: &ClusterState| {
             if is_joining(current, host) {
                 Ok::<_, TopologyError>(abort_member_operation(current, host))

@@ -1,11 +1,13 @@
-//! Topology operations (bootstrap, decommission, removal, replacement, rebuild and replication
-//! changes), the streaming that they require, cleanup, and repair of data and of Paxos state.
+//! Topology operations (bootstrap, decommission, removal, replacement, rebuild, and changes of
+//! weight or replication), the streaming that they require, cleanup, and repair of data and of
+//! Paxos state.
 
 mod cleanup;
 mod completion;
 pub mod config;
 mod context;
 mod coverage;
+mod disk_usage;
 mod driver;
 mod error;
 mod operations;
@@ -20,15 +22,17 @@ mod sources;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod weight;
 
 pub use context::TopologyServices;
 pub use coverage::regained_ranges;
 pub use error::TopologyError;
 pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
-pub use range_movement::{RangeMovementContext, RangeMovementDriver};
+pub use range_movement::{RangeMovementContext, RangeMovementDriver, StreamStatus};
 pub use receiver::{StreamingProgress, StreamingStats};
 pub use repair::{
     RepairAge, RepairContext, RepairError, RepairRequest, RepairResponse, RepairScope,
     RepairService, RepairSummary,
 };
 pub use stream::{Chunk as StreamChunk, StreamError, StreamRequest, StreamService};
+pub use weight::WeightPlanner;

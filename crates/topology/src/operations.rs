@@ -172,6 +172,7 @@ pub fn subject(state: &ClusterState, operation: &TopologyOperation) -> String {
         OperationKind::Bootstrap { host }
         | OperationKind::Decommission { host }
         | OperationKind::RemoveNode { host }
+        | OperationKind::SetWeight { host }
         | OperationKind::Rebuild { host, keyspace: None, .. } => address(state, host),
         OperationKind::Rebuild { host, keyspace: Some(keyspace), .. } => {
             format!("{} on {}", keyspace_name(*keyspace), address(state, host))

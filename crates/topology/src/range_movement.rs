@@ -8,6 +8,7 @@
 //! metadata leader changes ownership (`driver.rs`):
 //!
 //! - a joining node becomes a normal member, and the member that it replaces leaves the cluster;
+//! - a normal member takes its next [step](helenus_cluster::token_steps);
 //! - a leaving node leaves the ring, and then the cluster;
 //! - a node that is being removed leaves the cluster;
 //! - a keyspace switches to its new replication.
@@ -27,6 +28,7 @@
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -51,19 +53,24 @@ use helenus_replica::Workers;
 use helenus_schema::Keyspace;
 use helenus_schema::Table;
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 
 use crate::cleanup::Cleanup;
 use crate::config::RangeMovementConfig;
 use crate::context::{TopologyContext, TopologyServices};
 use crate::coverage::user_keyspaces;
+use crate::disk_usage::DiskUsageService;
 use crate::error::{Result, TopologyError};
 use crate::paxos_repair::PaxosRepairContext;
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
 use crate::repair::RepairService;
 use crate::stream::StreamService;
+use crate::weight::WeightPlanner;
 
 const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
+/// An estimate queries every member, so short transfers do without one.
+const ESTIMATE_DELAY: Duration = Duration::from_millis(200);
 /// Bounds the reason in a status response.
 const STATUS_TEXT_BYTES_MAX: usize = 4096;
 
@@ -77,12 +84,29 @@ impl Rpc for GetStreamStatus {
     type Response = StreamStatus;
 }
 
-#[derive(Encode, Decode)]
-struct StreamStatus {
+/// The inbound streaming of one or more nodes, over all steps of their operations.
+#[derive(Debug, Default, Encode, Decode)]
+pub struct StreamStatus {
+    /// Bytes received so far.
     #[n(0)]
-    bytes_received: u64,
+    pub bytes_received: u64,
+    /// The reason that streaming is stalled, if it is.
     #[n(1)]
-    blocked_on: Option<String>,
+    pub blocked_on: Option<String>,
+    /// An estimate of the bytes left to receive, once there is one.
+    #[n(2)]
+    pub bytes_remaining: Option<u64>,
+    /// The time that those take at the average rate so far.
+    #[n(3)]
+    pub remaining_seconds: Option<u64>,
+}
+
+/// What this node expects to receive.
+#[derive(Clone, Copy)]
+struct Estimate {
+    /// The monotonic time at which streaming started.
+    started_at: Duration,
+    bytes_total: u64,
 }
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
@@ -99,6 +123,8 @@ pub struct RangeMovementContext {
     pub workers: Arc<Workers>,
     pub streams: Arc<StreamService>,
     pub repair: Arc<RepairService>,
+    /// How much more this node can store before it rejects writes.
+    pub available_bytes: Arc<AtomicU64>,
 }
 
 /// Drives the range movements that involve this node.
@@ -109,6 +135,9 @@ pub struct RangeMovementDriver {
     hints: Arc<Hints>,
     paxos_repair: Arc<PaxosRepairContext>,
     receiver: RangeReceiver,
+    estimate: Mutex<Option<Estimate>>,
+    disk_usage: Arc<DiskUsageService>,
+    weights: WeightPlanner,
     cleanup: Cleanup,
     bootstrap_timeout: Duration,
     pending_replica_timeout: Duration,
@@ -170,8 +199,16 @@ impl RangeMovementDriver {
         config: &RangeMovementConfig,
     ) -> RangeMovementDriver {
         let bootstrap_timeout = config.bootstrap_timeout;
-        let RangeMovementContext { services, coordinator, hints, paxos, workers, streams, repair } =
-            context;
+        let RangeMovementContext {
+            services,
+            coordinator,
+            hints,
+            paxos,
+            workers,
+            streams,
+            repair,
+            available_bytes,
+        } = context;
         let context = Arc::new(TopologyContext::new(services));
         let paxos_repair = PaxosRepairContext {
             topology: context.clone(),
@@ -180,7 +217,11 @@ impl RangeMovementDriver {
             workers,
             write_timeout: timeouts.write,
         };
+        let disk_usage = Arc::new(DiskUsageService { context: context.clone(), available_bytes });
         RangeMovementDriver {
+            estimate: Mutex::new(None),
+            weights: WeightPlanner { disk_usage: disk_usage.clone(), step_bytes: config.step_size },
+            disk_usage,
             receiver: RangeReceiver::new(context.clone(), streams, repair, bootstrap_timeout),
             cleanup: Cleanup::new(context.clone(), timeouts),
             paxos_repair: Arc::new(paxos_repair),
@@ -202,50 +243,89 @@ impl RangeMovementDriver {
         &self.receiver.stats
     }
 
-    /// Serves [`Verb::PaxosRepair`] and [`Verb::StreamStatus`], whose payloads docs/format specifies.
+    /// Returns the planner of this node's join and weight changes.
+    pub fn weights(&self) -> &WeightPlanner {
+        &self.weights
+    }
+
+    /// Serves [`Verb::PaxosRepair`], [`Verb::DiskUsage`] and [`Verb::StreamStatus`], whose payloads
+    /// docs/format specifies.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         crate::paxos_repair::register_verbs(&self.paxos_repair, verbs);
+        self.disk_usage.register_verbs(verbs);
         let driver = Arc::downgrade(self);
         verbs.serve(move |_: GetStreamStatus, _, responder| {
-            let progress =
-                driver.upgrade().and_then(|driver| driver.progress()).unwrap_or_default();
-            let StreamingProgress { bytes_received, blocked_on, .. } = progress;
-            responder.respond(StreamStatus { bytes_received, blocked_on })
+            let status = driver.upgrade().map(|driver| driver.local_status());
+            responder.respond(status.unwrap_or_default())
         });
     }
 
-    /// Returns the bytes that `hosts` have received, and the reason why one of them is stalled.
-    /// Hosts that do not respond promptly are omitted.
-    pub async fn query_receivers(&self, hosts: &BTreeSet<HostId>) -> (u64, Option<String>) {
-        let state = self.context.metadata().state();
-        let query = async |host: &HostId| -> Option<(u64, Option<String>)> {
-            let address =
-                state.members.get(host).filter(|_| self.context.is_up(host))?.internode_address;
-            let (bytes, reason) = if *host == self.context.metadata().host_id() {
-                self.progress().map(|progress| (progress.bytes_received, progress.blocked_on))?
-            } else {
-                self.query_peer(&Target { address, host_id: Some(*host) }).await?
-            };
-            Some((bytes, reason.map(|reason| format!("{address}: {reason}"))))
-        };
-        let mut queries = Vec::new();
-        for host in hosts {
-            queries.push(query(host));
+    fn local_status(&self) -> StreamStatus {
+        let StreamingProgress { bytes_received, blocked_on, .. } =
+            self.progress().unwrap_or_default();
+        let mut status = StreamStatus { bytes_received, blocked_on, ..StreamStatus::default() };
+        let Some(estimate) = *self.estimate.lock() else { return status };
+        let bytes_remaining = estimate.bytes_total.saturating_sub(bytes_received);
+        status.bytes_remaining = Some(bytes_remaining);
+        if bytes_received > 0 {
+            let elapsed = self.context.clock.monotonic().saturating_sub(estimate.started_at);
+            let seconds = elapsed.as_secs_f64() * bytes_remaining as f64 / bytes_received as f64;
+            status.remaining_seconds = Some(seconds.ceil() as u64);
         }
-        let responses = join_all(queries).await.into_iter().flatten();
-        responses.fold((0, None), |(total, first), (bytes, reason)| {
-            (bytes.saturating_add(total), first.or(reason))
-        })
+        status
     }
 
-    async fn query_peer(&self, target: &Target) -> Option<(u64, Option<String>)> {
-        let internode = self.context.internode.as_ref()?;
-        let deadline = internode.deadline(STATUS_TIMEOUT);
-        let mut status = internode.call(target, GetStreamStatus, deadline, None).await.ok()?;
+    /// Returns the combined status of `hosts`. Those that do not respond promptly are omitted.
+    pub async fn query_receivers(&self, hosts: &BTreeSet<HostId>) -> StreamStatus {
+        let state = self.context.metadata().state();
+        let mut queries = Vec::new();
+        for host in hosts {
+            queries.push(self.query_receiver(&state, *host));
+        }
+        let mut total = StreamStatus::default();
+        for status in join_all(queries).await.into_iter().flatten() {
+            total.bytes_received = total.bytes_received.saturating_add(status.bytes_received);
+            total.blocked_on = total.blocked_on.or(status.blocked_on);
+            total.remaining_seconds = total.remaining_seconds.max(status.remaining_seconds);
+            if let Some(bytes) = status.bytes_remaining {
+                let sum = total.bytes_remaining.get_or_insert(0);
+                *sum = sum.saturating_add(bytes);
+            }
+        }
+        total
+    }
+
+    async fn query_receiver(&self, state: &ClusterState, host: HostId) -> Option<StreamStatus> {
+        let member = state.members.get(&host).filter(|_| self.context.is_up(&host))?;
+        let address = member.internode_address;
+        let mut status = if host == self.context.metadata().host_id() {
+            self.local_status()
+        } else {
+            let internode = self.context.internode.as_ref()?;
+            let target = Target { address, host_id: Some(host) };
+            let deadline = internode.deadline(STATUS_TIMEOUT);
+            internode.call(&target, GetStreamStatus, deadline, None).await.ok()?
+        };
         if let Some(reason) = &mut status.blocked_on {
             reason.truncate(reason.floor_char_boundary(STATUS_TEXT_BYTES_MAX));
+            *reason = format!("{address}: {reason}");
         }
-        Some((status.bytes_received, status.blocked_on))
+        Some(status)
+    }
+
+    /// Estimates what this node has left to receive in `state`, unless that arrives quickly.
+    async fn update_estimate(&self, state: &ClusterState) {
+        let now = self.context.clock.monotonic();
+        let bytes_received = self.progress().map_or(0, |progress| progress.bytes_received);
+        self.context.tasks.runtime().sleep(ESTIMATE_DELAY).await;
+        let usage = self.disk_usage.collect().await;
+        let incoming = usage.incoming_bytes(state).unwrap_or_default();
+        // A repair transfers only the differences, which cannot be estimated.
+        let Some(bytes) = incoming.get(&self.context.metadata().host_id()) else { return };
+        let mut estimate = self.estimate.lock();
+        let started_at = estimate.map_or(now, |estimate| estimate.started_at);
+        let bytes_total = bytes_received.saturating_add(*bytes);
+        *estimate = Some(Estimate { started_at, bytes_total });
     }
 
     /// Drives all operations while this node is the metadata leader, until stopped.
@@ -347,6 +427,7 @@ impl RangeMovementDriver {
         };
         let is_moving = match member.state {
             MemberState::Joining => !state.suspended.contains(&host),
+            MemberState::Normal => member.is_growing() && !state.suspended.contains(&host),
             MemberState::Leaving => true,
             _ => false,
         };
@@ -377,7 +458,11 @@ impl RangeMovementDriver {
             }
             return Ok(Step::Progressed);
         }
-        self.receiver.clear_progress();
+        // The progress covers all steps.
+        if state.members.active().all(|member| member.token_steps.is_empty()) {
+            self.receiver.clear_progress();
+            *self.estimate.lock() = None;
+        }
         if member.state != MemberState::LeftRing || state.transition.is_some() {
             return Ok(Step::Idle);
         }
@@ -418,7 +503,13 @@ impl RangeMovementDriver {
                 || rebuild
                     .is_some_and(|rebuild| current.operations.get(rebuild.id) != Some(rebuild))
         });
-        let superseded = pin!(superseded);
+        let superseded = pin!(async {
+            let estimate = async {
+                self.update_estimate(state).await;
+                std::future::pending::<()>().await;
+            };
+            select(pin!(superseded), pin!(estimate)).await;
+        });
         let received = pin!(self.receiver.receive(state, rebuild));
         match self.context.tasks.unless_stopped(select(superseded, received)).await? {
             Either::Left(_) => Ok(false),

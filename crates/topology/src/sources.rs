@@ -55,8 +55,10 @@ impl<'a> RangeReplicas<'a> {
                 return nodes;
             }
             OperationKind::ReplicationChange { keyspace } => *keyspace == self.keyspace.id,
-            OperationKind::Bootstrap { host } | OperationKind::Replace { host, .. } => {
-                self.includes(&targets, host)
+            OperationKind::Bootstrap { host }
+            | OperationKind::Replace { host, .. }
+            | OperationKind::SetWeight { host } => {
+                self.includes(&targets, host) || self.includes(&replicas.displaced, host)
             }
             OperationKind::Decommission { host } | OperationKind::RemoveNode { host } => {
                 self.includes(&replicas.natural, host)

@@ -291,6 +291,7 @@ fn status(
         let state_code = match member.state {
             _ if drained => 'D',
             MemberState::Registered | MemberState::Joining => 'J',
+            MemberState::Normal if member.is_moving() => 'M',
             MemberState::Normal => 'N',
             MemberState::Leaving
             | MemberState::Removing
@@ -360,6 +361,7 @@ fn ring_tokens(
                 Some('D') => "Drained",
                 Some('J') => "Joining",
                 Some('L') => "Leaving",
+                Some('M') => "Moving",
                 _ => "Normal",
             }
             .to_string(),
@@ -426,7 +428,7 @@ fn describe_cluster(
             host_id: member.host_id.to_string(),
             datacenter: member.data_center.clone(),
             up,
-            state: member.state.to_string(),
+            state: if member.is_moving() { "moving".to_owned() } else { member.state.to_string() },
             role: match member.voter {
                 _ if raft_status.leader == Some(member.host_id) => "leader",
                 true => "voter",

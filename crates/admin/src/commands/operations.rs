@@ -17,7 +17,7 @@ use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::signal::any_notified;
 use helenus_schema::{KeyspaceKind, Table};
-use helenus_topology::{OperationProgress, plan_rebuild, plan_removal, subject};
+use helenus_topology::{OperationProgress, StreamStatus, plan_rebuild, plan_removal, subject};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -32,6 +32,7 @@ pub(super) static COMMANDS: &[Registration] = &[
     register::<RemoveNode>(),
     register::<ForceRemovals>(),
     register::<Rebuild>(),
+    register::<SetWeight>(),
     register::<AbortOperation>(),
     register::<ResumeOperation>(),
     register::<Cleanup>(),
@@ -45,7 +46,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub struct OperationStatus {
     /// The operation's id, which is the same on every node.
     pub id: u64,
-    /// `bootstrap`, `decommission`, `removenode`, `replace`, `rebuild` or `replication change`.
+    /// `bootstrap`, `decommission`, `removenode`, `replace`, `rebuild`, `setweight` or
+    /// `replication change`.
     pub kind: String,
     /// The node or keyspace that it applies to.
     pub subject: String,
@@ -53,12 +55,19 @@ pub struct OperationStatus {
     pub phase: String,
     /// Whether an operator has accepted the loss of writes that only unreachable replicas hold.
     pub forced: bool,
-    /// Token ranges to stream, counted once per keyspace and receiver. Zero in other phases.
+    /// Token ranges to stream in the current step, counted once per keyspace and receiver. Zero in
+    /// other phases.
     pub ranges_total: u64,
     /// Those that have been streamed.
     pub ranges_completed: u64,
     /// Bytes received by the nodes that are still streaming.
     pub bytes: u64,
+    /// An estimate of the bytes that they receive in all steps, once there is one.
+    pub bytes_total: Option<u64>,
+    /// An estimate of the time until they have, unless the operation is waiting.
+    pub remaining_seconds: Option<u64>,
+    /// While a node gains or gives up tokens: how many it owns now, and how many in the end.
+    pub tokens: Option<(usize, usize)>,
     /// What the operation is waiting for.
     pub waiting: Option<String>,
 }
@@ -76,10 +85,23 @@ async fn status(
     operation: &TopologyOperation,
 ) -> OperationStatus {
     let progress = OperationProgress::new(state, operation, &node.locator);
-    let (bytes, blocked_on) = match &node.replication {
-        Some(replication) => replication.range_movements.query_receivers(&progress.receivers).await,
-        None => (0, None),
+    let mut receivers = progress.receivers;
+    let mut tokens = None;
+    if operation.phase == OperationPhase::Streaming
+        && let Some(host) = operation.kind.stepping_host()
+        && let Some(member) = state.members.get(&host)
+    {
+        let owned = if member.state == MemberState::Normal { member.tokens.len() } else { 0 };
+        tokens = Some((owned, member.target_tokens().len()));
+        // It has no ranges to stream between two steps.
+        receivers.insert(host);
+    }
+    let streams = match &node.replication {
+        Some(replication) => replication.range_movements.query_receivers(&receivers).await,
+        None => StreamStatus::default(),
     };
+    let bytes = streams.bytes_received;
+    let waiting = progress.waiting.or(streams.blocked_on);
     OperationStatus {
         id: operation.id.0,
         kind: operation.kind.name().to_owned(),
@@ -89,7 +111,10 @@ async fn status(
         ranges_total: progress.ranges_total,
         ranges_completed: progress.ranges_completed,
         bytes,
-        waiting: progress.waiting.or(blocked_on),
+        bytes_total: streams.bytes_remaining.map(|remaining| remaining.saturating_add(bytes)),
+        remaining_seconds: streams.remaining_seconds.filter(|_| waiting.is_none()),
+        tokens,
+        waiting,
     }
 }
 
@@ -135,8 +160,12 @@ async fn follow(
             task.set_completed(status.ranges_completed);
         }
         task.add_bytes(status.bytes.saturating_sub(bytes_reported));
-        bytes_reported = status.bytes;
-        task.set_activity(format!("operation {id}, {}", status.phase));
+        bytes_reported = bytes_reported.max(status.bytes);
+        let mut activity = format!("operation {id}, {}", status.phase);
+        if let Some((owned, target)) = status.tokens {
+            activity += &format!(", tokens {owned} -> {target}");
+        }
+        task.set_activity(activity);
         task.set_waiting(status.waiting);
         // The next iteration reports a stop, unless the operation has finished.
         let _ = node.supervisor.wait(changed, Some(PROGRESS_INTERVAL)).await;
@@ -325,6 +354,27 @@ async fn start_rebuild(
     };
     metadata.change(plan).await?;
     Ok(id)
+}
+
+/// Changes this node's share of the data, as a task.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SetWeight {
+    /// The node's new number of tokens, as a multiple of its `cluster.num_tokens`.
+    pub weight: f64,
+}
+
+impl Command for SetWeight {
+    const NAME: &str = "setweight";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let replication = node.replication.as_ref().ok_or(OperationError::Standalone)?;
+        let planner = replication.range_movements.weights();
+        let seed = node.random.next_u64();
+        let id = planner.set_weight(self.weight, &node.config.cluster.tokens, seed).await?;
+        spawn_follower(node, id)
+    }
 }
 
 /// Aborts a topology operation.

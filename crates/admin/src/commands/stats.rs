@@ -211,7 +211,10 @@ fn info(
         metadata_role: format!("{:?}", raft_status.role).to_lowercase(),
         data_center: config.data_center.clone(),
         rack: config.rack.clone(),
-        tokens: identity.tokens,
+        tokens: state
+            .members
+            .get(&identity.host_id)
+            .map_or(identity.tokens, |member| member.tokens.clone()),
         data_dir: config.data_dir.display().to_string(),
         commit_log_mode: config.commit_log.sync.to_string(),
         pending_compactions: stats.map(|stats| stats.compactions_pending).sum(),

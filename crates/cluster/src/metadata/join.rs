@@ -112,20 +112,20 @@ pub(super) async fn register(
         if let Some(predecessor) = replace::find_predecessor(cluster_state, &request)? {
             let dead = dead.as_ref().filter(|(host, _)| *host == predecessor.host_id);
             let (_, live) = dead.ok_or(MetadataError::PredecessorSuspected(predecessor.host_id))?;
-            let host = predecessor.host_id;
-            let num_tokens = predecessor.tokens.len();
-            let inherits_tokens = predecessor.replaces.is_some()
-                || matches!(predecessor.state, MemberState::Normal | MemberState::Leaving);
-            if inherits_tokens && num_tokens != request.tokens.num_tokens {
-                return Err(MembershipError::TokenCountMismatch { host, num_tokens }.into());
-            }
             return Ok(replace::plan(cluster_state, predecessor, candidate, live)?);
         }
         let ring = cluster_state.members.full_ring().map_err(StateError::from)?;
         let tokens =
             allocate_tokens(&ring, &candidate.to_ring_member(), request.tokens, token_seed);
         let state = MemberState::Registered;
-        let member = Member { tokens, state, voter: false, replaces: None, ..candidate.clone() };
+        let member = Member {
+            tokens,
+            state,
+            voter: false,
+            replaces: None,
+            token_steps: Vec::new(),
+            ..candidate.clone()
+        };
         Ok(vec![Change::PutMember(member)])
     };
     // Wait for the local commit only: the joining node cannot acknowledge yet.
@@ -220,8 +220,9 @@ fn handle_repeated_join(
             if existing.replaces.is_some() {
                 replace::check_location(existing, candidate)?;
             }
-            let Member { tokens, state, voter, replaces, .. } = existing.clone();
-            let member = Member { tokens, state, voter, replaces, ..candidate.clone() };
+            let Member { tokens, state, voter, replaces, token_steps, .. } = existing.clone();
+            let member =
+                Member { tokens, state, voter, replaces, token_steps, ..candidate.clone() };
             Ok(vec![Change::PutMember(member)])
         }
         _ => Err(MembershipError::DataDirectoryLost),
@@ -245,6 +246,7 @@ mod tests {
             feature_level: 1,
             voter: false,
             replaces: None,
+            token_steps: Vec::new(),
         }
     }
 

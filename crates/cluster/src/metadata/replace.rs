@@ -75,13 +75,19 @@ pub(super) fn plan(
     };
     check_location(owner, candidate)?;
     check_live_replicas(state, owner, live)?;
-    // This also aborts a decommission.
-    let demoted = Member { state: MemberState::Normal, voter: false, ..owner.clone() };
+    // This also aborts a decommission. The replacement takes over any remaining steps.
+    let demoted = Member {
+        state: MemberState::Normal,
+        voter: false,
+        token_steps: Vec::new(),
+        ..owner.clone()
+    };
     let replacement = Member {
         tokens: owner.tokens.clone(),
         state: MemberState::Registered,
         voter: false,
         replaces: Some(owner.host_id),
+        token_steps: predecessor.token_steps.clone(),
         ..candidate.clone()
     };
     changes.extend([demoted, replacement].map(Change::PutMember));

@@ -1,4 +1,4 @@
-//! Replication-aware token allocation for joining nodes (compare CASSANDRA-7032).
+//! Replication-aware token allocation for joins and weight changes (compare CASSANDRA-7032).
 //!
 //! The allocator minimizes the sum of `ownership² / tokens` over the nodes of the data center. Total
 //! ownership is constant, so the sum is lowest when ownership is proportional to the token count.
@@ -8,6 +8,9 @@
 //! ownership is linear in the token's position, so the best position has a closed form. Further
 //! passes then remove each token and place it again. The sample size does not depend on the size of
 //! the ring.
+//!
+//! A position is rounded to the grid on which compaction cuts SSTables ([`Ring::grid_shards`]), so
+//! that a new token splits no file.
 
 use std::collections::BTreeMap;
 
@@ -21,6 +24,8 @@ use crate::config::{ALLOCATION_FACTOR_MAX, NUM_TOKENS_MAX, TokenConfig};
 const PLACEMENTS: usize = 64;
 /// Ranges sampled per placement.
 const SAMPLES_MAX: usize = 96;
+/// Tokens compared per removal.
+const REMOVAL_CANDIDATES_MAX: usize = 32;
 /// Replica sets computed per allocation, after which each placement samples a single range. A token
 /// in a rack much smaller than the others affects the replicas of many ranges.
 const WORK_MAX: usize = 1 << 20;
@@ -71,8 +76,8 @@ fn decode_count<const MAX: usize>(
     Ok(count)
 }
 
-/// Allocates tokens for `joining`, ignoring any that it already has. The result is sorted and
-/// depends only on the arguments.
+/// Returns the requested number of tokens for `joining`. If it has tokens in `ring`, they are either
+/// extended or reduced. The result is sorted and depends only on the arguments.
 ///
 /// Only the node's data center counts, because `NetworkTopologyStrategy` places replicas per data
 /// center. The first node of a data center gets evenly spaced tokens.
@@ -83,11 +88,14 @@ pub fn allocate_tokens(
     seed: u64,
 ) -> Vec<i64> {
     let count = request.num_tokens;
+    let existing = ring.members.iter().find(|member| member.host_id == joining.host_id);
+    let mut tokens = existing.map(|member| member.tokens.clone()).unwrap_or_default();
+    let random = SeededRandom::new(seed);
     let preferred = match Allocator::new(ring, joining, request) {
-        Some(allocator) => allocator.allocate(count, &SeededRandom::new(seed)),
+        Some(allocator) if count <= tokens.len() => return allocator.reduce(tokens, count),
+        Some(allocator) => allocator.allocate(count - tokens.len(), &random),
         None => evenly_spaced_tokens(count, seed),
     };
-    let mut tokens = Vec::with_capacity(count);
     for mut token in preferred {
         // As in Cassandra, the minimum token is reserved for the start of the ring.
         while token == i64::MIN
@@ -195,7 +203,9 @@ fn changes(old: &Replicas, new: &Replicas) -> impl Iterator<Item = (usize, f64)>
 }
 
 /// The ring of one data center, to which the joining node's tokens are being added.
-struct Allocator {
+struct Allocator<'a> {
+    /// The ring of all data centers before the allocation.
+    ring: &'a Ring,
     /// Ascending. Range `i` ends at token `i`.
     tokens: Vec<(i64, Node)>,
     /// The number of tokens of each node.
@@ -205,26 +215,32 @@ struct Allocator {
     work: usize,
 }
 
-impl Allocator {
+impl<'a> Allocator<'a> {
     /// Returns `None` if the data center has no tokens.
-    fn new(ring: &Ring, joining: &Member, request: TokenRequest) -> Option<Allocator> {
+    fn new(ring: &'a Ring, joining: &Member, request: TokenRequest) -> Option<Self> {
         let mut racks = BTreeMap::from([(joining.rack.as_str(), JOINING.rack)]);
         let mut tokens = Vec::new();
         let mut token_counts = vec![0.0];
         let members = ring.members.iter().filter(|member| {
             member.data_center == joining.data_center && !member.tokens.is_empty()
         });
-        for (index, member) in (1..).zip(members) {
-            let next_rack = racks.len() as u16;
-            let node = Node { index, rack: *racks.entry(&member.rack).or_insert(next_rack) };
+        for member in members {
+            let mut node = JOINING;
+            if member.host_id != joining.host_id {
+                let next_rack = racks.len() as u16;
+                node.rack = *racks.entry(&member.rack).or_insert(next_rack);
+                node.index = token_counts.len() as u16;
+                token_counts.push(0.0);
+            }
             tokens.extend(member.tokens.iter().map(|token| (*token, node)));
-            token_counts.push(member.tokens.len() as f64);
+            token_counts[usize::from(node.index)] = member.tokens.len() as f64;
         }
         if tokens.is_empty() {
             return None;
         }
         tokens.sort_unstable_by_key(|(token, _)| *token);
-        let mut allocator = Allocator { tokens, token_counts, objectives: Vec::new(), work: 0 };
+        let mut allocator =
+            Allocator { ring, tokens, token_counts, objectives: Vec::new(), work: 0 };
         // Weights are divided by the squared mean ownership, so that they apply to relative errors.
         let factor = request.replication_factor.clamp(1, ALLOCATION_FACTOR_MAX);
         for (factor, weight) in [(factor, 1.0), (2, LOW_FACTOR_WEIGHT), (1, LOW_FACTOR_WEIGHT)] {
@@ -275,6 +291,38 @@ impl Allocator {
         placed
     }
 
+    /// Removes some of the node's `tokens`, one at a time, and returns the `count` that remain.
+    fn reduce(mut self, mut tokens: Vec<i64>, count: usize) -> Vec<i64> {
+        while tokens.len() > count.max(1) {
+            self.token_counts[usize::from(JOINING.index)] -= 1.0;
+            let stride = tokens.len().div_ceil(REMOVAL_CANDIDATES_MAX);
+            let mut best_index = 0;
+            let mut best_cost = f64::INFINITY;
+            for (index, token) in tokens.iter().enumerate().step_by(stride) {
+                self.remove(*token);
+                let cost = self.cost();
+                self.insert(*token);
+                if cost < best_cost {
+                    best_index = index;
+                    best_cost = cost;
+                }
+            }
+            self.remove(tokens.remove(best_index));
+        }
+        tokens
+    }
+
+    /// Returns the weighted sum of `ownership² / tokens`.
+    fn cost(&self) -> f64 {
+        let mut cost = 0.0;
+        for objective in &self.objectives {
+            for (ownership, count) in objective.ownership.iter().zip(&self.token_counts) {
+                cost += objective.weight * ownership * ownership / count;
+            }
+        }
+        cost
+    }
+
     /// Adds a token to the range that contains `incumbent`, or to a better range, and returns it.
     fn place_token(&mut self, incumbent: i64, random: &SeededRandom) -> i64 {
         let mut best = self.best_split(incumbent);
@@ -293,7 +341,7 @@ impl Allocator {
 
     /// Returns the change in cost and the token of the best split of the range around `sample`.
     fn best_split(&mut self, sample: i64) -> (f64, i64) {
-        let Allocator { tokens, token_counts, objectives, work } = self;
+        let Allocator { ring, tokens, token_counts, objectives, work } = self;
         let range = tokens.partition_point(|(token, _)| *token < sample) % tokens.len();
         // The change in cost is `constant + linear * x + quadratic * x²` for a new range of width x.
         let mut constant = 0.0;
@@ -332,7 +380,10 @@ impl Allocator {
         quadratic += 2.0 * WIDTH_WEIGHT;
         let optimum = -linear / (2.0 * quadratic);
         let x = optimum.clamp(full_width * SPLIT_MARGIN, full_width * (1.0 - SPLIT_MARGIN));
-        let token = start(tokens, range).wrapping_add_unsigned((x * TOKEN_SPACE as f64) as u64);
+        let start = start(tokens, range);
+        let ideal = start.wrapping_add_unsigned((x * TOKEN_SPACE as f64) as u64);
+        let token = round_to_grid(ring, ideal, start, tokens[range].0);
+        let x = token.wrapping_sub(start).cast_unsigned() as f64 / TOKEN_SPACE as f64;
         (constant + linear * x + quadratic * x * x, token)
     }
 
@@ -374,6 +425,28 @@ impl Allocator {
             }
         }
     }
+}
+
+/// Returns the end of a shard next to `token` that is unused and lies between `start` and `end`,
+/// both exclusive. Divides the ring's grid further until there is one.
+fn round_to_grid(ring: &Ring, token: i64, start: i64, end: i64) -> i64 {
+    let offset = |token: i64| token.wrapping_sub(start).wrapping_sub(1).cast_unsigned();
+    let mut shard_width = (TOKEN_SPACE / u128::from(ring.grid_shards().max(4))) as i64;
+    while shard_width > 1 {
+        let above = token | (shard_width - 1);
+        let below = above.wrapping_sub(shard_width);
+        let is_above_nearer = above - token < shard_width / 2;
+        let candidates = if is_above_nearer { [above, below] } else { [below, above] };
+        for candidate in candidates {
+            let is_unused = ring.tokens.binary_search(&candidate).is_err();
+            // Clients that add one to the start of a range would overflow on the maximum.
+            if is_unused && candidate != i64::MAX && offset(candidate) < offset(end) {
+                return candidate;
+            }
+        }
+        shard_width /= 2;
+    }
+    token
 }
 
 /// Iterates backward over all ranges, from the one before `range` to `range` itself.

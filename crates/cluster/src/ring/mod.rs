@@ -153,6 +153,14 @@ impl Ring {
         &self.members
     }
 
+    /// Returns whether both rings assign the same tokens to the same hosts.
+    pub fn has_same_owners(&self, other: &Ring) -> bool {
+        let hosts = self.members.iter().map(|member| member.host_id);
+        let other_hosts = other.members.iter().map(|member| member.host_id);
+        std::ptr::eq(self, other)
+            || self.tokens == other.tokens && self.owners == other.owners && hosts.eq(other_hosts)
+    }
+
     /// Returns the member at `index`.
     pub fn member(&self, index: MemberIndex) -> Option<&Member> {
         self.members.get(index.get())
@@ -189,6 +197,12 @@ impl Ring {
             past_end if past_end == self.tokens.len() => 0,
             position => position,
         }
+    }
+
+    /// Returns the number of equal shards on whose last tokens new tokens are placed: a power of
+    /// two, with at least four shards per token. Compaction cuts SSTables on the same grid.
+    pub fn grid_shards(&self) -> u32 {
+        (4 * self.tokens.len() as u32).next_power_of_two()
     }
 
     /// Returns the fraction of the ring that each member owns as primary owner. The fractions sum

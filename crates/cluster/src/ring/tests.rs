@@ -358,3 +358,33 @@ fn allocation_avoids_tokens_in_use() {
         allocate_tokens(&dense_ring, &member(1, "dc2", "r1", vec![]), TokenRequest::default(), 0);
     assert!(dc2_tokens.iter().all(|token| !(0..100).contains(token)));
 }
+
+#[test]
+fn new_tokens_lie_on_the_grid_of_the_previous_ring() {
+    for seed in 0..10 {
+        let random = SeededRandom::new(seed);
+        let mut members = Vec::new();
+        grow(&mut members, [(0, 16); 3], 3, &random);
+        let mask = u64::MAX / u64::from(Ring::new(members.clone()).unwrap().grid_shards());
+        grow(&mut members, [(0, 16)], 3, &random);
+        let on_grid = members[3].tokens.iter().filter(|token| token.cast_unsigned() & mask == mask);
+        assert!(on_grid.count() >= 15, "seed {seed}");
+    }
+}
+
+#[test]
+fn weight_change_keeps_the_other_tokens_and_the_balance() {
+    let random = SeededRandom::new(1);
+    let mut members = Vec::new();
+    grow(&mut members, [(0, 16); 12], 3, &random);
+    for (index, num_tokens) in [(0, 32), (5, 8), (0, 16), (5, 17), (5, 17)] {
+        let ring = Ring::new(members.clone()).unwrap();
+        let request = TokenRequest { num_tokens, replication_factor: 3 };
+        let tokens = allocate_tokens(&ring, &members[index], request, random.next_u64());
+        let old_tokens = &members[index].tokens;
+        let kept = tokens.iter().filter(|token| old_tokens.contains(token)).count();
+        assert_eq!((tokens.len(), kept), (num_tokens, num_tokens.min(old_tokens.len())));
+        members[index].tokens = tokens;
+        assert!(imbalance(&members, 3) < 0.15, "{num_tokens}: {}", imbalance(&members, 3));
+    }
+}

@@ -84,6 +84,11 @@ pub fn format_size(bytes: u64) -> String {
     format_in_largest_unit(bytes, SIZE_UNITS)
 }
 
+/// Formats a size with one decimal, such as `1.5 GiB`.
+pub fn format_rounded_size(bytes: u64) -> String {
+    ByteSize(bytes).to_string()
+}
+
 /// Formats a duration in the largest unit that represents it exactly.
 pub fn format_duration(duration: Duration) -> String {
     format_in_largest_unit(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX), TIME_UNITS)

@@ -12,7 +12,13 @@ const SAMPLES_MAX = 300;
 const CHART_SAMPLES_MIN = 30;
 const PROBLEMS_SHOWN = 5;
 const OPERATIONS = [['read', 'Reads'], ['write', 'Writes'], ['range', 'Scans']];
-const STATES = { N: ['good', 'Up'], J: ['active', 'Joining'], L: ['active', 'Leaving'], D: ['warning', 'Drained'] };
+const STATES = {
+  N: ['good', 'Up'],
+  J: ['active', 'Joining'],
+  M: ['active', 'Moving'],
+  L: ['active', 'Leaving'],
+  D: ['warning', 'Drained'],
+};
 
 const isUp = (member) => member.status[0] === 'U';
 const stateOf = (member) => {

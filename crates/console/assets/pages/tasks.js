@@ -47,12 +47,23 @@ const compactionTable = () => new Table([
   numberColumn('Remaining', (row) => row.remaining_seconds, format.seconds),
 ], { placeholder: () => empty('No compaction is running') });
 
+const operationFraction = (row) =>
+  (row.bytes_total ? row.bytes / row.bytes_total : row.ranges_completed / (row.ranges_total || Infinity));
+
+function operationProgress(fraction, row) {
+  if (!row.bytes_total) return progress(row.phase, row.ranges_completed, row.ranges_total, 'ranges');
+  return meter(fraction, `${format.percent(fraction)} of about ${format.bytes(row.bytes_total)}`);
+}
+
+const operationNote = ({ waiting, tokens }) =>
+  waiting ?? (tokens && `Owns ${format.plural(tokens[0], 'token')}, and will own ${tokens[1]}`);
+
 const operationTable = () => new Table([
   { title: 'Operation', value: (row) => row.id, format: (id, row) => [capitalized(row.kind), ' ', muted(`#${id}`)] },
-  { title: 'Subject', value: (row) => row.subject, format: (text, row) => described(text, row.waiting), wide: true },
+  { title: 'Subject', value: (row) => row.subject, format: (text, row) => described(text, operationNote(row)), wide: true },
   { title: 'Phase', value: (row) => row.phase, format: state },
-  numberColumn('Progress', (row) => row.ranges_completed / (row.ranges_total || Infinity),
-    (_, row) => progress(row.phase, row.ranges_completed, row.ranges_total, 'ranges')),
+  numberColumn('Progress', operationFraction, operationProgress),
+  numberColumn('Remaining', (row) => row.remaining_seconds, format.seconds),
 ], { placeholder: () => empty('No recent topology operations') });
 
 export function tasksPage({ signal }) {

@@ -214,6 +214,7 @@ impl Discovery<'_> {
             feature_level: FEATURE_LEVEL,
             voter: false,
             replaces: None,
+            token_steps: Vec::new(),
         };
         let request = JoinRequest {
             member,

@@ -18,7 +18,7 @@ use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
-use helenus_topology::StreamingProgress;
+use helenus_topology::RangeMovementDriver;
 
 use super::{Addresses, Messaging};
 use crate::OpenError;
@@ -196,9 +196,9 @@ impl Membership {
     }
 
     /// Waits until the node can serve requests, bootstrapping it if it owns no ranges yet.
-    pub(crate) async fn join(&self, streaming_progress: impl Fn() -> Option<StreamingProgress>) {
+    pub(crate) async fn join(&self, range_movements: &RangeMovementDriver) {
         if needs_bootstrap(self.local_state()) {
-            self.bootstrap(streaming_progress).await;
+            self.bootstrap(range_movements).await;
         } else if !peer_addresses(&self.metadata).is_empty() {
             self.await_metadata_catch_up().await;
         }
@@ -206,8 +206,8 @@ impl Membership {
     }
 
     /// Waits until the node has the cluster metadata, and the range movement driver has streamed
-    /// its ranges and moved it to the normal state.
-    async fn bootstrap(&self, streaming_progress: impl Fn() -> Option<StreamingProgress>) {
+    /// the ranges of its first step and moved it to the normal state.
+    async fn bootstrap(&self, range_movements: &RangeMovementDriver) {
         let metadata = &self.metadata;
         let runtime = self.tasks.runtime();
         tracing::info!("JOINING: starting bootstrap");
@@ -221,9 +221,7 @@ impl Membership {
             if state == Some(MemberState::Registered) {
                 // Writes wait for a joining node, so all coordinators must see it as up first.
                 self.await_peers().await;
-                let local_id = metadata.host_id();
-                if let Err(error) = metadata.set_member_state(local_id, MemberState::Joining).await
-                {
+                if let Err(error) = range_movements.weights().start_join().await {
                     tracing::info!(%error, "JOINING: cannot claim ranges yet, retrying");
                     runtime.sleep(backoff.next_delay()).await;
                 }
@@ -233,7 +231,7 @@ impl Membership {
             if runtime.timeout(PROGRESS_LOG_INTERVAL, changed).await.is_some() {
                 continue;
             }
-            match (state, streaming_progress()) {
+            match (state, range_movements.progress()) {
                 (None, _) => tracing::info!("JOINING: waiting for the schema and the ring"),
                 (_, Some(progress)) => tracing::info!(
                     table = progress.table,

@@ -107,7 +107,7 @@ pub(crate) async fn open_member(
             return Ok((store, addresses, Some((messaging, contacts))));
         }
     };
-    check_num_tokens(config, &directory.identity)?;
+    log_weight(config, &directory.metadata);
     let has_peers = needs_peers || !peer_addresses(&directory.metadata).is_empty();
     authentication::check_isolation(config, has_peers)?;
     let Identity { host_id, cluster_id, .. } = directory.identity;
@@ -269,18 +269,18 @@ async fn check_with_peers(
     Ok(())
 }
 
-/// Rejects a change of `cluster.num_tokens`, because tokens are allocated only once.
-fn check_num_tokens(config: &Config, identity: &Identity) -> Result<(), OpenError> {
-    let current = identity.tokens.len();
+/// Reports a weight other than 1, since an operator may expect `cluster.num_tokens` to apply.
+fn log_weight(config: &Config, metadata: &Metadata) {
+    let state = metadata.state();
+    let Some(member) = state.members.get(&metadata.host_id()) else { return };
+    let current = member.target_tokens().len();
     let configured = config.cluster.tokens.num_tokens;
-    if current == configured {
-        return Ok(());
+    if current != configured && current > 0 {
+        tracing::warn!(
+            "this node keeps its {current} tokens, although cluster.num_tokens is {configured}; \
+             `helenus setweight 1` applies that number"
+        );
     }
-    Err(OpenError::Cluster(format!(
-        "cannot change the number of tokens from {current} to {configured}: set \
-         cluster.num_tokens to {current}, or decommission the node and add it again with an empty \
-         data directory"
-    )))
 }
 
 /// Rejects a change of data center or rack in a multi-node cluster, since replica placement depends

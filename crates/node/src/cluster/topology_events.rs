@@ -9,7 +9,7 @@ use helenus_gossip::{GossipView, HostId};
 use helenus_query::InternalClients;
 use helenus_transport::AddressTranslator;
 
-use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::members::{Member, MemberState, Members};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 
@@ -79,6 +79,7 @@ struct NotifiedNode {
 pub(super) struct NotifiedState {
     /// By client address, which is how events identify a node.
     nodes: Option<BTreeMap<SocketAddr, NotifiedNode>>,
+    members: Arc<Members>,
 }
 
 impl NotifiedState {
@@ -98,6 +99,7 @@ impl NotifiedState {
                 view.get(host_id).is_some_and(|node| node.up && node.client_address.is_some());
             current.insert(address, NotifiedNode { host_id, is_serving });
         }
+        let old_members = std::mem::replace(&mut self.members, state.members.clone());
         let Some(previous) = self.nodes.replace(current.clone()) else { return Vec::new() };
         let mut events = Vec::new();
         for (address, old) in &previous {
@@ -116,6 +118,13 @@ impl NotifiedState {
             }
             if new.is_serving && old.is_none_or(|old| !old.is_serving) {
                 events.push(Event::Status(StatusChangeKind::Up, *address));
+            }
+        }
+        // This node may have moved too, and a driver listens to one node only.
+        for member in state.members.active() {
+            let Some(old) = old_members.get(&member.host_id) else { continue };
+            if old.state == MemberState::Normal && old.target_tokens() != member.target_tokens() {
+                events.push(Event::Topology(TopologyChangeKind::MovedNode, member.cql_address));
             }
         }
         events

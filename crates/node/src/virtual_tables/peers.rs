@@ -1,4 +1,7 @@
 //! `system.peers` and `system.peers_v2`, from which drivers discover the cluster.
+//!
+//! Like `system.local`, they list the tokens that a member has after its last step, because most
+//! drivers read a node's tokens only when they first see it.
 
 use std::sync::Arc;
 
@@ -49,7 +52,7 @@ impl NodeVirtualTables {
                 text(RELEASE_VERSION),
                 inet(clients.ip()),
                 uuid(self.peer_schema_version(&member, schema)),
-                token_set(&member.tokens),
+                token_set(member.target_tokens()),
             ]
         };
         self.visible_peers().into_iter().map(row).collect()
@@ -71,7 +74,7 @@ impl NodeVirtualTables {
                 text(&member.rack),
                 text(RELEASE_VERSION),
                 uuid(self.peer_schema_version(&member, schema)),
-                token_set(&member.tokens),
+                token_set(member.target_tokens()),
             ]
         };
         self.visible_peers().into_iter().map(row).collect()

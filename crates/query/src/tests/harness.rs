@@ -80,6 +80,7 @@ fn initial_member() -> Member {
         feature_level: FEATURE_LEVEL,
         voter: true,
         replaces: None,
+        token_steps: Vec::new(),
     }
 }
 

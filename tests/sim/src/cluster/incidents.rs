@@ -42,6 +42,8 @@ pub enum IncidentKind {
     Bootstrap,
     /// The node is decommissioned.
     Decommission,
+    /// The node's weight changes to this many quarters.
+    SetWeight(u8),
     /// The node is rebuilt.
     Rebuild,
     /// The node coordinates a manual repair.
@@ -102,13 +104,15 @@ pub enum Effect {
     Abort,
     /// Another node starts to bootstrap.
     Join,
+    /// The victim starts to change its weight to this many quarters.
+    SetWeight(u8),
 }
 
 /// Generates `count` incidents, spread over `duration`.
 pub(crate) fn plan(seed: u64, count: u32, duration: Duration) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let incident = |index| {
-        let kind = match random.below(100) {
+        let kind = match random.below(125) {
             0..18 => IncidentKind::Outage,
             18..28 => IncidentKind::Corruption,
             28..42 => IncidentKind::Replace,
@@ -118,6 +122,7 @@ pub(crate) fn plan(seed: u64, count: u32, duration: Duration) -> Vec<Fault> {
             74..84 => IncidentKind::Decommission,
             84..88 => IncidentKind::Rebuild,
             88..92 => IncidentKind::Repair,
+            100.. => IncidentKind::SetWeight([1, 2, 3, 6, 8][random.below(5) as usize]),
             _ => IncidentKind::ReplicationFactor([1, 2, 2, 4][random.below(4) as usize]),
         };
         let downtime = match kind {
@@ -158,12 +163,13 @@ fn disruption(random: &SeededRandom, kind: IncidentKind) -> Disruption {
         4..7 => Role::Leader,
         _ => Role::Peer(random.below(60) as usize),
     };
-    let effect = match random.below(100) {
+    let effect = match random.below(112) {
         0..12 => Effect::Destroy,
         12..20 => Effect::Corrupt,
         20..36 if trigger != Trigger::Repair => Effect::Abort,
         36..44 => Effect::Join,
         44..56 => Effect::Restart,
+        100.. => Effect::SetWeight(1 + random.below(8) as u8),
         roll if roll < 75 => Effect::Kill,
         _ => Effect::PowerLoss(1 + random.below(6)),
     };

@@ -304,6 +304,7 @@ impl Options {
         config.cluster.stream.throughput = self.stream_bytes_per_second;
         config.cluster.send_queue.bytes = SEND_QUEUE_BYTES;
         config.cluster.connections_per_peer = 1 + number % 3;
+        config.cluster.range_movement.step_size = [1, 1, 32 << 10][number % 3];
         // Shorter than most faults, so that they suspend a pending replica.
         config.cluster.range_movement.pending_replica_timeout =
             Duration::from_millis(500 * (self.seed % 4));

@@ -6,7 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_admin::protocol::Request;
-use helenus_admin::{AbortOperation, Decommission, Rebuild, RemoveNode, Repair, TruncateHints};
+use helenus_admin::{
+    AbortOperation, Decommission, Rebuild, RemoveNode, Repair, SetWeight, TruncateHints,
+};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, TopologyOperation};
 use helenus_cluster::raft::Role as RaftRole;
@@ -126,6 +128,7 @@ impl Simulation {
             K::Rebuild => {
                 recovery.command = Some(Rebuild { source_data_center: None, keyspace: None }.into())
             }
+            K::SetWeight(quarters) => recovery.command = Some(set_weight(quarters)),
             K::Repair => recovery.command = Some(Repair::default().into()),
             K::ReplicationFactor(temporary) => {
                 // Unreachable replicas may take writes below QUORUM with them.
@@ -499,6 +502,10 @@ impl Simulation {
                 }
                 return Ok(());
             }
+            Effect::SetWeight(quarters) => {
+                self.send_command(victim, set_weight(quarters));
+                return Ok(());
+            }
             Effect::Restart if !self.inventory.evicted.contains(&victim) => {
                 self.cluster.machines[victim].restart_cleanly();
                 return Ok(());
@@ -562,6 +569,10 @@ impl Simulation {
             outcome
         }))
     }
+}
+
+fn set_weight(quarters: u8) -> Request {
+    SetWeight { weight: f64::from(quarters) / 4.0 }.into()
 }
 
 fn is_repair(task_kind: &str) -> bool {

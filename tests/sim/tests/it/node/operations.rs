@@ -1,5 +1,6 @@
 //! Topology operations: every kind, with aborts, crashes, forced completion and cleanup.
 
+mod steps;
 mod unavailable;
 
 use std::ops::Range;

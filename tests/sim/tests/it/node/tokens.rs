@@ -1,8 +1,6 @@
 //! `cluster.num_tokens`, and the ownership that `helenus status` reports.
 
-use std::time::Duration;
-
-use helenus_admin::{NodeStatus, Status};
+use helenus_admin::{NodeStatus, SetWeight, Status};
 use helenus_sim::SimCluster;
 
 #[test]
@@ -22,21 +20,20 @@ fn status_shows_replicated_ownership_proportional_to_num_tokens() {
 }
 
 #[test]
-fn num_tokens_cannot_change_by_restart_or_replacement() {
+fn restart_and_replacement_keep_the_tokens_until_setweight() {
     let mut cluster = SimCluster::new(2, 3).start_all();
-    let host_id = cluster.node(2).identity().host_id;
     cluster.stop(2);
     cluster.machines[2].config.cluster.tokens.num_tokens = 8;
+    let token_count = || cluster.node(0).metadata().state().ring.ranges().len();
     cluster.start(2);
-    let error = cluster.await_failure(2);
-    assert!(error.contains("cannot change the number of tokens from 16 to 8"), "{error}");
+    cluster.await_log(2, "keeps its 16 tokens, although cluster.num_tokens is 8");
+    cluster.await_serving([2]);
 
-    cluster.start_empty(2);
-    cluster.run_for(Duration::from_secs(60));
-    assert_eq!(cluster.node(0).metadata().state().members.all().count(), 3);
-
-    cluster.machines[2].config.cluster.tokens.num_tokens = 16;
+    cluster.destroy(2);
     cluster.start_empty(2);
     cluster.await_serving([2]);
-    assert_ne!(cluster.node(2).identity().host_id, host_id);
+    assert_eq!(token_count(), 48);
+
+    cluster.admin(2, SetWeight { weight: 1.0 }).unwrap();
+    assert_eq!(token_count(), 40);
 }
