@@ -1,6 +1,6 @@
 """The Java, Go and Node.js drivers against three nodes.
 
-Each program in drivers/ takes ADDRESS PORT KEYSPACE PROTOCOL_VERSION, runs CHECKS against SCHEMA,
+Each check program in drivers/ takes ADDRESS PORT KEYSPACE PROTOCOL_VERSION, runs CHECKS against SCHEMA,
 and prints "ok CHECK" for each one that passes.
 """
 
@@ -65,19 +65,19 @@ def build(directory, *command):
 
 
 @functools.cache
-def java():
-    directory = build_directory("java", "java", ["java", "javac", "mvn"])
+def java(name="java", program="Checks"):
+    directory = build_directory("java", name, ["java", "javac", "mvn"])
     build(directory, "mvn", "-q", "-B", "dependency:copy-dependencies", "-DoutputDirectory=lib")
-    build(directory, "javac", "-encoding", "UTF-8", "-cp", "lib/*", "Checks.java")
-    return ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{directory}:{directory}/lib/*", "Checks"]
+    build(directory, "javac", "-encoding", "UTF-8", "-cp", "lib/*", f"{program}.java")
+    return ["java", "-XX:TieredStopAtLevel=1", "-cp", f"{directory}:{directory}/lib/*", program]
 
 
 @functools.cache
-def gocql(name, module):
+def gocql(name, module, package="."):
     directory = build_directory("go", name, ["go"])
-    source = directory / "main.go"
+    source = directory / package / "main.go"
     source.write_bytes(source.read_bytes().replace(GOCQL_1.encode(), module.encode()))
-    build(directory, "go", "build", "-buildvcs=false", "-o", "checks")
+    build(directory, "go", "build", "-buildvcs=false", "-o", "checks", package)
     return [directory / "checks"]
 
 

@@ -271,6 +271,17 @@ pub(crate) const EXTENDED: &[Step] = &[
         commands: &["tests/gray/run target/release/helenus"],
     },
     Step {
+        name: "routing",
+        summary: "Token-aware drivers through a join and weight changes",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &[
+            "cargo build --workspace --locked --example routing",
+            "export RUST_ROUTING_CLIENT=$PWD/target/debug/examples/routing",
+            "tests/clients/run target/release/helenus -k test_routing",
+        ],
+    },
+    Step {
         name: "write-order",
         summary: "10,000 alternations of plain and conditional writes",
         needs: &["packages", "build"],
