@@ -109,6 +109,17 @@ impl GossipView {
         Arc::ptr_eq(&self.nodes, &other.nodes)
     }
 
+    /// Returns whether both views have the same nodes, generations, liveness and addresses.
+    #[must_use]
+    pub fn has_same_endpoints(&self, other: &GossipView) -> bool {
+        let endpoint = |node: &EndpointView| {
+            (node.host, node.generation, node.up, node.address, node.client_address)
+        };
+        let mut pairs = self.nodes.iter().zip(other.nodes.iter());
+        self.nodes.len() == other.nodes.len()
+            && pairs.all(|(own, other)| Arc::ptr_eq(own, other) || endpoint(own) == endpoint(other))
+    }
+
     /// Returns the node with the given host id.
     #[must_use]
     pub fn get(&self, host: HostId) -> Option<&EndpointView> {

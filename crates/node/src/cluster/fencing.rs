@@ -49,11 +49,11 @@ pub(super) fn fence_peers(internode: &Internode, state: &ClusterState, view: &Go
     });
     let lost = state.lost_members.iter().filter_map(|host| state.members.get(host));
     let mut lost: BTreeSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
-    for member in state.members.active() {
-        if !state.lost_members.contains(&member.host_id) {
-            lost.remove(&member.internode_address);
-        }
-    }
+    lost.retain(|address| {
+        let mut users =
+            state.members.active().filter(|member| member.internode_address == *address);
+        users.all(|member| state.lost_members.contains(&member.host_id))
+    });
     internode.admission().set_lost_addresses(lost);
     internode.set_fenced(state.epoch, rejections.collect());
 }

@@ -30,6 +30,9 @@ const METADATA_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const PEER_WAIT_TIMEOUT: Duration = Duration::from_secs(3);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(3);
 const GOSSIP_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// A starting node contacts up to this many missing peers again as soon as its view changes. Each
+/// response changes the view, so the number of messages is quadratic in this.
+const EAGER_GOSSIP_PEERS_MAX: usize = 8;
 /// Time for which a decommissioned node keeps serving admin commands.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(500);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -260,14 +263,20 @@ impl Membership {
                 let has_joined = |state| state != MemberState::Registered;
                 let peers =
                     state.members.active().filter(|m| m.host_id != local_id && has_joined(m.state));
+                let fenced = state.fenced_members();
                 let down = peers.filter(|member| {
-                    !self.liveness.is_up(&member.host_id) && !state.is_fenced(&member.host_id)
+                    !self.liveness.is_up(&member.host_id) && !fenced.contains_key(&member.host_id)
                 });
                 let down: Vec<SocketAddr> = down.map(|member| member.internode_address).collect();
                 if down.is_empty() {
                     return;
                 }
+                let down_count = down.len();
                 gossip.gossip_with(down);
+                if down_count > EAGER_GOSSIP_PEERS_MAX {
+                    runtime.sleep(GOSSIP_RETRY_INTERVAL).await;
+                    continue;
+                }
                 runtime.timeout(GOSSIP_RETRY_INTERVAL, gossip.changed().changed_since(epoch)).await;
             }
         };

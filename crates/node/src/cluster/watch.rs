@@ -69,6 +69,7 @@ impl ClusterWatcher {
         let mut next_load_publish = Duration::ZERO;
         let mut notified_state = NotifiedState::default();
         let mut previous: Option<Arc<ClusterState>> = None;
+        let mut previous_view = gossip.view();
         let health = &self.store.health;
         let mut published_conditions = Conditions::default();
         loop {
@@ -81,8 +82,13 @@ impl ClusterWatcher {
                 gossip.gossip_with(peer_addresses(metadata));
             }
             let state = metadata.state();
+            let has_same_members = previous
+                .as_ref()
+                .is_some_and(|previous| Arc::ptr_eq(&previous.members, &state.members));
             if previous.as_ref().is_none_or(|previous| previous.epoch != state.epoch) {
-                if let Some(previous) = previous.replace(state.clone()) {
+                if let Some(previous) = previous.replace(state.clone())
+                    && !has_same_members
+                {
                     self.log_state_changes(&previous, &state);
                 }
                 gossip.set_state(StateKey::STATUS, self.membership.gossip_status().to_value());
@@ -94,18 +100,24 @@ impl ClusterWatcher {
             }
             let view = gossip.view();
             fencing::fence_peers(internode, &state, &view);
-            for member in state.members.active() {
-                let endpoint_state =
-                    view.get(member.host_id).filter(|endpoint_state| endpoint_state.up);
-                if let Some(address) =
-                    endpoint_state.and_then(|endpoint_state| endpoint_state.address)
+            // Most wakeups are for a new epoch, of this node or of any peer.
+            if !has_same_members || !view.has_same_endpoints(&previous_view) {
+                for member in state.members.active() {
+                    let endpoint_state =
+                        view.get(member.host_id).filter(|endpoint_state| endpoint_state.up);
+                    if let Some(address) =
+                        endpoint_state.and_then(|endpoint_state| endpoint_state.address)
+                    {
+                        metadata.update_address(member.host_id, address);
+                    }
+                }
+                for event in
+                    notified_state.diff(&self.membership.addresses, &local_id, &state, &view)
                 {
-                    metadata.update_address(member.host_id, address);
+                    self.events.publish(event);
                 }
             }
-            for event in notified_state.diff(&self.membership.addresses, &local_id, &state, &view) {
-                self.events.publish(event);
-            }
+            previous_view = view;
             let now = self.store.clock.monotonic();
             if now >= next_load_publish {
                 gossip.set_state(StateKey::LOAD, encode_u64(self.store.load_bytes()));
