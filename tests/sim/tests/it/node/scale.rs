@@ -1,12 +1,19 @@
 //! A cluster of `SIM_NODES` nodes with `SIM_TABLES` tables. `cargo xtask extended scale` runs it at
 //! full size.
 
+use std::path::Path;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_admin::{DisableHandoff, Repair};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
+use helenus_cluster::identity::Identity;
+use helenus_cluster::members::{Member, Members};
+use helenus_cluster::metadata_log::MetadataLog;
+use helenus_cluster::raft::{HardState, Snapshot};
+use helenus_platform::disk::Disk;
+use helenus_platform::random::Random;
 use helenus_schema::Table;
 use helenus_sim::SimCluster;
 use helenus_storage::model::Token;
@@ -16,8 +23,9 @@ use crate::env_number;
 
 const KEYSPACES: usize = 4;
 const TABLES_PER_ENTRY: usize = 100;
+const VOTERS: usize = 5;
 const ROWS_PER_NODE: usize = 5;
-/// Simulated time allowed for each join or replacement.
+/// Simulated time allowed for a start or replacement.
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 fn table_name(number: usize) -> String {
@@ -35,8 +43,9 @@ fn report(cluster: &SimCluster, step: &str) {
     );
 }
 
-/// Waits until the first `count` nodes serve clients, and no topology operation is in progress.
-fn await_stable(cluster: &SimCluster, count: usize) {
+/// Waits until all nodes see each other up, and no topology operation is in progress.
+fn await_stable(cluster: &SimCluster) {
+    let count = cluster.nodes().len();
     let is_stable = |node| {
         if !cluster.is_serving(node) {
             return false;
@@ -48,31 +57,67 @@ fn await_stable(cluster: &SimCluster, count: usize) {
             && state.transition.is_none()
     };
     let deadline = cluster.now() + TIMEOUT;
-    while !(0..count).all(is_stable) {
+    while !(0..count).all(is_stable) || !cluster.pairs_seen_down().is_empty() {
         assert!(cluster.now() < deadline, "timed out waiting for {count} members");
-        cluster.run_for(Duration::from_millis(100));
+        cluster.run_for(Duration::from_millis(500));
+    }
+}
+
+/// Writes the data directories of an established cluster. Simulating the joins would take cubic
+/// time, since each member computes the whole ring after each of them.
+fn provision(cluster: &mut SimCluster) {
+    cluster.start(0);
+    cluster.await_serving([0]);
+    let state = cluster.node(0).metadata().state();
+    let first_identity = cluster.node(0).identity();
+    let first_member = state.members.get(&first_identity.host_id).unwrap();
+    cluster.wipe(0);
+
+    let mut members = Members::default();
+    let mut identities = Vec::new();
+    for node in cluster.nodes() {
+        let mut identity = Identity::generate(&cluster.random, first_member.tokens.len());
+        identity.cluster_id = first_identity.cluster_id;
+        identity.metadata_epoch = state.epoch;
+        identity.tokens.fill_with(|| cluster.random.next_u64() as i64);
+        identity.tokens.sort_unstable();
+        let mut member = Member::clone(first_member);
+        member.host_id = identity.host_id;
+        member.tokens.clone_from(&identity.tokens);
+        member.internode_address.set_ip(cluster.ip(node));
+        member.cql_address.set_ip(cluster.ip(node));
+        member.voter = node < VOTERS;
+        members = members.with_member(member);
+        identities.push(identity);
+    }
+    let config = members.raft_config().into();
+    let encoded = state.with_members(members).unwrap().encode();
+    let snapshot = Snapshot { index: state.epoch, term: 1, config, state: encoded };
+    let vote = HardState { term: 1, voted_for: None };
+    for (node, identity) in identities.iter().enumerate() {
+        let disk = cluster.disk(node);
+        let dir = Path::new("/data/metadata");
+        disk.create_dir_all(dir).unwrap();
+        disk.sync_dir(Path::new("/")).unwrap();
+        MetadataLog::create(disk, dir, identity.cluster_id, Some(&snapshot), &vote, &[]).unwrap();
+        identity.store(disk, Path::new("/data")).unwrap();
     }
 }
 
 fn start_cluster(nodes: usize) -> SimCluster {
-    let cluster = SimCluster::new(1, nodes).configure(|_, config| {
+    let mut cluster = SimCluster::new(1, nodes).configure(|_, config| {
         config.cluster.seeds.truncate(1);
         config.cluster.metadata.log_size = 4 << 10;
         config.cluster.metadata.chunk_size = 8 << 10;
         config.cluster.tokens.num_tokens = env_number("SIM_TOKENS").unwrap_or(16) as usize;
         config.repair.enabled = false;
     });
-    let mut count = 0;
-    while count < nodes {
-        let next_count = (2 * count).clamp(1, nodes);
-        for node in count..next_count {
-            cluster.start(node);
-        }
-        count = next_count;
-        await_stable(&cluster, count);
-        report(&cluster, &format!("started {count} nodes"));
+    provision(&mut cluster);
+    for node in cluster.nodes() {
+        cluster.start(node);
     }
-    cluster.await_all_up();
+    await_stable(&cluster);
+    report(&cluster, "started");
     cluster
 }
 
@@ -139,7 +184,7 @@ fn large_cluster_repairs_runs_ddl_and_replaces_a_node() {
         }
     }
     cluster.restart(victim);
-    cluster.await_all_up();
+    await_stable(&cluster);
     assert_eq!(local_rows(&cluster, victim, &written), 0);
     report(&cluster, "wrote the rows");
     repair_all(&cluster, tables);
@@ -155,7 +200,7 @@ fn large_cluster_repairs_runs_ddl_and_replaces_a_node() {
     let old_host = host(&cluster, victim);
     cluster.wipe(victim);
     cluster.start(victim);
-    await_stable(&cluster, nodes);
+    await_stable(&cluster);
     cluster.await_log(victim, "received a metadata snapshot");
     report(&cluster, "replaced a node");
     let state = cluster.node(0).metadata().state();
