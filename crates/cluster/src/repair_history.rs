@@ -177,14 +177,12 @@ impl RepairHistory {
         self.full_repairs.remove(tables);
     }
 
-    /// Removes the tables that `changes` have dropped from `schema`.
-    pub(super) fn prune(self: &mut Arc<Self>, schema: &Schema, changes: &[helenus_schema::Change]) {
-        use helenus_schema::Change::{DropKeyspace, DropTable};
-        if !changes.iter().any(|change| matches!(change, DropKeyspace { .. } | DropTable { .. })) {
-            return;
-        }
-        let is_dropped = |table: &TableId| schema.table_by_id(*table).is_none();
-        let dropped: TableSet = self.tables.iter().filter(is_dropped).collect();
+    /// Removes the tables that were dropped between `old_schema` and `schema`.
+    pub(super) fn prune(self: &mut Arc<Self>, old_schema: &Schema, schema: &Schema) {
+        let changes = schema.tables().changes_since(old_schema.tables());
+        let dropped = changes.iter().filter(|entry| entry.new.is_none());
+        let dropped: TableSet = dropped.map(|entry| *entry.key).collect();
+        let dropped = dropped.intersection(&self.tables);
         if !dropped.is_empty() {
             Arc::make_mut(self).remove(&dropped);
         }

@@ -372,7 +372,6 @@ impl ClusterState {
                 Change::Schema(_) | Change::Role(_) => {}
             }
         }
-        new_state.repairs.prune(&new_state.schema, &schema_delta);
         if !schema_delta.is_empty() {
             new_state.prune_dropped(&self.schema);
         }
@@ -391,6 +390,7 @@ impl ClusterState {
 
     /// Removes what is recorded about the tables and keyspaces that were dropped since `old_schema`.
     fn prune_dropped(&mut self, old_schema: &Schema) {
+        self.repairs.prune(old_schema, &self.schema);
         for entry in self.schema.tables().changes_since(old_schema.tables()) {
             if entry.new.is_none() {
                 Arc::make_mut(&mut self.truncation_epochs).remove(entry.key);

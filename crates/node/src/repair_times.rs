@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use helenus_cluster::checkpoint::merge_tokens;
-use helenus_cluster::placement::{PlacedRange, Placement};
+use helenus_cluster::placement::{PlacedRange, Placement, SharedPlacements};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
@@ -30,8 +30,13 @@ impl RepairTimesApplier {
     /// Sets the times of all tables.
     pub(super) fn apply_all(&mut self, state: &ClusterState) -> Result<()> {
         self.shared_ranges.clear();
+        let mut placements = SharedPlacements::new(state, self.local_id);
         for keyspace in state.schema.keyspaces().values() {
-            self.set_times(state, keyspace, &stored_tables(keyspace))?;
+            let tables = stored_tables(keyspace);
+            if !tables.is_empty() {
+                self.shared_ranges.insert(keyspace.id, shared_ranges(&placements.get(keyspace)));
+                self.set_times(state, keyspace, &tables)?;
+            }
         }
         Ok(())
     }
@@ -94,7 +99,7 @@ impl RepairTimesApplier {
 
     fn ranges(&mut self, state: &ClusterState, keyspace: &Keyspace) -> &[(Token, Token)] {
         let entry = self.shared_ranges.entry(keyspace.id);
-        entry.or_insert_with(|| shared_ranges(state, keyspace, &self.local_id))
+        entry.or_insert_with(|| shared_ranges(&Placement::new(state, keyspace, &self.local_id)))
     }
 }
 
@@ -104,16 +109,11 @@ fn stored_tables(keyspace: &Keyspace) -> TableSet {
 }
 
 /// Returns the ranges that this node shares with another replica, in token order.
-fn shared_ranges(
-    state: &ClusterState,
-    keyspace: &Keyspace,
-    local_id: &HostId,
-) -> Vec<(Token, Token)> {
+fn shared_ranges(placement: &Placement) -> Vec<(Token, Token)> {
     #[cfg(feature = "fault-injection")]
     if helenus_common::fault_injection::InjectedFault::PurgeBeforeRepair.is_active() {
         return Vec::new();
     }
-    let placement = Placement::new(state, keyspace, local_id);
     let local = placement.local_index();
     let mut ranges = placement.ranges();
     ranges.retain(|range| {

@@ -8,7 +8,9 @@ use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
 
 use helenus_cluster::checkpoint::{CheckpointKey, merge_tokens, split_tokens};
-use helenus_cluster::placement::{NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors};
+use helenus_cluster::placement::{
+    NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors, SharedPlacements,
+};
 use helenus_cluster::quorums::{quorum, stale_replicas};
 use helenus_cluster::state::ClusterState;
 use helenus_schema::{Keyspace, KeyspaceKind};
@@ -95,13 +97,13 @@ pub fn regained_ranges(
         return Vec::new();
     }
     let before = before.filter(|before| after.epoch <= before.epoch + 1);
+    let mut old_placements = before.map(|before| SharedPlacements::new(before, *local_host));
+    let mut new_placements = SharedPlacements::new(after, *local_host);
     let ranges = user_keyspaces(after).filter_map(|keyspace| {
-        let old_keyspace =
-            before.and_then(|before| Some((before, before.schema.keyspace(&keyspace.name)?)));
-        let old = old_keyspace
-            .map(|(before, old_keyspace)| Placement::new(before, old_keyspace, local_host));
-        let new = Placement::new(after, keyspace, local_host);
-        let old_index = old.as_ref().and_then(Placement::local_index);
+        let old_keyspace = before.and_then(|before| before.schema.keyspace(&keyspace.name));
+        let old = old_keyspace.and_then(|keyspace| Some(old_placements.as_mut()?.get(keyspace)));
+        let new = new_placements.get(keyspace);
+        let old_index = old.as_deref().and_then(Placement::local_index);
         let new_index = new.local_index()?;
         let key = CheckpointKey { keyspace: keyspace.id, host: *local_host, rebuild: None };
         let is_new = |token: i64| {
@@ -116,7 +118,7 @@ pub fn regained_ranges(
                 && !after.checkpoints.contains(&key, Token(token))
                 && !write_targets.any(|number| Some(*number) == old_index)
         };
-        let old_end_tokens = old.iter().flat_map(Placement::end_tokens);
+        let old_end_tokens = old.iter().flat_map(|old| old.end_tokens());
         let ends = old_end_tokens.chain(new.end_tokens()).chain(after.checkpoints.end_tokens(&key));
         let tokens = merge_tokens(split_tokens(ends).filter(|(_, last)| is_new(last.0)));
         (!tokens.is_empty()).then_some((keyspace.id, tokens))

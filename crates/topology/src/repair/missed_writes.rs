@@ -4,6 +4,7 @@
 //! for repair therefore survives restarts and the loss of the Raft majority.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
@@ -23,14 +24,12 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) async fn run(service: &RepairService) {
     let mut next_report = Duration::ZERO;
     let mut is_failing = false;
-    let mut tracked_epoch = None;
+    let mut tracked_schema = Arc::new(helenus_schema::Schema::new());
     loop {
         let is_final = service.supervisor.sleep(POLL_INTERVAL).await.is_err();
-        let schema_epoch = Some(service.metadata().schema().epoch);
-        if tracked_epoch != schema_epoch {
-            tracked_epoch = schema_epoch;
-            service.track_tables();
-        }
+        let schema = service.metadata().schema();
+        service.track_tables(&tracked_schema, &schema);
+        tracked_schema = schema;
         let lost = service.hints.take_lost_targets();
         let stored = service.state_file.update(|state| state.unreported.extend(&lost));
         if let Err(error) = &stored {

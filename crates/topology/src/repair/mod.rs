@@ -51,7 +51,7 @@ use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
 use helenus_replica::LocalReplica;
-use helenus_schema::Table;
+use helenus_schema::{Schema, Table};
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{Engine, ScanOptions, TableSpan};
 use helenus_telemetry::{Counter, Registry};
@@ -264,7 +264,7 @@ impl RepairService {
             first_seen: Mutex::default(),
             unresponsive: UnresponsivePeers::default(),
         };
-        service.track_tables();
+        service.track_tables(&Schema::new(), &service.metadata().schema());
         for table in service.first_seen.lock().values_mut() {
             table.is_new = false;
         }
@@ -651,13 +651,16 @@ impl RepairService {
         ScanOptions { now, gc_before, since: i64::MIN }
     }
 
-    fn track_tables(&self) {
-        let schema = self.metadata().schema();
+    fn track_tables(&self, old_schema: &Schema, schema: &Schema) {
         let at = self.now_seconds();
         let mut first_seen = self.first_seen.lock();
-        first_seen.retain(|table, _| schema.table_by_id(*table).is_some());
-        for table in schema.tables().keys() {
-            first_seen.entry(*table).or_insert(FirstSeen { at, is_new: true });
+        for entry in schema.tables().changes_since(old_schema.tables()) {
+            if entry.new.is_some() {
+                first_seen.entry(*entry.key).or_insert(FirstSeen { at, is_new: true });
+            }
+        }
+        if first_seen.len() > 2 * schema.tables().len() {
+            first_seen.retain(|table, _| schema.table_by_id(*table).is_some());
         }
     }
 

@@ -25,6 +25,8 @@ use super::job::{RepairJob, RepairKind, jobs, replicated_ranges, stored_tables, 
 use super::session::RepairSession;
 
 const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// A plan visits every table, so this bounds its share of the CPU while the metadata keeps changing.
+const PLAN_INTERVAL_PER_TABLE: Duration = Duration::from_millis(5);
 /// Delay between finding due work and starting it. Several nodes usually report missed writes at
 /// once, and a replica that has just come up is still starting.
 const SETTLE_DELAY: Duration = Duration::from_secs(2);
@@ -100,7 +102,9 @@ impl<'a> Scheduler<'a> {
             if plan.jobs.is_empty() {
                 let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
                 let deadline = self.now() + wait;
-                service.supervisor.sleep(PLAN_INTERVAL_MIN).await?;
+                let table_count = service.metadata().schema().user_table_count() as u32;
+                let pause = wait.min(PLAN_INTERVAL_PER_TABLE * table_count);
+                service.supervisor.sleep(pause.max(PLAN_INTERVAL_MIN)).await?;
                 let signals = [
                     service.metadata().signal(),
                     service.liveness_signal(),
@@ -193,6 +197,9 @@ impl<'a> Scheduler<'a> {
                     && range.natural.iter().find(|host| service.is_available(host))
                         == Some(&local_host)
             });
+            if ranges.is_empty() {
+                continue;
+            }
             let mut by_period: BTreeMap<Duration, TableSet> = BTreeMap::new();
             for table in stored_tables(keyspace) {
                 by_period.entry(self.period(table)).or_default().insert(table.id);
