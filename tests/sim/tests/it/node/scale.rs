@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{DisableHandoff, Repair};
+use helenus_admin::{Compact, DisableHandoff, Repair};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::identity::Identity;
@@ -148,10 +148,22 @@ fn create_tables(cluster: &SimCluster, count: usize) {
     report(cluster, "created the tables");
 }
 
+/// Counts the rows in a node's own files. A query would read other nodes' ranges from them.
 fn local_rows(cluster: &SimCluster, node: usize, tables: &[String]) -> usize {
-    let count =
-        |table| cluster.count_rows(node, &format!("SELECT a FROM {table}"), Consistency::NodeLocal);
-    tables.iter().map(count).sum()
+    let mut rows = 0;
+    for name in tables {
+        let (keyspace, table) = name.split_once('.').unwrap();
+        let compact = Compact {
+            keyspace: Some(keyspace.to_owned()),
+            tables: vec![table.to_owned()],
+            ..Compact::default()
+        };
+        cluster.admin(node, compact).unwrap();
+        let node = cluster.node(node);
+        let id = node.metadata().schema().table(keyspace, table).unwrap().id;
+        rows += node.engine().table_stats(id).unwrap().rows as usize;
+    }
+    rows
 }
 
 fn repair_all(cluster: &SimCluster, tables: usize) {
