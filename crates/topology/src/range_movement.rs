@@ -482,6 +482,9 @@ impl RangeMovementDriver {
 
     /// Returns whether a range movement requires this node to stream.
     fn is_receiver(&self, state: &Arc<ClusterState>) -> bool {
+        if !state.has_range_movements() {
+            return false;
+        }
         let locator = &self.context.locator;
         let mut placements =
             user_keyspaces(state).filter_map(|k| locator.placement(state, k.id).ok());

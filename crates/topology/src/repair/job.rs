@@ -138,6 +138,9 @@ pub(super) fn replicated_ranges(
     let Ok(placement) = service.locator.placement(state, keyspace.id) else {
         return Vec::new();
     };
+    if placement.is_local_only() {
+        return Vec::new();
+    }
     let host_id = |index: &u16| Some(placement.node(*index)?.host_id);
     let mut ranges = Vec::new();
     for range in placement.ranges().into_iter().filter(|range| range.replicas.natural.len() > 1) {
