@@ -2,7 +2,7 @@
 
 Also measures the latency of Helenus during scheduled repair. Needs Java 17, Maven and latte.
 docs/performance.md describes the method. With --incremental, it measures instead how much Helenus
-reads to repair a table of which 1% was overwritten.
+reads to repair a table of which 1% was overwritten, and needs none of those tools.
 """
 
 import concurrent.futures
@@ -46,6 +46,20 @@ def make_replica_stale(cluster, seed):
             query(coordinator, cql, "QUORUM")
     cluster.wait_for_replicas()
     cluster.wait_until_idle()
+
+
+def write_rows(cluster, numbers):
+    """Writes random values to the rows with these numbers, on all replicas."""
+    def write_batch(start):
+        inserts = ""
+        for number in numbers[start:start + BATCH_ROWS]:
+            key = number.to_bytes(KEY_BYTES, "big").hex()
+            value = random.randbytes(5 * VALUE_BYTES).hex()
+            inserts += f"INSERT INTO bench.key_value (k, a) VALUES (0x{key}, 0x{value}); "
+        query(cluster.address(0), f"BEGIN UNLOGGED BATCH {inserts}APPLY BATCH", "ALL")
+
+    with concurrent.futures.ThreadPoolExecutor(8) as pool:
+        list(pool.map(write_batch, range(0, len(numbers), BATCH_ROWS)))
 
 
 class Cassandra(systems.Cassandra):
@@ -141,11 +155,10 @@ class Helenus(systems.Helenus):
         if count_found() < len(keys):
             raise BenchmarkError("the incremental repair skipped a missed write")
 
-    def incremental_repairs(self, latte):
+    def incremental_repairs(self):
         repairs = {"Full": self.repair_reads("--full")}
         for label, command in [("1% overwritten", "flush"), ("1% and compacted", "compact")]:
-            # Keys are hashed, so the first rows are spread over all tokens.
-            latte.run(self, "write", self.rows // 100, 0)
+            write_rows(self, random.sample(range(self.rows), self.rows // 100))
             with self.missed_writes():
                 for node in range(NODES):
                     self.admin(node, command, "bench", "key_value")
@@ -230,16 +243,19 @@ def measure(options, clusters):
     return results
 
 
+def load_incremental(options, cluster):
+    write_rows(cluster, range(options.rows))
+
+
 def measure_incremental(options, clusters):
     results = report.Results(options, (
         f"{options.rows:,} key-value rows. With each overwrite, one replica misses two writes, one "
         f"with an old timestamp. The target is to read at most {INCREMENTAL_PERCENT_MAX}%."
     ))
-    latte = Latte(options.output, options.rows, consistency="ALL")
     for _, cluster in alternate(clusters, options.rounds):
         cluster.restore()
         with cluster.running():
-            results.add(cluster.title, cluster.incremental_repairs(latte))
+            results.add(cluster.title, cluster.incremental_repairs())
     return results
 
 
@@ -256,6 +272,7 @@ def main():
         parser.error(f"--rows must be at least 1000 and a multiple of {BATCH_ROWS}")
     if arguments.incremental:
         arguments.system = "helenus"
-        run_benchmark(arguments, create_clusters, load, measure_incremental)
+        arguments.benchmark = "incremental-repair"
+        run_benchmark(arguments, create_clusters, load_incremental, measure_incremental)
     else:
         run_benchmark(arguments, create_clusters, load, measure)
