@@ -612,7 +612,7 @@ impl Simulation {
             if line.contains("suspending a pending replica") {
                 self.count("receivers suspended", 1);
             }
-            if line.contains("repair session complete") && line.contains("incremental") {
+            if line.contains("repair session complete") && !line.contains("mode=\"full\"") {
                 self.count("incremental repairs", 1);
             }
             for (event, message, field) in [
