@@ -50,10 +50,11 @@ pub mod sstable;
 mod worklist;
 
 pub use engine::{
-    AbortedCompactions, CorruptSsTable, Digest, Engine, IndexStatus, Ingest, IngestOutcome, Job,
-    JobKind, JobStep, Quarantine, QuarantineReport, ReadTracker, RunningCompaction, SalvageMode,
-    ScanOptions, Snapshot, SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink,
-    SsTableExport, TableLatencies, TableStats, UnrepairedData, WriteOutcome,
+    AbortedCompactions, CorruptSsTable, Digest, Engine, ExportedFile, IndexStatus, Ingest,
+    IngestOutcome, Job, JobKind, JobStep, Quarantine, QuarantineReport, RangeExport, ReadTracker,
+    RunningCompaction, SalvageMode, ScanOptions, Snapshot, SnapshotFile, SpaceShortage,
+    SpanDigester, SpanScanner, SpanSink, SsTableExport, TableLatencies, TableStats, UnrepairedData,
+    WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};

@@ -48,6 +48,8 @@ pub struct Options {
     /// Default minimum size of compaction output files until the data is dense enough to fill all
     /// base shards.
     pub sstable_bytes_min: u64,
+    /// Minimum average size of the files that automatic compaction cuts at ring boundaries.
+    pub cut_bytes_min: u64,
     /// Files are not compacted together if a merged row would exceed this size, since writing a row
     /// holds several copies in memory.
     pub merged_row_bytes_max: usize,
@@ -89,6 +91,7 @@ impl Options {
             index_segment_bytes: 48 << 20,
             sstable_bytes_target: 1 << 30,
             sstable_bytes_min: 100 << 20,
+            cut_bytes_min: 4 << 20,
             merged_row_bytes_max: 256 << 20,
             clock_jump_max_seconds: 3600,
             clock_gap_max_seconds: 10 * 24 * 3600,

@@ -45,7 +45,7 @@ impl DiskSpace {
         plan: &mut Plan,
         candidates: &[&Arc<SsTable>],
     ) -> Result<()> {
-        if plan.reason == Reason::Expired {
+        if plan.reason.drops_inputs() {
             return Ok(());
         }
         let inputs = candidates.iter().filter(|file| plan.inputs.contains(&file.id()));

@@ -1,7 +1,7 @@
 //! Execution of a compaction plan.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::output::ShardedWriter;
@@ -11,12 +11,13 @@ use super::purge::{PurgePolicy, min_overlap_timestamp};
 use super::rewrite::Rewriter;
 use super::strategy::{Plan, Reason};
 use crate::engine::{
-    CompactionState, EngineInner, JobStep, PurgeTime, Table, UnindexedOutput, sstable_added_edits,
+    CompactionState, EngineInner, JobStep, PurgeTime, Table, TableView, UnindexedOutput,
+    sstable_added_edits,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::{Edit, IntervalSet};
 use crate::model::{LogPosition, PartitionKey, SsTableId};
-use crate::read::{Budget, Source};
+use crate::read::Budget;
 use crate::sstable::{BlockingAccess, SsTable};
 
 /// Maximum number of commit log intervals recorded in an output's header.
@@ -29,8 +30,11 @@ const OVERSIZED_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 pub(crate) struct CompactionJob {
     shared: Arc<EngineInner>,
     table: Arc<Table>,
+    /// Its inputs are sorted.
     plan: Plan,
     inputs: Vec<Arc<SsTable>>,
+    /// The latest view that is known to contain all inputs.
+    checked_view: Weak<TableView>,
     progress: Arc<CompactionProgress>,
     /// Set if disk space is insufficient; returned by the first step.
     space_error: Option<Error>,
@@ -51,8 +55,9 @@ impl CompactionJob {
         table: &Arc<Table>,
         compactions: &mut CompactionState,
     ) -> Option<CompactionJob> {
-        let PlannedCompaction { plan, inputs, space_error } =
+        let PlannedCompaction { mut plan, inputs, space_error } =
             CompactionPlanner::new(shared, table).next(compactions)?;
+        plan.inputs.sort_unstable();
         compactions.compacting_sstables.extend(&plan.inputs);
         let files = inputs.iter().map(Arc::as_ref);
         let total_remaining = shared.disk_space.compacting_bytes.clone();
@@ -69,6 +74,7 @@ impl CompactionJob {
             table,
             plan,
             inputs,
+            checked_view: Weak::new(),
             progress,
             space_error,
             rewriter,
@@ -116,36 +122,19 @@ impl CompactionJob {
         if self.output.is_some() {
             return self.index_output(shared, budget);
         }
+        if self.plan.reason.drops_inputs() {
+            return self.drop_inputs(shared).map(|()| JobStep::Done);
+        }
         if let Some(resume_at) =
             shared.compactions.rate_limiter.wait_until(shared.clock.monotonic())
         {
             return Ok(JobStep::WaitUntil(resume_at));
         }
-        if self.plan.reason == Reason::Expired {
-            return self.drop_expired(shared).map(|()| JobStep::Done);
-        }
-        let rewriter = self.rewriter.get_or_insert_with(|| {
-            let mut options = shared.writer_options(&self.table);
-            options.log_intervals = log_intervals(&self.inputs);
-            if self.plan.reason != Reason::Cleanup {
-                options.row_bytes_max = merged_row_bytes_max(shared, &self.inputs);
-            }
-            let manifest = shared.manifest.clone();
-            let cache = shared.cache.clone();
-            let output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
-            self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
-            let sources = self.inputs.iter().map(Source::from_sstable).collect();
-            let state = shared.manifest.state();
-            let cleanup_ranges = self
-                .inputs
-                .iter()
-                .map(|file| state.cleanup_ranges_in_sstable(self.table.id, file.id()));
-            let dropped_columns = self.table.options.load().dropped_columns.clone();
-            Box::new(
-                Rewriter::new(sources, output, &dropped_columns)
-                    .with_cleanup_ranges(cleanup_ranges.collect()),
-            )
-        });
+        let rewriter = match self.rewriter.take() {
+            Some(rewriter) => rewriter,
+            None => Box::new(self.start_rewrite(shared)?),
+        };
+        let rewriter = self.rewriter.insert(rewriter);
         let blocks = BlockingAccess::new(Some(&shared.cache));
         let is_finished = {
             let purge_for = purge_policy_fn(shared, &self.table, &self.plan.inputs);
@@ -168,6 +157,32 @@ impl CompactionJob {
         drop(blocks);
         self.output = Some(UnindexedOutput::new(shared, files));
         self.index_output(shared, budget)
+    }
+
+    fn start_rewrite(&mut self, shared: &EngineInner) -> Result<Rewriter> {
+        let mut options = shared.writer_options(&self.table);
+        options.log_intervals = log_intervals(&self.inputs);
+        if self.plan.reason != Reason::Cleanup {
+            options.row_bytes_max = merged_row_bytes_max(shared, &self.inputs);
+        }
+        let mut cuts = None;
+        if let Some(ring) = shared.compactions.ring.load_full() {
+            let view = self.table.view.load_full();
+            cuts = ring.for_output(shared, &view, &self.inputs, self.plan.reason)?;
+            // Pieces that are too small to cut again still merge into a piece.
+            options.shards = self.inputs.iter().map(|file| file.header().shards).min().unwrap_or(0);
+        }
+        let manifest = shared.manifest.clone();
+        let cache = shared.cache.clone();
+        let mut output = ShardedWriter::new(manifest, cache, options, self.plan.shards);
+        if let Some(cuts) = cuts {
+            output.cut_at(cuts);
+        }
+        self.cleanup_count = self.table.cleanup_count.load(Ordering::SeqCst);
+        let state = shared.manifest.state();
+        let cleanup_ranges = |id| state.cleanup_ranges_in_sstable(self.table.id, id);
+        let dropped_columns = &self.table.options.load().dropped_columns;
+        Ok(Rewriter::new(self.inputs.clone(), cleanup_ranges, output, dropped_columns))
     }
 
     /// Indexes the output, and then commits it.
@@ -204,31 +219,44 @@ impl CompactionJob {
 
     /// Returns whether an input is no longer live, or a cleanup since the start may have
     /// invalidated the output. A stale job is abandoned and planned again.
-    fn is_stale(&self) -> bool {
+    fn is_stale(&mut self) -> bool {
         if self.rewriter.is_some()
             && self.table.cleanup_count.load(Ordering::SeqCst) != self.cleanup_count
         {
             return true;
         }
         let view = self.table.view.load();
-        let is_live = |id: &SsTableId| view.sstables().iter().any(|table| table.id() == *id);
-        self.table.is_dropped() || !self.plan.inputs.iter().all(is_live)
+        // Every step calls this, and there may be hundreds of inputs.
+        if self.checked_view.as_ptr() != Arc::as_ptr(&view) {
+            if !self.plan.inputs.iter().all(|id| view.sstables.contains(*id)) {
+                return true;
+            }
+            self.checked_view = Arc::downgrade(&view);
+        }
+        self.table.is_dropped()
     }
 
     /// Drops the inputs after checking again that this is safe.
-    fn drop_expired(&mut self, shared: &Arc<EngineInner>) -> Result<()> {
-        let table = &self.table;
+    fn drop_inputs(&mut self, shared: &Arc<EngineInner>) -> Result<()> {
+        let table = &self.table.clone();
         let sstables_guard = table.lock_view();
-        let is_input = |id| self.plan.inputs.contains(&id);
-        let droppable =
-            CompactionPlanner::new(shared, table).droppable_sstables(&table.view.load(), &is_input);
-        if self.is_stale() || droppable.len() < self.plan.inputs.len() {
+        if self.is_stale() {
             return Ok(());
+        }
+        let is_expiry = self.plan.reason == Reason::Expired;
+        if is_expiry {
+            let is_input = |id| self.plan.inputs.contains(&id);
+            let planner = CompactionPlanner::new(shared, table);
+            if planner.droppable_sstables(&table.view.load(), &is_input).len() < self.inputs.len() {
+                return Ok(());
+            }
         }
         shared.commit(self.removal_edits())?;
         table.install_compaction(&sstables_guard, &self.plan.inputs, &[]);
         drop(sstables_guard);
-        shared.metrics.sstables_expired.add(self.inputs.len() as u64);
+        if is_expiry {
+            shared.metrics.sstables_expired.add(self.inputs.len() as u64);
+        }
         shared.remove_files(&self.inputs)
     }
 
@@ -238,7 +266,7 @@ impl CompactionJob {
     }
 
     fn finish(&mut self, shared: &Arc<EngineInner>, files: Vec<Arc<SsTable>>) -> Result<()> {
-        let table = &self.table;
+        let table = &self.table.clone();
         let sstables_guard = table.lock_view();
         if self.is_stale() {
             return shared.remove_files(&files);

@@ -6,6 +6,7 @@
 //!
 //! A crash before that update leaves only orphan files, which are removed on the next open.
 
+mod cuts;
 mod density;
 mod disk_space;
 mod expiry;
@@ -26,6 +27,7 @@ mod strategy;
 mod unified;
 mod window;
 
+pub use cuts::RingBoundaries;
 pub(crate) use disk_space::DiskSpace;
 pub(crate) use expiry::DataBounds;
 pub(crate) use job::CompactionJob;

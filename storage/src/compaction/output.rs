@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
 
-use super::shards::shard_for_token;
+use super::cuts::RingBoundaries;
+use super::shards::last_token_of_shard;
 use crate::error::Result;
 use crate::manifest::Manifest;
 use crate::model::{PartitionHeader, PartitionKeyRef, Token, UnfilteredRef};
@@ -20,8 +21,12 @@ pub(crate) struct ShardedWriter {
     options: WriterOptions,
     /// Number of equal token ranges; output files are split at their boundaries.
     shards: u32,
-    writer: Option<(u32, SsTableWriter)>,
+    /// Further boundaries at which files are split.
+    cuts: Option<RingBoundaries>,
+    /// The open file, and the highest token that it may hold.
+    writer: Option<(Token, SsTableWriter)>,
     finished_files: Vec<Arc<SsTable>>,
+    finished_bytes: u64,
 }
 
 impl ShardedWriter {
@@ -31,7 +36,7 @@ impl ShardedWriter {
         mut options: WriterOptions,
         shards: u32,
     ) -> ShardedWriter {
-        options.shards = shards;
+        options.shards = options.shards.max(shards);
         let directory = manifest.directory();
         let disk = directory.disk.clone();
         let dir = directory.table_dir(options.table);
@@ -42,9 +47,17 @@ impl ShardedWriter {
             cache,
             options,
             shards: shards.max(1),
+            cuts: None,
             writer: None,
             finished_files: Vec::new(),
+            finished_bytes: 0,
         }
+    }
+
+    /// Also splits the output at `cuts`.
+    pub(super) fn cut_at(&mut self, cuts: RingBoundaries) {
+        self.options.shards = self.shards.max(cuts.grid_shards());
+        self.cuts = Some(cuts);
     }
 
     /// Starts a partition, switching to a new file at a shard boundary.
@@ -66,15 +79,18 @@ impl ShardedWriter {
 
     /// Ensures that the open writer is the one for the shard of `token`.
     fn switch_writer(&mut self, token: Token) -> Result<()> {
-        let shard = shard_for_token(token, self.shards);
-        if self.writer.as_ref().is_some_and(|(current, _)| *current != shard) {
+        if self.writer.as_ref().is_some_and(|(last, _)| *last < token) {
             self.finish_file()?;
         }
         if self.writer.is_none() {
             let id = self.manifest.next_id()?;
             let options = self.options.clone();
             let writer = SsTableWriter::create(&self.disk, &self.dir, id, options)?;
-            self.writer = Some((shard, writer));
+            let mut last = last_token_of_shard(token, self.shards);
+            if let Some(cuts) = &self.cuts {
+                last = last.min(cuts.next(token));
+            }
+            self.writer = Some((last, writer));
         }
         Ok(())
     }
@@ -93,15 +109,16 @@ impl ShardedWriter {
 
     fn finish_file(&mut self) -> Result<()> {
         if let Some((_, writer)) = self.writer.take() {
-            self.finished_files.push(writer.finish(&self.cache)?);
+            let file = writer.finish(&self.cache)?;
+            self.finished_bytes += file.file_bytes();
+            self.finished_files.push(file);
         }
         Ok(())
     }
 
     /// Returns the total bytes written so far.
     pub(crate) fn bytes_written(&self) -> u64 {
-        let finished_bytes: u64 = self.finished_files.iter().map(|file| file.file_bytes()).sum();
-        finished_bytes + self.writer.as_ref().map_or(0, |(_, writer)| writer.bytes_written())
+        self.finished_bytes + self.writer.as_ref().map_or(0, |(_, writer)| writer.bytes_written())
     }
 
     /// Returns the size of the unfinished block.

@@ -115,9 +115,7 @@ impl<'a> CompactionPlanner<'a> {
         };
         let inputs = available.iter().filter(|file| plan.inputs.contains(&file.id()));
         let inputs: Vec<Arc<SsTable>> = inputs.map(|file| (*file).clone()).collect();
-        compactions
-            .last_purgeable_ratios
-            .retain(|id, _| view.sstables().iter().any(|t| t.id() == *id));
+        compactions.last_purgeable_ratios.retain(|id, _| view.sstables.contains(*id));
         Some(PlannedCompaction { plan, inputs, space_error })
     }
 
@@ -129,6 +127,13 @@ impl<'a> CompactionPlanner<'a> {
         files.retain(|file| state.needs_cleanup(file.id()));
         files.sort_by_key(|file| file.file_bytes());
         files
+    }
+
+    /// Returns whether a cleanup removes all partitions of the file.
+    fn is_unowned(&self, file: &SsTable) -> bool {
+        let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(file);
+        let ranges = self.manifest.state().cleanup_ranges_in_sstable(self.table.id, file.id());
+        ranges.iter().any(|(first, last)| *first <= token_min && token_max <= *last)
     }
 
     /// Returns the cleanup plan for the smallest affected file and its error, if it does not fit on
@@ -172,7 +177,13 @@ impl<'a> CompactionPlanner<'a> {
         }
         // Cleanup runs even if compaction is disabled, since a caller is waiting for it. If it does
         // not fit, other compactions may free space.
-        for file in self.sstables_needing_cleanup(&unclaimed(compactions)) {
+        let needing_cleanup = self.sstables_needing_cleanup(&unclaimed(compactions));
+        let unowned = needing_cleanup.iter().filter(|file| self.is_unowned(file));
+        let inputs: Vec<SsTableId> = unowned.map(|file| file.id()).collect();
+        if !inputs.is_empty() {
+            return Some(Plan { inputs, shards: 1, reason: Reason::Unowned });
+        }
+        for file in needing_cleanup {
             let file = candidate(file);
             let shards = self.strategy().shard_count(&[&file]);
             let mut plan = Plan::new(&[&file], shards, Reason::Cleanup);
@@ -457,6 +468,15 @@ fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], readable_ro
             bytes_max = bytes_max.max(2 * row_bytes);
             files.push((file.id(), row_bytes, DataBounds::from_sstable(file)));
         }
+    }
+    // Only files that overlap can hold versions of one row.
+    let bytes_at = |token: Token| -> u64 {
+        let has_token =
+            |bounds: &DataBounds| (bounds.token_min..=bounds.token_max).contains(&token);
+        files.iter().filter(|(.., bounds)| has_token(bounds)).map(|(_, bytes, _)| bytes).sum()
+    };
+    if files.iter().all(|(.., bounds)| bytes_at(bounds.token_min) <= bytes_max) {
+        return;
     }
     let selected = select_fitting(files, bytes_max);
     // None are selected if no two overlap, and then no row has several versions.

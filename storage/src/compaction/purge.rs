@@ -61,16 +61,17 @@ impl PurgePolicy {
     }
 }
 
-/// Returns the minimum timestamp that the partition may have outside `inputs`.
+/// Returns the minimum timestamp that the partition may have outside the sorted `inputs`.
 pub(crate) fn min_overlap_timestamp(
     view: &TableView,
     inputs: &[SsTableId],
     key: &PartitionKey,
 ) -> Option<i64> {
     let tables = view
-        .sstables()
+        .sstables
+        .near(key.token)
         .iter()
-        .filter(|table| !inputs.contains(&table.id()) && table.may_contain(key))
+        .filter(|table| inputs.binary_search(&table.id()).is_err() && table.may_contain(key))
         .map(|table| table.stats().min_timestamp);
     // An unreadable SSTable may contain any timestamp.
     let unreadable = view.unreadable.iter().filter(|file| file.may_contain(key.token));

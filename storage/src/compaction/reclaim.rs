@@ -32,6 +32,10 @@ pub(super) fn most_duplicated(
         if group.len() < 2 || other_bytes <= ratio_max * pivot.file_bytes as f64 {
             continue;
         }
+        // Most files that were cut at ring boundaries end here, before the costly estimate.
+        if bytes < bytes_min as f64 {
+            continue;
+        }
         let duplicated_bytes = duplicate_bytes(pivot, &group);
         let ratio = duplicated_bytes / (bytes - duplicated_bytes).max(1.0);
         let exceeds_threshold = ratio > ratio_max && duplicated_bytes >= bytes_min as f64;

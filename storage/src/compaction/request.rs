@@ -104,7 +104,8 @@ impl CompactionRequest {
         let remaining = self.remaining.get_or_insert_with(|| {
             available.iter().filter(|file| scope.includes(file)).map(|file| file.id).collect()
         });
-        remaining.retain(|id| busy.contains(id) || available.iter().any(|file| file.id == *id));
+        let available: BTreeSet<SsTableId> = available.iter().map(|file| file.id).collect();
+        remaining.retain(|id| busy.contains(id) || available.contains(id));
     }
 
     /// Returns the next plan. Must not be called while one of the request's splits is running.

@@ -9,13 +9,13 @@ use crate::manifest::TokenRanges;
 use crate::memtable::{MemPartition, Memtable};
 use crate::model::{
     Deletion, DroppedColumns, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
-    Slice, Token, UnfilteredRef, is_permanently_live, memory,
+    Slice, SsTableId, Token, UnfilteredRef, is_permanently_live, memory,
 };
 use crate::read::{
     BlockList, Budget, MergeStep, PartitionScanner, RowMerger, ScanStatus, Source, SourceAccess,
     SourceItem,
 };
-use crate::sstable::BlockAccess;
+use crate::sstable::{BlockAccess, SsTable};
 
 /// State of a flush or compaction merge.
 pub(crate) struct Rewriter {
@@ -66,16 +66,18 @@ struct CurrentPartition {
 }
 
 impl Rewriter {
-    /// Creates a rewriter that merges all of `sources`.
+    /// Creates a rewriter that merges `inputs`, and omits the `cleanup_ranges` of each.
     pub(crate) fn new(
-        sources: Vec<Source>,
+        inputs: Vec<Arc<SsTable>>,
+        cleanup_ranges: impl Fn(SsTableId) -> TokenRanges,
         output: ShardedWriter,
         dropped: &DroppedColumns,
     ) -> Rewriter {
         let mut rewriter = Rewriter::with_drain(None, output);
         rewriter.dropped_columns = dropped.purgeable();
-        rewriter.scanner.begin_all(sources);
-        rewriter
+        rewriter.scanner.begin_all(Vec::new(), inputs);
+        let ranges = rewriter.scanner.unopened().map(|file| cleanup_ranges(file.id())).collect();
+        rewriter.with_cleanup_ranges(ranges)
     }
 
     /// Omits partitions in the given token ranges, one set per source.

@@ -38,7 +38,7 @@ impl Sharding {
     }
 }
 
-fn prev_power_of_two(n: f64) -> u32 {
+pub(super) fn prev_power_of_two(n: f64) -> u32 {
     let n = n as u32;
     if n < 2 { 1 } else { 1 << n.ilog2() }
 }
@@ -47,6 +47,13 @@ fn prev_power_of_two(n: f64) -> u32 {
 pub(crate) fn shard_for_token(token: Token, shards: u32) -> u32 {
     let offset = (token.0 as u64) ^ (1 << 63);
     ((u128::from(offset) * u128::from(shards)) >> 64) as u32
+}
+
+/// Returns the highest token in the shard that contains `token`.
+pub(super) fn last_token_of_shard(token: Token, shards: u32) -> Token {
+    let next_shard = u128::from(shard_for_token(token, shards)) + 1;
+    let offset = (next_shard << 64).div_ceil(u128::from(shards)) - 1;
+    Token((offset as u64 ^ (1 << 63)) as i64)
 }
 
 #[cfg(test)]
@@ -66,6 +73,16 @@ mod tests {
             [i64::MIN, 0, i64::MAX].map(|token| shard_for_token(Token(token), 3)),
             [0, 1, 2]
         );
+    }
+
+    #[test]
+    fn last_token_precedes_the_next_shard() {
+        for shards in [2, 3, 7, 256] {
+            let last = last_token_of_shard(Token(i64::MIN), shards);
+            assert_eq!(shard_for_token(last, shards), 0);
+            assert_eq!(shard_for_token(Token(last.0 + 1), shards), 1);
+            assert_eq!(last_token_of_shard(Token(i64::MAX - 1), shards), Token(i64::MAX));
+        }
     }
 
     /// Uses the example from Cassandra's documentation: 4 base shards, 1 GiB target, 100 MiB

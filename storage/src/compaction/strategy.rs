@@ -71,11 +71,20 @@ pub enum Reason {
     Tombstones,
     /// An SSTable has partitions in token ranges marked for cleanup.
     Cleanup,
+    /// The SSTables lie inside token ranges marked for cleanup, and are dropped without rewriting.
+    Unowned,
     /// An operator requested the compaction.
     Manual,
     /// A stage of a requested compaction, whose output is merged again: SSTables are split at shard
     /// boundaries, or there are too many with large rows to merge at once.
     Split,
+}
+
+impl Reason {
+    /// Returns whether the compaction has no output.
+    pub(super) fn drops_inputs(self) -> bool {
+        matches!(self, Reason::Expired | Reason::Unowned)
+    }
 }
 
 /// Selects SSTables to compact.
@@ -92,6 +101,11 @@ pub trait Strategy: Send + Sync {
 
     /// Returns the shard count for the output of merging `inputs`.
     fn shard_count(&self, inputs: &[&Candidate]) -> u32;
+
+    /// Returns the window of an SSTable with this maximum timestamp, if the strategy has windows.
+    fn time_window(&self, _timestamp_max: i64) -> Option<i64> {
+        None
+    }
 
     /// Returns the estimated number of pending compactions.
     fn pending_compactions(&self, candidates: &[Candidate], now: i64) -> usize;

@@ -1,17 +1,18 @@
-//! Time-window compaction strategy (TWCS): merges each window's data into one SSTable, which can be
-//! dropped once it is fully expired.
+//! Time-window compaction strategy (TWCS): merges each window's data into one sorted run, which can
+//! be dropped once it is fully expired.
 //!
 //! An SSTable belongs to the window of its maximum timestamp. The newest window uses tiered UCS, so
 //! that a burst of writes is not rewritten on every flush. Once a later window has an SSTable, the
-//! earlier window is merged into one file, and is compacted again only if late data arrives. The
+//! earlier window is merged into one run, and is compacted again only if late data arrives. The
 //! newest window is capped by the clock, so an SSTable with future timestamps does not close the
 //! current window.
 
 use std::collections::BTreeMap;
 
+use super::overlaps::{deepest_bucket, oldest_within_depth};
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
-use crate::options::{Options, TimeWindowOptions, UnifiedOptions};
+use crate::options::{Options, OverlapInclusion, TimeWindowOptions, UnifiedOptions};
 
 /// Time-window compaction strategy (TWCS).
 #[derive(Clone, Debug)]
@@ -61,10 +62,19 @@ impl TimeWindowStrategy {
     }
 
     fn plan_closed_window(&self, files: &[Candidate]) -> Option<Plan> {
+        // Files that were cut at ring boundaries are merged only where they overlap others.
+        let is_cut = |file: &&Candidate| file.shards > 1;
+        let mut files: Vec<&Candidate> = files.iter().collect();
+        if let Some(bucket) = deepest_bucket(&files, 2, OverlapInclusion::Transitive)
+            && bucket.members.iter().any(is_cut)
+        {
+            let inputs = oldest_within_depth(bucket.members, self.options.files_max.max(2));
+            return Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Window));
+        }
+        files.retain(|file| !is_cut(file));
         if files.len() < 2 {
             return None;
         }
-        let mut files: Vec<&Candidate> = files.iter().collect();
         files.sort_by_key(|file| (file.file_bytes, file.id));
         files.truncate(self.options.files_max.max(2));
         Some(Plan::new(&files, self.shard_count(&files), Reason::Window))
@@ -88,11 +98,15 @@ impl Strategy for TimeWindowStrategy {
         1
     }
 
+    fn time_window(&self, timestamp_max: i64) -> Option<i64> {
+        Some(self.window(timestamp_max))
+    }
+
     fn pending_compactions(&self, candidates: &[Candidate], now: i64) -> usize {
         let (windows, first_active) = self.windows(candidates, now);
         let window_pending = |(window, files): (&i64, &Vec<Candidate>)| {
             if *window < first_active {
-                usize::from(files.len() > 1)
+                usize::from(self.plan_closed_window(files).is_some())
             } else {
                 self.active_window_strategy.pending_compactions(files, now)
             }

@@ -4,9 +4,11 @@
 //! deleted it and purged the tombstones in the meantime.
 //!
 //! The manifest records each cleanup with its log position and the affected SSTables. Replay,
-//! flushes and compactions omit the data, and affected SSTables are rewritten. Flushes and
-//! compactions in progress are restarted. Reads do not filter, so the caller must not read the
-//! ranges until [`EngineInner::has_pending_cleanup`] returns `false`.
+//! flushes and compactions omit the data, and those in progress are restarted. An SSTable that lies
+//! inside a range is unlinked, and any other affected one is rewritten.
+//!
+//! Reads do not filter, so the caller must not read the ranges until
+//! [`EngineInner::has_pending_cleanup`] returns `false`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -89,7 +91,7 @@ impl EngineInner {
     }
 
     /// Returns the token of the first partition at or after `start`. Blocks on disk I/O.
-    fn next_token(&self, file: &Arc<SsTable>, start: Token) -> Result<Option<Token>> {
+    pub(crate) fn next_token(&self, file: &Arc<SsTable>, start: Token) -> Result<Option<Token>> {
         let mut source = Source::from_sstable(file);
         let blocks = BlockingAccess::new(Some(&self.cache));
         let mut missing = BlockList::default();
@@ -139,7 +141,7 @@ impl EngineInner {
     }
 }
 
-fn memtable_overlaps(memtable: &Memtable, tokens: &[(Token, Token)]) -> bool {
+pub(super) fn memtable_overlaps(memtable: &Memtable, tokens: &[(Token, Token)]) -> bool {
     tokens.iter().any(|(start, end)| {
         let mut partitions = Vec::new();
         memtable.next_partitions(&PartitionBound::Before(*start), &mut partitions, 1);

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use arc_swap::ArcSwapOption;
 use helenus_platform::clock::Clock;
 use parking_lot::Mutex;
 
 use super::registry::TableRegistry;
 use super::table::{CompactionState, Table};
-use crate::compaction::{CompactionRequest, CompactionScope, RateLimiter};
+use crate::compaction::{CompactionRequest, CompactionScope, RateLimiter, RingBoundaries};
 use crate::model::TableId;
 use crate::worklist::Worklists;
 
@@ -23,6 +24,7 @@ pub(crate) struct CompactionScheduler {
     clock: Arc<dyn Clock>,
     worklists: Arc<Worklists>,
     pub(crate) rate_limiter: RateLimiter,
+    pub(crate) ring: ArcSwapOption<RingBoundaries>,
     /// No other lock is acquired while this one is held.
     state: Mutex<State>,
 }
@@ -37,7 +39,8 @@ struct State {
 impl CompactionScheduler {
     pub(super) fn new(clock: Arc<dyn Clock>, worklists: Arc<Worklists>) -> CompactionScheduler {
         let rate_limiter = RateLimiter::default();
-        CompactionScheduler { clock, worklists, rate_limiter, state: Mutex::default() }
+        let ring = ArcSwapOption::empty();
+        CompactionScheduler { clock, worklists, rate_limiter, ring, state: Mutex::default() }
     }
 
     /// Schedules the table for re-evaluation after its SSTables or options have changed.

@@ -1,11 +1,13 @@
 //! Operator controls for requesting, monitoring and stopping compactions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Engine;
 use crate::compaction::{
-    Candidate, CompactionPlanner, CompactionProgress, CompactionScope, Reason, candidate,
+    Candidate, CompactionPlanner, CompactionProgress, CompactionScope, Reason, RingBoundaries,
+    candidate,
 };
 use crate::error::Result;
 use crate::model::{TableId, Token};
@@ -183,6 +185,11 @@ impl Engine {
         }
         self.inner.worklists.compaction_signal.notify_all();
         Ok(stopped_count)
+    }
+
+    /// Sets the boundaries at which later compactions cut their output. They are not persisted.
+    pub fn set_ring_boundaries(&self, boundaries: Option<RingBoundaries>) {
+        self.inner.compactions.ring.store(boundaries.map(Arc::new));
     }
 
     /// Limits the combined write rate of all compactions. Zero means unlimited.

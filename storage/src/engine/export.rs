@@ -1,8 +1,9 @@
 //! Export of spans as the bytes of an SSTable, which another engine can ingest unchanged.
 //!
-//! Block checksums are salted with the SSTable id, so the receiver chooses it first. One export
-//! produces one file. If that reaches its size limit, the receiver starts another export for the
-//! remaining spans.
+//! One export produces one file. If that reaches its size limit, the receiver starts another export
+//! for the remaining spans.
+
+use helenus_platform::cpu::yield_cpu;
 
 use super::Engine;
 use super::scan::{STEP_UNITS, ScanOptions, SpanScanner, SpanSink};
@@ -12,7 +13,7 @@ use crate::model::{
     SsTableId, TableId, TableSpan, UnfilteredRef,
 };
 use crate::read::Budget;
-use crate::sstable::SsTableWriter;
+use crate::sstable::{SsTableWriter, WriterOptions};
 
 /// Maximum scan steps per chunk, which bounds a call even if the scanned data is all shadowed.
 const STEPS_PER_CHUNK_MAX: usize = 256;
@@ -43,14 +44,23 @@ impl Engine {
         let spans = TableSpan::normalize(spans.iter().cloned());
         let scanner = self.scan(table, &spans, ScanOptions::KEEP_ALL)?;
         let options = self.inner.writer_options(&*self.inner.tables.get(table)?);
+        SsTableExport::new(scanner, id, options, file_bytes_max)
+    }
+}
+
+impl SsTableExport {
+    pub(super) fn new(
+        scanner: SpanScanner,
+        id: SsTableId,
+        options: WriterOptions,
+        file_bytes_max: u64,
+    ) -> Result<SsTableExport> {
         let writer = SpanWriter::new(SsTableWriter::buffered(id, options)?, file_bytes_max);
         let buffer = Vec::new();
         let writer = Some(writer);
         Ok(SsTableExport { scanner, writer, buffer, consumed: 0, resume_from: None })
     }
-}
 
-impl SsTableExport {
     /// Returns up to `bytes_max` further bytes of the file. Blocks on disk I/O.
     ///
     /// A chunk may be empty before the export [is finished](SsTableExport::is_finished). All chunks
@@ -88,6 +98,7 @@ impl SsTableExport {
             if self.buffer.len() >= bytes {
                 break;
             }
+            yield_cpu();
         }
         Ok(())
     }

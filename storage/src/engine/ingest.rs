@@ -11,7 +11,7 @@
 //! | Cleanup of an ingested range | [`Ingest::commit`] adds nothing |
 //! | Compaction | Purges no tombstone of the table, since one may shadow the staged data |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,15 +24,16 @@ use super::registry::table_not_found;
 use super::scan::{STEP_UNITS, SpanScanner};
 use super::{Engine, EngineInner, Table, sstable_added_edits};
 use crate::error::{Error, Result};
+use crate::index::{DIRECTORY_NAME, IndexFile, create_directory};
 use crate::manifest::TokenRanges;
 use crate::model::{
     ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token,
 };
 use crate::read::{BlockList, Budget, Source, SourceAccess};
-use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, file_name};
+use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, adopt, file_name};
 
-/// Bytes between incremental syncs of a received file, which keeps each sync short.
-const SYNC_BYTES: u64 = 8 << 20;
+/// Bytes between incremental syncs of a received file. A commit log sync may queue behind each.
+const SYNC_BYTES: u64 = 2 << 20;
 
 /// The open ingests of a table, each with the token ranges that were cleaned up since it began.
 #[derive(Default)]
@@ -74,6 +75,7 @@ pub struct Ingest {
     tokens: TokenRanges,
     staged: Vec<Arc<SsTable>>,
     incoming: Option<IncomingFile>,
+    unsynced_dirs: BTreeSet<PathBuf>,
     /// See [`Ingest::mark_as_repair`].
     is_repair: bool,
 }
@@ -98,7 +100,16 @@ impl Engine {
         let inner = self.inner.clone();
         let tokens = Vec::new();
         let staged = Vec::new();
-        Ok(Ingest { inner, table, cleaned_up, tokens, staged, incoming: None, is_repair: false })
+        Ok(Ingest {
+            inner,
+            table,
+            cleaned_up,
+            tokens,
+            staged,
+            incoming: None,
+            unsynced_dirs: BTreeSet::new(),
+            is_repair: false,
+        })
     }
 
     /// Returns the free disk space that flushes, the commit log and running compactions do not
@@ -109,8 +120,8 @@ impl Engine {
 }
 
 impl Ingest {
-    /// Starts receiving a file, and returns the id to pass to [`Engine::export`]. Discards an
-    /// unfinished one.
+    /// Starts receiving a file, and returns the id that it will have. Discards an unfinished
+    /// one.
     pub fn begin_file(&mut self) -> Result<SsTableId> {
         self.run(|ingest| {
             ingest.discard_incoming();
@@ -149,29 +160,77 @@ impl Ingest {
     ///
     /// # Errors
     ///
-    /// `ErrorKind::Corrupt` if the file fails verification, was exported with another id or table,
-    /// or contains a partition that none of `spans` touches.
+    /// `ErrorKind::Corrupt` if the file fails verification, belongs to another table, or contains
+    /// a partition that none of `spans` touches.
     pub fn finish_file(&mut self, spans: &[TableSpan]) -> Result<()> {
+        self.run(|ingest| ingest.stage_incoming(spans, SsTable::verify))
+    }
+
+    /// Like [`Ingest::finish_file`], for the copy of a stored SSTable. Decodes no rows.
+    pub fn finish_whole_file(&mut self, spans: &[TableSpan]) -> Result<()> {
+        self.run(|ingest| ingest.stage_incoming(spans, SsTable::verify_checksums))
+    }
+
+    /// Syncs and verifies the file being received as the index file of the last staged SSTable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file is corrupt or contains an unknown index. It is then discarded, and the
+    /// ingest may continue: a background job builds the index file after the commit.
+    pub fn finish_index_file(&mut self) -> Result<()> {
         self.run(|ingest| {
-            let spans = ingest.add_spans(spans);
-            let dir = ingest.dir();
-            let inner = &ingest.inner;
-            let incoming = ingest.incoming.as_mut().ok_or_else(no_incoming_file)?;
-            if let Some(file) = &incoming.file {
-                let path = dir.join(file_name(incoming.id));
-                let io_error = |error| Error::io("finishing a streamed SSTable", &path, error);
-                let disk = &inner.manifest.directory().disk;
-                file.sync_data().map_err(io_error)?;
-                disk.rename(&incoming.path, &path).map_err(io_error)?;
-                incoming.path.clone_from(&path);
-                disk.sync_dir(&dir).map_err(io_error)?;
-                let file = SsTable::open(disk.as_ref(), &path, &inner.cache)?;
-                validate(&file, incoming.id, ingest.table.id, &spans)?;
-                ingest.staged.push(file);
-            }
-            ingest.incoming = None;
-            Ok(())
+            let result = ingest.attach_incoming();
+            ingest.discard_incoming();
+            result
         })
+    }
+
+    fn stage_incoming(
+        &mut self,
+        spans: &[TableSpan],
+        verify: fn(&SsTable) -> Result<()>,
+    ) -> Result<()> {
+        let spans = self.add_spans(spans);
+        let id = self.incoming.as_ref().ok_or_else(no_incoming_file)?.id;
+        if let Some(file) = self.open_incoming(&self.dir(), id)? {
+            verify(&file)?;
+            validate(&file, self.table.id, &spans)?;
+            self.staged.push(file);
+        }
+        self.incoming = None;
+        Ok(())
+    }
+
+    fn attach_incoming(&mut self) -> Result<()> {
+        let base = self.staged.last().filter(|base| base.index_file().is_none()).cloned();
+        let base = base.ok_or_else(|| Error::corrupt("streamed index file has no SSTable"))?;
+        let dir = self.dir().join(DIRECTORY_NAME);
+        create_directory(self.inner.manifest.directory().disk.as_ref(), &dir)?;
+        let file = self.open_incoming(&dir, base.id())?;
+        let file = file.ok_or_else(|| Error::corrupt("streamed index file is empty"))?;
+        file.verify_checksums()?;
+        let indexes = self.table.view.load().indexes.clone();
+        let file = IndexFile::open(file, &indexes, self.inner.worklists.clone())?;
+        base.replace_index_file(Some(file));
+        self.incoming = None;
+        Ok(())
+    }
+
+    /// Moves the file being received to `dir` under `id`, and opens it unless it is empty.
+    fn open_incoming(&mut self, dir: &Path, id: SsTableId) -> Result<Option<Arc<SsTable>>> {
+        let incoming = self.incoming.as_mut().ok_or_else(no_incoming_file)?;
+        let Some(file) = &incoming.file else { return Ok(None) };
+        // With its original time, the file would count as covered by repairs that never saw it here.
+        let written_at = self.inner.writer_options(&self.table).written_at;
+        adopt(file.as_ref(), &incoming.path, id, written_at)?;
+        let path = dir.join(file_name(id));
+        let io_error = |error| Error::io("finishing a streamed SSTable", &path, error);
+        let disk = &self.inner.manifest.directory().disk;
+        file.sync_data().map_err(io_error)?;
+        disk.rename(&incoming.path, &path).map_err(io_error)?;
+        incoming.path.clone_from(&path);
+        self.unsynced_dirs.insert(dir.to_owned());
+        SsTable::open(disk.as_ref(), &path, &self.inner.cache).map(Some)
     }
 
     /// Stages a copy of the part of a foreign SSTable that lies in `spans`, and returns its size.
@@ -234,6 +293,10 @@ impl Ingest {
             let table = &ingest.table;
             if ingest.incoming.is_some() {
                 return Err(Error::invalid("cannot commit an ingest with an unfinished file"));
+            }
+            for dir in &ingest.unsynced_dirs {
+                let result = inner.manifest.directory().disk.sync_dir(dir);
+                result.map_err(|error| Error::io("syncing streamed SSTables", dir, error))?;
             }
             let change_guard = table.lock_view();
             if table.is_dropped() {
@@ -318,14 +381,12 @@ impl Drop for Ingest {
     }
 }
 
-/// Checks that a received file is intact and is what was requested. `spans` are normalized.
-fn validate(file: &Arc<SsTable>, id: SsTableId, table: TableId, spans: &[TableSpan]) -> Result<()> {
+/// Checks that a received file is what was requested. `spans` are normalized.
+fn validate(file: &Arc<SsTable>, table: TableId, spans: &[TableSpan]) -> Result<()> {
     let reject = |message: &'static str| Err(Error::corrupt(message).at_file(file.path(), None));
-    let header = file.header();
-    if header.id != id || header.table != table || !header.log_intervals.is_empty() {
-        return reject("streamed SSTable has an unexpected header");
+    if file.header().table != table {
+        return reject("streamed SSTable belongs to another table");
     }
-    file.verify()?;
     let Some((first, last)) = &file.stats().keys else {
         return reject("streamed SSTable is empty");
     };

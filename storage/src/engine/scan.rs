@@ -10,15 +10,17 @@ use std::sync::{Arc, Weak};
 use minicbor::{Decode, Encode};
 
 use super::registry::table_not_found;
+use super::sstable_set::SsTableSet;
 use super::{Engine, EngineInner, Table, TableView};
 use crate::error::{Error, Result};
+use crate::memtable::Memtable;
 use crate::model::{
     Cell, ColumnId, ColumnSet, Deletion, DroppedColumns, Entry, LogPosition, PartitionBound,
     PartitionHeader, PositionRange, ReadTime, RowBuilder, RowRef, Slice, SpanBound, TableId,
     TableSpan, Token, UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
-    BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus, Source,
+    BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus,
     SourceAccess, SourceItem,
 };
 use crate::sstable::{BlockingAccess, SsTable};
@@ -103,7 +105,16 @@ pub struct SpanScanner {
 
 enum ScanInput {
     Table(Arc<Table>),
+    Pinned(Arc<Table>, PinnedSources),
     File(Arc<SsTable>),
+}
+
+/// Some of a table's sources. They stay readable after a flush or compaction has replaced them, and
+/// the memtables are then no longer charged to the memory pool.
+#[derive(Default)]
+pub(super) struct PinnedSources {
+    pub(super) memtables: Vec<Arc<Memtable>>,
+    pub(super) sstables: Vec<Arc<SsTable>>,
 }
 
 /// The part of a partition that lies in the current span.
@@ -168,6 +179,22 @@ impl SpanScanner {
         SpanScanner::new(inner, ScanInput::File(file), spans, filter)
     }
 
+    /// Starts a scan of `sources` that keeps all tombstones.
+    pub(super) fn for_pinned(
+        inner: &Arc<EngineInner>,
+        table: &Arc<Table>,
+        sources: PinnedSources,
+        spans: &[TableSpan],
+    ) -> Result<SpanScanner> {
+        let filter = RowFilter {
+            options: ScanOptions::KEEP_ALL,
+            dropped_columns: table.view.load().dropped_columns.purgeable(),
+            columns: None,
+            scratch: Vec::new(),
+        };
+        SpanScanner::new(inner, ScanInput::Pinned(table.clone(), sources), spans, filter)
+    }
+
     fn new(
         inner: &Arc<EngineInner>,
         input: ScanInput,
@@ -177,7 +204,7 @@ impl SpanScanner {
         TableSpan::validate(spans)?;
         let incomplete = match &input {
             ScanInput::Table(table) => table.view.load().incomplete.clone(),
-            ScanInput::File(_) => Arc::default(),
+            ScanInput::Pinned(..) | ScanInput::File(_) => Arc::default(),
         };
         Ok(SpanScanner {
             incomplete,
@@ -213,6 +240,7 @@ impl SpanScanner {
                 table.recent_inputs.clear();
                 table.report_error(error)
             }),
+            ScanInput::Pinned(table, _) => result.map_err(|error| table.report_error(error)),
             ScanInput::File(_) => result,
         }
     }
@@ -303,15 +331,22 @@ impl SpanScanner {
                 self.view = Arc::downgrade(&view);
                 let since = self.filter.options.since;
                 if since > i64::MIN {
-                    let sstables = table.recent_inputs.files_since(view.sstables(), since).into();
+                    let files = table.recent_inputs.files_since(view.sstables(), since);
+                    let sstables = Arc::new(SsTableSet::new(files));
                     view = Arc::new(TableView { sstables, ..TableView::clone(&view) });
                 }
                 self.partitions.begin_range(&view, start, end, &command, &self.inner.metrics);
             }
-            ScanInput::File(file) => {
-                self.partitions = PartitionScanner::default();
-                self.partitions.begin_all(vec![Source::from_sstable(file)]);
+            ScanInput::Pinned(_, sources) => {
+                let mut sstables = sources.sstables.clone();
+                sstables.retain(|file| {
+                    file.stats().keys.as_ref().is_some_and(|(first, last)| {
+                        self.start.is_before(last.as_ref()) && !self.end.is_before(first.as_ref())
+                    })
+                });
+                self.partitions.begin_all(sources.memtables.clone(), sstables);
             }
+            ScanInput::File(file) => self.partitions.begin_all(Vec::new(), vec![file.clone()]),
         }
         Ok(())
     }

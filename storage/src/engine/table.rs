@@ -19,6 +19,7 @@ use super::operations::OperationStats;
 use super::recent_inputs::RecentInputs;
 use super::repair::RepairTracker;
 use super::snapshot::PendingTableSnapshot;
+use super::sstable_set::SsTableSet;
 use super::verify::VerificationState;
 use crate::compaction::{CompactionProgress, CompactionRequest};
 use crate::error::{Error, Result};
@@ -39,8 +40,7 @@ pub(crate) struct TableView {
     pub(crate) active: Arc<MemtableHandle>,
     /// Switched memtables awaiting a flush, oldest first.
     pub(crate) flushing: Vec<Arc<MemtableHandle>>,
-    /// Sorted by id.
-    pub(crate) sstables: Arc<[Arc<SsTable>]>,
+    pub(crate) sstables: Arc<SsTableSet>,
     /// SSTables that could not be opened.
     pub(crate) unreadable: Arc<[Arc<UnreadableSsTable>]>,
     /// Inclusive token ranges that lost data to corruption. Ascending and disjoint.
@@ -60,7 +60,7 @@ impl TableView {
 
     /// All SSTables.
     pub(crate) fn sstables(&self) -> &[Arc<SsTable>] {
-        &self.sstables
+        self.sstables.all()
     }
 
     /// Returns the SSTables that may contain any of `partitions`.
@@ -68,7 +68,7 @@ impl TableView {
         &'a self,
         partitions: &'a Partitions,
     ) -> impl Iterator<Item = &'a Arc<SsTable>> {
-        self.sstables.iter().filter(move |sstable| match (partitions, &sstable.stats().keys) {
+        self.sstables().iter().filter(move |sstable| match (partitions, &sstable.stats().keys) {
             (Partitions::Range { start, end }, Some((first, last))) => {
                 start.is_before(last.as_ref()) && !end.is_before(first.as_ref())
             }
@@ -82,8 +82,7 @@ impl TableView {
 
     /// Returns whether the SSTable belongs to the table, even if it is unreadable.
     pub(crate) fn contains(&self, id: SsTableId) -> bool {
-        self.sstables.iter().any(|table| table.id() == id)
-            || self.unreadable.iter().any(|file| file.id == id)
+        self.sstables.contains(id) || self.unreadable.iter().any(|file| file.id == id)
     }
 
     /// Fails if an unreadable SSTable may contain this token.
@@ -189,7 +188,7 @@ impl Table {
         let stored = manifest.tables.get(&id);
         let late_tombstones = stored.map(|table| table.late_tombstones.clone()).unwrap_or_default();
         let late_writes = stored.map(|table| table.late_writes.clone()).unwrap_or_default();
-        let sstables = sstables.into();
+        let sstables = Arc::new(SsTableSet::new(sstables));
         let unreadable = unreadable.into();
         let dropped_columns = options.dropped_columns.clone();
         let incomplete = stored.map(|table| table.incomplete[..].into()).unwrap_or_default();
@@ -329,7 +328,7 @@ impl Table {
         let view = self.view.load_full();
         let mut flushing = view.flushing.clone();
         flushing.retain(|handle| !Arc::ptr_eq(handle, flushed));
-        let sstables = replace_sstables(&view.sstables, &[], added);
+        let sstables = Arc::new(view.sstables.replace(&[], added));
         self.view.store(Arc::new(TableView { flushing, sstables, ..TableView::clone(&view) }));
     }
 
@@ -341,7 +340,7 @@ impl Table {
         added: &[Arc<SsTable>],
     ) {
         let view = self.view.load_full();
-        let sstables = replace_sstables(&view.sstables, removed, added);
+        let sstables = Arc::new(view.sstables.replace(removed, added));
         self.corruption.remove_where(|id| removed.contains(id));
         self.recent_inputs.remove(removed);
         let remaining = view.unreadable.iter().filter(|file| !removed.contains(&file.id));
@@ -358,7 +357,7 @@ impl Table {
     ) -> Arc<TableView> {
         let view = self.view.load_full();
         view.active.switch();
-        let sstables = Arc::from([]);
+        let sstables = Arc::default();
         let unreadable = Arc::from([]);
         self.view.store(Arc::new(TableView {
             active: new_active,
@@ -379,15 +378,4 @@ fn sorted_indexes(options: &TableOptions) -> Arc<[IndexOptions]> {
     indexes.sort_by_key(|index| index.id);
     indexes.dedup();
     indexes.into()
-}
-
-fn replace_sstables(
-    sstables: &[Arc<SsTable>],
-    removed: &[SsTableId],
-    added: &[Arc<SsTable>],
-) -> Arc<[Arc<SsTable>]> {
-    let retained = sstables.iter().filter(|table| !removed.contains(&table.id()));
-    let mut sstables: Vec<Arc<SsTable>> = retained.chain(added).cloned().collect();
-    sstables.sort_by_key(|table| table.id());
-    sstables.into()
 }

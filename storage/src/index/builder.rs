@@ -306,7 +306,7 @@ impl Drop for IndexBuilder {
 }
 
 /// Creates the index directory, unless the table's directory has been removed.
-fn create_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
+pub(crate) fn create_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
     let create = || {
         let table_dir = dir.parent().unwrap_or(dir);
         if !disk.exists(dir)? && disk.exists(table_dir)? {

@@ -26,7 +26,7 @@ pub use options::{
     IndexId, IndexKind, IndexOptions, IndexedRow, Similarity, TERM_BYTES_MAX, TermExtractor,
 };
 
-pub(crate) use builder::IndexBuilder;
+pub(crate) use builder::{IndexBuilder, create_directory};
 pub(crate) use file::{DIRECTORY_NAME, IndexFile};
 pub(crate) use memtable::MemtableIndexes;
 pub(crate) use neighbors::{NeighborSearch, rank_candidates};

@@ -10,6 +10,7 @@ use super::selection::{SourceDecision, select_sstables};
 use super::source::{SeekStatus, Source, SourceAccess, is_fully_shadowed};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
+use crate::memtable::Memtable;
 use crate::metrics::Metrics;
 use crate::model::{
     Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
@@ -177,7 +178,9 @@ impl PartitionScanner {
             .extend(view.memtables().map(|memtable| Source::from_memtable(memtable.clone())));
         self.pending_sstables.clear();
         let decide = |table: &SsTable| SourceDecision::for_range(table, start, end, command);
-        select_sstables(view, metrics, decide, |table| self.pending_sstables.push(table.clone()));
+        select_sstables(view, view.sstables(), metrics, decide, |table| {
+            self.pending_sstables.push(table.clone())
+        });
         let unreadable = view.unreadable.iter().filter(|file| file.overlaps(start, end));
         self.unreadable = unreadable.cloned().collect();
         self.has_large_rows = self.pending_sstables.iter().any(|table| has_large_row(table));
@@ -187,11 +190,26 @@ impl PartitionScanner {
         self.to_seek = (0..self.sources.len()).collect();
     }
 
-    /// Starts a scan of all partitions in `sources`.
-    pub(crate) fn begin_all(&mut self, sources: Vec<Source>) {
-        self.to_seek = (0..sources.len()).collect();
-        self.has_large_rows = sources.iter().filter_map(Source::sstable).any(has_large_row);
-        self.sources = sources;
+    /// Starts a scan of all partitions in `memtables` and `sstables`.
+    pub(crate) fn begin_all(
+        &mut self,
+        memtables: Vec<Arc<Memtable>>,
+        mut sstables: Vec<Arc<SsTable>>,
+    ) {
+        sstables.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
+        *self = PartitionScanner {
+            to_seek: (0..memtables.len()).collect(),
+            sources: memtables.into_iter().map(Source::from_memtable).collect(),
+            has_large_rows: sstables.iter().any(|table| has_large_row(table)),
+            pending_sstables: sstables,
+            newest_log_position: self.newest_log_position,
+            ..PartitionScanner::default()
+        };
+    }
+
+    /// Returns the SSTables that the scan has yet to append to `sources`, in that order.
+    pub(crate) fn unopened(&self) -> impl Iterator<Item = &Arc<SsTable>> {
+        self.pending_sstables.iter().rev()
     }
 
     /// Advances to the next partition, or to the first after `start` on the first call. Later calls
@@ -327,7 +345,7 @@ impl PartitionScanner {
                     queue_index += 1;
                     continue;
                 }
-                SeekStatus::Absent => {}
+                SeekStatus::Absent => self.sources[index].release_blocks(),
                 SeekStatus::Found => self.insert_ordered(index),
             }
             self.to_seek.swap_remove(queue_index);

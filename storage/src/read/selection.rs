@@ -114,8 +114,9 @@ pub(super) fn sources_for_key(
     mut add: impl FnMut(Source),
 ) -> Result<()> {
     view.check_token(key.token)?;
+    let candidates = view.sstables.near(key.token);
     // The filters' cache misses overlap with each other and with those of the memtables.
-    for table in view.sstables().iter() {
+    for table in candidates {
         table.prefetch_filter(key.token);
     }
     for memtable in view.memtables() {
@@ -124,22 +125,23 @@ pub(super) fn sources_for_key(
         }
     }
     let decide = |table: &SsTable| SourceDecision::for_key(table, key, command);
-    select_sstables(view, metrics, decide, |table| add(Source::from_sstable(table)));
+    select_sstables(view, candidates, metrics, decide, |table| add(Source::from_sstable(table)));
     Ok(())
 }
 
-/// Passes the SSTables to read to `add`, and counts the others in `metrics`.
+/// Passes the `candidates` to read to `add`, and counts all other SSTables in `metrics`.
 #[inline]
 pub(super) fn select_sstables(
     view: &TableView,
+    candidates: &[Arc<SsTable>],
     metrics: &Metrics,
     decide: impl Fn(&SsTable) -> SourceDecision,
     mut add: impl FnMut(&Arc<SsTable>),
 ) {
-    let mut skipped_by_key = 0;
+    let mut skipped_by_key = (view.sstables().len() - candidates.len()) as u64;
     let mut skipped_by_filter = 0;
     let mut skipped_by_position = 0;
-    for table in view.sstables() {
+    for table in candidates {
         match decide(table) {
             SourceDecision::Read => add(table),
             SourceDecision::SkippedByKey => skipped_by_key += 1,

@@ -241,6 +241,14 @@ impl Source {
         self.is_unloaded = true;
     }
 
+    /// Releases the blocks of an exhausted source. A scan may pass through hundreds of SSTables.
+    #[cold]
+    pub(super) fn release_blocks(&mut self) {
+        if let SourceCursor::SsTable(cursor) = &mut self.cursor {
+            **cursor = cursor.table().cursor();
+        }
+    }
+
     /// Advances to the next partition, or to the first after `start` if there is no current one.
     pub(crate) fn seek_next(
         &mut self,

@@ -55,4 +55,4 @@ pub use verify::verify;
 pub(crate) use verify::{Verification, missing_file};
 pub use writer::{ROW_BYTES_MAX, SsTableWriter, UNFINISHED_SUFFIX};
 
-pub(crate) use table::parse_file_name;
+pub(crate) use table::{adopt, parse_file_name};

@@ -28,7 +28,7 @@ use super::format::stats::SsTableStats;
 use super::format::top_index::TopIndex;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
-use crate::model::{LARGE_ROW_BYTES, PartitionKey, PartitionLabel, SsTableId, Token};
+use crate::model::{LARGE_ROW_BYTES, LogPosition, PartitionKey, PartitionLabel, SsTableId, Token};
 
 /// Section names, in file order.
 pub(super) const BLOCKS: &str = "blocks";
@@ -46,6 +46,8 @@ pub struct SsTable {
     file: Arc<dyn File>,
     handle: u64,
     header: Header,
+    /// The id with which the file was written, and which salts its checksums.
+    pub(super) salt_id: SsTableId,
     sections: Vec<Section>,
     /// File range of the blocks section.
     blocks: Range<u64>,
@@ -79,6 +81,20 @@ pub(crate) fn parse_file_name(name: &str) -> Option<SsTableId> {
     }
     let id = SsTableId(id);
     (file_name(id) == name).then_some(id)
+}
+
+/// Rewrites the header of a file from another node, as if this node had written it as `id` at
+/// `written_at`. The footer keeps the checksum salt. Does not sync.
+pub(crate) fn adopt(file: &dyn File, path: &Path, id: SsTableId, written_at: u32) -> Result<()> {
+    let reader = SectionReader { path, file };
+    let (footer, _) = reader.footer()?;
+    let (mut header, _) = reader.header(footer.directory_offset)?;
+    header.id = id;
+    header.written_at = written_at;
+    // The intervals refer to another commit log. Empty ones preserve the header's length.
+    header.log_intervals.fill((LogPosition::START, LogPosition::START));
+    let result = file.write_all_at(0, &header.encode());
+    result.map_err(|error| Error::io("writing the header of an SSTable", path, error))
 }
 
 /// Reads regions of an SSTable file, adding the path and section to errors.
@@ -154,7 +170,7 @@ impl SectionReader<'_> {
             return Err(corrupt(CodecError { offset: 0, expected: "directory is too large" }));
         }
         let bytes = self.read("directory", offset, length)?;
-        if crc32_salted(salt(&footer.id, offset), &bytes) != footer.directory_crc {
+        if crc32_salted(salt(&footer.salt_id, offset), &bytes) != footer.directory_crc {
             return Err(corrupt(CodecError { offset: 0, expected: "checksum mismatch" }));
         }
         decode_directory(&bytes, header_length, offset).map_err(corrupt)
@@ -185,10 +201,6 @@ impl SsTable {
         let reader = SectionReader { path, file: &*file };
         let (footer, file_bytes) = reader.footer()?;
         let (header, header_length) = reader.header(footer.directory_offset)?;
-        if footer.id != header.id {
-            let error = CodecError { offset: 24, expected: "id does not match the header" };
-            return Err(reader.corrupt("footer", file_bytes - FOOTER_BYTES as u64, error));
-        }
         let sections = reader.directory(&footer, header_length)?;
         for section in &sections {
             let is_known = [BLOCKS, FILTER, INDEX, STATS, SIZES, LARGEST, COLUMNS]
@@ -208,7 +220,7 @@ impl SsTable {
         };
         let read_section = |name: &str| {
             let section = find_section(name)?;
-            Ok::<_, Error>((section.offset, reader.section(&header.id, section)?))
+            Ok::<_, Error>((section.offset, reader.section(&footer.salt_id, section)?))
         };
         let (offset, bytes) = read_section(STATS)?;
         let stats = SsTableStats::decode(&bytes).map_err(|e| reader.corrupt(STATS, offset, e))?;
@@ -240,6 +252,7 @@ impl SsTable {
             file,
             handle,
             header,
+            salt_id: footer.salt_id,
             sections,
             blocks,
             file_bytes,
@@ -346,6 +359,15 @@ impl SsTable {
         SsTableCursor::new(self.clone())
     }
 
+    /// Replaces `out` with up to `bytes_max` unverified bytes at `offset`. Blocks on disk I/O.
+    pub(crate) fn read_raw(&self, offset: u64, bytes_max: usize, out: &mut Vec<u8>) -> Result<()> {
+        let length = self.file_bytes.saturating_sub(offset).min(bytes_max as u64);
+        out.resize(length as usize, 0);
+        self.file.read_exact_at(offset, out).map_err(|error| {
+            Error::io("reading an SSTable", &self.path, error).at_file(&self.path, Some(offset))
+        })
+    }
+
     /// Reads a block, blocking on I/O if necessary.
     pub fn read_block(&self, block: BlockRef) -> Result<Arc<Block>> {
         self.read_block_reserving(block, |_| Ok(()))
@@ -427,8 +449,8 @@ impl SsTable {
         }
     }
 
-    fn parse_frame<'a>(&self, stored: &'a [u8], block: BlockRef) -> Result<Frame<'a>> {
-        Frame::parse(stored, &self.header.id, block.offset)
+    pub(super) fn parse_frame<'a>(&self, stored: &'a [u8], block: BlockRef) -> Result<Frame<'a>> {
+        Frame::parse(stored, &self.salt_id, block.offset)
             .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
     }
 
@@ -438,7 +460,7 @@ impl SsTable {
 
     /// Validates that the block lies within this SSTable and returns its length. Called before
     /// allocating.
-    fn checked_length(&self, block: BlockRef) -> Result<usize> {
+    pub(super) fn checked_length(&self, block: BlockRef) -> Result<usize> {
         let length = block.stored_len as usize;
         let end = block.offset.checked_add(u64::from(block.stored_len));
         let is_in_bounds = block.offset >= self.blocks.start && end <= Some(self.blocks.end);

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use helenus_platform::checksum::Crc32;
 use helenus_platform::codec::CodecError;
+use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
 
 use super::block::{Block, BlockRef};
@@ -19,6 +20,9 @@ use crate::model::{PartitionKeyRef, RowRef};
 
 /// Read size for checksumming a section.
 const CHUNK_BYTES: usize = 1 << 20;
+
+/// Read size for checksumming blocks. The buffer stays in the CPU's cache.
+const BLOCK_READ_BYTES: usize = 256 << 10;
 
 /// Opens an SSTable and verifies every byte. Any single bit flip is detected and located.
 pub fn verify(disk: &dyn Disk, path: &Path) -> Result<()> {
@@ -59,7 +63,37 @@ impl SsTable {
     /// statistics and data agree.
     pub fn verify(&self) -> Result<()> {
         let mut progress = Verification::default();
-        while self.verify_step(&mut progress)? {}
+        while self.verify_step(&mut progress)? {
+            yield_cpu();
+        }
+        Ok(())
+    }
+
+    /// Reads the whole file and verifies every checksum, without decompressing any data block.
+    pub(crate) fn verify_checksums(&self) -> Result<()> {
+        self.verify_sections()?;
+        let mut buffer = Vec::new();
+        let mut buffered = 0..0;
+        let mut separator = Vec::new();
+        let index = self.top_index();
+        for top_entry in (0..index.count()).filter_map(|number| index.entry(number)) {
+            let leaf_ref = self.block_ref(top_entry.offset, top_entry.stored_len);
+            let leaf_error = |error| self.block_error(leaf_ref, error);
+            let leaf = self.read_block(leaf_ref)?;
+            let leaf = leaf.index().map_err(leaf_error)?;
+            for number in 0..leaf.count() {
+                let entry = leaf.entry(number, &mut separator).map_err(leaf_error)?;
+                let block = self.block_ref(entry.offset, entry.stored_len);
+                let length = self.checked_length(block)?;
+                if block.offset < buffered.start || block.offset + length as u64 > buffered.end {
+                    yield_cpu();
+                    self.read_raw(block.offset, length.max(BLOCK_READ_BYTES), &mut buffer)?;
+                    buffered = block.offset..block.offset + buffer.len() as u64;
+                }
+                let start = (block.offset - buffered.start) as usize;
+                self.parse_frame(buffer.get(start..start + length).unwrap_or_default(), block)?;
+            }
+        }
         Ok(())
     }
 
@@ -130,7 +164,7 @@ impl SsTable {
 
     fn verify_section(&self, section: &Section) -> Result<()> {
         let reader = self.reader();
-        let mut crc = Crc32::salted(salt(&self.id(), section.offset));
+        let mut crc = Crc32::salted(salt(&self.salt_id, section.offset));
         let mut offset = section.offset;
         while offset < section.end() {
             let length = (section.end() - offset).min(CHUNK_BYTES as u64);

@@ -482,7 +482,7 @@ impl SsTableWriter {
             directory_length: directory.len() as u32,
             directory_crc: crc32_salted(salt(&self.id, directory_offset), &directory),
             file_length: self.output.offset() + FOOTER_BYTES as u64,
-            id: self.id,
+            salt_id: self.id,
         };
         self.output.append(&footer.encode()).map(drop)
     }

@@ -9,6 +9,7 @@ use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::FaultyDisk;
 use helenus_platform::fork_join::InterleavedExecutor;
 use helenus_platform::random::SeededRandom;
+use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId, Token};
 use helenus_storage::{
     Budget, Durability, Engine, JobKind, JobStep, Options, Result, TableOptions, WriteOutcome,
@@ -25,6 +26,8 @@ pub(crate) struct TestDb {
     pub(crate) random: Arc<SeededRandom>,
     pub(crate) options: Options,
     pub(crate) tables: Vec<(TableId, KeyspaceId, TableOptions)>,
+    /// Applied by `open`.
+    pub(crate) ring: Option<RingBoundaries>,
     pub(crate) engine: Option<Engine>,
 }
 
@@ -68,6 +71,7 @@ impl TestDb {
             random: Arc::new(SeededRandom::new(seed)),
             options,
             tables,
+            ring: None,
             engine: None,
         }
     }
@@ -79,6 +83,7 @@ impl TestDb {
         let (clock, random) = (self.clock.clone(), self.random.clone());
         let options = self.options.clone();
         self.engine = Some(Engine::open(options, disk, clock, random, &self.tables)?);
+        self.engine().set_ring_boundaries(self.ring.clone());
         Ok(())
     }
 

@@ -45,3 +45,4 @@ mod threads;
 mod tombstones;
 mod truncation;
 mod user_compaction;
+mod whole_files;

@@ -73,6 +73,7 @@ impl ModelHarness {
             clock_jump_max_seconds: 150,
             expiry_margin_seconds: CLOCK_LAG_MAX_SECONDS,
             index_segment_bytes: [200, 1 << 20][(seed / 2 % 2) as usize],
+            cut_bytes_min: 16 << (seed % 5),
             injected_fault: fault,
             ..small_options()
         };
@@ -85,6 +86,10 @@ impl ModelHarness {
         };
         let tables = [(WIDE, table.clone()), (COUNTERS, table)];
         let mut db = TestDb::new(seed, options, &tables);
+        if seed.is_multiple_of(3) {
+            let tokens = [0, 4, 10].map(|n| crate::harness::key(n).token);
+            db.ring = Some(helenus_storage::compaction::RingBoundaries::new(tokens, 16));
+        }
         if coin_flip() {
             db.disk.set_cache_miss_probability(random.below(11) as f64 / 10.0);
         }

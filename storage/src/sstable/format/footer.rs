@@ -15,7 +15,7 @@
 //! 8    4  length of the directory, u32 LE
 //! 12   4  salted CRC-32 of the directory (see `frame`), u32 LE
 //! 16   8  length of the file, u64 LE
-//! 24  16  SSTable id, as in the header
+//! 24  16  SSTable id that salts the checksums; as in the header, unless the file was streamed
 //! 40   8  must be zero
 //! 48   4  format version, u32 LE
 //! 52   4  CRC-32 LE of bytes 0..52
@@ -52,7 +52,7 @@ pub(crate) struct Footer {
     pub directory_length: u32,
     pub directory_crc: u32,
     pub file_length: u64,
-    pub id: SsTableId,
+    pub salt_id: SsTableId,
 }
 
 /// An error from decoding a footer.
@@ -78,7 +78,7 @@ impl Footer {
         out.put_u32_le(self.directory_length);
         out.put_u32_le(self.directory_crc);
         out.put_u64_le(self.file_length);
-        out.put_bytes(&self.id.0);
+        out.put_bytes(&self.salt_id.0);
         out.put_u64_le(0);
         out.put_u32_le(VERSION);
         debug_assert_eq!(out.len(), CHECKSUMMED_BYTES);
@@ -107,7 +107,7 @@ impl Footer {
             directory_length: reader.u32_le()?,
             directory_crc: reader.u32_le()?,
             file_length: reader.u64_le()?,
-            id: SsTableId(read_id(&mut reader)?),
+            salt_id: SsTableId(read_id(&mut reader)?),
         };
         let reserved = reader.u64_le()?;
         let version = reader.u32_le()?;
@@ -205,7 +205,7 @@ mod tests {
             directory_length: 77,
             directory_crc: 5,
             file_length: (1 << 40) + 141,
-            id: SsTableId([3; 16]),
+            salt_id: SsTableId([3; 16]),
         };
         let bytes = footer.encode();
         assert_eq!(bytes.len(), FOOTER_BYTES);
@@ -222,13 +222,13 @@ mod tests {
 
     #[test]
     fn newer_version_is_reported() {
-        let id = SsTableId([3; 16]);
+        let salt_id = SsTableId([3; 16]);
         let footer = Footer {
             directory_offset: 0,
             directory_length: 0,
             directory_crc: 0,
             file_length: 64,
-            id,
+            salt_id,
         };
         let mut bytes = footer.encode();
         bytes[48] = 9;

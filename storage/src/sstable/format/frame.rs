@@ -7,7 +7,7 @@
 //! 5 + n  4  salted CRC-32 of all preceding bytes, little-endian
 //! ```
 //!
-//! The salt is the CRC-32 of the 16-byte SSTable id and the block's file offset (8 bytes,
+//! The salt is the CRC-32 of the footer's SSTable id and the block's file offset (8 bytes,
 //! big-endian), which `crc32_salted` prepends to the data. A block that is misplaced or left over
 //! from another file therefore fails verification. The on-disk length is stored in the index. A
 //! block is compressed only if that saves at least 1/16 of its size.

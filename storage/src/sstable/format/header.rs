@@ -19,8 +19,8 @@
 //! ```
 //!
 //! The magic, the version field and the footer are at the same offsets in every format version. The
-//! header is written before the data and is immutable; later changes of repair state belong in the
-//! manifest.
+//! header is written before the data and is immutable once the file is part of a table; later
+//! changes of repair state belong in the manifest.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::crc32;
