@@ -24,7 +24,7 @@ async fn new_replica_receives_sstables_and_memtables() {
     await_status(&cluster, 0, 3, 0);
     let admin = |arguments: &[&str]| helenus_ok(cluster.dirs[0].path(), arguments);
     let limit = |arguments: &[&str]| admin(arguments).replace("Current stream throughput: ", "");
-    assert_eq!(limit(&["getstreamthroughput", "-m"]), "64.0 MiB/s\n");
+    assert_eq!(limit(&["getstreamthroughput", "-m"]), "unlimited\n");
     admin(&["setstreamthroughput", "200"]);
     assert_eq!(limit(&["getstreamthroughput"]), "200.0 Mb/s\n");
     assert!(admin(&["getstreamthroughput", "--json"]).contains("25000000"));

@@ -49,6 +49,33 @@ const READ_BYTES: usize = 64 << 10;
 const UNRESERVED_BYTES: usize = 192 << 10;
 /// Completed deferred requests that can be queued. Further ones wait on their own tasks.
 const COMPLETION_QUEUE_CAPACITY: usize = 64;
+/// Minimum time between the requests of a connection whose latency is measured.
+const LATENCY_SAMPLE_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Times one replica request of a connection at a time, including its wait for the commit log.
+#[derive(Default)]
+struct LatencySampler {
+    request_id: Option<u64>,
+    received_at: Duration,
+}
+
+impl LatencySampler {
+    fn start(&mut self, verb: Verb, id: Option<u64>, received_at: Duration) {
+        if self.request_id.is_none()
+            && matches!(verb, Verb::Mutation | Verb::Read | Verb::Paxos)
+            && received_at >= self.received_at + LATENCY_SAMPLE_INTERVAL
+        {
+            *self = LatencySampler { request_id: id, received_at };
+        }
+    }
+
+    fn finish(&mut self, id: Option<u64>, shared: &Shared) {
+        if id.is_some() && self.request_id == id {
+            self.request_id = None;
+            shared.metrics.replica_latency.record(shared.now().saturating_sub(self.received_at));
+        }
+    }
+}
 
 /// The outcome of a turn.
 enum TurnOutcome {
@@ -81,6 +108,7 @@ pub(super) struct InboundConnection {
     progress: ProgressExchange,
     /// Responses waiting for the commit log watermark, tagged with their request ids.
     held_responses: HeldResponses<(u64, Option<Span>)>,
+    latency: LatencySampler,
     completion_rx: Receiver<CompletedRequest>,
     /// Cloned for each deferred request.
     completion_tx: Sender<CompletedRequest>,
@@ -124,6 +152,7 @@ impl InboundConnection {
             frame: None,
             out: FrameWriter::new(lz4),
             held_responses: HeldResponses::default(),
+            latency: LatencySampler::default(),
             completion_rx,
             completion_tx,
             deferred_count: 0,
@@ -278,6 +307,7 @@ impl InboundConnection {
         if !header.forward_to.is_empty() {
             self.forward_request(verb, header, &payload, deadline, span.as_ref());
         }
+        self.latency.start(verb, header.id, received_at);
         let payload_bytes = payload.len();
         let trace = span.clone();
         let is_request = header.id.is_some();
@@ -298,7 +328,10 @@ impl InboundConnection {
                     handler.write_out(position);
                 }
             }
-            Ok(HandlerOutcome::NoResponse) => reply.discard(),
+            Ok(HandlerOutcome::NoResponse) => {
+                reply.discard();
+                self.latency.finish(header.id, &self.shared);
+            }
             Ok(HandlerOutcome::Pending(future)) => {
                 reply.discard();
                 self.spawn_deferred(header.id, deadline, payload_bytes, future, span);
@@ -387,6 +420,9 @@ impl InboundConnection {
         let id = id.unwrap_or_default();
         let out = self.out.begin();
         let held_until = hold_until.filter(|until| *until > self.handler.watermark());
+        if held_until.is_none() {
+            self.latency.finish(Some(id), &self.shared);
+        }
         match (&span, held_until) {
             (Some(span), Some(position)) => span.wait_for_commit_log(position),
             (Some(span), None) => span.end(),
@@ -451,6 +487,7 @@ impl InboundConnection {
             self.state().pending.store(self.deferred_count, Ordering::Relaxed);
             if completed.id.is_some() && completed.deadline <= self.shared.now() {
                 self.increment_channel_total(&self.shared.metrics.late_responses, 1);
+                self.latency.finish(completed.id, &self.shared);
                 continue;
             }
             let Response { result, hold_until } = completed.response;
@@ -477,7 +514,8 @@ impl InboundConnection {
     fn release_up_to_watermark(&mut self) {
         // Read the failure first: positions reached before the log failed are still valid.
         let failure = self.handler.failure();
-        self.held_responses.release(self.handler.watermark(), |message, (_, span)| {
+        self.held_responses.release(self.handler.watermark(), |message, (id, span)| {
+            self.latency.finish(Some(*id), &self.shared);
             span.iter().for_each(Span::end);
             self.out.begin().extend_from_slice(message);
             self.out.end();

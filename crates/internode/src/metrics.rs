@@ -40,6 +40,8 @@ pub struct InternodeMetrics {
     pub(super) corrupted: Arc<Counter>,
     /// Panics in message handlers and response callbacks.
     pub(super) panics: Arc<Counter>,
+    /// Samples the reads, writes and Paxos requests that this node serves as a replica.
+    pub replica_latency: Arc<LatencyHistogram>,
     /// Messages dropped for any reason, in the order of [`Verb::ALL`].
     dropped_verbs: [Arc<Counter>; Verb::ALL.len()],
     /// Time spent in outbound queues, in the order of [`Verb::ALL`].
@@ -117,6 +119,11 @@ impl InternodeMetrics {
             panics: unlabeled(
                 "helenus_internode_panics_total",
                 "Panics while handling internode messages.",
+            ),
+            replica_latency: registry.histogram(
+                "helenus_replica_request_seconds",
+                "Time until the response to a peer's read or write can be sent. Sampled.",
+                Vec::new(),
             ),
             dropped_verbs: Verb::ALL.map(|verb| {
                 registry.counter(

@@ -269,6 +269,11 @@ impl Internode {
         self.shared.metrics.verb_stats()
     }
 
+    /// Returns the metrics of all connections.
+    pub fn metrics(&self) -> &InternodeMetrics {
+        &self.shared.metrics
+    }
+
     /// Returns the bytes queued on all outbound connections.
     pub fn queued_bytes(&self) -> usize {
         self.shared.queued_bytes.load(Ordering::Relaxed)

@@ -147,6 +147,8 @@ verbs! {
     PaxosLeaseReturn = 39, "paxos_lease_return", Normal;
     /// Queries how much data a node stores, and how much more it can.
     DiskUsage = 40, "disk_usage", Normal;
+    /// Asks a streaming source which tables have data in token ranges.
+    StreamEstimate = 42, "stream_estimate", Bulk;
 }
 
 impl Verb {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use cql_lite::wire::Event;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
+use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, ErrorKind, TableOptions};
 use parking_lot::Mutex;
@@ -96,6 +97,9 @@ impl Applier for EngineApplier {
             .filter(truncates_existing)
             .try_for_each(|c| self.apply_change(old_state, new_state, c))?;
         self.cleanup_regained_ranges(old_state, new_state)?;
+        if old_state.ring_epoch != new_state.ring_epoch {
+            set_ring_boundaries(&self.engine, new_state);
+        }
         // Record the epoch before creating tables. The metadata log then covers every table in the
         // engine, so a table missing from the schema must have been dropped.
         let result = self.identity.update(|identity| identity.metadata_epoch = new_state.epoch);
@@ -286,6 +290,15 @@ pub(super) fn withhold_skipped_ranges(
         }
     }
     Ok(())
+}
+
+/// Tells compaction where to cut its output. A node without peers does not cut.
+pub(super) fn set_ring_boundaries(engine: &Engine, state: &ClusterState) {
+    let rings = [&state.ring, &state.pending_ring];
+    let has_peers = rings.iter().any(|ring| ring.members().len() > 1);
+    let tokens = rings.iter().flat_map(|ring| ring.ranges()).map(|range| Token(range.end));
+    let grid_shards = state.pending_ring.grid_shards();
+    engine.set_ring_boundaries(has_peers.then(|| RingBoundaries::new(tokens, grid_shards)));
 }
 
 /// Returns every stored table of `schema`, in the form needed to open the engine.

@@ -388,6 +388,9 @@ impl Node {
             config.cluster_name.clone(),
         ));
         let server_metrics = Arc::new(ServerMetrics::new(&registry, latencies.clone()));
+        if let Some(replication) = &replication {
+            replication.streams.protect_latency(server_metrics.latency_histograms());
+        }
         let backup_context = BackupContext {
             config: config.backup.clone(),
             data_dir: config.data_dir.clone(),

@@ -111,6 +111,7 @@ impl Replication {
         };
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
         let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
+        streams.protect_latency(vec![internode.metrics().replica_latency.clone()]);
         record_crash_losses(store, &hints);
         let rollback = Arc::new(RollbackRecovery {
             store: store.clone(),
@@ -200,7 +201,7 @@ impl Replication {
         self.range_movements.register_verbs(verbs);
         self.streams.register_verbs(verbs);
         tasks.spawn("health probes", self.reads.clone().run_probes(tasks.clone()));
-        tasks.spawn("stream session expiry", self.streams.clone().run());
+        tasks.spawn("stream maintenance", self.streams.clone().run());
         tasks.spawn_worker("helenus-hints", self.hints.clone().run());
         tasks.spawn_worker("helenus-stream", self.range_movements.clone().run());
         tasks.spawn_background("helenus-repair", self.repair.clone().run());

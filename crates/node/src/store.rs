@@ -23,7 +23,8 @@ use parking_lot::Mutex;
 
 use crate::Platform;
 use crate::applier::{
-    cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, withhold_skipped_ranges,
+    cleanup_ranges, engine_tables, regained_table_ranges, renew_counter_id, set_ring_boundaries,
+    withhold_skipped_ranges,
 };
 use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
@@ -343,6 +344,7 @@ fn open_engine(
         );
         cleanup_ranges(&engine, &stale_ranges).map_err(engine_error)?;
     }
+    set_ring_boundaries(&engine, &metadata.state());
     // An epoch is recorded before its ranges are marked, so `applied_epoch` proves nothing.
     withhold_skipped_ranges(&engine, 0, &metadata.state(), identity.host_id)
         .map_err(engine_error)?;
@@ -384,6 +386,7 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         block_cache_bytes: config.cache.file_cache_size.bytes,
         // A merge holds several copies of a row, so the limit follows the node's memory.
         merged_row_bytes_max: (config.cache.file_cache_size.bytes / 2).clamp(64 << 20, 256 << 20),
+        cut_bytes_min: config.compaction.min_cut_size,
         skip_corrupt_log: config.commit_log.skip_corrupt,
         executor: platform.runtime.clone(),
         // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from

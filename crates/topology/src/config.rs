@@ -27,9 +27,9 @@ config_section! {
 config_section! {
     /// Streaming settings.
     pub struct StreamConfig {
-        /// Maximum inbound streaming rate for topology changes and repair; 0 is unlimited. Lower
-        /// values leave more capacity for client requests.
-        throughput: u64 = 64 * MIB => key("cluster.stream_throughput", Rate(0, TIB)).mutable(),
+        /// Maximum inbound streaming rate for topology changes and repair; 0 is unlimited. Within
+        /// this limit, the rate adapts to the latency of client requests.
+        throughput: u64 = 0 => key("cluster.stream_throughput", Rate(0, TIB)).mutable(),
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! Ranges with the same sources are transferred in batches, from several sources at a time. Each
 //! batch ends with a checkpoint in the metadata log, so a retry or restart repeats only the batches
-//! that were in flight.
+//! that were in flight. The sources first report their table sizes: empty tables are skipped, and
+//! small ones are transferred for all batches at once.
 //!
 //! A source applies the ring change before it sends anything, and from then on rejects writes that
 //! were planned without the receiver. No acknowledged write can miss both the stream and the
@@ -27,7 +28,7 @@ use helenus_gossip::HostId;
 use helenus_platform::signal::wait_for;
 use helenus_schema::{Keyspace, Table, TableSource};
 use helenus_storage::TableSpan;
-use helenus_storage::model::Token;
+use helenus_storage::model::{TableId, Token};
 use parking_lot::Mutex;
 
 use crate::cleanup::wait_for_cleanup;
@@ -40,6 +41,8 @@ use crate::stream::StreamService;
 
 /// Larger batches yield fewer SSTables, but more is repeated after a failure.
 const BATCH_RANGES_MAX: usize = 8;
+/// A table is small if it fills less than this fraction of a stream session.
+const SMALL_TABLE_DIVISOR: u64 = 32;
 const CONCURRENT_SOURCES_MAX: usize = 4;
 
 /// Progress of this node's inbound streaming.
@@ -68,7 +71,7 @@ pub struct StreamingStats {
     pub ranges_received: AtomicU64,
 }
 
-/// The sources of a batch.
+/// The sources of a range.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Route {
     stream_from: Option<HostId>,
@@ -80,10 +83,23 @@ impl Route {
     fn hosts(&self) -> impl Iterator<Item = &HostId> {
         self.stream_from.iter().chain(&self.repair_from)
     }
+
+    /// Omits the sources that have no data of `table`.
+    fn for_table(&self, table: TableId, sizes: &TableSizes) -> Route {
+        let has_data = |host: &HostId| sizes[host].contains_key(&table);
+        Route {
+            stream_from: self.stream_from.filter(has_data),
+            repair_from: self.repair_from.iter().copied().filter(has_data).collect(),
+            is_forced: self.is_forced,
+        }
+    }
 }
 
-/// Ranges of one keyspace that are transferred together.
-struct Batch {
+/// The estimated bytes of the non-empty tables on each source of a route.
+type TableSizes = BTreeMap<HostId, BTreeMap<TableId, u64>>;
+
+/// The ranges of one keyspace that have the same sources.
+struct RangeGroup {
     keyspace: Arc<Keyspace>,
     route: Route,
     checkpoint: StreamingCheckpoint,
@@ -92,9 +108,9 @@ struct Batch {
 /// What this node has left to receive.
 #[derive(Default)]
 struct Plan {
-    /// Batches by their first source.
-    batches: BTreeMap<Option<HostId>, Vec<Batch>>,
-    /// Why some ranges have no batch.
+    /// Groups by their first source.
+    groups: BTreeMap<Option<HostId>, Vec<RangeGroup>>,
+    /// Why some ranges have no group.
     error: Option<TopologyError>,
     ranges_total: u64,
     ranges_completed: u64,
@@ -155,13 +171,13 @@ impl RangeReceiver {
         self.givers_down_since.lock().retain(|host, _| !self.context.is_up(host));
         let mut incomplete = BTreeSet::new();
         let plan = self.plan(state, rebuild, &incomplete);
-        if plan.batches.is_empty() && plan.error.is_none() {
+        if plan.groups.is_empty() && plan.error.is_none() {
             return Ok(());
         }
         let task = self.task.lock().get_or_insert_with(Task::detached).clone();
         let ranges = plan.ranges_total - plan.ranges_completed;
-        if !plan.batches.is_empty() {
-            tracing::info!(ranges, sources = plan.batches.len(), "streaming pending ranges");
+        if !plan.groups.is_empty() {
+            tracing::info!(ranges, sources = plan.groups.len(), "streaming pending ranges");
             self.stats.sessions_started.fetch_add(1, Ordering::Relaxed);
         }
         let mut outcome = self.run_plan(plan, state.ring_epoch, &task).await;
@@ -237,12 +253,10 @@ impl RangeReceiver {
                 }
             }
             for (route, tokens) in routes {
-                let batches = tokens.chunks(BATCH_RANGES_MAX).map(|tokens| Batch {
-                    keyspace: keyspace.clone(),
-                    route: route.clone(),
-                    checkpoint: StreamingCheckpoint { key, tokens: tokens.to_vec() },
-                });
-                plan.batches.entry(route.hosts().next().copied()).or_default().extend(batches);
+                let source = route.hosts().next().copied();
+                let checkpoint = StreamingCheckpoint { key, tokens };
+                let group = RangeGroup { keyspace: keyspace.clone(), route, checkpoint };
+                plan.groups.entry(source).or_default().push(group);
             }
         }
         plan
@@ -263,59 +277,95 @@ impl RangeReceiver {
         awaited.map_or(Ok(()), |giver| Err(TopologyError::GiverDown(giver.target.address)))
     }
 
-    /// Runs all batches. A source that fails does not interrupt the others.
+    /// Runs all groups. A source that fails does not interrupt the others.
     async fn run_plan(&self, plan: Plan, ring_epoch: u64, task: &Task) -> Result<()> {
         task.set_total(plan.ranges_total, "ranges");
         task.set_completed(plan.ranges_completed);
         task.set_waiting(None);
-        let run_source = |batches: Vec<Batch>| async move {
-            for batch in batches {
-                match select(
-                    pin!(self.run_batch(&batch, task)),
-                    pin!(self.source_failure(&batch.route)),
-                )
-                .await
-                {
-                    Either::Left((outcome, _)) => outcome?,
-                    Either::Right((error, _)) => return Err(error),
-                }
-                let count = batch.checkpoint.tokens.len() as u64;
-                let change = Change::RangesStreamed(batch.checkpoint);
-                self.context.commit_with_retry(ring_epoch, task, |_| vec![change.clone()]).await?;
-                self.stats.ranges_received.fetch_add(count, Ordering::Relaxed);
-                task.advance(count);
+        let run_source = |groups: Vec<RangeGroup>| async move {
+            for group in groups {
+                self.run_group(&group, ring_epoch, task).await?;
             }
             Ok(())
         };
-        let sources: Vec<_> = plan.batches.into_values().map(run_source).collect();
+        let sources: Vec<_> = plan.groups.into_values().map(run_source).collect();
         let sources = futures_util::stream::iter(sources).buffer_unordered(CONCURRENT_SOURCES_MAX);
         let outcomes: Vec<Result<()>> = sources.collect().await;
         outcomes.into_iter().chain(plan.error.map(Err)).collect()
     }
 
-    /// Completes when one of the sources is marked down.
-    async fn source_failure(&self, route: &Route) -> TopologyError {
+    /// Runs `transfer`, and fails as soon as one of the sources is marked down.
+    async fn while_up<T>(
+        &self,
+        route: &Route,
+        transfer: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let find_down = || route.hosts().find(|host| !self.context.is_up(host));
-        let host = wait_for([self.context.liveness_signal()], find_down).await;
-        let state = self.context.metadata().state();
-        TopologyError::SourceDown(crate::operations::address(&state, host))
+        let down = wait_for([self.context.liveness_signal()], find_down);
+        match select(pin!(transfer), pin!(down)).await {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right((host, _)) => {
+                let state = self.context.metadata().state();
+                Err(TopologyError::SourceDown(crate::operations::address(&state, host)))
+            }
+        }
     }
 
-    async fn run_batch(&self, batch: &Batch, task: &Task) -> Result<()> {
-        let tokens = batch.checkpoint.tokens.iter().copied();
+    async fn run_group(&self, group: &RangeGroup, ring_epoch: u64, task: &Task) -> Result<()> {
+        let RangeGroup { keyspace, route, checkpoint } = group;
+        let ranges = checkpoint.tokens.len();
+        if route.hosts().next().is_none() {
+            let keyspace = &keyspace.name;
+            tracing::warn!(keyspace, ranges, "ranges have no other live replica to stream from");
+        }
+        let sizes = self.while_up(route, self.table_sizes(group)).await?;
+        let small_bytes = self.streams.session_bytes() / SMALL_TABLE_DIVISOR;
+        let mut small = Vec::new();
+        let mut large = Vec::new();
+        // Writes to tables that are created later reach this node as a pending replica.
+        for table in stored_tables(keyspace) {
+            let entry = (&**table, route.for_table(table.id, &sizes));
+            if sizes.values().any(|sizes| sizes.get(&table.id) > Some(&small_bytes)) {
+                large.push(entry);
+            } else {
+                small.push(entry);
+            }
+        }
+        self.while_up(route, self.run_batch(&small, &checkpoint.tokens, task)).await?;
+        let batch_ranges = if large.is_empty() { ranges } else { BATCH_RANGES_MAX };
+        for tokens in checkpoint.tokens.chunks(batch_ranges) {
+            self.while_up(route, self.run_batch(&large, tokens, task)).await?;
+            let checkpoint = StreamingCheckpoint { key: checkpoint.key, tokens: tokens.to_vec() };
+            let change = Change::RangesStreamed(checkpoint);
+            self.context.commit_with_retry(ring_epoch, task, |_| vec![change.clone()]).await?;
+            self.stats.ranges_received.fetch_add(tokens.len() as u64, Ordering::Relaxed);
+            task.advance(tokens.len() as u64);
+        }
+        Ok(())
+    }
+
+    async fn table_sizes(&self, group: &RangeGroup) -> Result<TableSizes> {
+        let tokens = merge_tokens(group.checkpoint.tokens.iter().copied());
+        let mut sizes = TableSizes::new();
+        for host in group.route.hosts() {
+            sizes.insert(*host, self.streams.estimate(*host, group.keyspace.id, &tokens).await?);
+        }
+        Ok(sizes)
+    }
+
+    async fn run_batch(
+        &self,
+        tables: &[(&Table, Route)],
+        tokens: &[(Token, Token)],
+        task: &Task,
+    ) -> Result<()> {
+        let tokens = tokens.iter().copied();
         #[cfg(feature = "fault-injection")]
         let tokens = tokens.skip(usize::from(InjectedFault::SkipStreamRange.is_active()));
         let tokens = merge_tokens(tokens);
-        if batch.route.hosts().next().is_none() {
-            let keyspace = &batch.keyspace.name;
-            let ranges = tokens.len();
-            tracing::warn!(keyspace, ranges, "ranges have no other live replica to stream from");
-            return Ok(());
-        }
-        // Writes to tables that are created later reach this node as a pending replica.
-        for table in stored_tables(&batch.keyspace) {
+        for (table, route) in tables {
             task.set_activity(format!("{}.{}", table.keyspace, table.name));
-            match self.transfer(table, &tokens, &batch.route, task).await {
+            match self.transfer(table, &tokens, route, task).await {
                 Ok(()) => {}
                 Err(_) if self.context.metadata().schema().table_by_id(table.id).is_none() => {}
                 Err(error) => return Err(error),

@@ -102,6 +102,11 @@ pub struct RequestStats {
 }
 
 impl ServerMetrics {
+    /// Returns the latency histograms of all kinds of requests.
+    pub fn latency_histograms(&self) -> Vec<Arc<LatencyHistogram>> {
+        self.latency.as_flattened().to_vec()
+    }
+
     /// Registers the metrics. Per-table latencies are recorded in `tables`.
     pub fn new(registry: &Registry, tables: Arc<TableLatencies>) -> Self {
         let counter = |name, help| registry.counter(name, help, Vec::new());

@@ -87,6 +87,9 @@ config_section! {
         /// Combined write rate limit for all compactions; 0 is unlimited. Too low a limit slows
         /// down reads and fills the disk.
         throughput: u64 = 0 => key("compaction.throughput", Rate(0, TIB)).mutable(),
+        /// Minimum average size of the SSTables that compaction cuts at ring boundaries, so that they
+        /// can be streamed whole. Larger values mean fewer files but slower topology changes.
+        min_cut_size: u64 = 4 * MIB => key("compaction.min_cut_size", Size(64 * KIB, TIB)),
     }
 }
 

@@ -36,7 +36,7 @@ fn compaction_type(reason: Reason) -> &'static str {
     match reason {
         Reason::Tombstones => "tombstone compaction",
         Reason::Manual => "major compaction",
-        Reason::Cleanup => "cleanup",
+        Reason::Cleanup | Reason::Unowned => "cleanup",
         _ => "compaction",
     }
 }

@@ -19,12 +19,15 @@ impl IngestGuard {
         IngestGuard { ingest: Some(ingest), workers: Arc::downgrade(workers) }
     }
 
-    /// Appends to the current file. Blocks on disk I/O.
-    pub(super) fn write(self, data: &[u8]) -> Result<IngestGuard, helenus_storage::Error> {
+    /// Runs an operation that blocks on disk I/O. A failure discards the ingest at once.
+    pub(super) fn update<T>(
+        self,
+        operation: impl FnOnce(&mut Ingest) -> helenus_storage::Result<T>,
+    ) -> helenus_storage::Result<(IngestGuard, T)> {
         let workers = self.workers.clone();
         let mut ingest = self.into_inner();
-        ingest.write(data)?;
-        Ok(IngestGuard { ingest: Some(ingest), workers })
+        let output = operation(&mut ingest)?;
+        Ok((IngestGuard { ingest: Some(ingest), workers }, output))
     }
 
     /// Call it on a worker.

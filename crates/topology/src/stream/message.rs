@@ -1,9 +1,9 @@
-//! Payloads of the stream verb; see `docs/format/stream.md`. Decoders treat input as untrusted.
+//! Payloads of the stream verbs; see `docs/format/stream.md`. Decoders treat input as untrusted.
 
 use helenus_common::encoding;
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
-use helenus_storage::model::{SsTableId, TableId};
-use helenus_storage::{SpanBound, TableSpan};
+use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
+use helenus_storage::{ExportedFile, SpanBound, TableSpan};
 use minicbor::bytes::ByteSlice;
 use minicbor::{Decode, Decoder, Encode, decode};
 
@@ -15,6 +15,8 @@ pub(super) const WINDOW: usize = 8;
 pub(super) const SPANS_BYTES_TARGET: usize = 64 << 10;
 /// A span takes at least two bytes.
 const SPANS_MAX: usize = SPANS_BYTES_TARGET / 2;
+/// Sanity limit for decoding.
+const TABLES_MAX: usize = 1 << 20;
 
 /// Determines which replicas may serve a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -30,7 +32,7 @@ pub(super) enum Purpose {
     RecordedRepair,
 }
 
-/// A request of the session that transfers the SSTable `file`.
+/// A request of the session whose first SSTable is `file`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StreamRequest {
     #[n(0)]
@@ -57,6 +59,35 @@ pub(super) enum RequestKind {
     /// Abandons the session. Has no response.
     #[n(2)]
     Close,
+    /// Reports that a stored file of the table arrived corrupt. Has no response.
+    #[n(3)]
+    Corrupt(#[n(0)] TableId),
+}
+
+/// Asks which tables of a keyspace have data in token ranges.
+#[derive(Encode, Decode)]
+pub(super) struct EstimateRequest {
+    /// The metadata epoch that the sender must reach first.
+    #[n(0)]
+    pub(super) epoch: u64,
+    #[n(1)]
+    pub(super) keyspace: KeyspaceId,
+    /// Inclusive, ascending and disjoint.
+    #[cbor(n(2), decode_with = "encoding::bounded::<SPANS_MAX, _>")]
+    pub(super) tokens: Vec<(Token, Token)>,
+}
+
+impl Rpc for EstimateRequest {
+    const VERB: Verb = Verb::StreamEstimate;
+    const FEATURE_LEVEL: u32 = BASE_LEVEL;
+    type Response = Estimates;
+}
+
+#[derive(Default, Encode, Decode)]
+pub(super) struct Estimates {
+    /// The tables that may have data, with their estimated bytes.
+    #[cbor(n(0), decode_with = "encoding::bounded::<TABLES_MAX, _>")]
+    pub(super) tables: Vec<(TableId, u64)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -76,24 +107,27 @@ pub(super) struct SessionOptions {
     pub(super) spans: Vec<TableSpan>,
 }
 
-/// The next bytes of a session's file.
+/// The next bytes of a session's current file.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Chunk<'a> {
     #[cbor(n(0), decode_with = "encoding::bounded::<CHUNK_BYTES_MAX, _>")]
     pub(super) data: &'a ByteSlice,
-    #[n(1)]
-    pub(super) status: FileStatus,
+    /// Set if the file ends with this chunk.
+    #[cbor(n(1), decode_with = "encoding::strict")]
+    pub(super) file_end: Option<ExportedFile>,
+    #[n(2)]
+    pub(super) status: SessionStatus,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(flat)]
-pub(super) enum FileStatus {
+pub(super) enum SessionStatus {
     #[n(0)]
     More,
-    /// The file is finished and covers all spans.
+    /// The session is finished and covers all spans.
     #[n(1)]
     Complete,
-    /// The file is finished and covers the spans up to this bound.
+    /// The session is finished and covers the spans up to this bound.
     #[n(2)]
     Split(#[n(0)] SpanBound),
 }
@@ -109,8 +143,8 @@ fn decode_chunk_bytes(
 pub(super) struct ChunkBuilder(Vec<u8>);
 
 impl ChunkBuilder {
-    pub(super) fn new(data: &[u8]) -> ChunkBuilder {
-        let chunk = Chunk { data: data.into(), status: FileStatus::More };
+    pub(super) fn new(data: &[u8], file_end: Option<ExportedFile>) -> ChunkBuilder {
+        let chunk = Chunk { data: data.into(), file_end, status: SessionStatus::More };
         let mut out = Vec::with_capacity(data.len() + 64);
         encoding::encode_into(&chunk, &mut out);
         // The status is the last field.
@@ -118,7 +152,7 @@ impl ChunkBuilder {
         ChunkBuilder(out)
     }
 
-    pub(super) fn finish(mut self, status: &FileStatus) -> Encoded<Chunk<'static>> {
+    pub(super) fn finish(mut self, status: &SessionStatus) -> Encoded<Chunk<'static>> {
         encoding::encode_into(status, &mut self.0);
         Encoded::from_bytes(self.0)
     }
@@ -146,7 +180,8 @@ mod tests {
         assert_eq!(decode(0, 1).unwrap().chunk_bytes, 1);
         assert_eq!(decode(usize::MAX, 1).unwrap().chunk_bytes, CHUNK_BYTES_MAX);
         assert!(decode(1, SPANS_MAX + 1).is_err());
-        let oversized = ChunkBuilder::new(&vec![0; CHUNK_BYTES_MAX + 1]).finish(&FileStatus::More);
+        let oversized =
+            ChunkBuilder::new(&vec![0; CHUNK_BYTES_MAX + 1], None).finish(&SessionStatus::More);
         assert!(encoding::decode::<Chunk<'_>>(&oversized).is_err());
     }
 
@@ -168,12 +203,13 @@ mod tests {
             assert!(encoding::decode::<StreamRequest>(&[&bytes[..], &[0]].concat()).is_err());
         }
         for status in
-            [FileStatus::More, FileStatus::Complete, FileStatus::Split(TableSpan::ALL.end)]
+            [SessionStatus::More, SessionStatus::Complete, SessionStatus::Split(TableSpan::ALL.end)]
         {
-            let bytes = ChunkBuilder::new(b"data").finish(&status);
+            let file_end = Some(ExportedFile::Whole);
+            let bytes = ChunkBuilder::new(b"data", file_end).finish(&status);
             assert_eq!(
                 encoding::decode::<Chunk<'_>>(&bytes),
-                Ok(Chunk { data: b"data".as_slice().into(), status })
+                Ok(Chunk { data: b"data".as_slice().into(), file_end, status })
             );
             assert!(
                 (0..bytes.len()).all(|end| encoding::decode::<Chunk<'_>>(&bytes[..end]).is_err())

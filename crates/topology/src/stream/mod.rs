@@ -3,37 +3,41 @@
 //! ```text
 //! receiver                                     sender
 //! allocates an SSTable id    -- Open -->       checks that it replicates the spans
-//!                            <-- chunk 0 --    scans and encodes the first chunk
+//!                            <-- chunk 0 --    encodes or copies the first chunk
 //! keeps a window of requests -- Next 1..n -->
-//! appends to a staged file   <-- chunks --     checks again and waits for its commit log
-//! verifies and commits       <-- last chunk --
+//! stages and verifies files  <-- chunks --     checks again and waits for its commit log
+//! commits them together      <-- last chunk --
 //! ```
 //!
-//! A session transfers one file of bounded size. The last chunk names the bound at which the file
-//! ends, and the next session starts there while the receiver commits the previous file. A failure
-//! therefore repeats at most two files, and the sender keeps no state between files.
+//! A session transfers the files of a prefix of the spans. The last chunk names the bound at which
+//! it ends, and the next session starts there while the receiver commits the previous one. A failure
+//! therefore repeats at most two sessions, and the sender keeps no state between them.
 //!
 //! The messages are specified in `docs/format/stream.md`.
 
 mod ingest_guard;
 mod message;
+mod pacer;
 mod receiver;
 mod sender;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::future::join;
 use helenus_common::task::Task;
 use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_platform::pool::BlockingPool;
 use helenus_storage::TableSpan;
-use helenus_storage::model::TableId;
-use helenus_telemetry::Registry;
+use helenus_storage::model::{KeyspaceId, TableId, Token};
+use helenus_telemetry::{LatencyHistogram, Registry};
 
 use crate::config::StreamConfig;
 use crate::context::{TopologyContext, TopologyServices};
-use message::Purpose;
 pub use message::{Chunk, StreamRequest};
+use message::{EstimateRequest, Purpose};
+use pacer::Pacer;
 pub use receiver::StreamError;
 use receiver::StreamReceiver;
 use sender::StreamSender;
@@ -46,6 +50,7 @@ const WORKER_QUEUE_CAPACITY: usize = 1024;
 /// Transfers all bulk data between replicas. There is one per node.
 pub struct StreamService {
     workers: Arc<BlockingPool>,
+    pacer: Arc<Pacer>,
     sender: Arc<StreamSender>,
     receiver: StreamReceiver,
 }
@@ -73,10 +78,18 @@ impl StreamService {
         );
         let workers = Arc::new(workers);
         let context = Arc::new(TopologyContext::new(services));
-        let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
-        let receiver = StreamReceiver::new(context, runtime, workers.clone(), registry);
+        let pacer = Arc::new(Pacer::new(context.clone()));
+        let sender = StreamSender::new(
+            context.clone(),
+            runtime.clone(),
+            workers.clone(),
+            pacer.clone(),
+            registry,
+        );
+        let receiver =
+            StreamReceiver::new(context, runtime, workers.clone(), pacer.clone(), registry);
         receiver.set_rate(config.throughput);
-        Arc::new(StreamService { workers, sender: Arc::new(sender), receiver })
+        Arc::new(StreamService { workers, pacer, sender: Arc::new(sender), receiver })
     }
 
     /// Starts serving [`StreamRequest`]s.
@@ -85,11 +98,36 @@ impl StreamService {
         verbs.serve(move |request: StreamRequest, caller, responder| {
             sender.receive(request, caller, responder)
         });
+        let sender = self.sender.clone();
+        verbs.serve(move |request: EstimateRequest, caller, responder| {
+            responder.defer(sender.clone().estimate(request, caller.deadline))
+        });
     }
 
-    /// Ends idle outbound sessions, until stopped.
+    /// Slows streaming down whenever it raises the combined 99th percentile of `histograms`.
+    pub fn protect_latency(&self, histograms: Vec<Arc<LatencyHistogram>>) {
+        self.pacer.watch(histograms);
+    }
+
+    /// Ends idle outbound sessions and samples foreground latency, until stopped.
     pub async fn run(self: Arc<Self>) {
-        self.sender.expire_idle_sessions().await;
+        join(self.sender.expire_idle_sessions(), self.pacer.sample_baseline()).await;
+    }
+
+    /// Returns the estimated bytes of each table that `source`, a natural replica, has in ascending,
+    /// disjoint token ranges. A fetch of any other table of the keyspace would find nothing.
+    pub(crate) async fn estimate(
+        &self,
+        source: HostId,
+        keyspace: KeyspaceId,
+        tokens: &[(Token, Token)],
+    ) -> Result<BTreeMap<TableId, u64>, StreamError> {
+        self.receiver.estimate(source, keyspace, tokens.to_vec()).await
+    }
+
+    /// Returns the usual size of a session under the current limit, in bytes.
+    pub(crate) fn session_bytes(&self) -> u64 {
+        self.receiver.session_bytes()
     }
 
     /// Lets the worker threads exit. Call it once the supervisor is stopping.
@@ -101,8 +139,8 @@ impl StreamService {
     /// bytes ingested. On return, this node durably has every write that `source` had applied when
     /// it reached this node's current metadata epoch.
     ///
-    /// Transient failures are retried from the last committed file. The fetch pauses while the disk
-    /// is nearly full or the source is busy. It reports bytes and pauses to `task`.
+    /// Transient failures are retried from the last committed session. The fetch pauses while the
+    /// disk is nearly full or the source is busy. It reports bytes and pauses to `task`.
     ///
     /// # Errors
     ///

@@ -1,6 +1,6 @@
 //! The target of a stream: requests files, stages and commits them, and handles failures.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,30 +17,31 @@ use helenus_platform::signal::{Signal, any_notified};
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::compaction::RateLimiter;
-use helenus_storage::model::{SsTableId, TableId};
-use helenus_storage::{Engine, ErrorKind, IngestOutcome, SpanBound, TableSpan};
+use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
+use helenus_storage::{
+    Engine, ErrorKind, ExportedFile, Ingest, IngestOutcome, SpanBound, TableSpan,
+};
 use helenus_telemetry::{Counter, Registry};
 
 use super::ingest_guard::IngestGuard;
 use super::message::{
-    CHUNK_BYTES_MAX, Chunk, FileStatus, Purpose, RequestKind, SPANS_BYTES_TARGET, SessionOptions,
-    StreamRequest, WINDOW,
+    CHUNK_BYTES_MAX, Chunk, EstimateRequest, Purpose, RequestKind, SPANS_BYTES_TARGET,
+    SessionOptions, SessionStatus, StreamRequest, WINDOW,
 };
+use super::pacer::Pacer;
 use super::sender::UNKNOWN_SESSION;
 use crate::context::TopologyContext;
 
 /// Includes the wait for the earlier requests of the window.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Consecutive failures without a committed file that end a fetch.
+/// Consecutive failures without a committed session that end a fetch.
 const ATTEMPTS_MAX: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const FILE_BYTES_MAX: u64 = 128 << 20;
-/// A throttled file takes about this long, which bounds the work that a failure repeats.
-const FILE_SECONDS: u64 = 16;
+const SESSION_BYTES_TARGET: u64 = 128 << 20;
+/// A throttled session takes about this long, which bounds the work that a failure repeats.
+const SESSION_SECONDS: u64 = 16;
 /// A throttled session requests at least this many chunks per second, so that it does not expire.
 const CHUNKS_PER_SECOND_MIN: u64 = 4;
-/// Bounds the disk space that a fetch waits for. Exceeds the size of a file.
-const DISK_HEADROOM_BYTES_MAX: u64 = 2 * FILE_BYTES_MAX;
 
 type Result<T> = std::result::Result<T, StreamError>;
 
@@ -64,9 +65,17 @@ pub enum StreamError {
         /// The cause.
         source: RequestError,
     },
-    /// The source sent a malformed message or a corrupt file.
+    /// The source sent a malformed message.
     #[error("invalid stream from {peer}: {reason}")]
     InvalidResponse {
+        /// The source's address.
+        peer: SocketAddr,
+        /// The check that failed.
+        reason: String,
+    },
+    /// A file failed verification.
+    #[error("rejected a corrupt file from {peer}: {reason}")]
+    CorruptFile {
         /// The source's address.
         peer: SocketAddr,
         /// The check that failed.
@@ -86,7 +95,7 @@ impl StreamError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Cancelled | Self::Stopping | Self::InvalidResponse { .. } => false,
-            Self::UnknownSource(_) | Self::CleanedUp => true,
+            Self::UnknownSource(_) | Self::CorruptFile { .. } | Self::CleanedUp => true,
             Self::Request { source: RequestError::Failed(cause), .. } => {
                 cause.code != failure::MALFORMED
             }
@@ -103,7 +112,7 @@ impl StreamError {
 
     /// Returns whether the source has lost some of the requested data to corruption.
     pub fn is_incomplete(&self) -> bool {
-        self.remote_code() == Some(failure::INCOMPLETE)
+        self.remote_code() == Some(failure::INCOMPLETE) || matches!(self, Self::CorruptFile { .. })
     }
 
     fn remote_code(&self) -> Option<u16> {
@@ -134,9 +143,12 @@ pub(super) struct StreamReceiver {
     context: Arc<TopologyContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
+    pacer: Arc<Pacer>,
+    /// The operator's limit.
     rate_limiter: RateLimiter,
     rate_changed: Signal,
     bytes_received: Arc<Counter>,
+    whole_file_bytes_received: Arc<Counter>,
 }
 
 /// One call of [`StreamReceiver::fetch`].
@@ -148,8 +160,8 @@ struct Fetch<'a> {
     /// Normalized.
     spans: Vec<TableSpan>,
     task: &'a Task,
-    /// Disk space that must be available before a file is requested. It is zero at first, so that a
-    /// small transfer fits a nearly full disk, and doubles with each file that does not fit.
+    /// Disk space that must be available before a session starts. It is zero at first, so that a
+    /// small transfer fits a nearly full disk, and doubles with each session that does not fit.
     disk_headroom_bytes: AtomicU64,
 }
 
@@ -159,13 +171,11 @@ struct Checkpoint {
     bytes: u64,
 }
 
-/// A file that has been received but not verified.
-struct ReceivedFile {
+/// The verified files of a session.
+struct StagedFiles {
     ingest: IngestGuard,
-    peer: SocketAddr,
     /// The source had applied every truncation up to this epoch.
     epoch: u64,
-    spans: Vec<TableSpan>,
     end: SpanBound,
     bytes: u64,
 }
@@ -183,14 +193,18 @@ impl Session<'_> {
         let deadline = self.internode.deadline(REQUEST_TIMEOUT);
         self.internode.call(&self.target, StreamRequest { file: self.file, kind }, deadline, None)
     }
+
+    /// Sends a one-way message, which may be lost.
+    fn notify(&self, kind: RequestKind) {
+        let _ = self.internode.send(&self.target, StreamRequest { file: self.file, kind });
+    }
 }
 
 impl Drop for Session<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
-            let close = StreamRequest { file: self.file, kind: RequestKind::Close };
             // If this message is lost, the session expires.
-            let _ = self.internode.send(&self.target, close);
+            self.notify(RequestKind::Close);
         }
     }
 }
@@ -200,6 +214,7 @@ impl StreamReceiver {
         context: Arc<TopologyContext>,
         runtime: Arc<dyn Runtime>,
         workers: Arc<BlockingPool>,
+        pacer: Arc<Pacer>,
         registry: &Registry,
     ) -> StreamReceiver {
         let bytes_received = registry.counter(
@@ -207,9 +222,23 @@ impl StreamReceiver {
             "Bytes received by streaming.",
             Vec::new(),
         );
+        let whole_file_bytes_received = registry.counter(
+            "helenus_stream_whole_file_bytes_received_total",
+            "Bytes received as whole SSTables and index files.",
+            Vec::new(),
+        );
         let rate_limiter = RateLimiter::default();
         let rate_changed = Signal::new();
-        StreamReceiver { context, runtime, workers, rate_limiter, rate_changed, bytes_received }
+        StreamReceiver {
+            context,
+            runtime,
+            workers,
+            pacer,
+            rate_limiter,
+            rate_changed,
+            bytes_received,
+            whole_file_bytes_received,
+        }
     }
 
     pub(super) fn set_rate(&self, bytes_per_second: u64) {
@@ -238,11 +267,45 @@ impl StreamReceiver {
         outcome.map_err(|_| StreamError::Stopping)?.ok_or(StreamError::Cancelled)?
     }
 
+    pub(super) async fn estimate(
+        &self,
+        source: HostId,
+        keyspace: KeyspaceId,
+        tokens: Vec<(Token, Token)>,
+    ) -> Result<BTreeMap<TableId, u64>> {
+        let (internode, target) = self.resolve(source)?;
+        let request =
+            EstimateRequest { epoch: self.context.metadata().state().epoch, keyspace, tokens };
+        let call = internode.call(&target, request, internode.deadline(REQUEST_TIMEOUT), None);
+        match self.context.tasks.unless_stopped(call).await {
+            Ok(Ok(estimates)) => Ok(estimates.tables.into_iter().collect()),
+            Ok(Err(source)) => Err(StreamError::Request { peer: target.address, source }),
+            Err(_) => Err(StreamError::Stopping),
+        }
+    }
+
+    pub(super) fn session_bytes(&self) -> u64 {
+        self.rate_max().saturating_mul(SESSION_SECONDS).min(SESSION_BYTES_TARGET)
+    }
+
+    fn rate_max(&self) -> u64 {
+        Some(self.rate()).filter(|rate| *rate > 0).unwrap_or(u64::MAX)
+    }
+
+    fn resolve(&self, source: HostId) -> Result<(&Internode, Target)> {
+        let state = self.context.metadata().state();
+        let member = state.members.active().find(|member| member.host_id == source);
+        let (Some(member), Some(internode)) = (member, &self.context.internode) else {
+            return Err(StreamError::UnknownSource(source));
+        };
+        Ok((internode, Target { address: member.internode_address, host_id: Some(source) }))
+    }
+
     fn engine(&self) -> &Engine {
         self.context.replica.engine()
     }
 
-    /// Charges `bytes` against the rate limit and waits until they are within it.
+    /// Charges `bytes` against both rate limits and waits until they are within them.
     async fn throttle(&self, bytes: u64) {
         let rate_changed = any_notified([&self.rate_changed]);
         let now = self.context.clock.monotonic();
@@ -250,6 +313,7 @@ impl StreamReceiver {
         if let Some(resume_at) = self.rate_limiter.wait_until(now) {
             self.runtime.timeout(resume_at - now, rate_changed).await;
         }
+        self.pacer.pace(bytes).await;
     }
 
     async fn run<T: Send + 'static>(
@@ -302,9 +366,9 @@ impl Fetch<'_> {
         Ok(checkpoint.bytes)
     }
 
-    /// Transfers everything after `checkpoint`, committing each file while it receives the next.
+    /// Transfers everything after `checkpoint`, committing each session while it receives the next.
     async fn transfer(&self, checkpoint: &mut Checkpoint) -> Result<()> {
-        let mut received: Option<ReceivedFile> = None;
+        let mut received: Option<StagedFiles> = None;
         loop {
             let spans =
                 self.next_spans(received.as_ref().map_or(&checkpoint.bound, |file| &file.end));
@@ -331,8 +395,8 @@ impl Fetch<'_> {
         TableSpan::after(&remaining[..count], bound)
     }
 
-    /// Receives one file with the start of `spans`.
-    async fn receive(&self, spans: Vec<TableSpan>) -> Result<ReceivedFile> {
+    /// Runs one session, which covers the start of `spans`.
+    async fn receive(&self, spans: Vec<TableSpan>) -> Result<StagedFiles> {
         let receiver = self.receiver;
         let table = self.table;
         let context = &self.receiver.context;
@@ -347,30 +411,26 @@ impl Fetch<'_> {
                 Ok((IngestGuard::new(ingest, &workers), file))
             })
             .await?;
-        let state = context.metadata().state();
-        let member = state.members.active().find(|member| member.host_id == self.source);
-        let (Some(member), Some(internode)) = (member, &context.internode) else {
-            return Err(StreamError::UnknownSource(self.source));
-        };
-        let peer = member.internode_address;
-        let epoch = state.epoch;
-        let target = Target { address: peer, host_id: Some(self.source) };
+        let epoch = context.metadata().state().epoch;
+        let (internode, target) = receiver.resolve(self.source)?;
+        let peer = target.address;
         let mut session = Session { internode, target, file, is_finished: false };
-        let rate = Some(receiver.rate()).filter(|rate| *rate > 0).unwrap_or(u64::MAX);
+        let rate = receiver.rate_max();
         let options = SessionOptions {
             epoch,
             table,
             purpose: self.purpose,
             chunk_bytes: rate.div_ceil(CHUNKS_PER_SECOND_MIN).min(CHUNK_BYTES_MAX as u64) as usize,
-            file_bytes: rate.saturating_mul(FILE_SECONDS).min(FILE_BYTES_MAX),
+            file_bytes: receiver.session_bytes(),
             spans: spans.clone(),
         };
         let invalid = |reason: String| StreamError::InvalidResponse { peer, reason };
         let mut window = VecDeque::from([session.request(RequestKind::Open(options))]);
         let mut requested = 0;
         let mut bytes = 0_u64;
-        let mut status = FileStatus::More;
-        while status == FileStatus::More
+        let mut file_bytes = 0;
+        let mut status = SessionStatus::More;
+        while status == SessionStatus::More
             && let Some(response) = window.pop_front()
         {
             let response =
@@ -381,7 +441,7 @@ impl Fetch<'_> {
                 self.task.set_waiting(None);
             }
             status = chunk.status;
-            session.is_finished = status != FileStatus::More;
+            session.is_finished = status != SessionStatus::More;
             while !session.is_finished && window.len() < WINDOW {
                 requested += 1;
                 window.push_back(session.request(RequestKind::Next(requested)));
@@ -390,34 +450,83 @@ impl Fetch<'_> {
             let engine = receiver.engine().clone();
             let chunk_bytes = data.len() as u64;
             bytes += chunk_bytes;
+            file_bytes += chunk_bytes;
             receiver.bytes_received.add(chunk_bytes);
             self.task.add_bytes(chunk_bytes);
             let write = move || {
                 check_disk_space(&engine, chunk_bytes)?;
-                ingest.write(&data)
+                ingest.update(|ingest| ingest.write(&data))
             };
-            ingest = receiver.run(write).await.inspect_err(|_| {
+            (ingest, ()) = receiver.run(write).await.inspect_err(|_| {
                 let doubled = bytes.max(headroom_bytes).saturating_mul(2);
-                let required = doubled.min(DISK_HEADROOM_BYTES_MAX);
+                let required = doubled.min(2 * bytes.max(SESSION_BYTES_TARGET));
                 self.disk_headroom_bytes.store(required, Ordering::Relaxed);
             })?;
+            if let Some(kind) = chunk.file_end {
+                ingest = self.finish_file(&session, ingest, kind, spans.clone()).await?;
+                if kind != ExportedFile::Encoded {
+                    receiver.whole_file_bytes_received.add(file_bytes);
+                }
+                file_bytes = 0;
+            }
             receiver.throttle(chunk_bytes).await;
         }
         let end = match (status, spans.first(), spans.last()) {
-            (FileStatus::Complete, _, Some(last)) => last.end.clone(),
-            (FileStatus::Split(bound), Some(first), Some(last))
+            (SessionStatus::Complete, _, Some(last)) => last.end.clone(),
+            (SessionStatus::Split(bound), Some(first), Some(last))
                 if first.start < bound && bound <= last.end =>
             {
                 bound
             }
-            _ => return Err(invalid("the file ends outside the requested spans".to_owned())),
+            _ => return Err(invalid("the session ends outside the requested spans".to_owned())),
         };
-        Ok(ReceivedFile { ingest, peer, epoch, spans, end, bytes })
+        Ok(StagedFiles { ingest, epoch, end, bytes })
     }
 
-    async fn commit(&self, file: ReceivedFile, checkpoint: &mut Checkpoint) -> Result<()> {
-        let ReceivedFile { ingest, peer, epoch, spans, end, bytes } = file;
-        // The source may not have published the changes in this file yet.
+    /// Verifies and stages the current file, and starts the next unless the session is finished.
+    async fn finish_file(
+        &self,
+        session: &Session<'_>,
+        ingest: IngestGuard,
+        kind: ExportedFile,
+        spans: Vec<TableSpan>,
+    ) -> Result<IngestGuard> {
+        let peer = session.target.address;
+        let has_next = !session.is_finished;
+        let finish = move |ingest: &mut Ingest| {
+            let mut index_error = None;
+            match kind {
+                ExportedFile::Encoded => ingest.finish_file(&spans)?,
+                ExportedFile::Whole => ingest.finish_whole_file(&spans)?,
+                ExportedFile::Index => index_error = ingest.finish_index_file().err(),
+            }
+            if has_next {
+                ingest.begin_file()?;
+            }
+            Ok(index_error)
+        };
+        match self.receiver.run(move || ingest.update(finish)).await {
+            Ok((ingest, None)) => Ok(ingest),
+            Ok((ingest, Some(error))) => {
+                tracing::warn!(%peer, %error, "discarded a streamed index file, rebuilding it");
+                if error.kind() == ErrorKind::Corrupt {
+                    session.notify(RequestKind::Corrupt(self.table));
+                }
+                Ok(ingest)
+            }
+            Err(ReplicaError::Write(error)) if error.kind() == ErrorKind::Corrupt => {
+                if kind == ExportedFile::Whole {
+                    session.notify(RequestKind::Corrupt(self.table));
+                }
+                Err(StreamError::CorruptFile { peer, reason: error.to_string() })
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    async fn commit(&self, file: StagedFiles, checkpoint: &mut Checkpoint) -> Result<()> {
+        let StagedFiles { ingest, epoch, end, bytes } = file;
+        // The source may not have published the changes in these files yet.
         let replica = &self.receiver.context.replica;
         let queue = QueueId { table: self.table, source: Some(self.source) };
         if let Some(outbox) = replica.outbox()
@@ -431,7 +540,6 @@ impl Fetch<'_> {
             if purpose == Purpose::RecordedRepair {
                 ingest.mark_as_repair();
             }
-            ingest.finish_file(&spans)?;
             ingest.commit(epoch)
         };
         match self.receiver.run(commit).await {
@@ -439,12 +547,9 @@ impl Fetch<'_> {
                 *checkpoint = Checkpoint { bound: end, bytes: checkpoint.bytes + bytes };
                 Ok(())
             }
-            // The file may predate the truncation, so it is requested again.
+            // The files may predate the truncation, so they are requested again.
             Ok(IngestOutcome::Truncated) => Err(ReplicaError::Truncated(epoch).into()),
             Ok(IngestOutcome::CleanedUp) => Err(StreamError::CleanedUp),
-            Err(ReplicaError::Write(error)) if error.kind() == ErrorKind::Corrupt => {
-                Err(StreamError::InvalidResponse { peer, reason: error.to_string() })
-            }
             Err(error) => Err(error.into()),
         }
     }

@@ -10,14 +10,17 @@ use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
 use helenus_replica::{ReplicaError, failure};
-use helenus_storage::model::{SsTableId, Token};
-use helenus_storage::{SsTableExport, TableSpan};
+use helenus_schema::TableSource;
+use helenus_storage::model::{SsTableId, TableId, Token};
+use helenus_storage::{ErrorKind, RangeExport, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
 use super::message::{
-    Chunk, ChunkBuilder, FileStatus, Purpose, RequestKind, SessionOptions, StreamRequest, WINDOW,
+    Chunk, ChunkBuilder, EstimateRequest, Estimates, Purpose, RequestKind, SessionOptions,
+    SessionStatus, StreamRequest, WINDOW,
 };
+use super::pacer::Pacer;
 use crate::context::TopologyContext;
 
 /// Each session holds a block of every overlapping SSTable and up to a window of chunks.
@@ -30,7 +33,7 @@ const NOT_A_SOURCE: u16 = Failure::FIRST_VERB_CODE + 20;
 /// The session has ended or expired.
 pub(super) const UNKNOWN_SESSION: u16 = Failure::FIRST_VERB_CODE + 21;
 
-/// The receiver, and the id that it chose for the file.
+/// The receiver, and the id that it chose for the first file.
 type SessionId = (HostId, SsTableId);
 type EncodedChunk = Encoded<Chunk<'static>>;
 
@@ -38,6 +41,7 @@ pub(super) struct StreamSender {
     context: Arc<TopologyContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
+    pacer: Arc<Pacer>,
     sessions: Mutex<BTreeMap<SessionId, SessionSlot>>,
     /// Notified when a session starts, ends or becomes ready for its next chunk.
     sessions_changed: Signal,
@@ -58,7 +62,7 @@ struct Session {
     options: SessionOptions,
     /// The ring epoch at which the export started.
     ring_epoch: u64,
-    export: SsTableExport,
+    export: RangeExport,
 }
 
 /// A request's exclusive use of a session. Dropping it ends the session, since a lost chunk cannot
@@ -95,6 +99,7 @@ impl StreamSender {
         context: Arc<TopologyContext>,
         runtime: Arc<dyn Runtime>,
         workers: Arc<BlockingPool>,
+        pacer: Arc<Pacer>,
         registry: &Registry,
     ) -> StreamSender {
         let bytes_sent = registry.counter(
@@ -108,6 +113,7 @@ impl StreamSender {
             context,
             runtime,
             workers,
+            pacer,
             sessions,
             sessions_changed,
             bytes_sent,
@@ -147,7 +153,63 @@ impl StreamSender {
                 self.sessions_changed.notify_all();
                 responder.no_response()
             }
+            RequestKind::Corrupt(table) => {
+                // Verification finds the file, unless it was damaged on its way, and starts its recovery.
+                if self.context.replica.engine().verify(table).is_ok() {
+                    tracing::warn!(peer = %id.0, "a streamed file was corrupt, verifying its table");
+                }
+                responder.no_response()
+            }
         }
+    }
+
+    /// A table is omitted only if a session would have succeeded without sending any data.
+    pub(super) async fn estimate(
+        self: Arc<Self>,
+        request: EstimateRequest,
+        deadline: Duration,
+    ) -> Result<Estimates, Failure> {
+        let EstimateRequest { epoch, keyspace, tokens } = request;
+        let spans =
+            Vec::from_iter(tokens.iter().map(|(first, last)| TableSpan::tokens(*first, *last)));
+        TableSpan::validate(&spans).map_err(ReplicaError::Read)?;
+        self.context.replica.catch_up(epoch, deadline.saturating_sub(self.now()) / 2).await?;
+        let state = self.context.metadata().state();
+        let keyspace = state.schema.keyspaces().values().find(|other| other.id == keyspace);
+        let tables = keyspace.into_iter().flat_map(|keyspace| keyspace.tables.values());
+        let tables: Vec<TableId> = tables
+            .filter(|table| table.source == TableSource::Stored)
+            .map(|table| table.id)
+            .collect();
+        let Some(&any_table) = tables.first() else { return Ok(Estimates::default()) };
+        let engine = self.context.replica.engine().clone();
+        let estimate = move || {
+            let mut estimates = Estimates::default();
+            for table in tables {
+                match engine.estimate_export(table, &tokens) {
+                    Ok(0) => {}
+                    Ok(bytes) => estimates.tables.push((table, bytes)),
+                    // The table has just been dropped.
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok(estimates)
+        };
+        let estimates = self.run(estimate).await?;
+        if !self.check_source(any_table, &spans, Purpose::Repair)? {
+            return Err(Failure::new(NOT_A_SOURCE, "the source is only a pending replica"));
+        }
+        self.check_ring_unchanged(state.ring_epoch)?;
+        Ok(estimates)
+    }
+
+    fn check_ring_unchanged(&self, placement_epoch: u64) -> Result<(), ReplicaError> {
+        let ring_epoch = self.context.metadata().ring_epoch();
+        if ring_epoch != placement_epoch {
+            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch });
+        }
+        Ok(())
     }
 
     fn defer(
@@ -190,7 +252,7 @@ impl StreamSender {
         replica.catch_up(options.epoch, catch_up_timeout).await?;
         let ring_epoch = self.context.metadata().ring_epoch();
         let SessionOptions { table, ref spans, file_bytes, .. } = options;
-        if !self.check_source(&options)? {
+        if !self.check_source(table, spans, options.purpose)? {
             // A pending replica may still hold stale data from an earlier ownership.
             let engine = replica.engine().clone();
             if self.run(move || engine.has_pending_cleanup(table)).await? {
@@ -198,27 +260,39 @@ impl StreamSender {
                 return Err(Failure::new(NOT_A_SOURCE, message));
             }
         }
-        let export = replica.engine().export(table, spans, file, file_bytes);
-        let export = export.map_err(ReplicaError::Read)?;
+        let engine = replica.engine().clone();
+        let export = if options.purpose == Purpose::RangeMovement {
+            let spans = spans.clone();
+            self.run(move || engine.export_ranges(table, &spans, file, file_bytes)).await?
+        } else {
+            let export = engine.export(table, spans, file, file_bytes);
+            let export = export.and_then(|export| RangeExport::single(&engine, table, export));
+            export.map_err(ReplicaError::Read)?
+        };
         Ok(Box::new(Session { options, ring_epoch, export }))
     }
 
     /// Checks that this node may serve the session. Returns whether it is a natural replica of all
     /// spans.
-    fn check_source(&self, options: &SessionOptions) -> Result<bool, Failure> {
+    fn check_source(
+        &self,
+        table: TableId,
+        spans: &[TableSpan],
+        purpose: Purpose,
+    ) -> Result<bool, Failure> {
         let context = &self.context;
         let state = self.context.metadata().state();
         let unknown_table = || Failure::new(failure::UNKNOWN_TABLE, "the table does not exist");
-        let table = state.schema.table_by_id(options.table).ok_or_else(unknown_table)?;
+        let table = state.schema.table_by_id(table).ok_or_else(unknown_table)?;
         let keyspace = state.schema.keyspace(&table.keyspace).ok_or_else(unknown_table)?;
         let placement =
             context.locator.placement(&state, keyspace.id).map_err(|_| unknown_table())?;
         let local_index = placement.local_index();
         let end_tokens = Vec::from_iter(placement.end_tokens());
-        let is_repair = options.purpose != Purpose::RangeMovement;
-        let incomplete = context.replica.engine().incomplete_ranges(options.table);
+        let is_repair = purpose != Purpose::RangeMovement;
+        let incomplete = context.replica.engine().incomplete_ranges(table.id);
         let mut is_natural = true;
-        for (Token(first), Token(last)) in options.spans.iter().filter_map(TableSpan::token_range) {
+        for (Token(first), Token(last)) in spans.iter().filter_map(TableSpan::token_range) {
             let reject = |code, reason: &str| {
                 let name = format!("{}.{}", table.keyspace, table.name);
                 let epoch = state.epoch;
@@ -271,32 +345,27 @@ impl StreamSender {
     ) -> Result<EncodedChunk, Failure> {
         let (session, response, bytes) = self
             .run(move || {
-                let data = session.export.next_chunk(session.options.chunk_bytes)?;
-                let response = ChunkBuilder::new(data);
+                let (data, file_end) = session.export.next_chunk(session.options.chunk_bytes)?;
+                let response = ChunkBuilder::new(data, file_end);
                 let bytes = data.len() as u64;
                 Ok((session, response, bytes))
             })
             .await?;
         self.record_sent(turn.id.0, bytes);
+        self.pacer.pace(bytes).await;
         if !session.export.is_finished() {
             turn.pass(session);
-            return Ok(response.finish(&FileStatus::More));
+            return Ok(response.finish(&SessionStatus::More));
         }
         // After a ring change or a quarantine, the scan may have missed removed data.
-        let ring_epoch = self.context.metadata().ring_epoch();
-        if ring_epoch != session.ring_epoch {
-            return Err(ReplicaError::StaleRing {
-                placement_epoch: session.ring_epoch,
-                ring_epoch,
-            }
-            .into());
-        }
-        self.check_source(&session.options)?;
+        self.check_ring_unchanged(session.ring_epoch)?;
+        let options = &session.options;
+        self.check_source(options.table, &options.spans, options.purpose)?;
         // The receiver must not keep a write, above all a counter shard, that this node could lose.
         let replica = &self.context.replica;
         replica.wait_until_logged(session.export.newest_log_position()).await?;
         let resume_from = session.export.resume_from().cloned();
-        Ok(response.finish(&resume_from.map_or(FileStatus::Complete, FileStatus::Split)))
+        Ok(response.finish(&resume_from.map_or(SessionStatus::Complete, SessionStatus::Split)))
     }
 
     async fn run<T: Send + 'static>(

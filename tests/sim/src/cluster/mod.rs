@@ -300,6 +300,9 @@ impl Options {
         config.memtable.flush_size.bytes = 8 << 10;
         config.memtable.heap_space.bytes = 1 << 20;
         config.cache.file_cache_size.bytes = 4 << 10;
+        // From cutting most compactions and streaming every file whole, to doing neither.
+        let cut_sizes = [128, 512, 4 << 10, 4 << 20];
+        config.compaction.min_cut_size = cut_sizes[((self.seed / 4) as usize + number) % 4];
         config.disk.fetch_threads = 2;
         config.cluster.stream.throughput = self.stream_bytes_per_second;
         config.cluster.send_queue.bytes = SEND_QUEUE_BYTES;

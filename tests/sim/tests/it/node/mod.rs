@@ -26,6 +26,7 @@ mod streaming;
 mod tokens;
 mod tombstones;
 mod truncate;
+mod whole_files;
 
 use std::path::PathBuf;
 use std::time::Duration;

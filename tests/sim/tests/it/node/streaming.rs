@@ -66,7 +66,7 @@ fn finish(cluster: &SimCluster, outcome: &Outcome) -> Result<u64, String> {
     outcome.get().unwrap().clone()
 }
 
-fn local_rows(cluster: &SimCluster, node: usize) -> usize {
+pub(super) fn local_rows(cluster: &SimCluster, node: usize) -> usize {
     let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     let (command, mut rows) = (ReadCommand::new(table(cluster), all, 0), 0);
     let mut count = |_: &[u8], _: RowRef<'_>| {

@@ -59,7 +59,7 @@ impl Message {
             Verb::PaxosLease => Message::Lease,
             Verb::PaxosLeaseReturn => Message::LeaseReturn,
             Verb::Mutation => Message::Commit,
-            Verb::StreamRange | Verb::Repair => Message::Transfer,
+            Verb::StreamRange | Verb::StreamEstimate | Verb::Repair => Message::Transfer,
             Verb::PaxosRepair => Message::PaxosRepair,
             _ => return None,
         })
