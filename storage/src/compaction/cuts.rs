@@ -48,8 +48,14 @@ impl RingBoundaries {
         RingBoundaries { range_ends: range_ends.into_iter().collect(), grid_shards }
     }
 
-    pub(super) fn grid_shards(&self) -> u32 {
-        self.grid_shards
+    /// Returns how many pieces as wide as that of `token` would fill the ring; at least 2.
+    pub(super) fn equivalent_shards(&self, token: Token) -> u32 {
+        let shard_width = u64::MAX / u64::from(self.grid_shards);
+        let shard_end = last_token_of_shard(token, self.grid_shards);
+        let shard_start = Token(shard_end.0.saturating_sub_unsigned(shard_width));
+        let start = shard_start.max(self.range_start(self.range_index(token)));
+        let shards = u64::MAX / self.next(token).0.abs_diff(start.0).max(1);
+        u32::try_from(shards).unwrap_or(u32::MAX)
     }
 
     /// Returns the first boundary at or after `token`.

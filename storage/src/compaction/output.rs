@@ -56,7 +56,6 @@ impl ShardedWriter {
 
     /// Also splits the output at `cuts`.
     pub(super) fn cut_at(&mut self, cuts: RingBoundaries) {
-        self.options.shards = self.shards.max(cuts.grid_shards());
         self.cuts = Some(cuts);
     }
 
@@ -84,12 +83,14 @@ impl ShardedWriter {
         }
         if self.writer.is_none() {
             let id = self.manifest.next_id()?;
-            let options = self.options.clone();
-            let writer = SsTableWriter::create(&self.disk, &self.dir, id, options)?;
+            let mut options = self.options.clone();
             let mut last = last_token_of_shard(token, self.shards);
             if let Some(cuts) = &self.cuts {
                 last = last.min(cuts.next(token));
+                // The density of a file with few partitions is computed from this.
+                options.shards = self.shards.max(cuts.equivalent_shards(token));
             }
+            let writer = SsTableWriter::create(&self.disk, &self.dir, id, options)?;
             self.writer = Some((last, writer));
         }
         Ok(())

@@ -300,7 +300,7 @@ fn crash_keeps_all_files_of_an_export_or_none() {
 fn cutting_does_not_raise_write_amplification() {
     // Inserts, overwrites and wide partitions, tiered and leveled.
     for (partitions, rows, scaling) in
-        [(1 << 30, 1, 2), (2000, 1, 2), (100, 1 << 20, 2), (300, 1 << 20, 2), (1 << 30, 1, -8)]
+        [(1 << 30, 1, 2), (2000, 1, 2), (100, 1 << 20, 2), (1 << 30, 1, -8), (300, 1 << 20, 2)]
     {
         let [cut, uncut] = [32 << 10, u64::MAX].map(|cut_bytes_min| {
             let compaction = CompactionOptions::with_scaling_parameter(scaling);
