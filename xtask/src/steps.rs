@@ -228,7 +228,7 @@ pub(crate) const EXTENDED: &[Step] = &[
         after: &[],
         commands: &[
             "export SIM_NODES=${SIM_NODES:-200} SIM_TABLES=${SIM_TABLES:-2000}",
-            "cargo test --package helenus-sim --test it node::scale -- --nocapture",
+            "cargo test --release --package helenus-sim --test it node::scale -- --nocapture",
         ],
     },
     Step {

@@ -121,6 +121,7 @@ pub struct Placement {
     replicas: Vec<Arc<Replicas>>,
     /// Whether this node is the only replica of every range.
     is_local_only: bool,
+    is_local_receiver: bool,
 }
 
 /// A token range and its replicas.
@@ -178,6 +179,7 @@ impl Placement {
             end_tokens: Vec::new(),
             replicas: Vec::new(),
             is_local_only: strategy == Strategy::Local && next_strategy == Strategy::Local,
+            is_local_receiver: false,
             nodes,
         };
         if strategy == Strategy::Local && next_strategy == Strategy::Local {
@@ -195,6 +197,10 @@ impl Placement {
         };
         placement.is_local_only =
             local_number.is_some() && placement.replicas.iter().all(is_sole_local);
+        let is_received = |replicas: &Arc<Replicas>| {
+            replicas.streaming_targets().any(|index| Some(index) == local_number)
+        };
+        placement.is_local_receiver = placement.replicas.iter().any(is_received);
         placement
     }
 
@@ -353,6 +359,11 @@ impl Placement {
     #[inline]
     pub fn is_local_only(&self) -> bool {
         self.is_local_only
+    }
+
+    /// Returns whether this node is among the [`Replicas::streaming_targets`] of any range.
+    pub fn is_local_receiver(&self) -> bool {
+        self.is_local_receiver
     }
 
     /// Returns whether this node is the only replica of `token`.

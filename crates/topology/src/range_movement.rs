@@ -488,11 +488,7 @@ impl RangeMovementDriver {
         let locator = &self.context.locator;
         let mut placements =
             user_keyspaces(state).filter_map(|k| locator.placement(state, k.id).ok());
-        placements.any(|placement| {
-            let local = placement.local_index();
-            let mut replicas = placement.end_tokens().map(|token| placement.replicas(token));
-            replicas.any(|replicas| replicas.streaming_targets().any(|index| Some(index) == local))
-        })
+        placements.any(|placement| placement.is_local_receiver())
     }
 
     /// Receives this node's ranges. Returns `false` as soon as the ring or `rebuild` has changed.

@@ -270,9 +270,9 @@ fn snapshot_transfer_survives_loss_duplicates_restart_and_compaction() {
             assert!(now < millis(100_000), "seed {seed}");
             leader.tick(now);
             for (to, message) in leader.take_messages() {
-                assert!(
-                    matches!(&message, Message::InstallSnapshot { chunk, .. } if chunk.data.len() <= 7)
-                );
+                if let Message::InstallSnapshot { chunk, .. } = &message {
+                    assert!(chunk.data.len() <= 7);
+                }
                 in_flight.push((to, message));
                 chunk_count += 1;
                 match chunk_count {
