@@ -14,7 +14,8 @@ use helenus_sim::cluster::{
     Fault, InjectedBug, Options, Progress, Report, Workload, run_plan, shrink,
 };
 
-const USAGE: &str = "usage: helenus-sim SEED [--seeds N] [--self-healing|--paxos|--indexes] \
+const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
+                     [--self-healing|--paxos|--indexes|--token-moves] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
                      [--inject hints] [--shrink] [--quiet]";
 
@@ -77,6 +78,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--self-healing" => options = Options::self_healing(seed),
             "--paxos" => options = Options::paxos(seed),
             "--indexes" => options = Options::indexes(seed),
+            "--token-moves" => options = Options::token_moves(seed),
             "--nodes" => options.nodes = arguments.next()?.parse().ok()?,
             "--disks" => options.disk_faults = true,
             "--multi-dc" => options.multi_dc = true,

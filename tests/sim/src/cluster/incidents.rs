@@ -109,10 +109,16 @@ pub enum Effect {
 }
 
 /// Generates `count` incidents, spread over `duration`.
-pub(crate) fn plan(seed: u64, count: u32, duration: Duration) -> Vec<Fault> {
+pub(crate) fn plan(
+    seed: u64,
+    count: u32,
+    duration: Duration,
+    starts_with_weight: bool,
+) -> Vec<Fault> {
     let random = SeededRandom::new(seed);
     let incident = |index| {
-        let kind = match random.below(125) {
+        let roll = if starts_with_weight && index == 0 { 100 } else { random.below(125) };
+        let kind = match roll {
             0..18 => IncidentKind::Outage,
             18..28 => IncidentKind::Corruption,
             28..42 => IncidentKind::Replace,

@@ -117,6 +117,8 @@ pub struct Options {
     /// Number of [incidents](Incident). They require at least three replicas, and extend the fault
     /// phase until the cluster has recovered from the last one.
     pub incidents: u32,
+    /// Whether the first incident is a weight change, and repairs run every few seconds.
+    pub token_moves: bool,
     /// Whether the nodes schedule repairs, which can hide gaps left by hints or streaming.
     pub repair_scheduler: bool,
     /// A bug injected into every node.
@@ -175,6 +177,7 @@ impl Options {
             disk_faults: false,
             multi_dc: false,
             incidents: 0,
+            token_moves: false,
             repair_scheduler: random.next_bool(0.5),
             injected_bug: None,
         }
@@ -236,6 +239,27 @@ impl Options {
         }
     }
 
+    /// Returns a run of token moves and incremental repairs, with deletions for even seeds and
+    /// lightweight transactions for odd ones.
+    #[must_use]
+    pub fn token_moves(seed: u64) -> Self {
+        let mut options = Self::self_healing(seed);
+        if !seed.is_multiple_of(2) {
+            options.workload = Workload::Transactions;
+            options.latency_max = Self::paxos(seed).latency_max;
+            options.disk_faults = false;
+        }
+        Self {
+            // Weights move no data while every node is a replica of everything.
+            nodes: options.nodes.max(4),
+            duration: Duration::from_secs(24),
+            incidents: 2,
+            token_moves: true,
+            repair_scheduler: true,
+            ..options
+        }
+    }
+
     /// Returns a run of filtered queries. Four consecutive seeds cover all topologies.
     #[must_use]
     pub fn indexes(seed: u64) -> Self {
@@ -284,7 +308,12 @@ impl Options {
         if matches!(self.workload, Workload::Transactions | Workload::Indexes | Workload::Changes) {
             plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
         }
-        plan.extend(incidents::plan(self.seed ^ 0x1c1d, self.incidents, self.duration));
+        plan.extend(incidents::plan(
+            self.seed ^ 0x1c1d,
+            self.incidents,
+            self.duration,
+            self.token_moves,
+        ));
         plan.sort_by_key(|fault| fault.start_time);
         plan
     }
@@ -312,6 +341,11 @@ impl Options {
         config.cluster.range_movement.pending_replica_timeout =
             Duration::from_millis(500 * (self.seed % 4));
         config.repair.enabled = self.repair_scheduler;
+        if self.token_moves {
+            config.repair.interval = Duration::from_secs(5);
+            // A node that is alone in its rack would replicate everything at any weight.
+            config.rack = format!("rack{}", number % 2);
+        }
         if self.workload == Workload::Transactions && !self.seed.is_multiple_of(5) {
             // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
             config.clock.max_offset = Duration::ZERO;
