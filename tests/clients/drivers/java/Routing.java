@@ -1,4 +1,5 @@
 import com.datastax.oss.driver.api.core.CqlSession;
+import com.datastax.oss.driver.api.core.NodeUnavailableException;
 import com.datastax.oss.driver.api.core.config.DriverConfigLoader;
 import com.datastax.oss.driver.api.core.cql.BoundStatement;
 import com.datastax.oss.driver.api.core.cql.ResultSet;
@@ -9,9 +10,11 @@ public class Routing {
   /** Also fails on an error that the retry policy handled. */
   static ResultSet execute(CqlSession session, BoundStatement statement) {
     var result = session.execute(statement);
-    var errors = result.getExecutionInfo().getErrors();
-    if (!errors.isEmpty()) {
-      throw new AssertionError(errors);
+    for (var error : result.getExecutionInfo().getErrors()) {
+      // The driver skips a new node, without sending the request, until it has connected to it.
+      if (!(error.getValue() instanceof NodeUnavailableException)) {
+        throw new AssertionError(error);
+      }
     }
     return result;
   }
