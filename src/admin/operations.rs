@@ -104,8 +104,8 @@ pub(crate) enum OperationsCommand {
     #[command(
         after_help = "Bootstrap, decommission, removenode, replace, rebuild, setweight and \
         replication changes are recorded in the metadata log. Any node lists them, with what \
-        each is waiting for.\n\nExamples:\n  helenus operations\n  helenus operations resume 7 --force\n  helenus \
-        operations abort 7",
+        each is waiting for.\n\nExamples:\n  helenus operations\n  helenus operations resume 7 \
+        --force\n  helenus operations abort 7",
         mut_args = |argument| argument.global(true)
     )]
     Operations {
