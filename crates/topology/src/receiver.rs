@@ -44,6 +44,9 @@ const BATCH_RANGES_MAX: usize = 8;
 /// A table is small if it fills less than this fraction of a stream session.
 const SMALL_TABLE_DIVISOR: u64 = 32;
 const CONCURRENT_SOURCES_MAX: usize = 4;
+/// Every member applies a log entry, so the checkpoints of small batches share one for this long.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
+const ENTRY_CHECKPOINTS_MAX: usize = 64;
 
 /// Progress of this node's inbound streaming.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -114,6 +117,21 @@ struct Plan {
     error: Option<TopologyError>,
     ranges_total: u64,
     ranges_completed: u64,
+}
+
+/// The checkpoints that are not in the metadata log yet.
+struct UnrecordedCheckpoints {
+    changes: Vec<Change>,
+    /// The monotonic time and the task's bytes at the last commit.
+    since: Duration,
+    bytes_before: u64,
+}
+
+/// One attempt at a [`Plan`].
+struct Attempt<'a> {
+    ring_epoch: u64,
+    task: &'a Task,
+    unrecorded: Mutex<UnrecordedCheckpoints>,
 }
 
 fn stored_tables(keyspace: &Keyspace) -> impl Iterator<Item = &Arc<Table>> {
@@ -282,16 +300,43 @@ impl RangeReceiver {
         task.set_total(plan.ranges_total, "ranges");
         task.set_completed(plan.ranges_completed);
         task.set_waiting(None);
+        let attempt =
+            &Attempt { ring_epoch, task, unrecorded: Mutex::new(self.no_checkpoints(task)) };
         let run_source = |groups: Vec<RangeGroup>| async move {
             for group in groups {
-                self.run_group(&group, ring_epoch, task).await?;
+                self.run_group(&group, attempt).await?;
             }
             Ok(())
         };
         let sources: Vec<_> = plan.groups.into_values().map(run_source).collect();
         let sources = futures_util::stream::iter(sources).buffer_unordered(CONCURRENT_SOURCES_MAX);
         let outcomes: Vec<Result<()>> = sources.collect().await;
+        self.record_checkpoints(attempt).await?;
         outcomes.into_iter().chain(plan.error.map(Err)).collect()
+    }
+
+    fn no_checkpoints(&self, task: &Task) -> UnrecordedCheckpoints {
+        let since = self.context.clock.monotonic();
+        UnrecordedCheckpoints { changes: Vec::new(), since, bytes_before: task.status().bytes }
+    }
+
+    /// Adds a checkpoint, and returns whether enough work is unrecorded to be worth a log entry.
+    fn add_checkpoint(&self, attempt: &Attempt<'_>, checkpoint: StreamingCheckpoint) -> bool {
+        let mut unrecorded = attempt.unrecorded.lock();
+        unrecorded.changes.push(Change::RangesStreamed(checkpoint));
+        let bytes = attempt.task.status().bytes - unrecorded.bytes_before;
+        bytes >= self.streams.session_bytes() / SMALL_TABLE_DIVISOR
+            || self.context.clock.monotonic() >= unrecorded.since + CHECKPOINT_INTERVAL
+            || unrecorded.changes.len() >= ENTRY_CHECKPOINTS_MAX
+    }
+
+    async fn record_checkpoints(&self, attempt: &Attempt<'_>) -> Result<()> {
+        let Attempt { ring_epoch, task, unrecorded } = attempt;
+        let changes = std::mem::replace(&mut *unrecorded.lock(), self.no_checkpoints(task)).changes;
+        if changes.is_empty() {
+            return Ok(());
+        }
+        self.context.commit_with_retry(*ring_epoch, task, |_| changes.clone()).await
     }
 
     /// Runs `transfer`, and fails as soon as one of the sources is marked down.
@@ -311,7 +356,8 @@ impl RangeReceiver {
         }
     }
 
-    async fn run_group(&self, group: &RangeGroup, ring_epoch: u64, task: &Task) -> Result<()> {
+    async fn run_group(&self, group: &RangeGroup, attempt: &Attempt<'_>) -> Result<()> {
+        let task = attempt.task;
         let RangeGroup { keyspace, route, checkpoint } = group;
         let ranges = checkpoint.tokens.len();
         if route.hosts().next().is_none() {
@@ -336,8 +382,9 @@ impl RangeReceiver {
         for tokens in checkpoint.tokens.chunks(batch_ranges) {
             self.while_up(route, self.run_batch(&large, tokens, task)).await?;
             let checkpoint = StreamingCheckpoint { key: checkpoint.key, tokens: tokens.to_vec() };
-            let change = Change::RangesStreamed(checkpoint);
-            self.context.commit_with_retry(ring_epoch, task, |_| vec![change.clone()]).await?;
+            if self.add_checkpoint(attempt, checkpoint) {
+                self.record_checkpoints(attempt).await?;
+            }
             self.stats.ranges_received.fetch_add(tokens.len() as u64, Ordering::Relaxed);
             task.advance(tokens.len() as u64);
         }
