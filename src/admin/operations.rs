@@ -74,7 +74,7 @@ pub(crate) enum OperationsCommand {
     /// Change this node's share of the data while it serves requests
     #[command(
         after_help = "The node gains or gives up tokens, a few at a time, until it has WEIGHT times \
-        its cluster.num_tokens. The change is permanent. It is rejected if a node lacks the disk \
+        its cluster.num_tokens. That survives restarts. It is rejected if a node lacks the disk \
         space for what it would receive. `helenus status KEYSPACE` shows the tokens and \
         shares.\n\nExamples:\n  helenus setweight 2\n  helenus setweight 0.75"
     )]
@@ -167,7 +167,10 @@ impl OperationsCommand {
             Self::Rebuild { node, source_dc, keyspace } => {
                 node.execute(Rebuild { source_data_center: source_dc, keyspace })
             }
-            Self::Setweight { node, weight } => node.execute(SetWeight { weight }),
+            Self::Setweight { node, weight } => node
+                .execute_and_print(SetWeight { weight }, |out, tokens| {
+                    writeln!(out, "Tokens of this node: {tokens}")
+                }),
             Self::Cleanup { node, tables, .. } => {
                 node.execute_and_print(Cleanup(tables.into()), write_cleanup)
             }
@@ -263,7 +266,8 @@ fn format_progress(status: &OperationStatus) -> String {
         parts.push(format!("tokens {owned} -> {target}"));
     }
     if status.ranges_total > 0 {
-        parts.push(format!("{}/{} ranges", status.ranges_completed, status.ranges_total));
+        let scope = if status.tokens.is_some() { " of this step" } else { "" };
+        parts.push(format!("{}/{} ranges{scope}", status.ranges_completed, status.ranges_total));
         let received = format_size(status.bytes);
         parts.push(match status.bytes_total {
             Some(total) => format!("{received} of about {}", format_size(total)),

@@ -255,11 +255,15 @@ impl OperationProgress {
             _ => {
                 let others = state.operations.active().filter(|other| other.id != operation.id);
                 let ids: Vec<String> = others.map(|other| other.id.to_string()).collect();
-                Some(if ids.is_empty() {
-                    "the metadata leader, which needs a majority of the voters".to_owned()
+                let config = state.members.raft_config();
+                let live_voters = config.voters.iter().filter(|host| is_up(host)).count();
+                if !ids.is_empty() {
+                    Some(format!("concurrent operations: {}", ids.join(", ")))
+                } else if live_voters < config.majority() {
+                    Some("the metadata leader, which needs a majority of the voters".to_owned())
                 } else {
-                    format!("concurrent operations: {}", ids.join(", "))
-                })
+                    Some("the metadata leader to change ownership".to_owned())
+                }
             }
         };
         OperationProgress { waiting: reason, ..progress }

@@ -1,8 +1,8 @@
 //! The receiver's part of a range movement or rebuild: obtains its ranges from their sources.
 //!
 //! Ranges with the same sources are transferred in batches, from several sources at a time. Each
-//! batch ends with a checkpoint in the metadata log, so a retry or restart repeats only the batches
-//! that were in flight. The sources first report their table sizes: empty tables are skipped, and
+//! batch ends with a checkpoint in the metadata log, so a retry or restart repeats little more than
+//! the batches in flight. The sources first report their table sizes: empty tables are skipped, and
 //! small ones are transferred for all batches at once.
 //!
 //! A source applies the ring change before it sends anything, and from then on rejects writes that
@@ -193,6 +193,7 @@ impl RangeReceiver {
             return Ok(());
         }
         let task = self.task.lock().get_or_insert_with(Task::detached).clone();
+        let bytes_before = task.status().bytes;
         let ranges = plan.ranges_total - plan.ranges_completed;
         if !plan.groups.is_empty() {
             tracing::info!(ranges, sources = plan.groups.len(), "streaming pending ranges");
@@ -212,7 +213,7 @@ impl RangeReceiver {
         task.set_waiting(outcome.as_ref().err().map(ToString::to_string));
         outcome?;
         self.stats.sessions_completed.fetch_add(1, Ordering::Relaxed);
-        tracing::info!(bytes = task.status().bytes, "streaming complete");
+        tracing::info!(bytes = task.status().bytes - bytes_before, ranges, "streaming complete");
         Ok(())
     }
 

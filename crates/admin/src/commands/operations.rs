@@ -356,7 +356,7 @@ async fn start_rebuild(
     Ok(id)
 }
 
-/// Changes this node's share of the data, as a task.
+/// Changes this node's share of the data, as a task. Returns its new number of tokens.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SetWeight {
     /// The node's new number of tokens, as a multiple of its `cluster.num_tokens`.
@@ -366,14 +366,22 @@ pub struct SetWeight {
 impl Command for SetWeight {
     const NAME: &str = "setweight";
     const ACCESS: Access = Access::Execute;
-    type Output = ();
+    type Output = usize;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let replication = node.replication.as_ref().ok_or(OperationError::Standalone)?;
         let planner = replication.range_movements.weights();
         let seed = node.random.next_u64();
         let id = planner.set_weight(self.weight, &node.config.cluster.tokens, seed).await?;
-        spawn_follower(node, id)
+        let description = format!("weight {}", self.weight);
+        spawn_task(node, Self::NAME, description, |node, task| async move {
+            if let Some(id) = id {
+                follow(&node, id, &task).await?;
+            }
+            let state = node.store.metadata.state();
+            let member = state.members.get(&node.store.metadata.host_id());
+            Ok(member.map_or(0, |member| member.tokens.len()))
+        })
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) static COMMANDS: &[Registration] = &[
 /// Streaming, read repair and internode statistics (`nodetool netstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NetStatsReport {
-    /// `JOINING`, `NORMAL`, `LEAVING`, or `DECOMMISSIONED`.
+    /// `JOINING`, `NORMAL`, `MOVING`, `LEAVING`, or `DECOMMISSIONED`.
     pub mode: String,
     /// Range movements in progress anywhere in the cluster.
     pub moves: Vec<RangeMovement>,
@@ -256,8 +256,12 @@ fn net_stats(
     let state = membership.metadata.state();
     let progress = replication.and_then(|replication| replication.range_movements.progress());
     let mode = membership.local_state().map(|state| state.to_string().to_uppercase());
+    let member = state.members.get(&membership.metadata.host_id());
     Ok(NetStatsReport {
         mode: match mode.as_deref() {
+            Some("NORMAL") if member.is_some_and(|member| member.is_moving()) => {
+                "MOVING".to_owned()
+            }
             None => "JOINING".to_owned(),
             Some("LEFT") => "DECOMMISSIONED".to_owned(),
             Some(state) => state.to_owned(),

@@ -90,6 +90,9 @@ impl ClusterWatcher {
                     && !has_same_members
                 {
                     self.log_state_changes(&previous, &state);
+                    if previous.ownership_epoch != state.ownership_epoch {
+                        next_load_publish = Duration::ZERO;
+                    }
                 }
                 gossip.set_state(StateKey::STATUS, self.membership.gossip_status().to_value());
                 gossip.set_state(StateKey::METADATA_EPOCH, encode_u64(state.epoch));
