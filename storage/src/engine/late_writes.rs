@@ -32,6 +32,17 @@ pub(super) fn to_timestamp(seconds: i64) -> i64 {
     seconds.saturating_mul(1_000_000)
 }
 
+/// Returns the highest `since` for which a repair must read `file`.
+///
+/// A repair covers the files that were written before it, even if their timestamps are in the future.
+pub(super) fn recent_until(file: &SsTable) -> i64 {
+    let max_timestamp = file.stats().max_timestamp;
+    match file.header().written_at {
+        0 => max_timestamp,
+        seconds => max_timestamp.min(to_timestamp(i64::from(seconds) + 1) - 1),
+    }
+}
+
 /// The part of a table in which one replica may differ from the others. The default is nothing.
 ///
 /// Timestamps are inclusive lower bounds in microseconds, as in [`ScanOptions::since`].
@@ -161,14 +172,8 @@ impl Table {
                 return true;
             }
         }
-        for file in view.sstables() {
-            // The repair has covered an earlier file, even if its timestamps are in the future.
-            let is_covered = (1..repaired_at).contains(&file.header().written_at.into());
-            if !is_covered && file.stats().max_timestamp >= since {
-                return true;
-            }
-        }
-        !view.unreadable.is_empty()
+        view.sstables().iter().any(|file| recent_until(file) >= since)
+            || !view.unreadable.is_empty()
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::late_writes::to_timestamp;
+use super::late_writes::{recent_until, to_timestamp};
 use super::{EngineInner, Table};
 use crate::model::{SsTableId, Token};
 use crate::sstable::SsTable;
@@ -33,7 +33,8 @@ struct KeptInputs {
 pub(crate) struct RecentInputs(Mutex<BTreeMap<SsTableId, Arc<KeptInputs>>>);
 
 impl RecentInputs {
-    /// Returns files that hold all data of `files` from the timestamp `since` onwards.
+    /// Returns files that hold all data of `files` from the timestamp `since` onwards, apart from
+    /// those that were written earlier.
     pub(super) fn files_since(&self, files: &[Arc<SsTable>], since: i64) -> Vec<Arc<SsTable>> {
         self.select(files, since).files
     }
@@ -49,10 +50,10 @@ impl RecentInputs {
                 omitted_max = omitted_max.max(inputs.omitted_max);
             }
             for file in candidates {
-                if file.stats().max_timestamp >= since {
+                if recent_until(file) >= since {
                     selected.insert(file.id(), file.clone());
                 } else {
-                    omitted_max = omitted_max.max(file.stats().max_timestamp);
+                    omitted_max = omitted_max.max(recent_until(file));
                 }
             }
         }

@@ -40,7 +40,8 @@ pub struct ScanOptions {
     #[n(1)]
     pub gc_before: i64,
     /// Data and tombstones with a lower timestamp, in microseconds, are omitted, and files that
-    /// hold nothing else are not read. Unless this is `i64::MIN`, the scan may include data that
+    /// hold nothing else or were written earlier are not read.
+    /// Unless this is `i64::MIN`, the scan may include data that
     /// compaction has purged, so its items may be compared but must not be copied.
     #[n(2)]
     pub since: i64,

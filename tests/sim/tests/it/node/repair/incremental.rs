@@ -102,13 +102,19 @@ fn late_write_during_a_repair_is_found_by_the_next() {
 fn future_timestamps_are_repaired_and_then_skipped() {
     let cluster = manual(4, KEY_VALUE);
     repair(&cluster, 0);
-    write_locally_at(&cluster, 1, 0..5, &[1], now_micros(&cluster) + HOUR_MICROS);
+    write_locally_at(&cluster, 1, 0..5, &[1; 4000], now_micros(&cluster) + HOUR_MICROS);
     flush(&cluster, 1);
     repair_later(&cluster, 0);
     assert_eq!(local_counts(&cluster, "SELECT a FROM k.t"), [5; 3]);
     // This one covers the files that the previous one delivered.
     repair_later(&cluster, 0);
     assert_eq!(repair_later(&cluster, 0).bytes_read, 0);
+    let now = now_micros(&cluster);
+    for node in 0..3 {
+        write_locally_at(&cluster, node, 9..10, &[1], now);
+    }
+    let summary = repair_later(&cluster, 0);
+    assert!(summary.bytes_read < 4000, "{summary:?}");
 }
 
 #[test]
