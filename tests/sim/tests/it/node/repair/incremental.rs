@@ -114,7 +114,7 @@ fn future_timestamps_are_repaired_and_then_skipped() {
         write_locally_at(&cluster, node, 9..10, &[1], now);
     }
     let summary = repair_later(&cluster, 0);
-    assert!(summary.bytes_read < 4000, "{summary:?}");
+    assert!(summary.bytes_compared < 4000, "{summary:?}");
 }
 
 #[test]
