@@ -296,7 +296,10 @@ impl RangeMovementDriver {
     }
 
     async fn query_receiver(&self, state: &ClusterState, host: HostId) -> Option<StreamStatus> {
-        let member = state.members.get(&host).filter(|_| self.context.is_up(&host))?;
+        if !self.context.is_up(&host) {
+            return None;
+        }
+        let member = state.members.get(&host)?;
         let address = member.internode_address;
         let mut status = if host == self.context.metadata().host_id() {
             self.local_status()

@@ -89,10 +89,11 @@ impl WeightPlanner {
         let usage = self.disk_usage.collect().await;
         let mut has_weight = false;
         let plan = |state: &ClusterState| {
-            let member = state.members.get(&host).filter(|m| m.state == MemberState::Normal);
-            let Some(member) = member.filter(|_| !state.is_fenced(&host)) else {
+            let member = state.members.get(&host).ok_or(MembershipError::UnknownMember);
+            let member = member.map_err(MetadataError::from)?;
+            if member.state != MemberState::Normal || state.is_fenced(&host) {
                 return Err(Error::invalid("only a normal member can change its weight"));
-            };
+            }
             if member.target_tokens().len() == num_tokens {
                 has_weight = !member.is_moving();
                 return Ok(Vec::new());

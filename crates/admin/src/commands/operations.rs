@@ -112,7 +112,7 @@ async fn status(
         ranges_completed: progress.ranges_completed,
         bytes,
         bytes_total: streams.bytes_remaining.map(|remaining| remaining.saturating_add(bytes)),
-        remaining_seconds: streams.remaining_seconds.filter(|_| waiting.is_none()),
+        remaining_seconds: if waiting.is_none() { streams.remaining_seconds } else { None },
         tokens,
         waiting,
     }
