@@ -22,7 +22,7 @@ pub(crate) struct Worklists {
     /// Tables with a requested verification.
     pub(crate) verification: Worklist,
     /// Tables with a corrupt SSTable or an incomplete range.
-    pub(crate) damaged: Worklist,
+    pub(crate) corrupt: Worklist,
     /// Notified when a compaction or an index build may be available.
     pub(crate) compaction_signal: Signal,
 }

@@ -159,9 +159,9 @@ impl EngineInner {
     }
 
     /// Returns the tables with a corrupt SSTable or an incomplete range.
-    fn damaged_tables(&self) -> Vec<Arc<Table>> {
+    fn corrupt_tables(&self) -> Vec<Arc<Table>> {
         let mut tables = Vec::new();
-        for (table, entry) in self.tables.listed(&self.worklists.damaged) {
+        for (table, entry) in self.tables.listed(&self.worklists.corrupt) {
             if table.corrupt_sstable_count() == 0 && table.view.load().incomplete.is_empty() {
                 entry.remove();
             } else {
@@ -606,7 +606,7 @@ impl Engine {
     ///
     /// Only reads that need the corrupt data fail.
     pub fn corrupt_sstables(&self) -> Vec<CorruptSsTable> {
-        self.inner.damaged_tables().iter().flat_map(|table| table.corrupt_sstables()).collect()
+        self.inner.corrupt_tables().iter().flat_map(|table| table.corrupt_sstables()).collect()
     }
 
     /// Requests background verification of every byte of a table's SSTables and index files.
@@ -651,7 +651,7 @@ impl Engine {
         inner.metrics.memtable_bytes_now.set(inner.memory.bytes() as u64);
         let mut corrupt_count = 0;
         let mut incomplete_count = 0;
-        for table in inner.damaged_tables() {
+        for table in inner.corrupt_tables() {
             corrupt_count += table.corrupt_sstable_count();
             incomplete_count += table.view.load().incomplete.len();
         }

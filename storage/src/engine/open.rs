@@ -75,7 +75,7 @@ pub(super) fn open(
         discarded_index_files.extend(discarded.into_iter().map(|e| e.in_table(table.name())));
         tables.insert(*id, table);
         worklists.reevaluate(*id);
-        worklists.damaged.insert(*id);
+        worklists.corrupt.insert(*id);
     }
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;

@@ -251,7 +251,7 @@ impl Table {
     /// Marks the one of `sstables` that `error` names as corrupt. Ignores unrelated errors.
     pub(super) fn record_corruption(&self, error: &Error, sstables: &[Arc<SsTable>]) {
         self.corruption.record(error, sstables);
-        self.worklists.damaged.insert(self.id);
+        self.worklists.corrupt.insert(self.id);
     }
 
     /// Requests a flush of the active memtable. The caller wakes the flush worker.
@@ -300,7 +300,7 @@ impl Table {
     pub(super) fn set_incomplete(&self, _: &MutexGuard<'_, ()>, tokens: &[(Token, Token)]) {
         let view = TableView::clone(&self.view.load());
         self.view.store(Arc::new(TableView { incomplete: tokens.into(), ..view }));
-        self.worklists.damaged.insert(self.id);
+        self.worklists.corrupt.insert(self.id);
     }
 
     /// Installs a new active memtable and queues the current one for flushing. Requires the view
