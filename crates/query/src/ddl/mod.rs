@@ -126,7 +126,10 @@ pub(crate) fn check_cdc_tables(schema: &Schema, plan: &DdlPlan) -> Result<()> {
         Some(Change::DropTable { keyspace, id, .. }) => {
             let mut tables = existing_keyspace(schema, keyspace)?.tables.values();
             let dropped = schema.table_by_id(*id).filter(|table| table.is_cdc_table());
-            dropped.filter(|_| tables.any(|table| table.has_change_log()))
+            if dropped.is_some() && !tables.any(|table| table.has_change_log()) {
+                return Ok(());
+            }
+            dropped
         }
         _ => None,
     };
