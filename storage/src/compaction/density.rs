@@ -1,9 +1,31 @@
 //! SSTable density: file size divided by the fraction of the token ring that the file covers.
 
+use std::collections::BTreeMap;
+
 use super::strategy::Candidate;
 
 /// Below this partition count, the key range is not a reliable estimate of ring coverage.
 const PARTITIONS_MIN_FOR_SPAN: u64 = 16;
+/// An SSTable whose density differs from its run's by more than this factor does not differ by chance.
+const RUN_SKEW_MAX: f64 = 2.0;
+
+/// Returns the density of each candidate's run, or its own if that is very different.
+pub(super) fn run_densities(candidates: &[Candidate]) -> Vec<f64> {
+    let mut runs = BTreeMap::new();
+    for candidate in candidates {
+        let (bytes, fraction) = runs.entry(candidate.log_interval).or_insert((0.0, 0.0));
+        *bytes += candidate.file_bytes as f64;
+        *fraction += ring_fraction(candidate);
+    }
+    let run_density = |candidate: &Candidate| {
+        let own = density(candidate);
+        let (bytes, fraction) = runs[&candidate.log_interval];
+        let shared: f64 = bytes / fraction;
+        let skew = own.max(shared) / own.min(shared);
+        if candidate.log_interval.is_some() && skew <= RUN_SKEW_MAX { shared } else { own }
+    };
+    candidates.iter().map(run_density).collect()
+}
 
 /// Returns the density of one SSTable, in bytes.
 pub(super) fn density(candidate: &Candidate) -> f64 {
@@ -52,6 +74,7 @@ fn span_fraction(from: i64, to: i64) -> f64 {
 mod tests {
     use super::super::fixtures::{file, full_ring};
     use super::*;
+    use crate::model::LogPosition;
 
     #[test]
     fn density_is_size_over_ring_fraction() {
@@ -61,6 +84,19 @@ mod tests {
         assert!((density(&few_partitions) - f64::from(32 << 20)).abs() < 1.0);
         let unknown_shards = Candidate { shards: 0, ..few_partitions };
         assert!((density(&unknown_shards) - f64::from(8 << 20)).abs() < 1.0);
+    }
+
+    #[test]
+    fn similar_sstables_of_a_run_share_its_density() {
+        let densities = |mib: [u64; 2], log_interval| {
+            let halves = [file(1, mib[0], i64::MIN, -1), file(2, mib[1], 0, i64::MAX)];
+            let densities = run_densities(&halves.map(|half| Candidate { log_interval, ..half }));
+            Vec::from_iter(densities.iter().map(|bytes| *bytes as u64 >> 20))
+        };
+        let run = Some((LogPosition(1), LogPosition(9)));
+        assert_eq!(densities([7, 9], run), [16, 16]);
+        assert_eq!(densities([7, 9], None), [14, 18]);
+        assert_eq!(densities([1, 15], run), [2, 16]);
     }
 
     #[test]

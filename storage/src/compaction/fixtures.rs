@@ -17,6 +17,7 @@ pub(super) fn file(n: u8, mib: u64, from: i64, to: i64) -> Candidate {
         token_max: Token(to),
         shards: 0,
         timestamp_max: i64::from(n),
+        log_interval: None,
         purgeable_ratio: 0.0,
     }
 }

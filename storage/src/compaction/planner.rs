@@ -439,6 +439,9 @@ impl<'a> CompactionPlanner<'a> {
 /// Describes an SSTable for a compaction strategy, leaving `purgeable` at zero.
 pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
     let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(sstable);
+    let intervals = &sstable.header().log_intervals;
+    let log_start = intervals.first().map(|(start, _)| *start);
+    let log_end = intervals.last().map(|(_, end)| *end);
     Candidate {
         id: sstable.id(),
         file_bytes: sstable.file_bytes(),
@@ -448,6 +451,7 @@ pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
         token_min,
         token_max,
         shards: sstable.header().shards,
+        log_interval: log_start.zip(log_end),
         timestamp_max: sstable.stats().max_timestamp,
         purgeable_ratio: 0.0,
     }

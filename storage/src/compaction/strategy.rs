@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::model::{SsTableId, Token};
+use crate::model::{LogPosition, SsTableId, Token};
 use crate::sstable::RowSketch;
 
 /// SSTable metadata visible to a strategy.
@@ -24,6 +24,9 @@ pub struct Candidate {
     pub token_max: Token,
     /// Shard count that the SSTable was written with; 0 if unknown.
     pub shards: u32,
+    /// The start of the first flush and the end of the last one whose data the SSTable holds; `None`
+    /// if it holds only ingested data. SSTables with equal values form a *run*.
+    pub log_interval: Option<(LogPosition, LogPosition)>,
     /// Maximum write timestamp.
     pub timestamp_max: i64,
     /// Estimated fraction of purgeable tombstones, from 0 to 1; 0 if the SSTable is not eligible

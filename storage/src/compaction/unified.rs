@@ -5,7 +5,8 @@
 //! each further level's bound is F times the previous one, using that level's F. A read may have to
 //! consult all SSTables that overlap at a token. When their number within a level reaches the
 //! threshold, they are merged along with the SSTables that overlap them. The output is about F
-//! times as dense and belongs to the next level.
+//! times as dense and belongs to the next level. In a tiered level, the SSTables of one run have
+//! their common density.
 //!
 //! The scaling parameter W determines both values. For W >= 0, F = threshold = W + 2 (tiered: lower
 //! write amplification). For W < 0, F = 2 - W and the threshold is 2 (leveled: lower read
@@ -17,7 +18,7 @@
 //! Outputs are split at shard boundaries (see `shards`), so SSTables of one level either share a
 //! shard or do not overlap, and shards are compacted independently.
 
-use super::density::{density, merged_density};
+use super::density::{density, merged_density, run_densities};
 use super::overlaps::{deepest_bucket, max_depth, oldest_within_depth};
 use super::reclaim::{DUPLICATE_RATIO_MAX, DUPLICATE_RATIO_URGENT, most_duplicated};
 use super::shards::Sharding;
@@ -74,8 +75,7 @@ impl UnifiedStrategy {
         if self.scaling(level) >= 0 { self.fan_factor(level) as usize } else { 2 }
     }
 
-    fn level(&self, candidate: &Candidate) -> usize {
-        let density = density(candidate);
+    fn level(&self, density: f64) -> usize {
         let mut bound = self.base_bytes as f64;
         (0..LEVEL_MAX)
             .find(|&level| {
@@ -88,8 +88,13 @@ impl UnifiedStrategy {
     /// Groups the candidates by level.
     fn levels<'a>(&self, candidates: &'a [Candidate]) -> Vec<Vec<&'a Candidate>> {
         let mut levels: Vec<Vec<&Candidate>> = Vec::new();
-        for candidate in candidates {
-            let level = self.level(candidate);
+        for (candidate, run_density) in candidates.iter().zip(run_densities(candidates)) {
+            // The SSTables of a run differ by chance. If a tiered level kept the sparser ones, they
+            // would make it compact early. A leveled one compacts on every arrival anyway.
+            let mut level = self.level(density(candidate));
+            if self.threshold(level) > 2 {
+                level = self.level(run_density);
+            }
             if levels.len() <= level {
                 levels.resize(level + 1, Vec::new());
             }
@@ -192,7 +197,7 @@ mod tests {
     fn each_level_has_its_own_scaling_parameter() {
         // T4, L10, N: the level bounds are 4, 40, 80, 160 MiB and so on.
         let strategy = with_scaling_parameter(&[2, -8, 0]);
-        let level = |mib| strategy.level(&full_ring(0, mib));
+        let level = |mib| strategy.level(density(&full_ring(0, mib)));
         assert_eq!([1, 3, 4, 39, 40, 79, 80, 160].map(level), [0, 0, 1, 1, 2, 2, 3, 4]);
         assert_eq!([0, 1, 2, 3].map(|level| strategy.threshold(level)), [4, 2, 2, 2]);
         let two_files = |mib| [full_ring(0, mib), full_ring(1, mib)];
@@ -223,8 +228,8 @@ mod tests {
         assert_eq!(with_scaling_parameter(&[2]).shard_count(&refs), 8);
         let eighth = file(9, 8, i64::MIN, i64::MIN + (1 << 61));
         assert_eq!(
-            with_scaling_parameter(&[2]).level(&eighth),
-            with_scaling_parameter(&[2]).level(&full_ring(9, 64))
+            with_scaling_parameter(&[2]).level(density(&eighth)),
+            with_scaling_parameter(&[2]).level(density(&full_ring(9, 64)))
         );
     }
 
