@@ -112,6 +112,8 @@ struct Estimate {
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
 /// Delay after a failure that requires operator action, which may resolve it without a restart.
 const PERMANENT_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// For this long after a start, a peer may be down only because gossip has not reached it yet.
+const GOSSIP_SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// Dependencies of the [`RangeMovementDriver`].
 #[expect(missing_docs, reason = "the types describe the fields")]
@@ -322,7 +324,13 @@ impl RangeMovementDriver {
         let bytes_received = self.progress().map_or(0, |progress| progress.bytes_received);
         self.context.tasks.runtime().sleep(ESTIMATE_DELAY).await;
         let usage = self.disk_usage.collect().await;
-        let incoming = usage.incoming_bytes(state).unwrap_or_default();
+        let incoming = match usage.incoming_bytes(state) {
+            Ok(incoming) => incoming,
+            Err(error) => {
+                tracing::warn!(%error, "cannot estimate the data that is left to stream");
+                return;
+            }
+        };
         // A repair transfers only the differences, which cannot be estimated.
         let Some(bytes) = incoming.get(&self.context.metadata().host_id()) else { return };
         let mut estimate = self.estimate.lock();
@@ -384,6 +392,7 @@ impl RangeMovementDriver {
         let context = &*self.context;
         let metadata = self.context.metadata();
         let mut retries = RetryState::default();
+        let settled_at = context.clock.monotonic() + GOSSIP_SETTLE_TIME;
         while !context.tasks.is_stopping() {
             let metadata_changed = any_notified([metadata.signal()]);
             let liveness_changed = any_notified([context.liveness_signal()]);
@@ -398,6 +407,12 @@ impl RangeMovementDriver {
                     }
                 }
                 Err(_) if context.tasks.is_stopping() || metadata.has_left() => continue,
+                // This error advises accepting a loss of data, so it must not be logged early.
+                Err(TopologyError::TooFewSources { .. })
+                    if context.clock.monotonic() < settled_at =>
+                {
+                    context.tasks.wait(liveness_changed, Some(GOSSIP_SETTLE_TIME)).await
+                }
                 Err(error) => {
                     let table = self.progress().and_then(|progress| progress.table);
                     let delay = Some(retries.on_failure(&error, table.as_deref()));
