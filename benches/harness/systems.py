@@ -169,6 +169,10 @@ class Cluster:
                 total += path.stat().st_size
         return total
 
+    def fill_page_cache(self):
+        for path in self.directory(0).glob(self.sstable_pattern):
+            shutil.copyfile(path, os.devnull)
+
     def send_signal(self, number):
         # The process group includes the JVM, which outlives its launcher.
         for child in self.children:

@@ -31,7 +31,7 @@ VALUE_BYTES = 92
 LOAD_CLIENTS = 8
 VERIFIED_PARTITIONS = 2000
 WARM_UP_SECONDS = 1
-IDLE_SECONDS = 5
+IDLE_SECONDS = 20
 # A join moves a quarter of the data, so the cluster stores 1.25 times as much until cleanup.
 CLEANED_GROWTH_MAX = 1.02
 UNITS = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
@@ -144,10 +144,6 @@ class GrowingCluster(systems.Cluster):
         self.raises_timeouts = False
         super().restore()
 
-    def fill_page_cache(self):
-        for path in self.directory(0).glob(self.sstable_pattern):
-            shutil.copyfile(path, os.devnull)
-
     def launch_until_serving(self, node):
         pid = self.launch(node)
 
@@ -235,11 +231,13 @@ class Helenus(GrowingCluster, systems.Helenus):
         self.send_signal(signal.SIGCONT)
         self.wait_for_replicas()
 
-    def has_joined(self):
-        phases = {operation["phase"] for operation in self.admin(NODES, "operations")}
-        if "aborted" in phases:
+    def wait_until_joined(self):
+        """Follows the node's log, because a polling process would compete with the requests."""
+        subject = re.escape(self.address(NODES))
+        pattern = re.compile(rf'"subject":"{subject}:\d+","phase":"(completed|aborted)"')
+        end = launcher.wait_for(lambda: pattern.search(self.log(NODES).read_text()), "the join", 900)
+        if end[1] == "aborted":
             raise BenchmarkError(f"the join was aborted: see {self.log(NODES)}")
-        return phases == {"completed"}
 
     def join(self):
         start = time.monotonic()
@@ -247,7 +245,7 @@ class Helenus(GrowingCluster, systems.Helenus):
         answered = time.monotonic()
         # An upper bound, because streaming continues.
         received_early = self.metrics(NODES)[RECEIVED_BYTES]
-        launcher.wait_for(self.has_joined, "the join to complete")
+        self.wait_until_joined()
         joined = time.monotonic()
         received = self.metrics(NODES)[RECEIVED_BYTES]
         return {
@@ -355,5 +353,5 @@ def main():
     add("--baseline", type=existing_path, metavar="PATH", help="an older build to compare with")
     add("--megabytes", type=int, default=2000, help="data per node (default: 2000)")
     add("--rate", type=int, default=1000, help="requests per second; 0 skips the join under load")
-    add("--unthrottled", action="store_true", help="no streaming limits, and a 5 s ring delay")
+    add("--unthrottled", action="store_true", help="Cassandra: no streaming limits, and a 5 s ring delay")
     run_benchmark(parser.parse_args(), create_clusters, write_rows, measure)
