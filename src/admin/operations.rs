@@ -128,15 +128,15 @@ pub(crate) enum OperationsCommand {
     /// Set the inbound streaming rate limit until the next restart
     #[command(
         after_help = "As in nodetool, the limit is in megabits per second unless -m is given. \
-                            It applies at once to all streams that this node receives. To persist \
-                            it, configure cluster.stream_throughput.\n\n\
+                            It replaces the adaptive rate of all streams that this node receives. \
+                            To persist it, configure cluster.stream_throughput.\n\n\
                             Examples:\n  helenus setstreamthroughput -m 64\n  \
                             helenus setstreamthroughput 0"
     )]
     Setstreamthroughput {
         #[command(flatten)]
         node: NodeArgs,
-        /// Limit in Mb/s; 0 disables throttling
+        /// Limit in Mb/s; 0 adapts the rate to the latency of requests
         limit: u32,
         /// Read the limit as MiB/s
         #[arg(short, long)]
@@ -306,7 +306,7 @@ fn write_getstreamthroughput(
 ) -> io::Result<()> {
     let (unit_bytes, unit) = stream_rate_unit(is_mib);
     match limit.bytes_per_second {
-        0 => writeln!(out, "Current stream throughput: unlimited"),
+        0 => writeln!(out, "Current stream throughput: adaptive"),
         bytes => writeln!(
             out,
             "Current stream throughput: {:.1} {unit}",

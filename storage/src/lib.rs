@@ -50,10 +50,10 @@ pub mod sstable;
 mod worklist;
 
 pub use engine::{
-    AbortedCompactions, CorruptSsTable, Digest, Engine, ExportedFile, IndexStatus, Ingest,
-    IngestOutcome, Job, JobKind, JobStep, Quarantine, QuarantineReport, RangeExport, ReadTracker,
-    RunningCompaction, SalvageMode, ScanOptions, Snapshot, SnapshotFile, SpaceShortage,
-    SpanDigester, SpanScanner, SpanSink, SsTableExport, TableLatencies, TableStats, UnrepairedData,
+    AbortedCompactions, CorruptSsTable, Digest, Engine, ExportMode, ExportedFile, IndexStatus,
+    Ingest, IngestOutcome, Job, JobKind, JobStep, Quarantine, QuarantineReport, RangeExport,
+    ReadTracker, RunningCompaction, SalvageMode, ScanOptions, Snapshot, SnapshotFile,
+    SpaceShortage, SpanDigester, SpanScanner, SpanSink, TableLatencies, TableStats, UnrepairedData,
     WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};

@@ -1,10 +1,12 @@
 """Each page against a three-node cluster without authentication. The last tests kill nodes."""
 
+import random
 import re
 
 import pytest
 from cassandra.concurrent import execute_concurrent_with_args
 from conftest import navigate, repeat_until, run_cql, running, screenshot, section
+from launcher import Node
 from playwright.sync_api import expect
 
 HOSTILE = "<img src=x onerror=alert(1)></script>"
@@ -113,6 +115,27 @@ def test_tasks_of_other_nodes_show_progress(page, nodes):
     task = section(page, "Tasks").get_by_role("row").filter(has_text="Compact")
     expect(task).to_contain_text(re.compile(f"{nodes.members[1].address}.*Completed.*3 of 3 tables"))
     screenshot(page, "tasks")
+
+
+def test_join_shows_progress_and_remaining_time(page, tmp_path):
+    with running(tmp_path, 2) as nodes:
+        first = nodes.members[0]
+        session = nodes.session(first)
+        session.execute("CREATE KEYSPACE ks WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 2}")
+        session.execute("CREATE TABLE ks.blobs (id int PRIMARY KEY, value blob)")
+        insert = session.prepare("INSERT INTO ks.blobs (id, value) VALUES (?, ?)")
+        execute_concurrent_with_args(session, insert, [(n, random.randbytes(20_000)) for n in range(200)])
+        session.cluster.shutdown()
+        joining = Node(first.binary, tmp_path / "joining", nodes.subnet.address(3), first.settings, first.port)
+        nodes.members.append(joining)
+        joining.start("cluster.stream_throughput=16KiB/s")
+        page.goto(nodes.url("tasks"))
+        operation = section(page, "Topology operations").get_by_role("row").filter(has_text=joining.address)
+        expect(operation).to_contain_text(re.compile(r"Streaming.*% of about .*MiB"))
+        expect(operation.get_by_role("cell").last).to_have_text(re.compile(r"\d"))
+        screenshot(page, "tasks-join")
+        joining.command("setstreamthroughput", "0")
+        expect(operation).to_contain_text("Completed")
 
 
 def test_editor_pages_traces_and_keeps_values_exact(page, nodes):

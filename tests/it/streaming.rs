@@ -24,12 +24,12 @@ async fn new_replica_receives_sstables_and_memtables() {
     await_status(&cluster, 0, 3, 0);
     let admin = |arguments: &[&str]| helenus_ok(cluster.dirs[0].path(), arguments);
     let limit = |arguments: &[&str]| admin(arguments).replace("Current stream throughput: ", "");
-    assert_eq!(limit(&["getstreamthroughput", "-m"]), "unlimited\n");
+    assert_eq!(limit(&["getstreamthroughput", "-m"]), "adaptive\n");
     admin(&["setstreamthroughput", "200"]);
     assert_eq!(limit(&["getstreamthroughput"]), "200.0 Mb/s\n");
     assert!(admin(&["getstreamthroughput", "--json"]).contains("25000000"));
     admin(&["setstreamthroughput", "0"]);
-    assert_eq!(limit(&["getstreamthroughput"]), "unlimited\n");
+    assert_eq!(limit(&["getstreamthroughput"]), "adaptive\n");
 
     let session = session(&nodes[0]).await;
     let replication = |factor| {

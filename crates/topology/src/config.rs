@@ -27,8 +27,8 @@ config_section! {
 config_section! {
     /// Streaming settings.
     pub struct StreamConfig {
-        /// Maximum inbound streaming rate for topology changes and repair; 0 is unlimited. Within
-        /// this limit, the rate adapts to the latency of client requests.
+        /// Fixed inbound streaming rate for topology changes and repair. With 0, the rate is
+        /// unlimited on idle nodes and adapts to the latency of client requests on others.
         throughput: u64 = 0 => key("cluster.stream_throughput", Rate(0, TIB)).mutable(),
     }
 }

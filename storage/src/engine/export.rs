@@ -5,12 +5,11 @@
 
 use helenus_platform::cpu::yield_cpu;
 
-use super::Engine;
-use super::scan::{STEP_UNITS, ScanOptions, SpanScanner, SpanSink};
+use super::scan::{STEP_UNITS, SpanScanner, SpanSink};
 use crate::error::Result;
 use crate::model::{
     Deletion, LogPosition, PartitionBound, PartitionHeader, PartitionKey, Slice, SpanBound,
-    SsTableId, TableId, TableSpan, UnfilteredRef,
+    SsTableId, UnfilteredRef,
 };
 use crate::read::Budget;
 use crate::sstable::{SsTableWriter, WriterOptions};
@@ -19,7 +18,7 @@ use crate::sstable::{SsTableWriter, WriterOptions};
 const STEPS_PER_CHUNK_MAX: usize = 256;
 
 /// The content of spans, with all tombstones, as an SSTable that is produced chunk by chunk.
-pub struct SsTableExport {
+pub(super) struct SsTableExport {
     scanner: SpanScanner,
     /// `None` once the file is complete.
     writer: Option<SpanWriter>,
@@ -29,26 +28,9 @@ pub struct SsTableExport {
     resume_from: Option<SpanBound>,
 }
 
-impl Engine {
-    /// Starts exporting the union of `spans` as the SSTable `id`. Does not block.
-    ///
+impl SsTableExport {
     /// The file ends at the first partition after `file_bytes_max`, or inside a wide partition
     /// after a quarter more.
-    pub fn export(
-        &self,
-        table: TableId,
-        spans: &[TableSpan],
-        id: SsTableId,
-        file_bytes_max: u64,
-    ) -> Result<SsTableExport> {
-        let spans = TableSpan::normalize(spans.iter().cloned());
-        let scanner = self.scan(table, &spans, ScanOptions::KEEP_ALL)?;
-        let options = self.inner.writer_options(&*self.inner.tables.get(table)?);
-        SsTableExport::new(scanner, id, options, file_bytes_max)
-    }
-}
-
-impl SsTableExport {
     pub(super) fn new(
         scanner: SpanScanner,
         id: SsTableId,
@@ -69,7 +51,7 @@ impl SsTableExport {
     /// # Errors
     ///
     /// See [`SpanScanner::step`].
-    pub fn next_chunk(&mut self, bytes_max: usize) -> Result<&[u8]> {
+    pub(super) fn next_chunk(&mut self, bytes_max: usize) -> Result<&[u8]> {
         if self.buffer.len() - self.consumed < bytes_max {
             self.buffer.drain(..std::mem::take(&mut self.consumed));
             self.fill(bytes_max)?;
@@ -104,24 +86,21 @@ impl SsTableExport {
     }
 
     /// Returns whether the whole file has been returned.
-    pub fn is_finished(&self) -> bool {
+    pub(super) fn is_finished(&self) -> bool {
         self.writer.is_none() && self.consumed == self.buffer.len()
     }
 
-    /// Returns the bound at which the finished file ends, if the size limit cut it short. See
-    /// [`TableSpan::after`].
-    pub fn resume_from(&self) -> Option<&SpanBound> {
+    /// Returns the bound at which the finished file ends, if the size limit cut it short.
+    pub(super) fn resume_from(&self) -> Option<&SpanBound> {
         self.resume_from.as_ref()
     }
 
-    /// See [`SpanScanner::newest_log_position`]. The file must not be committed elsewhere before
-    /// [`Engine::acknowledged_position`] reaches it.
-    pub fn newest_log_position(&self) -> LogPosition {
+    pub(super) fn newest_log_position(&self) -> LogPosition {
         self.scanner.newest_log_position()
     }
 }
 
-/// Writes the items of [normalized](TableSpan::normalize) spans to one SSTable, up to a size limit.
+/// Writes the items of normalized spans to one SSTable, up to a size limit.
 pub(super) struct SpanWriter {
     pub(super) output: SsTableWriter,
     file_bytes_max: u64,

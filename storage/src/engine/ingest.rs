@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use helenus_platform::disk::File;
 use parking_lot::Mutex;
@@ -32,8 +33,12 @@ use crate::model::{
 use crate::read::{BlockList, Budget, Source, SourceAccess};
 use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, adopt, file_name};
 
-/// Bytes between incremental syncs of a received file. A commit log sync may queue behind each.
-const SYNC_BYTES: u64 = 2 << 20;
+/// Bytes between incremental syncs of a received file. A commit log sync may queue behind each, so
+/// a slow stream syncs little at once.
+const SYNC_BYTES_MIN: u64 = 64 << 10;
+const SYNC_BYTES_MAX: u64 = 2 << 20;
+/// Between those sizes, a sync is followed by a pause of this many times its duration.
+const SYNC_PAUSE_FACTOR: u32 = 8;
 
 /// The open ingests of a table, each with the token ranges that were cleaned up since it began.
 #[derive(Default)]
@@ -75,6 +80,8 @@ pub struct Ingest {
     tokens: TokenRanges,
     staged: Vec<Arc<SsTable>>,
     incoming: Option<IncomingFile>,
+    /// Monotonic.
+    next_sync_at: Duration,
     unsynced_dirs: BTreeSet<PathBuf>,
     /// See [`Ingest::mark_as_repair`].
     is_repair: bool,
@@ -107,6 +114,7 @@ impl Engine {
             tokens,
             staged,
             incoming: None,
+            next_sync_at: Duration::ZERO,
             unsynced_dirs: BTreeSet::new(),
             is_repair: false,
         })
@@ -148,9 +156,14 @@ impl Ingest {
             };
             file.write_all_at(incoming.bytes_written, chunk).map_err(io_error)?;
             incoming.bytes_written += chunk.len() as u64;
-            if incoming.bytes_written - incoming.bytes_synced >= SYNC_BYTES {
+            let start = ingest.inner.clock.monotonic();
+            let sync_bytes =
+                if start < ingest.next_sync_at { SYNC_BYTES_MAX } else { SYNC_BYTES_MIN };
+            if incoming.bytes_written - incoming.bytes_synced >= sync_bytes {
                 file.sync_data().map_err(io_error)?;
                 incoming.bytes_synced = incoming.bytes_written;
+                let end = ingest.inner.clock.monotonic();
+                ingest.next_sync_at = end + end.saturating_sub(start) * SYNC_PAUSE_FACTOR;
             }
             Ok(())
         })

@@ -26,6 +26,16 @@ const SMALL_FILE_DIVISOR: u64 = 64;
 /// An export grows until the files that its end would split hold at most this fraction of it.
 const SPLIT_BYTES_DIVISOR: u64 = 32;
 
+/// What the receiver of an export relies on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExportMode {
+    /// It needs all data of the spans. SSTables that lie inside a span are copied, with their index
+    /// files.
+    RangeMovement,
+    /// It accepts spans that have lost data. All data is merged and encoded.
+    Repair,
+}
+
 /// How an exported file was produced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
@@ -65,24 +75,25 @@ enum Part {
 }
 
 impl Engine {
-    /// Starts exporting about the first `bytes_target` of the union of `spans`. Does no I/O.
+    /// Starts exporting about the first `bytes_target` of the union of `spans`. May block.
     ///
-    /// SSTables that lie inside a span are copied, with their index files. The remainder is encoded
-    /// as one file per time window, with checksum salts derived from `salt`. The export exceeds the
-    /// target rather than split large files.
+    /// Data that `mode` does not copy is encoded as one file per time window, with checksum salts
+    /// derived from `salt`. The export exceeds the target rather than split large files.
     ///
     /// # Errors
     ///
-    /// Fails if the table does not exist, or if data in the spans is lost or unreadable.
-    pub fn export_ranges(
+    /// Fails if the table does not exist, or if data in the spans is unreadable, or is lost and
+    /// `mode` needs it.
+    pub fn export(
         &self,
         table: TableId,
         spans: &[TableSpan],
+        mode: ExportMode,
         salt: SsTableId,
         bytes_target: u64,
     ) -> Result<RangeExport> {
         let table = self.inner.tables.get(table)?;
-        let view = table.view.load_full();
+        let (view, may_read_incomplete) = self.inner.view_for_repair(&table);
         let mut spans = TableSpan::normalize(spans.iter().cloned());
         for span in &spans {
             let start = span.start.floor();
@@ -90,12 +101,19 @@ impl Engine {
             if let Some(file) = view.unreadable.iter().find(|file| file.overlaps(&start, &end)) {
                 return Err(file.error());
             }
-            view.check_complete(&Partitions::Range { start, end })?;
+            if let Err(error) = view.check_complete(&Partitions::Range { start, end })
+                && (mode == ExportMode::RangeMovement || !may_read_incomplete)
+            {
+                return Err(error);
+            }
         }
         let small_bytes = self.inner.options.cut_bytes_min / SMALL_FILE_DIVISOR;
         let is_whole = |file: &SsTable, spans: &[TableSpan]| {
             let is_small = file.file_bytes() < small_bytes && file.header().shards <= 1;
-            !is_small && lies_inside(file, spans) && !table.corruption.contains(file.id())
+            mode == ExportMode::RangeMovement
+                && !is_small
+                && lies_inside(file, spans)
+                && !table.corruption.contains(file.id())
         };
         let coverage = TokenCoverage::new(&spans);
         let mut files = view.sstables().to_vec();
@@ -136,7 +154,12 @@ impl Engine {
             salt,
             encoded_bytes_max,
             resume_from: is_partial.then_some(end),
-            ..RangeExport::new(self.inner.clone(), table, parts)
+            inner: self.inner.clone(),
+            table,
+            parts,
+            offset: 0,
+            buffer: Vec::new(),
+            newest_log_position: LogPosition::START,
         })
     }
 
@@ -159,27 +182,6 @@ impl Engine {
 }
 
 impl RangeExport {
-    fn new(inner: Arc<EngineInner>, table: Arc<Table>, parts: VecDeque<Part>) -> RangeExport {
-        RangeExport {
-            inner,
-            table,
-            spans: Vec::new(),
-            salt: SsTableId([0; 16]),
-            encoded_bytes_max: u64::MAX,
-            parts,
-            offset: 0,
-            buffer: Vec::new(),
-            resume_from: None,
-            newest_log_position: LogPosition::START,
-        }
-    }
-
-    /// Returns an export that consists of `file`. Fails if the table does not exist.
-    pub fn single(engine: &Engine, table: TableId, file: SsTableExport) -> Result<RangeExport> {
-        let parts = VecDeque::from([Part::Encoding(Box::new(file))]);
-        Ok(RangeExport::new(engine.inner.clone(), engine.inner.tables.get(table)?, parts))
-    }
-
     /// Returns up to `bytes_max` further bytes of the current file and, if they are its last, its
     /// kind. A chunk may be empty. Blocks on disk I/O.
     ///
@@ -248,7 +250,8 @@ impl RangeExport {
         self.resume_from.as_ref()
     }
 
-    /// See [`SsTableExport::newest_log_position`].
+    /// See [`SpanScanner::newest_log_position`]. The files must not be committed elsewhere before
+    /// [`Engine::acknowledged_position`] reaches it.
     pub fn newest_log_position(&self) -> LogPosition {
         self.newest_log_position
     }

@@ -2,7 +2,7 @@
 //!
 //! A scan may last for hours, so it does not keep one snapshot of the table: between partitions, it
 //! moves to the current one. It sees every write that was applied before it started, and one
-//! snapshot of each partition.
+//! snapshot of each partition. An export is short, and scans pinned sources instead.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -162,6 +162,24 @@ impl Engine {
     }
 }
 
+impl EngineInner {
+    /// Returns the table's view, and whether repair may read its incomplete ranges. Until their
+    /// cleanup, those may hold data that only a lost tombstone shadowed (see `quarantine`).
+    pub(super) fn view_for_repair(&self, table: &Table) -> (Arc<TableView>, bool) {
+        let view = table.view.load_full();
+        if view.incomplete.is_empty() {
+            return (view, true);
+        }
+        // The manifest is ahead of the view while a compaction commits.
+        let _change_guard = table.lock_view();
+        let view = table.view.load_full();
+        let state = self.manifest.state();
+        let mut ids = view.sstables().iter().map(|file| file.id());
+        let is_clean = ids.all(|id| state.cleanup_ranges_in_sstable(table.id, id).is_empty());
+        (view, is_clean)
+    }
+}
+
 impl SpanScanner {
     /// Starts a scan of a file that belongs to no table, renumbering its columns.
     pub(super) fn for_import(
@@ -311,22 +329,15 @@ impl SpanScanner {
         self.end = self.spans[self.run_end - 1].end.ceiling();
         match &self.input {
             ScanInput::Table(table) => {
-                let mut view = table.view.load_full();
+                let (mut view, may_read_incomplete) = self.inner.view_for_repair(table);
                 let start = &self.start;
                 let end = &self.end;
                 let range = Partitions::Range { start: start.clone(), end: end.clone() };
-                // Repair scans incomplete ranges. It must still notice a new loss, and must not
-                // spread data that only a lost tombstone shadowed (see `quarantine`).
-                if let Err(error) = view.check_complete(&range) {
-                    let state = self.inner.manifest.state();
-                    let needs_cleanup = |file: &Arc<SsTable>| {
-                        !state.cleanup_ranges_in_sstable(table.id, file.id()).is_empty()
-                    };
-                    if view.incomplete != self.incomplete
-                        || view.sstables().iter().any(needs_cleanup)
-                    {
-                        return Err(error);
-                    }
+                // Repair scans incomplete ranges, but must still notice a new loss.
+                if let Err(error) = view.check_complete(&range)
+                    && (view.incomplete != self.incomplete || !may_read_incomplete)
+                {
+                    return Err(error);
                 }
                 let command = ReadCommand::new(table.id, range, 0);
                 self.view = Arc::downgrade(&view);

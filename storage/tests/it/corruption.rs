@@ -9,8 +9,8 @@ use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_storage::model::{Deletion, PartitionBound, PositionRange, Slice, Token};
 use helenus_storage::sstable::inspect::{InspectOptions, inspect};
 use helenus_storage::{
-    CompactionOptions, Compression, ErrorKind, JobKind, Options, Partitions, QuarantineReport,
-    ReadCommand, Result, SalvageMode, TableOptions, TableSpan,
+    CompactionOptions, Compression, ErrorKind, ExportMode, JobKind, Options, Partitions,
+    QuarantineReport, ReadCommand, Result, SalvageMode, TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put};
@@ -654,7 +654,7 @@ fn data_shadowed_by_a_lost_purgeable_tombstone_is_removed() {
         let export = |db: &TestDb| {
             let id = db.engine().begin_ingest(TABLE)?.begin_file()?;
             db.engine()
-                .export(TABLE, &[TableSpan::ALL], id, u64::MAX)?
+                .export(TABLE, &[TableSpan::ALL], ExportMode::Repair, id, u64::MAX)?
                 .next_chunk(1 << 20)
                 .map(drop)
         };

@@ -10,8 +10,8 @@ use helenus_storage::model::{
     Cell, ColumnDrop, ColumnId, Deletion, DroppedColumns, PartitionHeader, RowBuilder, TableId,
 };
 use helenus_storage::{
-    Budget, ErrorKind, Ingest, IngestOutcome, JobKind, Result, ScanOptions, SpanBound, SpanSink,
-    TableOptions, TableSpan,
+    Budget, ErrorKind, ExportMode, Ingest, IngestOutcome, JobKind, Result, ScanOptions, SpanBound,
+    SpanSink, TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put, row_count};
@@ -80,10 +80,12 @@ fn export(
     spans: &[TableSpan],
     file_bytes_max: u64,
 ) -> Result<(Vec<u8>, Option<SpanBound>)> {
-    let mut export = source.engine().export(table, spans, ingest.begin_file()?, file_bytes_max)?;
+    let id = ingest.begin_file()?;
+    let mut export =
+        source.engine().export(table, spans, ExportMode::Repair, id, file_bytes_max)?;
     let mut bytes = Vec::new();
     while !export.is_finished() {
-        let chunk = export.next_chunk(300)?;
+        let (chunk, _) = export.next_chunk(300)?;
         assert!(chunk.len() <= 300);
         bytes.extend_from_slice(chunk);
     }
@@ -294,7 +296,8 @@ fn export_reports_the_log_position_of_unsynced_writes() {
     let (source, target) = (source_db(), empty_db(1));
     let _ = source.engine().write_deferred(&[&put(3, 99, 5, 10)]).unwrap();
     let id = target.engine().begin_ingest(TABLE).unwrap().begin_file().unwrap();
-    let mut export = source.engine().export(TABLE, &[TableSpan::ALL], id, u64::MAX).unwrap();
+    let mut export =
+        source.engine().export(TABLE, &[TableSpan::ALL], ExportMode::Repair, id, u64::MAX).unwrap();
     while !export.is_finished() {
         export.next_chunk(1000).unwrap();
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use helenus_storage::model::{Cell, ColumnId, Deletion, RepairTimes, RowBuilder, RowRef, Token};
 use helenus_storage::replica::{ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead};
 use helenus_storage::{
-    Budget, CompactionOptions, Flow, IngestOutcome, JobKind, Options, ReadStatus, TableOptions,
-    TableSpan,
+    Budget, CompactionOptions, ExportMode, Flow, IngestOutcome, JobKind, Options, ReadStatus,
+    TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put};
@@ -163,9 +163,10 @@ fn ingest_postpones_purge_unless_it_is_part_of_a_repair() {
         let spans = [TableSpan::tokens(Token(i64::MIN), Token(i64::MAX))];
         let mut ingest = db.engine().begin_ingest(TABLE).unwrap();
         let id = ingest.begin_file().unwrap();
-        let mut export = source.engine().export(TABLE, &spans, id, u64::MAX).unwrap();
+        let mut export =
+            source.engine().export(TABLE, &spans, ExportMode::Repair, id, u64::MAX).unwrap();
         while !export.is_finished() {
-            ingest.write(export.next_chunk(1000).unwrap()).unwrap();
+            ingest.write(export.next_chunk(1000).unwrap().0).unwrap();
         }
         ingest.finish_file(&spans).unwrap();
         if is_repair {

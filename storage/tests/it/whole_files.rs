@@ -8,6 +8,7 @@ use std::time::Duration;
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::murmur3;
 use helenus_platform::random::{Random, SeededRandom};
+use helenus_storage::ExportMode::{RangeMovement, Repair};
 use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, MutationBuilder, PartitionKey, RowBuilder, Slice, Token,
@@ -15,8 +16,8 @@ use helenus_storage::model::{
 use helenus_storage::options::{StrategyOptions, TimeWindowOptions};
 use helenus_storage::sstable::{BlockCache, SsTable};
 use helenus_storage::{
-    CompactionOptions, Compression, ErrorKind, ExportedFile, IngestOutcome, JobKind, Options,
-    Result, ScanOptions, TableOptions, TableSpan,
+    CompactionOptions, Compression, ErrorKind, ExportMode, ExportedFile, IngestOutcome, JobKind,
+    Options, Result, ScanOptions, TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, position};
@@ -96,6 +97,7 @@ fn moved() -> [TableSpan; 1] {
 fn transfer(
     source: &TestDb,
     target: &TestDb,
+    mode: ExportMode,
     bytes_target: u64,
     intercept: impl Fn(ExportedFile, &mut Vec<u8>),
 ) -> Result<Vec<Vec<ExportedFile>>> {
@@ -104,7 +106,7 @@ fn transfer(
     loop {
         let mut ingest = target.engine().begin_ingest(TABLE)?;
         let salt = ingest.begin_file()?;
-        let mut export = source.engine().export_ranges(TABLE, &spans, salt, bytes_target)?;
+        let mut export = source.engine().export(TABLE, &spans, mode, salt, bytes_target)?;
         let mut kinds = Vec::new();
         let mut bytes = Vec::new();
         while !export.is_finished() {
@@ -161,7 +163,7 @@ fn files_move_whole_with_their_indexes_and_are_unlinked() {
     let source = compacted(indexed());
     let mut target = open(1, indexed(), 512);
     target.clock.advance(Duration::from_secs(100));
-    let exports = transfer(&source, &target, 10_000, |_, _| {}).unwrap();
+    let exports = transfer(&source, &target, RangeMovement, 10_000, |_, _| {}).unwrap();
     let files = sstables(&target);
     assert!(exports.len() > 2);
     assert_eq!(exports.concat(), [ExportedFile::Whole, ExportedFile::Index].repeat(files.len()));
@@ -185,7 +187,7 @@ fn files_move_whole_with_their_indexes_and_are_unlinked() {
     assert_eq!(sstables(&source).len(), before.len() - files.len());
     // The same files may return, even twice.
     for _ in 0..2 {
-        transfer(&target, &source, u64::MAX, |_, _| {}).unwrap();
+        transfer(&target, &source, RangeMovement, u64::MAX, |_, _| {}).unwrap();
     }
     assert!(content(&source) == expected);
 }
@@ -209,7 +211,8 @@ fn export_is_unaffected_by_flushes_and_purges() {
             db.compact().unwrap();
         };
         let target = open(1, TableOptions::default(), 512);
-        let exports = transfer(&source, &target, bytes_target, |_, _| purge(&source)).unwrap();
+        let exports =
+            transfer(&source, &target, RangeMovement, bytes_target, |_, _| purge(&source)).unwrap();
         assert!(exports.concat().contains(&ExportedFile::Whole));
         target.clock.advance(Duration::from_secs(source.now().abs_diff(target.now())));
         purge(&target);
@@ -218,7 +221,7 @@ fn export_is_unaffected_by_flushes_and_purges() {
 }
 
 #[test]
-fn time_windows_survive_cutting_streaming_and_cleanup() {
+fn time_windows_survive_cutting_streaming_repair_and_cleanup() {
     let strategy = StrategyOptions::TimeWindow(TimeWindowOptions::default());
     let compaction = CompactionOptions { strategy, ..CompactionOptions::default() };
     let table = TableOptions { compaction, ..TableOptions::default() };
@@ -232,15 +235,18 @@ fn time_windows_survive_cutting_streaming_and_cleanup() {
     }
     source.run_jobs(JobKind::Compaction).unwrap();
     assert_eq!(source.engine().metrics().compactions.get(), 1);
+    let repaired = open(3, table.clone(), 512);
+    transfer(&source, &repaired, Repair, u64::MAX, |_, _| {}).unwrap();
+    assert_copied(&source, &repaired);
     let target = open(2, table, 512);
-    let kinds = transfer(&source, &target, u64::MAX, |_, _| {}).unwrap().concat();
+    let kinds = transfer(&source, &target, RangeMovement, u64::MAX, |_, _| {}).unwrap().concat();
     assert_eq!(kinds.iter().filter(|kind| **kind == ExportedFile::Encoded).count(), 3);
     assert_copied(&source, &target);
     assert!(target.engine().next_job(JobKind::Compaction).is_none());
     source.engine().cleanup(TABLE, &[MOVED]).unwrap();
     source.flush().unwrap();
     source.run_jobs(JobKind::Compaction).unwrap();
-    for db in [source, target] {
+    for db in [source, target, repaired] {
         let days = |file: Arc<SsTable>| {
             (file.stats().min_timestamp / DAY_MICROS, file.stats().max_timestamp / DAY_MICROS)
         };
@@ -254,7 +260,7 @@ fn corrupt_sstable_is_rejected_and_corrupt_index_is_rebuilt() {
     let source = compacted(indexed());
     let target = open(1, indexed(), 512);
     let flip = |corrupted, permille: usize| {
-        transfer(&source, &target, u64::MAX, |kind, bytes| {
+        transfer(&source, &target, RangeMovement, u64::MAX, |kind, bytes| {
             if kind == corrupted {
                 let offset = (bytes.len() - 1) * permille / 1000;
                 bytes[offset] ^= 1;
@@ -279,7 +285,7 @@ fn crash_keeps_all_files_of_an_export_or_none() {
     for n in 1.. {
         let mut target = open(n, indexed(), 512);
         target.disk.crash_at_io_op(target.disk.io_ops() + n);
-        let result = transfer(&source, &target, u64::MAX, |_, _| {});
+        let result = transfer(&source, &target, RangeMovement, u64::MAX, |_, _| {});
         target.disk.power_loss(PowerLossOptions::ALL[(n % 4) as usize]);
         target.drop_engine();
         target.open().unwrap();
@@ -319,9 +325,7 @@ fn cutting_barely_raises_write_amplification() {
         });
         let ratio = cut.0 as f64 / uncut.0 as f64;
         println!("{partitions} partitions, W = {scaling}: {ratio:.3} times the bytes written");
-        // With 300 wide partitions, each piece has barely the minimum number.
-        let ratio_max = if partitions == 300 { 1.10 } else { 1.05 };
-        assert!(ratio <= ratio_max);
+        assert!(ratio <= 1.05);
         assert_eq!(cut.1.sstables > uncut.1.sstables, partitions > 100);
     }
 }

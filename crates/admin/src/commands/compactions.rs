@@ -191,6 +191,7 @@ pub struct SetCompactionThroughput {
 impl Command for SetCompactionThroughput {
     const NAME: &str = "setcompactionthroughput";
     const ACCESS: Access = Access::Execute;
+    const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {

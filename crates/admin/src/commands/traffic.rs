@@ -94,7 +94,7 @@ pub struct OutboundStreamStats {
 /// The inbound streaming rate limit (`nodetool getstreamthroughput`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamThroughput {
-    /// The limit; 0 is unlimited.
+    /// The limit; 0 means an adaptive rate.
     pub bytes_per_second: u64,
 }
 
@@ -449,13 +449,14 @@ impl Command for GetStreamThroughput {
 /// Sets the inbound streaming rate limit until the next restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SetStreamThroughput {
-    /// The limit; 0 is unlimited.
+    /// The limit; 0 means an adaptive rate.
     pub bytes_per_second: u64,
 }
 
 impl Command for SetStreamThroughput {
     const NAME: &str = "setstreamthroughput";
     const ACCESS: Access = Access::Execute;
+    const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {

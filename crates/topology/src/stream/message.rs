@@ -105,6 +105,9 @@ pub(super) struct SessionOptions {
     pub(super) file_bytes: u64,
     #[cbor(n(5), decode_with = "encoding::bounded::<SPANS_MAX, _>")]
     pub(super) spans: Vec<TableSpan>,
+    /// The operator has chosen the receiver's rate, so the sender does not adapt it.
+    #[cbor(n(6), default)]
+    pub(super) has_fixed_rate: bool,
 }
 
 /// The next bytes of a session's current file.
@@ -174,6 +177,7 @@ mod tests {
                 chunk_bytes,
                 file_bytes: 900,
                 spans: vec![TableSpan::ALL; span_count],
+                has_fixed_rate: false,
             };
             encoding::decode::<SessionOptions>(&encoding::encode(&options))
         };
@@ -190,8 +194,15 @@ mod tests {
         let spans = vec![TableSpan::tokens(Token(-1), Token(9))];
         let table = TableId(7);
         let purpose = Purpose::Repair;
-        let options =
-            SessionOptions { epoch: 5, table, purpose, chunk_bytes: 100, file_bytes: 900, spans };
+        let options = SessionOptions {
+            epoch: 5,
+            table,
+            purpose,
+            chunk_bytes: 100,
+            file_bytes: 900,
+            spans,
+            has_fixed_rate: true,
+        };
         for kind in [RequestKind::Open(options), RequestKind::Next(300), RequestKind::Close] {
             let request = StreamRequest { file: SsTableId([3; 16]), kind };
             let bytes = encoding::encode(&request);

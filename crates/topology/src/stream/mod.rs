@@ -180,7 +180,7 @@ impl StreamService {
         self.receiver.fetch(source, table, spans, Purpose::RecordedRepair, task).await
     }
 
-    /// Limits the combined rate of all fetches, including running ones. Zero means unlimited.
+    /// Fixes the combined rate of all fetches, including running ones. Zero makes it adaptive.
     pub fn set_throughput(&self, bytes_per_second: u64) {
         self.receiver.set_rate(bytes_per_second);
     }

@@ -285,11 +285,17 @@ impl StreamReceiver {
     }
 
     pub(super) fn session_bytes(&self) -> u64 {
-        self.rate_max().saturating_mul(SESSION_SECONDS).min(SESSION_BYTES_TARGET)
+        match self.rate() {
+            0 => SESSION_BYTES_TARGET,
+            rate => rate.saturating_mul(SESSION_SECONDS).min(SESSION_BYTES_TARGET),
+        }
     }
 
-    fn rate_max(&self) -> u64 {
-        Some(self.rate()).filter(|rate| *rate > 0).unwrap_or(u64::MAX)
+    fn chunk_bytes(&self) -> usize {
+        match self.rate() {
+            0 => self.pacer.chunk_bytes(),
+            rate => rate.div_ceil(CHUNKS_PER_SECOND_MIN).min(CHUNK_BYTES_MAX as u64) as usize,
+        }
     }
 
     fn resolve(&self, source: HostId) -> Result<(&Internode, Target)> {
@@ -305,15 +311,18 @@ impl StreamReceiver {
         self.context.replica.engine()
     }
 
-    /// Charges `bytes` against both rate limits and waits until they are within them.
+    /// Charges `bytes` against the fixed or the adaptive rate, and waits until they are within it.
     async fn throttle(&self, bytes: u64) {
+        if self.rate() == 0 {
+            return self.pacer.pace(bytes).await;
+        }
+        self.pacer.record_exempt();
         let rate_changed = any_notified([&self.rate_changed]);
         let now = self.context.clock.monotonic();
         self.rate_limiter.consume(bytes, now);
         if let Some(resume_at) = self.rate_limiter.wait_until(now) {
             self.runtime.timeout(resume_at - now, rate_changed).await;
         }
-        self.pacer.pace(bytes).await;
     }
 
     async fn run<T: Send + 'static>(
@@ -415,14 +424,14 @@ impl Fetch<'_> {
         let (internode, target) = receiver.resolve(self.source)?;
         let peer = target.address;
         let mut session = Session { internode, target, file, is_finished: false };
-        let rate = receiver.rate_max();
         let options = SessionOptions {
             epoch,
             table,
             purpose: self.purpose,
-            chunk_bytes: rate.div_ceil(CHUNKS_PER_SECOND_MIN).min(CHUNK_BYTES_MAX as u64) as usize,
+            chunk_bytes: receiver.chunk_bytes(),
             file_bytes: receiver.session_bytes(),
             spans: spans.clone(),
+            has_fixed_rate: receiver.rate() > 0,
         };
         let invalid = |reason: String| StreamError::InvalidResponse { peer, reason };
         let mut window = VecDeque::from([session.request(RequestKind::Open(options))]);

@@ -12,7 +12,7 @@ use helenus_platform::signal::{Signal, any_notified, wait_for};
 use helenus_replica::{ReplicaError, failure};
 use helenus_schema::TableSource;
 use helenus_storage::model::{SsTableId, TableId, Token};
-use helenus_storage::{ErrorKind, RangeExport, TableSpan};
+use helenus_storage::{ErrorKind, ExportMode, RangeExport, TableSpan};
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
@@ -23,7 +23,7 @@ use super::message::{
 use super::pacer::Pacer;
 use crate::context::TopologyContext;
 
-/// Each session holds a block of every overlapping SSTable and up to a window of chunks.
+/// Each session holds its memtables, a block of each overlapping SSTable and a window of chunks.
 const SESSIONS_MAX: usize = 32;
 /// Time without a request after which a session is discarded.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -261,14 +261,12 @@ impl StreamSender {
             }
         }
         let engine = replica.engine().clone();
-        let export = if options.purpose == Purpose::RangeMovement {
-            let spans = spans.clone();
-            self.run(move || engine.export_ranges(table, &spans, file, file_bytes)).await?
-        } else {
-            let export = engine.export(table, spans, file, file_bytes);
-            let export = export.and_then(|export| RangeExport::single(&engine, table, export));
-            export.map_err(ReplicaError::Read)?
+        let mode = match options.purpose {
+            Purpose::RangeMovement => ExportMode::RangeMovement,
+            Purpose::Repair | Purpose::RecordedRepair => ExportMode::Repair,
         };
+        let spans = spans.clone();
+        let export = self.run(move || engine.export(table, &spans, mode, file, file_bytes)).await?;
         Ok(Box::new(Session { options, ring_epoch, export }))
     }
 
@@ -343,16 +341,24 @@ impl StreamSender {
         turn: Turn,
         mut session: Box<Session>,
     ) -> Result<EncodedChunk, Failure> {
+        let mut bytes_max = session.options.chunk_bytes;
+        if !session.options.has_fixed_rate {
+            bytes_max = bytes_max.min(self.pacer.chunk_bytes());
+        }
         let (session, response, bytes) = self
             .run(move || {
-                let (data, file_end) = session.export.next_chunk(session.options.chunk_bytes)?;
+                let (data, file_end) = session.export.next_chunk(bytes_max)?;
                 let response = ChunkBuilder::new(data, file_end);
                 let bytes = data.len() as u64;
                 Ok((session, response, bytes))
             })
             .await?;
         self.record_sent(turn.id.0, bytes);
-        self.pacer.pace(bytes).await;
+        if session.options.has_fixed_rate {
+            self.pacer.record_exempt();
+        } else {
+            self.pacer.pace(bytes).await;
+        }
         if !session.export.is_finished() {
             turn.pass(session);
             return Ok(response.finish(&SessionStatus::More));
