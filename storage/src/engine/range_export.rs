@@ -26,13 +26,13 @@ const SMALL_FILE_DIVISOR: u64 = 64;
 /// An export grows until the files that its end would split hold at most this fraction of it.
 const SPLIT_BYTES_DIVISOR: u64 = 32;
 
-/// What the receiver of an export relies on.
+/// The purpose of an export, which determines whether it copies files and accepts incomplete ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExportMode {
-    /// It needs all data of the spans. SSTables that lie inside a span are copied, with their index
+    /// The spans must be complete. SSTables that lie inside a span are copied, with their index
     /// files.
     RangeMovement,
-    /// It accepts spans that have lost data. All data is merged and encoded.
+    /// The spans may be incomplete. All data is merged and encoded.
     Repair,
 }
 
