@@ -25,6 +25,9 @@ use crate::sstable::SsTable;
 const SMALL_FILE_DIVISOR: u64 = 64;
 /// An export grows until the files that its end would split hold at most this fraction of it.
 const SPLIT_BYTES_DIVISOR: u64 = 32;
+/// Partitions are wide if they may take an export beyond its target by this fraction of it.
+const WIDE_PARTITION_DIVISOR: u64 = 4;
+const TRIAL_CHUNK_BYTES: usize = 256 << 10;
 
 /// The purpose of an export, which determines whether it copies files and accepts incomplete ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +71,8 @@ pub struct RangeExport {
 }
 
 enum Part {
+    /// All windows as one file, which is discarded. It finds an end inside a wide partition.
+    Trial(Box<SsTableExport>),
     Unencoded(PinnedSources),
     Encoding(Box<SsTableExport>),
     Whole(Arc<SsTable>),
@@ -123,10 +128,7 @@ impl Engine {
         let end = SpanBound::from(PartitionBound::After(last_token));
         let is_partial = coverage.ranges.last().is_some_and(|(_, last)| last_token < *last);
         if is_partial {
-            spans.retain(|span| span.start < end);
-            if let Some(span) = spans.last_mut().filter(|span| span.end > end) {
-                span.end = end.clone();
-            }
+            truncate_spans(&mut spans, &end);
         }
 
         // The memtables sort first, so that their memory is released soonest.
@@ -145,8 +147,18 @@ impl Engine {
                 windows.entry(window).or_default().sstables.push(file);
             }
         }
-        let parts: VecDeque<Part> =
-            windows.into_values().map(Part::Unencoded).chain(copies).collect();
+        let mut parts = VecDeque::new();
+        if windows.len() > 1
+            && copies.is_empty()
+            && let Some(sources) = merge_if_wide(windows.values(), bytes_target)
+        {
+            let scanner = SpanScanner::for_pinned(&self.inner, &table, sources, &spans)?;
+            let options = self.inner.writer_options(&table);
+            let trial = SsTableExport::new(scanner, salt, options, bytes_target)?;
+            parts.push_back(Part::Trial(Box::new(trial)));
+        }
+        parts.extend(windows.into_values().map(Part::Unencoded));
+        parts.extend(copies);
         // All files must cover the same spans, so only a lone one may end early.
         let encoded_bytes_max = if parts.len() == 1 { bytes_target } else { u64::MAX };
         Ok(RangeExport {
@@ -194,6 +206,17 @@ impl RangeExport {
         }
         let ended = match self.parts.front_mut() {
             None => return Ok((&[], None)),
+            Some(Part::Trial(trial)) => {
+                trial.next_chunk(TRIAL_CHUNK_BYTES)?;
+                if trial.is_finished() {
+                    if let Some(end) = trial.resume_from() {
+                        truncate_spans(&mut self.spans, end);
+                        self.resume_from = Some(end.clone());
+                    }
+                    self.parts.pop_front();
+                }
+                return Ok((&[], None));
+            }
             Some(Part::Unencoded(sources)) => {
                 let sources = std::mem::take(sources);
                 self.parts[0] = Part::Encoding(Box::new(self.start_encoding(sources)?));
@@ -255,6 +278,31 @@ impl RangeExport {
     pub fn newest_log_position(&self) -> LogPosition {
         self.newest_log_position
     }
+}
+
+/// Removes everything from `end` onwards from the normalized `spans`.
+fn truncate_spans(spans: &mut Vec<TableSpan>, end: &SpanBound) {
+    spans.retain(|span| span.start < *end);
+    if let Some(span) = spans.last_mut()
+        && span.end > *end
+    {
+        span.end = end.clone();
+    }
+}
+
+/// Returns the sources of all `windows`, if a partition in them may be wide.
+fn merge_if_wide<'a>(
+    windows: impl Iterator<Item = &'a PinnedSources>,
+    bytes_target: u64,
+) -> Option<PinnedSources> {
+    let mut merged = PinnedSources::default();
+    for window in windows {
+        merged.memtables.extend_from_slice(&window.memtables);
+        merged.sstables.extend_from_slice(&window.sstables);
+    }
+    let largest = merged.sstables.iter().map(|file| file.stats().largest_partition_bytes);
+    let partition_bytes_max = largest.fold(0, u64::saturating_add);
+    (partition_bytes_max > bytes_target / WIDE_PARTITION_DIVISOR).then_some(merged)
 }
 
 /// Returns whether one of the normalized `spans` contains all partitions of `file`.

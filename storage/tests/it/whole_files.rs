@@ -256,6 +256,33 @@ fn time_windows_survive_cutting_streaming_repair_and_cleanup() {
 }
 
 #[test]
+fn repair_splits_a_partition_that_spans_time_windows() {
+    let strategy = StrategyOptions::TimeWindow(TimeWindowOptions::default());
+    let compaction = CompactionOptions { strategy, ..CompactionOptions::default() };
+    let table = TableOptions { compaction, ..TableOptions::default() };
+    let is_moved = |partition: &u32| {
+        (MOVED.0..=MOVED.1).contains(&Token(murmur3::token(&partition.to_be_bytes())))
+    };
+    let partition = (0..).find(is_moved).unwrap();
+    let source = open(1, table.clone(), 512);
+    for day in 0..3 {
+        for row in 0..60 {
+            put(&source, partition, 3 * row + day, i64::from(day) * DAY_MICROS);
+        }
+        source.flush().unwrap();
+    }
+    let target = open(2, table, 512);
+    let exports = transfer(&source, &target, Repair, 16 << 10, |_, bytes| {
+        assert!(bytes.len() < 16 << 10, "a file has {} bytes", bytes.len());
+    });
+    assert!(exports.unwrap().len() >= 4);
+    assert_copied(&source, &target);
+    for file in sstables(&target) {
+        assert_eq!(file.stats().min_timestamp, file.stats().max_timestamp);
+    }
+}
+
+#[test]
 fn corrupt_sstable_is_rejected_and_corrupt_index_is_rebuilt() {
     let source = compacted(indexed());
     let target = open(1, indexed(), 512);
