@@ -129,7 +129,8 @@ impl Cleanup {
                 break;
             }
             let version = placement_version(&state);
-            task.set_waiting(Some("requests planned before the last ring change".to_owned()));
+            let reason = "requests that started before the last topology change to time out";
+            task.set_waiting(Some(reason.to_owned()));
             context.tasks.sleep(self.drain_time(version)).await?;
             task.set_waiting(None);
             let started = context.metadata().with_apply_paused(|current| {

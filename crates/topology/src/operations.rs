@@ -217,7 +217,7 @@ impl OperationProgress {
         });
         let suspended = progress.receivers.intersection(&state.suspended).next().map(|host| {
             format!(
-                "{} to respond and accept writes; `helenus status` shows its condition",
+                "{} to confirm that it accepts writes; if this lasts, see `helenus status`",
                 address(state, host)
             )
         });

@@ -430,9 +430,7 @@ impl RangeReceiver {
         task: &Task,
     ) -> Result<()> {
         if self.context.replica.engine().has_pending_cleanup(table.id).unwrap_or(true) {
-            task.set_waiting(Some(
-                "cleanup of ranges that this node replicated earlier".to_owned(),
-            ));
+            task.set_waiting(Some("cleanup of old data in the regained ranges".to_owned()));
             wait_for_cleanup(&self.context, table.id).await?;
             task.set_waiting(None);
         }

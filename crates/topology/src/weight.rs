@@ -77,11 +77,16 @@ impl WeightPlanner {
     ) -> Result<Option<OperationId>, Error> {
         let num_tokens = (weight * config.num_tokens as f64).round() as usize;
         if !(1..=TOKENS_MAX).contains(&num_tokens) {
-            return Err(Error::invalid(format!(
-                "weight {weight} is out of range: a node has 1 to {TOKENS_MAX} tokens, and weight 1 \
-                 is {} (cluster.num_tokens); to give up all data, run `helenus decommission`",
-                config.num_tokens
-            )));
+            let weight_min = 1.0 / config.num_tokens as f64;
+            let weight_max = TOKENS_MAX as f64 / config.num_tokens as f64;
+            let mut message = format!(
+                "weight {weight} is out of range: use {weight_min:.3} to {weight_max:.0}, which \
+                 gives 1 to {TOKENS_MAX} tokens"
+            );
+            if num_tokens == 0 {
+                message += "; to give up all data, run `helenus decommission`";
+            }
+            return Err(Error::invalid(message));
         }
         let request = TokenRequest { num_tokens, ..config.into() };
         let metadata = self.disk_usage.context.metadata();

@@ -93,6 +93,10 @@ async fn status(
     {
         let owned = if member.state == MemberState::Normal { member.tokens.len() } else { 0 };
         tokens = Some((owned, member.target_tokens().len()));
+        if matches!(operation.kind, OperationKind::Bootstrap { .. }) {
+            // Other nodes that join with it report their bytes in their own operations.
+            receivers.clear();
+        }
         // It has no ranges to stream between two steps.
         receivers.insert(host);
     }
