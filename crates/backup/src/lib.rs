@@ -10,12 +10,13 @@
 //! | `restore`, `restore_plan` | Verifies a source, creates the schema and imports the SSTables |
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `source` | Opens and verifies a backup or a set of snapshots |
+//! | `member_source` | Combines snapshots that stay in the members' data directories |
 //! | `repository`, `lease` | Lists and prunes backups, excluding concurrent operations |
 //! | `schedule` | Periodic backups with retention |
 //! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
 //! | `steps`, `message` | Starts and polls the steps on each node |
 //! | `context` | The node's services, and cancellation |
-//! | `store` | Object storage: a directory or S3 |
+//! | `store` | Object storage: a directory, S3, or the snapshots of members |
 
 mod backup;
 pub mod config;
@@ -23,6 +24,7 @@ mod context;
 mod error;
 mod lease;
 pub mod manifest;
+mod member_source;
 mod message;
 mod ranges;
 mod repository;
@@ -38,6 +40,7 @@ mod store;
 pub use backup::BackupSummary;
 pub use context::{BackupContext, BackupHost};
 pub use error::BackupError;
+pub use member_source::MemberSnapshot;
 pub use repository::{ListedBackup, PruneSummary};
 pub use restore::RestoreSummary;
 pub use restore_plan::RestoreOptions;

@@ -5,6 +5,7 @@ use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use minicbor::{Decode, Encode};
 
 use crate::manifest::NodeEntry;
+use crate::member_source::SnapshotPart;
 use crate::restore_plan::TableMapping;
 
 /// Starts, polls or ends the step with this id.
@@ -130,6 +131,9 @@ pub(crate) struct SourceId {
     /// The manifest's checksum, which detects different contents at the same path.
     #[n(2)]
     pub(crate) fingerprint: u32,
+    /// The snapshots to read from members, instead of `urls`.
+    #[cbor(n(3), decode_with = "encoding::strict")]
+    pub(crate) members: Option<Vec<SnapshotPart>>,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]

@@ -55,9 +55,19 @@ pub(crate) async fn coordinate(
 ) -> Result<RestoreSummary> {
     let context = &runner.context;
     let source = Source::open(context, &options.urls, options.backup.as_deref()).await?;
+    restore_source(runner, &source, options, task).await
+}
+
+/// Restores a source that is already open. `options.urls` and `options.backup` are ignored.
+pub(crate) async fn restore_source(
+    runner: &Arc<StepRunner>,
+    source: &Source,
+    options: &RestoreOptions,
+    task: &Task,
+) -> Result<RestoreSummary> {
     let schema = source.manifest.schema()?;
-    let lease = source.lease(context).await;
-    let mut restore = Restore { runner, options, source: &source, schema, lease, task };
+    let lease = source.lease(&runner.context).await;
+    let mut restore = Restore { runner, options, source, schema, lease, task };
     let result = restore.run().await;
     if let Some(lease) = restore.lease {
         lease.release().await;
@@ -102,7 +112,8 @@ impl Restore<'_> {
         let roles = self.selected_roles(&state)?;
         let skipped = self.verify(&state, &plan).await?;
         let mut warnings = self.check_remaining_copies(&plan, &skipped)?;
-        if self.options.force {
+        // The commands that read from members explain the merge in their own terms.
+        if self.options.force && self.source.id.members.is_none() {
             warnings.extend(merge_warning(&state, &plan));
         }
 

@@ -10,6 +10,7 @@ use helenus_telemetry::Registry;
 use crate::backup::{self, BackupSummary, UploadThrottle};
 use crate::context::BackupContext;
 use crate::error::Result;
+use crate::member_source::{self, MemberSnapshot, SnapshotPart};
 use crate::message::{Step, StepOutput};
 use crate::repository::{self, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
@@ -42,9 +43,10 @@ impl BackupService {
         }
     }
 
-    /// Registers the handler for steps that other nodes request.
+    /// Registers the handlers for the steps and snapshot files that other nodes request.
     pub fn register_verbs(&self, verbs: &VerbRegistry) {
         crate::steps::register_verbs(&self.runner, verbs);
+        store::members::register_verbs(&self.runner, verbs);
     }
 
     /// Backs up the whole cluster to the repository at `url`.
@@ -67,6 +69,28 @@ impl BackupService {
     /// [`BackupError::Interrupted`]: crate::BackupError::Interrupted
     pub async fn restore(&self, options: &RestoreOptions, task: &Task) -> Result<RestoreSummary> {
         let restore = Box::pin(restore::coordinate(&self.runner, options, task));
+        self.runner.context.with_cancellation(task, restore).await
+    }
+
+    /// Like [`BackupService::restore`], but reads `snapshots` from the members that hold them.
+    ///
+    /// `options.urls` and `options.backup` are ignored. The first snapshot that has a keyspace
+    /// defines its tables. Each member verifies its own files before anything changes.
+    ///
+    /// # Errors
+    ///
+    /// As for [`BackupService::restore`].
+    pub async fn restore_from_members(
+        &self,
+        snapshots: &[MemberSnapshot],
+        options: &RestoreOptions,
+        task: &Task,
+    ) -> Result<RestoreSummary> {
+        let parts: Vec<SnapshotPart> = snapshots.iter().map(SnapshotPart::from).collect();
+        let restore = Box::pin(async {
+            let source = member_source::open(&self.runner.context, &parts).await?;
+            restore::restore_source(&self.runner, &source, options, task).await
+        });
         self.runner.context.with_cancellation(task, restore).await
     }
 

@@ -13,6 +13,7 @@ use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, SNAPSHOT_FILE_NAME};
+use crate::member_source;
 use crate::message::{CorruptCopy, SourceId, Step, VerifyStep};
 use crate::repository::{self, ListedBackup};
 use crate::steps::{self, StepRunner};
@@ -63,12 +64,16 @@ impl Source {
                 (store, merge_snapshots(context, urls)?, None)
             }
         };
-        let id = SourceId { urls: urls.to_vec(), name, fingerprint: crc32(&manifest.encode()?) };
+        let fingerprint = crc32(&manifest.encode()?);
+        let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None };
         Ok(Source { id, store, manifest })
     }
 
     /// Opens the source that the coordinator has opened.
     pub(crate) async fn reopen(context: &BackupContext, id: &SourceId) -> Result<Source> {
+        if let Some(parts) = &id.members {
+            return member_source::reopen(context, parts, id.fingerprint).await;
+        }
         match Source::open(context, &id.urls, id.name.as_deref()).await {
             Ok(source) if source.id.fingerprint == id.fingerprint => Ok(source),
             Ok(_) | Err(BackupError::NoBackup(_) | BackupError::UnknownBackup { .. }) => {
@@ -194,6 +199,9 @@ pub(crate) async fn verify(
         for table in node.tables.iter().filter(|table| step.tables.contains(&table.id)) {
             files.extend(table.files.iter().map(|file| (node.host_id.as_str(), table.id, file)));
         }
+    }
+    if source.id.members.is_some() {
+        files.retain(|(_, _, file)| source.store.local_path(&file.path).is_some());
     }
     // Each node may have its own copy of a snapshot.
     let (index, count) = if source.id.name.is_some() { step.share } else { (0, 1) };

@@ -1,6 +1,7 @@
-//! The [`Store`] trait: objects in a directory or an S3 bucket.
+//! The [`Store`] trait: objects in a directory, an S3 bucket or the snapshots of members.
 
 mod directory;
+pub(crate) mod members;
 #[cfg(feature = "s3")]
 mod s3;
 
@@ -13,6 +14,7 @@ use futures_util::stream::{self, BoxStream};
 use helenus_platform::runtime::BoxFuture;
 
 pub(crate) use directory::DirectoryStore;
+pub(crate) use members::MemberStore;
 
 use crate::config::BackupUrl;
 use crate::context::BackupContext;

@@ -149,6 +149,8 @@ verbs! {
     DiskUsage = 40, "disk_usage", Normal;
     /// Asks a streaming source which tables have data in token ranges.
     StreamEstimate = 42, "stream_estimate", Bulk;
+    /// Reads from a member's snapshots.
+    SnapshotRead = 43, "snapshot_read", Bulk;
 }
 
 impl Verb {

@@ -8,6 +8,7 @@ mod corruption;
 mod counter_recovery;
 mod ddl;
 mod full_disk;
+mod member_snapshots;
 mod membership;
 mod metadata_recovery;
 mod operations;

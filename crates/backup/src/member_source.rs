@@ -1,0 +1,138 @@
+//! A restore source that consists of snapshots in the members' data directories.
+
+use std::collections::BTreeSet;
+
+use helenus_gossip::HostId;
+use helenus_platform::checksum::crc32;
+use helenus_storage::model::{TableId, Token};
+use minicbor::{Decode, Encode};
+
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::manifest::{self, Manifest, SNAPSHOT_FILE_NAME};
+use crate::message::SourceId;
+use crate::ranges::WHOLE_RING;
+use crate::source::Source;
+use crate::store::{MemberStore, Store};
+
+/// A snapshot in the data directory of a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberSnapshot {
+    /// The member, which must be in the ring.
+    pub host: HostId,
+    /// The name of the directory in `snapshots/`.
+    pub tag: String,
+}
+
+/// The tables that a restore reads from a member's snapshot.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct SnapshotPart {
+    #[n(0)]
+    pub(crate) host: HostId,
+    #[n(1)]
+    pub(crate) tag: String,
+    /// The ids of the tables, or `None` for all.
+    #[n(2)]
+    pub(crate) tables: Option<Vec<u32>>,
+}
+
+impl From<&MemberSnapshot> for SnapshotPart {
+    fn from(snapshot: &MemberSnapshot) -> SnapshotPart {
+        SnapshotPart { host: snapshot.host, tag: snapshot.tag.clone(), tables: None }
+    }
+}
+
+/// Reads the manifests of `parts` and combines them. The first that has a keyspace defines it.
+pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Result<Source> {
+    let store: Box<dyn Store> = Box::new(MemberStore::new(context));
+    let mut manifests = Vec::new();
+    for part in parts {
+        manifests.push(load(&*store, part).await?);
+    }
+    let manifest = merge(manifests)?;
+    let fingerprint = crc32(&manifest.encode()?);
+    let id = SourceId { urls: Vec::new(), name: None, fingerprint, members: Some(parts.to_vec()) };
+    Ok(Source { id, store, manifest })
+}
+
+/// Opens the source that the coordinator has opened.
+pub(crate) async fn reopen(
+    context: &BackupContext,
+    parts: &[SnapshotPart],
+    fingerprint: u32,
+) -> Result<Source> {
+    let source = open(context, parts).await?;
+    if source.id.fingerprint != fingerprint {
+        let message = "a snapshot was replaced during the restore; repeat the command";
+        return Err(BackupError::Rejected(message.to_owned()));
+    }
+    Ok(source)
+}
+
+/// Returns the manifest of `part`, with the keys of `store` as its paths.
+async fn load(store: &dyn Store, part: &SnapshotPart) -> Result<Manifest> {
+    let dir = format!("{}/{}", part.host, part.tag);
+    let key = format!("{dir}/{SNAPSHOT_FILE_NAME}");
+    let bytes = store.get_all(&key, manifest::BYTES_MAX).await?;
+    let mut manifest = Manifest::decode(&bytes, &store.location(&key))?;
+    for node in &mut manifest.nodes {
+        if let Some(ids) = &part.tables {
+            node.tables.retain(|table| ids.contains(&table.id));
+        }
+        for file in node.tables.iter_mut().flat_map(|table| &mut table.files) {
+            file.path = format!("{dir}/{}", file.path);
+        }
+    }
+    Ok(manifest)
+}
+
+fn merge(manifests: Vec<Manifest>) -> Result<Manifest> {
+    let Some(mut merged) = manifests.first().cloned() else {
+        return Err(BackupError::Rejected("no snapshot was given".to_owned()));
+    };
+    merged.nodes.clear();
+    merged.ring_epoch = manifests.iter().map(|manifest| manifest.ring_epoch).max().unwrap_or(0);
+    for mut manifest in manifests {
+        if manifest.cluster_id != merged.cluster_id {
+            let message = format!("snapshot {} was taken in another cluster", manifest.name);
+            return Err(BackupError::Rejected(message));
+        }
+        if manifest.ring_epoch < merged.ring_epoch {
+            // The node may have lost its ranges in the later ring, and so counts in no quorum.
+            for node in &mut manifest.nodes {
+                let ids: Vec<u32> = node.tables.iter().map(|table| table.id).collect();
+                for id in ids {
+                    node.mark_incomplete(
+                        TableId(id),
+                        &[(Token(WHOLE_RING.0), Token(WHOLE_RING.1))],
+                    );
+                }
+            }
+        }
+        merged.nodes.extend(manifest.nodes);
+        for (name, keyspace) in manifest.keyspaces {
+            merged.keyspaces.entry(name).or_insert(keyspace);
+        }
+    }
+    check_tables(&merged)?;
+    Ok(merged)
+}
+
+/// Checks that every table has a definition, and that no replica counts twice.
+fn check_tables(manifest: &Manifest) -> Result<()> {
+    let schema = manifest.schema()?;
+    let mut copies = BTreeSet::new();
+    for node in &manifest.nodes {
+        for table in &node.tables {
+            let is_defined = schema.table_by_id(TableId(table.id)).is_some();
+            if !is_defined || !copies.insert((&node.host_id, table.id)) {
+                return Err(BackupError::Rejected(format!(
+                    "the snapshot of {}.{} on host {} does not belong with the others: they must \
+                     hold the same tables, once for each node",
+                    table.keyspace, table.table, node.host_id
+                )));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,339 @@
+//! A read-only [`Store`] of the snapshots in the members' data directories, and the handler that
+//! serves them to other nodes. A key is `<host id>/<tag>/<path in the snapshot>`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::members::Member;
+use helenus_common::encoding;
+use helenus_gossip::HostId;
+use helenus_internode::{Failure, Internode, RequestError, Rpc, Target, Verb, VerbRegistry};
+use helenus_platform::backoff::Backoff;
+use helenus_platform::channel;
+use helenus_platform::clock::Clock;
+use helenus_platform::disk::Disk;
+use helenus_platform::runtime::{BoxFuture, Runtime};
+use minicbor::{Decode, Encode};
+
+use super::{Chunks, Store};
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::steps::{self, StepRunner};
+
+/// The most that one request reads.
+const CHUNK_BYTES_MAX: usize = 2 << 20;
+/// Each request that is being served occupies a thread and a chunk of memory.
+const REQUESTS_MAX: usize = 16;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time for which a request is repeated while its node is up.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The request would fail again.
+const FAILED: u16 = Failure::FIRST_VERB_CODE + 2;
+const OVERLOADED: u16 = Failure::FIRST_VERB_CODE + 3;
+
+/// Reads from the receiver's snapshots directory. Paths are relative to it.
+#[derive(Clone, Encode, Decode)]
+#[cbor(flat)]
+enum SnapshotRequest {
+    #[n(0)]
+    Size {
+        #[n(0)]
+        path: String,
+    },
+    #[n(1)]
+    Read {
+        #[n(0)]
+        path: String,
+        #[n(1)]
+        offset: u64,
+        #[n(2)]
+        length: usize,
+    },
+}
+
+impl Rpc for SnapshotRequest {
+    const VERB: Verb = Verb::SnapshotRead;
+    const FEATURE_LEVEL: u32 = 2;
+    type Response = SnapshotResponse;
+}
+
+#[derive(Encode, Decode)]
+#[cbor(flat)]
+enum SnapshotResponse {
+    #[n(0)]
+    Missing,
+    #[n(1)]
+    Size(#[n(0)] u64),
+    #[n(2)]
+    Chunk(#[cbor(n(0), with = "encoding::bytes")] Bytes),
+}
+
+/// This node's snapshots directory.
+struct LocalSnapshots {
+    disk: Arc<dyn Disk>,
+    root: PathBuf,
+}
+
+impl LocalSnapshots {
+    fn new(context: &BackupContext) -> LocalSnapshots {
+        LocalSnapshots { disk: context.disk.clone(), root: context.data_dir.join("snapshots") }
+    }
+
+    fn resolve(&self, path: &str) -> io::Result<PathBuf> {
+        if !Path::new(path).components().all(|part| matches!(part, Component::Normal(_))) {
+            return Err(io::Error::other("the path leaves the snapshots directory"));
+        }
+        Ok(self.root.join(path))
+    }
+
+    /// Blocks on disk I/O.
+    fn serve(&self, request: &SnapshotRequest) -> io::Result<SnapshotResponse> {
+        match self.read(request) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SnapshotResponse::Missing),
+            result => result,
+        }
+    }
+
+    fn read(&self, request: &SnapshotRequest) -> io::Result<SnapshotResponse> {
+        match request {
+            SnapshotRequest::Size { path } => {
+                let file = self.disk.open(&self.resolve(path)?)?;
+                Ok(SnapshotResponse::Size(file.len()?))
+            }
+            SnapshotRequest::Read { path, offset, length } => {
+                let file = self.disk.open(&self.resolve(path)?)?;
+                if *length > CHUNK_BYTES_MAX {
+                    return Err(io::Error::other("the requested chunk is too large"));
+                }
+                if offset.saturating_add(*length as u64) > file.len()? {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                let mut chunk = vec![0; *length];
+                file.read_exact_at(*offset, &mut chunk)?;
+                Ok(SnapshotResponse::Chunk(chunk.into()))
+            }
+        }
+    }
+}
+
+/// Counts a request as running until it is dropped.
+struct RequestSlot(Arc<AtomicUsize>);
+
+impl RequestSlot {
+    fn acquire(running: &Arc<AtomicUsize>) -> Option<RequestSlot> {
+        let others = running.fetch_add(1, Ordering::SeqCst);
+        let slot = RequestSlot(running.clone());
+        (others < REQUESTS_MAX).then_some(slot)
+    }
+}
+
+impl Drop for RequestSlot {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+pub(crate) fn register_verbs(runner: &Arc<StepRunner>, verbs: &VerbRegistry) {
+    // Weak because the runner owns internode messaging, which owns this handler.
+    let runner = Arc::downgrade(runner);
+    let running = Arc::new(AtomicUsize::new(0));
+    let stopping = || Failure::new(FAILED, "the node is stopping");
+    verbs.serve(move |request: SnapshotRequest, _, responder| {
+        let runner = runner.upgrade().ok_or_else(stopping)?;
+        let Some(slot) = RequestSlot::acquire(&running) else {
+            return Err(Failure::new(OVERLOADED, "too many concurrent reads of snapshots"));
+        };
+        let snapshots = LocalSnapshots::new(&runner.context);
+        let (sender, mut receiver) = channel::bounded(1);
+        runner.context.spawn_worker(Box::pin(async move {
+            // The connection may have closed.
+            drop(sender.try_send(snapshots.serve(&request)));
+            drop(slot);
+        }));
+        responder.defer(async move {
+            let result = receiver.recv().await.ok_or_else(stopping)?;
+            result.map_err(|error| Failure::new(FAILED, error.to_string()))
+        })
+    });
+}
+
+pub(crate) struct MemberStore {
+    local: LocalSnapshots,
+    local_id: HostId,
+    /// The members that hold data, by the text of their host id.
+    members: BTreeMap<String, Arc<Member>>,
+    internode: Option<Arc<Internode>>,
+    locator: Arc<ReplicaLocator>,
+    clock: Arc<dyn Clock>,
+    runtime: Arc<dyn Runtime>,
+}
+
+impl MemberStore {
+    pub(crate) fn new(context: &BackupContext) -> MemberStore {
+        let members = steps::participants(&context.metadata.state()).into_iter();
+        MemberStore {
+            local: LocalSnapshots::new(context),
+            local_id: context.metadata.host_id(),
+            members: members.map(|member| (member.host_id.to_string(), member)).collect(),
+            internode: context.internode.clone(),
+            locator: context.locator.clone(),
+            clock: context.clock.clone(),
+            runtime: context.tasks.runtime().clone(),
+        }
+    }
+
+    /// Returns the member that holds an object, and the object's path in its snapshots directory.
+    fn split<'a>(&self, key: &'a str) -> Result<(&Member, &'a str)> {
+        let (host, path) = key.split_once('/').unwrap_or((key, ""));
+        let Some(member) = self.members.get(host) else {
+            return Err(BackupError::Rejected(format!(
+                "cannot read snapshots/{path} of host {host}, which is not a member of the ring"
+            )));
+        };
+        Ok((member, path))
+    }
+
+    async fn request(
+        &self,
+        member: &Member,
+        request: SnapshotRequest,
+    ) -> std::result::Result<SnapshotResponse, String> {
+        if member.host_id == self.local_id {
+            return self.local.serve(&request).map_err(|error| error.to_string());
+        }
+        let internode = self.internode.as_ref().ok_or("internode messaging is disabled")?;
+        let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
+        let retry_until = self.clock.monotonic() + RETRY_TIMEOUT;
+        let mut backoff = Backoff::up_to(BACKOFF_MAX);
+        while self.locator.is_member_up(&member.host_id) {
+            let deadline = internode.deadline(REQUEST_TIMEOUT);
+            let error = match internode.call(&target, request.clone(), deadline, None).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            let is_permanent = match &error {
+                RequestError::Failed(failure) => failure.code == FAILED,
+                other => matches!(other, RequestError::Unsupported { .. }),
+            };
+            if is_permanent || self.clock.monotonic() > retry_until {
+                return Err(error.to_string());
+            }
+            self.runtime.sleep(backoff.next_delay()).await;
+        }
+        Err("the node is down".to_owned())
+    }
+
+    /// Returns the error for a result that is not the expected response.
+    fn read_error(
+        &self,
+        key: &str,
+        result: std::result::Result<SnapshotResponse, String>,
+    ) -> BackupError {
+        match result {
+            Ok(SnapshotResponse::Missing) => BackupError::Missing(self.location(key)),
+            Ok(_) => BackupError::store("read", self.location(key), "unexpected response"),
+            Err(cause) => BackupError::store("read", self.location(key), cause),
+        }
+    }
+
+    fn unsupported<T: Send + 'static>(
+        &self,
+        operation: &'static str,
+        key: &str,
+    ) -> BoxFuture<'static, Result<T>> {
+        let cause = "only the files that a snapshot's manifest names can be read";
+        Box::pin(std::future::ready(Err(BackupError::store(operation, self.location(key), cause))))
+    }
+}
+
+impl Store for MemberStore {
+    fn put<'a>(&'a self, key: &'a str, _: u64, _: Chunks<'a>) -> BoxFuture<'a, Result<()>> {
+        self.unsupported("write", key)
+    }
+
+    fn get<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            let (member, path) = self.split(key)?;
+            let mut bytes = BytesMut::new();
+            for offset in range.clone().step_by(CHUNK_BYTES_MAX) {
+                let length = (range.end - offset).min(CHUNK_BYTES_MAX as u64) as usize;
+                let request = SnapshotRequest::Read { path: path.to_owned(), offset, length };
+                match self.request(member, request).await {
+                    Ok(SnapshotResponse::Chunk(chunk)) if chunk.len() == length => {
+                        bytes.extend_from_slice(&chunk);
+                    }
+                    other => return Err(self.read_error(key, other)),
+                }
+            }
+            Ok(bytes.freeze())
+        })
+    }
+
+    fn size<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let (member, path) = self.split(key)?;
+            match self.request(member, SnapshotRequest::Size { path: path.to_owned() }).await {
+                Ok(SnapshotResponse::Size(size)) => Ok(size),
+                other => Err(self.read_error(key, other)),
+            }
+        })
+    }
+
+    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<BTreeMap<String, u64>>> {
+        self.unsupported("list", dir)
+    }
+
+    fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>> {
+        self.unsupported("delete", key)
+    }
+
+    fn location(&self, key: &str) -> String {
+        match self.split(key) {
+            Ok((member, path)) => format!("snapshots/{path} on {}", steps::address(member)),
+            Err(_) => key.to_owned(),
+        }
+    }
+
+    fn local_path(&self, key: &str) -> Option<PathBuf> {
+        let (member, path) = self.split(key).ok()?;
+        self.local.resolve(path).ok().filter(|_| member.host_id == self.local_id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use helenus_platform::disk::MemoryDisk;
+
+    use super::*;
+
+    #[test]
+    fn only_bounded_chunks_inside_the_snapshots_directory_are_served() {
+        let disk = Arc::new(MemoryDisk::new());
+        disk.create_dir_all(Path::new("/data/snapshots/tag")).unwrap();
+        for path in ["/data/identity", "/data/snapshots/tag/file"] {
+            let contents = vec![7; CHUNK_BYTES_MAX + 1];
+            disk.create(Path::new(path)).unwrap().write_all_at(0, &contents).unwrap();
+        }
+        let snapshots = LocalSnapshots { disk, root: "/data/snapshots".into() };
+        let read = |path: &str, offset, length| {
+            snapshots.serve(&SnapshotRequest::Read { path: path.to_owned(), offset, length })
+        };
+        assert!(matches!(read("tag/file", 1, CHUNK_BYTES_MAX), Ok(SnapshotResponse::Chunk(_))));
+        assert!(matches!(read("tag/other", 0, 1), Ok(SnapshotResponse::Missing)));
+        assert!(read("tag/file", 0, CHUNK_BYTES_MAX + 1).is_err());
+        assert!(read("tag/file", u64::MAX, 1).is_err());
+        for path in ["../identity", "tag/../../identity", "/data/identity"] {
+            let error = read(path, 0, 1).err().unwrap();
+            assert!(error.to_string().contains("leaves the snapshots directory"), "{path}");
+        }
+    }
+}
