@@ -29,7 +29,7 @@ pub const SHARD_BYTES: usize = 36;
 /// generation after any shutdown that may have lost increments it had already applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CounterId {
-    /// The host id.
+    /// The host id, which the leader varies with each truncation of the table.
     pub host: [u8; 16],
     /// The generation of the host's counter id.
     pub generation: u32,

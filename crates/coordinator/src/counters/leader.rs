@@ -18,6 +18,7 @@ use crate::read::SMALL_BUDGET_UNITS;
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
 use crate::update::{Update, UpdateOutcome, UpdateParams, UpdateStart};
+use helenus_cluster::metadata::Metadata;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Encoded, Failure, VerbRegistry};
@@ -152,7 +153,11 @@ impl Coordinator {
                 }
             }
         }
-        let update = CounterUpdate { records, counter_id: self.counter_id.clone() };
+        let update = CounterUpdate {
+            records,
+            counter_id: self.counter_id.clone(),
+            metadata: self.metadata.clone(),
+        };
         let params = UpdateParams { write_type: WriteType::Counter, ..params };
         self.update(context, selection, update, params, budget)
     }
@@ -178,6 +183,7 @@ pub struct CounterUpdate {
     /// Mutations with unassigned shards, at most one per partition.
     records: Vec<Vec<u8>>,
     counter_id: Arc<LocalCounterId>,
+    metadata: Arc<Metadata>,
 }
 
 impl Update for CounterUpdate {
@@ -185,7 +191,8 @@ impl Update for CounterUpdate {
 
     /// Ignores the timestamp, because each delta carries its own.
     fn apply(&self, rows: &SelectedRows, _: i64) -> Result<(Vec<Vec<u8>>, ())> {
-        let id = self.counter_id.get();
+        // A truncation that this state lacks follows the read, and so discards the update.
+        let state = self.metadata.state();
         let mut records = Vec::with_capacity(self.records.len());
         for record in &self.records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
@@ -194,6 +201,7 @@ impl Update for CounterUpdate {
             for update in mutation.tables() {
                 let update = update.map_err(storage_error)?;
                 let previous = rows.partition(update.table(), &key);
+                let id = self.counter_id.for_table(state.truncated_at(update.table()));
                 LocalShards { id, previous }.apply(&update, &mut record)?;
             }
             records.push(record.finish().map_err(storage_error)?);

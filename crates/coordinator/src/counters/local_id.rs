@@ -27,6 +27,16 @@ impl LocalCounterId {
         CounterId { host: self.host, generation: self.generation.load(Ordering::SeqCst) }
     }
 
+    /// Returns the current id for a table that was last truncated at the epoch `truncated_at`.
+    ///
+    /// Each truncation starts new shards. If the truncated ones are restored, they therefore add to
+    /// the later increments instead of being replaced by them.
+    #[inline]
+    pub fn for_table(&self, truncated_at: u64) -> CounterId {
+        let host = u128::from_be_bytes(self.host) ^ u128::from(truncated_at);
+        CounterId { host: host.to_be_bytes(), ..self.get() }
+    }
+
     /// Starts new shards under `generation`.
     pub fn renew(&self, generation: u32) {
         self.generation.store(generation, Ordering::SeqCst);
