@@ -1,4 +1,6 @@
-//! `helenus backup` and `helenus restore`.
+//! `helenus backup`, `helenus restore` and `helenus undrop`.
+
+mod undrop;
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -22,6 +24,9 @@ pub(crate) enum BackupCommand {
     /// Load a backup or snapshots into the running cluster
     #[command(after_help = RESTORE_HELP)]
     Restore(Box<RestoreArgs>),
+    /// Undo a DROP or TRUNCATE from the automatic snapshots
+    #[command(after_help = undrop::HELP)]
+    Undrop(Box<undrop::UndropArgs>),
 }
 
 impl BackupCommand {
@@ -29,6 +34,7 @@ impl BackupCommand {
         match self {
             Self::Backup(args) => backup(*args),
             Self::Restore(args) => restore(*args),
+            Self::Undrop(args) => undrop::run(*args),
         }
     }
 }

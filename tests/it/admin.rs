@@ -161,8 +161,9 @@ async fn truncate_and_drop_take_automatic_snapshots() {
         .as_array()
         .unwrap()
         .iter()
+        // The snapshot of a keyspace also defines its empty tables.
+        .filter(|row| row["true_size"].as_u64().unwrap() > 0)
         .map(|row| {
-            assert!(row["true_size"].as_u64().unwrap() > 0, "{row}");
             let text = |name: &str| row[name].as_str().unwrap().to_string();
             (text("snapshot_name"), text("column_family_name"))
         })

@@ -213,6 +213,31 @@ async fn snapshots_of_four_nodes_restore_as_one_cluster() {
     target.assert_contains(&(0..100).collect()).await;
 }
 
+#[tokio::test]
+async fn undrop_undoes_a_truncation_and_a_drop_from_any_node() {
+    let cluster = Cluster::start(3);
+    let session = cluster.create_schema().await;
+    let undrop =
+        |node: usize, argument| helenus_ok(cluster.dirs[node].path(), &["undrop", argument]);
+    // Each node's SSTable takes two requests to read.
+    let writes = (0..600).map(|key| insert(&session, key));
+    let acknowledged = futures_util::stream::iter(writes).buffer_unordered(16).all(async |ok| ok);
+    assert!(acknowledged.await);
+    run(&session, "TRUNCATE shop.orders").await;
+    assert!(insert(&session, 600).await);
+    let output = undrop(1, "shop.orders");
+    assert!(
+        output.starts_with("Undid the TRUNCATE of ") && !output.contains("Warning"),
+        "{output}"
+    );
+
+    run(&session, "DROP KEYSPACE shop").await;
+    let listing = undrop(0, "--list");
+    assert!(listing.contains("TRUNCATE") && listing.contains("DROP KEYSPACE"), "{listing}");
+    undrop(2, "shop");
+    cluster.assert_contains(&(0..=600).collect()).await;
+}
+
 #[test]
 fn forced_restore_says_that_it_merges_and_how_to_get_the_exact_backup() {
     let fixture = Fixture::new("(k int PRIMARY KEY)");

@@ -181,6 +181,8 @@ fn commands_need_mbean_permissions_and_are_audited() {
         "backup /nowhere",
         "backup list s3://key:s3cret@bucket",
         "restore s3://bucket/x?token=s3cret",
+        "undrop shop.orders",
+        "undrop --list",
         "quarantine a.sst",
         "compact --user-defined a.sst",
     ] {
@@ -206,6 +208,7 @@ fn commands_need_mbean_permissions_and_are_audited() {
     };
     assert_eq!(count(["viewer", "flush", "no EXECUTE permission"]), 1, "{records:#?}");
     assert_eq!(count(["resetpassword", "rescue", "*******"]), 1, "{records:#?}");
+    assert_eq!(count(["operator", "undrop", "Only superusers"]), 1, "{records:#?}");
     assert_eq!(count(["operator", "verify", "127.0.0.1"]), 1, "{records:#?}");
     assert_eq!(count([r#""role":null"#, "snapshot", "local"]), 1, "{records:#?}");
 }

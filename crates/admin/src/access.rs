@@ -19,7 +19,7 @@ pub enum Access {
     Read,
     /// `EXECUTE` on `ALL MBEANS`.
     Execute,
-    /// A superuser: the command takes a server path or URL, or can revert role changes.
+    /// A superuser: the command takes a server path or URL, or can revert role changes or a DROP.
     Superuser,
     /// The command is only available on the admin socket.
     SocketOnly,

@@ -25,7 +25,7 @@ pub use access::{Access, RemoteClient};
 pub use command::{Command, Filter, Reply, Scope, execute};
 pub use commands::*;
 pub use error::{AdminError, OperationError};
-pub use helenus_backup::RestoreOptions;
+pub use helenus_backup::{RestoreOptions, UndropOptions};
 pub use helenus_node::ListedSnapshot;
 pub use helenus_node::reports::{RequestSample, StatementSummary};
 pub use helenus_topology::RepairSummary;

@@ -11,6 +11,7 @@
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `source` | Opens and verifies a backup or a set of snapshots |
 //! | `member_source` | Combines snapshots that stay in the members' data directories |
+//! | `undrop` | Finds and restores the automatic snapshots of a DROP or TRUNCATE |
 //! | `repository`, `lease` | Lists and prunes backups, excluding concurrent operations |
 //! | `schedule` | Periodic backups with retention |
 //! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
@@ -36,6 +37,7 @@ mod service;
 mod source;
 mod steps;
 mod store;
+mod undrop;
 
 pub use backup::BackupSummary;
 pub use context::{BackupContext, BackupHost};
@@ -45,3 +47,5 @@ pub use repository::{ListedBackup, PruneSummary};
 pub use restore::RestoreSummary;
 pub use restore_plan::RestoreOptions;
 pub use service::BackupService;
+pub use undrop::removal::{Removal, RemovalKind};
+pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};

@@ -34,6 +34,7 @@ use serde_json::value::RawValue;
 
 use crate::error::{BackupError, Result};
 use crate::ranges;
+use crate::undrop::removal::Removal;
 
 /// The format version.
 pub const VERSION: u32 = 3;
@@ -58,6 +59,9 @@ pub struct Manifest {
     /// The encoded changes that create the roles, in hex. Snapshots have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     roles: Vec<String>,
+    /// The statement before which an automatic snapshot was taken.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub removal: Option<Removal>,
     /// The nodes that took part.
     pub nodes: Vec<NodeEntry>,
 }
@@ -143,6 +147,7 @@ impl Manifest {
             ring_epoch: state.ring_epoch,
             keyspaces: BTreeMap::new(),
             roles: Vec::new(),
+            removal: None,
             nodes: Vec::new(),
         }
     }

@@ -69,7 +69,7 @@ fn rejected<T>(message: String) -> Result<T> {
     Err(BackupError::Rejected(message))
 }
 
-fn split_name(name: &str) -> (&str, Option<&str>) {
+pub(crate) fn split_name(name: &str) -> (&str, Option<&str>) {
     name.split_once('.').map_or((name, None), |(keyspace, table)| (keyspace, Some(table)))
 }
 

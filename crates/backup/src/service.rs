@@ -19,6 +19,7 @@ use crate::schedule::{self, ScheduleMetrics};
 use crate::source;
 use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
+use crate::undrop::{self, RemovalList, UndropOptions, UndropSummary};
 
 /// Coordinates backups and restores, and runs this node's steps of those that any node coordinates.
 ///
@@ -92,6 +93,27 @@ impl BackupService {
             restore::restore_source(&self.runner, &source, options, task).await
         });
         self.runner.context.with_cancellation(task, restore).await
+    }
+
+    /// Undoes a DROP or TRUNCATE from the members' automatic snapshots.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a member is down or too few have a snapshot, and as [`BackupService::restore`] does.
+    pub async fn undrop(&self, options: &UndropOptions, task: &Task) -> Result<UndropSummary> {
+        let undrop = Box::pin(undrop::run(&self.runner, options, task));
+        self.runner.context.with_cancellation(task, undrop).await
+    }
+
+    /// Lists the statements that [`BackupService::undrop`] can undo, optionally only those in the
+    /// keyspace or on the `keyspace.table` `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node cannot catch up with the schema of the others.
+    pub async fn list_removals(&self, name: Option<&str>, task: &Task) -> Result<RemovalList> {
+        let list = Box::pin(undrop::list(&self.runner.context, name));
+        self.runner.context.with_cancellation(task, list).await
     }
 
     /// Lists the backups at `url`, oldest first.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cql_lite::wire::Event;
+use helenus_backup::RemovalKind;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_storage::compaction::RingBoundaries;
@@ -51,25 +52,27 @@ impl Applier for EngineApplier {
         let Some(snapshots) = &self.auto_snapshots else { return Ok(()) };
         let old_schema = &state.schema;
         for change in changes {
-            let (operation, name, tables) = match change {
+            let (kind, name, tables) = match change {
                 Change::Truncate { table } => match old_schema.table_by_id(*table) {
-                    Some(table) => ("truncated", table.name.as_str(), vec![table.clone()]),
+                    Some(table) => {
+                        (RemovalKind::Truncate, table.name.as_str(), vec![table.clone()])
+                    }
                     None => continue,
                 },
                 Change::DropTable { name, id, .. } => {
                     let table = old_schema.table_by_id(*id).cloned();
-                    ("dropped", name.as_str(), table.into_iter().collect())
+                    (RemovalKind::DropTable, name.as_str(), table.into_iter().collect())
                 }
                 Change::DropKeyspace { name } => {
                     let tables =
                         old_schema.keyspace(name).into_iter().flat_map(|k| k.tables.values());
-                    ("dropped", name.as_str(), tables.cloned().collect())
+                    (RemovalKind::DropKeyspace, name.as_str(), tables.cloned().collect())
                 }
                 _ => continue,
             };
             let stored_tables: Vec<Arc<Table>> =
                 tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
-            snapshots.auto_snapshot(operation, state, name, &stored_tables).map_err(|error| {
+            snapshots.auto_snapshot(kind, state, name, &stored_tables).map_err(|error| {
                 Error::server(format!(
                     "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
                      fix the cause (on a full disk, run `helenus clearsnapshot --all`) or \

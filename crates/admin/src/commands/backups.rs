@@ -6,7 +6,8 @@ use std::sync::Arc;
 use helenus_auth::audit::Category;
 use helenus_backup::config::BackupUrl;
 use helenus_backup::{
-    BackupError, BackupSummary, ListedBackup, PruneSummary, RestoreOptions, RestoreSummary,
+    BackupError, BackupSummary, ListedBackup, PruneSummary, RemovalList, RestoreOptions,
+    RestoreSummary, UndropOptions, UndropSummary,
 };
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,12 @@ use crate::command::{Command, Registration, Reply, register};
 use crate::commands::tasks::spawn_task;
 use crate::error::Result;
 
-pub(super) static COMMANDS: &[Registration] = &[register::<Backup>(), register::<Restore>()];
+pub(super) static COMMANDS: &[Registration] = &[
+    register::<Backup>(),
+    register::<Restore>(),
+    register::<Undrop>(),
+    register::<ListRemovals>(),
+];
 
 /// An operation on a backup repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -117,5 +123,42 @@ impl Command for Restore {
 
     fn audit_category(&self) -> Category {
         if self.0.roles { Category::Role } else { Category::Admin }
+    }
+}
+
+/// Starts a task that undoes a DROP or TRUNCATE from the automatic snapshots.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Undrop(pub UndropOptions);
+
+impl Command for Undrop {
+    const NAME: &str = "undrop";
+    const ACCESS: Access = Access::Superuser;
+    type Output = UndropSummary;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let options = self.0.clone();
+        spawn_task(node, "undrop", options.name.clone(), |node, task| async move {
+            Ok(node.backups.undrop(&options, &task).await?)
+        })
+    }
+}
+
+/// Starts a task that lists the statements that [`Undrop`] can undo.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ListRemovals {
+    /// A keyspace or `keyspace.table`. Defaults to all.
+    pub name: Option<String>,
+}
+
+impl Command for ListRemovals {
+    const NAME: &str = "listremovals";
+    const ACCESS: Access = Access::Superuser;
+    type Output = RemovalList;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let name = self.name.clone();
+        spawn_task(node, "undrop list", name.clone().unwrap_or_default(), |node, task| async move {
+            Ok(node.backups.list_removals(name.as_deref(), &task).await?)
+        })
     }
 }

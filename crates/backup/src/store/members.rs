@@ -26,6 +26,7 @@ use super::{Chunks, Store};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::steps::{self, StepRunner};
+use crate::undrop::removal::{self, AutoSnapshot};
 
 /// The most that one request reads.
 const CHUNK_BYTES_MAX: usize = 2 << 20;
@@ -58,6 +59,12 @@ enum SnapshotRequest {
         #[n(2)]
         length: usize,
     },
+    /// Lists the automatic snapshots of a keyspace or table, or of all.
+    #[n(2)]
+    ListAutomatic {
+        #[n(0)]
+        name: Option<String>,
+    },
 }
 
 impl Rpc for SnapshotRequest {
@@ -75,17 +82,31 @@ enum SnapshotResponse {
     Size(#[n(0)] u64),
     #[n(2)]
     Chunk(#[cbor(n(0), with = "encoding::bytes")] Bytes),
+    #[n(3)]
+    Automatic {
+        /// The epoch of the node's schema and ring.
+        #[n(0)]
+        epoch: u64,
+        #[n(1)]
+        snapshots: Vec<AutoSnapshot>,
+    },
 }
 
 /// This node's snapshots directory.
 struct LocalSnapshots {
     disk: Arc<dyn Disk>,
     root: PathBuf,
+    /// The epoch of this node's schema and ring when the request began.
+    epoch: u64,
 }
 
 impl LocalSnapshots {
     fn new(context: &BackupContext) -> LocalSnapshots {
-        LocalSnapshots { disk: context.disk.clone(), root: context.data_dir.join("snapshots") }
+        LocalSnapshots {
+            disk: context.disk.clone(),
+            root: context.data_dir.join("snapshots"),
+            epoch: context.metadata.state().required_epoch(),
+        }
     }
 
     fn resolve(&self, path: &str) -> io::Result<PathBuf> {
@@ -120,6 +141,10 @@ impl LocalSnapshots {
                 let mut chunk = vec![0; *length];
                 file.read_exact_at(*offset, &mut chunk)?;
                 Ok(SnapshotResponse::Chunk(chunk.into()))
+            }
+            SnapshotRequest::ListAutomatic { name } => {
+                let snapshots = removal::list_local(&*self.disk, &self.root, name.as_deref())?;
+                Ok(SnapshotResponse::Automatic { epoch: self.epoch, snapshots })
             }
         }
     }
@@ -188,6 +213,19 @@ impl MemberStore {
             locator: context.locator.clone(),
             clock: context.clock.clone(),
             runtime: context.tasks.runtime().clone(),
+        }
+    }
+
+    /// Returns a member's metadata epoch, and its automatic snapshots of `name` or of everything.
+    pub(crate) async fn auto_snapshots(
+        &self,
+        member: &Member,
+        name: Option<&str>,
+    ) -> std::result::Result<(u64, Vec<AutoSnapshot>), String> {
+        let request = SnapshotRequest::ListAutomatic { name: name.map(str::to_owned) };
+        match self.request(member, request).await? {
+            SnapshotResponse::Automatic { epoch, snapshots } => Ok((epoch, snapshots)),
+            _ => Err("unexpected response".to_owned()),
         }
     }
 
@@ -323,7 +361,7 @@ mod tests {
             let contents = vec![7; CHUNK_BYTES_MAX + 1];
             disk.create(Path::new(path)).unwrap().write_all_at(0, &contents).unwrap();
         }
-        let snapshots = LocalSnapshots { disk, root: "/data/snapshots".into() };
+        let snapshots = LocalSnapshots { disk, root: "/data/snapshots".into(), epoch: 0 };
         let read = |path: &str, offset, length| {
             snapshots.serve(&SnapshotRequest::Read { path: path.to_owned(), offset, length })
         };

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use cql_lite::types::text::hex;
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME};
+use helenus_backup::{Removal, RemovalKind};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
@@ -235,37 +236,42 @@ impl Snapshots {
         commit.map_err(|error| io_error("cannot write", &path, error))
     }
 
-    /// Snapshots the non-empty `tables` before a TRUNCATE or DROP. Blocks on disk I/O and flushes.
+    /// Snapshots `tables` before a TRUNCATE or DROP. Blocks on disk I/O and flushes.
+    ///
+    /// A snapshot without data proves that this node's part was empty, so that it counts as a replica
+    /// for `helenus undrop`. It is omitted only if no other node can need that proof.
     pub(crate) fn auto_snapshot(
         &self,
-        operation: &str,
+        kind: RemovalKind,
         state: &ClusterState,
         name: &str,
         tables: &[Arc<Table>],
     ) -> Result<()> {
-        let has_data = |table: &&Arc<Table>| {
+        let has_data = |table: &Arc<Table>| {
             let is_flushed = self.engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
             !is_flushed || self.engine.table_stats(table.id).is_some_and(|s| s.sstables > 0)
         };
-        let tables: Vec<Arc<Table>> = tables.iter().filter(has_data).cloned().collect();
-        if tables.is_empty() {
+        let removal = Removal::new(kind, state, tables);
+        let is_one_of_several =
+            state.ring.members().len() > 1 && state.ring.index_of(&self.host_id).is_some();
+        let is_proof_needed = removal.is_some() && is_one_of_several;
+        if !is_proof_needed && !tables.iter().any(has_data) {
             return Ok(());
         }
+        let tag_at = |millis: i64| format!("{}{millis}-{name}", kind.tag_prefix());
         let mut millis = self.clock.wall_micros() / 1000;
-        while self
-            .disk
-            .exists(&self.root().join(format!("{operation}-{millis}-{name}")))
-            .unwrap_or(false)
-        {
+        while self.disk.exists(&self.root().join(tag_at(millis))).unwrap_or(false) {
             millis += 1;
         }
-        let tag = format!("{operation}-{millis}-{name}");
-        let pending = self.begin(state, &tag, &tables)?;
+        let tag = tag_at(millis);
+        let mut pending = self.begin(state, &tag, tables)?;
+        pending.manifest.removal = removal;
         let files = block_on(self.await_flushes(&pending));
         self.finish(pending, files)?;
         tracing::info!(
             snapshot = tag,
-            "automatic snapshot created; `helenus clearsnapshot --tag` frees its space"
+            "automatic snapshot created; `helenus undrop` restores it, and \
+             `helenus clearsnapshot --tag` frees its space"
         );
         Ok(())
     }

@@ -27,6 +27,7 @@ mod streaming;
 mod tokens;
 mod tombstones;
 mod truncate;
+mod undrop;
 mod whole_files;
 
 use std::path::PathBuf;

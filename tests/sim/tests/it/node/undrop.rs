@@ -1,0 +1,241 @@
+//! Undoing a DROP or TRUNCATE from the automatic snapshots.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use cql_lite::wire::Consistency::{All, NodeLocal, Quorum};
+use helenus_admin::{ClearSnapshot, DisableHandoff, ListRemovals, Undrop, UndropOptions};
+use helenus_backup::{ListedRemoval, RemovalKind, RemovalList, UndropSummary};
+use helenus_sim::SimCluster;
+
+use super::{decommission, flush};
+
+fn start(seed: u64, nodes: usize, replication_factor: usize) -> SimCluster {
+    let cluster = SimCluster::new(seed, nodes)
+        .configure(|_, config| config.snapshot.auto_snapshot = true)
+        .start_all();
+    cluster.create_keyspace("k", replication_factor);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int)");
+    cluster
+}
+
+fn insert(cluster: &SimCluster, keys: Range<i32>, value: i32) {
+    for key in keys {
+        let insert = format!("INSERT INTO k.t (a, v) VALUES ({key}, {value})");
+        cluster.execute(0, &insert, Quorum).unwrap();
+    }
+}
+
+/// Runs a DROP or TRUNCATE. A snapshot that waited for a flush would block the simulator's thread.
+fn remove(cluster: &SimCluster, statement: &str) {
+    cluster.run_for(Duration::from_secs(2));
+    for node in cluster.nodes().filter(|node| cluster.is_serving(*node)) {
+        flush(cluster, node);
+    }
+    cluster.execute(0, statement, Quorum).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+}
+
+fn count(cluster: &SimCluster, from: &str) -> usize {
+    cluster.count_rows(0, &format!("SELECT * FROM {from}"), All)
+}
+
+fn named(name: &str) -> UndropOptions {
+    UndropOptions { name: name.into(), ..UndropOptions::default() }
+}
+
+fn undrop(cluster: &SimCluster, options: UndropOptions) -> Result<UndropSummary, String> {
+    let summary = cluster.admin(0, Undrop(options))?;
+    Ok(serde_json::from_value(summary).unwrap())
+}
+
+fn list(cluster: &SimCluster, name: Option<&str>) -> Vec<ListedRemoval> {
+    let list = cluster.admin(0, ListRemovals { name: name.map(Into::into) }).unwrap();
+    serde_json::from_value::<RemovalList>(list).unwrap().removals
+}
+
+#[track_caller]
+fn assert_fails(cluster: &SimCluster, options: UndropOptions, expected: &str) {
+    let error = undrop(cluster, options).unwrap_err();
+    assert!(error.contains(expected), "{error}");
+}
+
+#[test]
+fn nodes_whose_part_was_empty_count_as_replicas() {
+    let cluster = start(1, 3, 1);
+    cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", All).unwrap();
+    remove(&cluster, "DROP TABLE k.t");
+    let summary = undrop(&cluster, named("k.t")).unwrap();
+    assert_eq!((summary.removal.kind, summary.removal.nodes), (RemovalKind::DropTable, 3));
+    assert_eq!(summary.restored.warnings, [""; 0]);
+    assert_eq!(count(&cluster, "k.t"), 1);
+}
+
+#[test]
+fn writes_after_a_truncation_are_kept_and_earlier_truncations_can_be_chosen() {
+    let cluster = start(2, 3, 3);
+    insert(&cluster, 100..105, 0);
+    remove(&cluster, "TRUNCATE k.t");
+    insert(&cluster, 0..20, 1);
+    remove(&cluster, "TRUNCATE k.t");
+    insert(&cluster, 15..30, 2);
+    cluster.execute(0, "DELETE FROM k.t WHERE a = 0", All).unwrap();
+    undrop(&cluster, named("k.t")).unwrap();
+    assert_eq!(count(&cluster, "k.t WHERE v = 1 ALLOW FILTERING"), 14);
+    assert_eq!(count(&cluster, "k.t"), 29);
+
+    let removals = list(&cluster, Some("k.t"));
+    assert_eq!(removals.len(), 2, "{removals:?}");
+    let first = UndropOptions {
+        snapshot: Some(removals[0].snapshot.clone()),
+        rename: Some("k.first".into()),
+        ..named("k.t")
+    };
+    undrop(&cluster, first).unwrap();
+    assert_eq!(count(&cluster, "k.first"), 5);
+}
+
+#[test]
+fn counters_add_the_increments_from_before_and_after_a_truncation() {
+    let cluster = start(3, 3, 3);
+    cluster.ddl("CREATE TABLE k.c (a int PRIMARY KEY, n counter)");
+    let increment_on_each_node = |delta: i64| {
+        for node in cluster.nodes() {
+            let update = format!("UPDATE k.c SET n = n + {delta} WHERE a = 1");
+            cluster.execute(node, &update, All).unwrap();
+        }
+    };
+    let total = || {
+        let rows = cluster.execute(0, "SELECT n FROM k.c", All).unwrap();
+        i64::from_be_bytes(rows.iter().next().unwrap()[0].unwrap().try_into().unwrap())
+    };
+    increment_on_each_node(100);
+    remove(&cluster, "TRUNCATE k.c");
+    increment_on_each_node(10);
+    // Repeating the command adds nothing.
+    for _ in 0..2 {
+        undrop(&cluster, named("k.c")).unwrap();
+        assert_eq!(total(), 330);
+    }
+    remove(&cluster, "DROP TABLE k.c");
+    undrop(&cluster, named("k.c")).unwrap();
+    increment_on_each_node(1);
+    assert_eq!(total(), 333);
+}
+
+#[test]
+fn keyspace_returns_with_its_types_indexes_empty_tables_and_change_capture() {
+    let cluster = start(4, 2, 2);
+    cluster.ddl("CREATE INDEX i ON k.t (v)");
+    cluster.ddl("ALTER TABLE k.t WITH cdc = true");
+    cluster.ddl("CREATE TYPE k.point (x int, y int)");
+    cluster.ddl("CREATE TABLE k.empty (a int PRIMARY KEY, p frozen<point>)");
+    cluster.ddl("CREATE TABLE k.earlier (a int PRIMARY KEY)");
+    remove(&cluster, "DROP TABLE k.earlier");
+    insert(&cluster, 0..10, 7);
+    assert_fails(&cluster, named("k"), "no node has an automatic snapshot");
+    remove(&cluster, "DROP KEYSPACE k");
+    let names: Vec<String> = list(&cluster, None).into_iter().map(|removal| removal.name).collect();
+    assert_eq!(names, ["k.earlier", "k"]);
+
+    let summary = undrop(&cluster, named("k")).unwrap();
+    assert_eq!(summary.restored.tables, ["k.empty", "k.t"]);
+    assert_eq!(count(&cluster, "k.t WHERE v = 7"), 10);
+    cluster.execute(0, "INSERT INTO k.empty (a, p) VALUES (1, {x: 1, y: 2})", All).unwrap();
+    let events = super::cdc::events(&cluster, 0, "timestamp generation");
+    assert!(!events.is_empty() && events.iter().all(|event| event == "operation=17"), "{events:?}");
+
+    undrop(&cluster, UndropOptions { rename: Some("other.u".into()), ..named("k.t") }).unwrap();
+    assert_eq!(count(&cluster, "other.u"), 10);
+}
+
+#[test]
+fn recreated_table_is_merged_only_on_request() {
+    let cluster = start(5, 1, 1);
+    insert(&cluster, 0..10, 1);
+    remove(&cluster, "DROP TABLE k.t");
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int)");
+    insert(&cluster, 5..15, 2);
+    assert_fails(&cluster, named("k.t"), "k.t is not empty");
+    assert_eq!(count(&cluster, "k.t"), 10);
+    undrop(&cluster, UndropOptions { force: true, ..named("k.t") }).unwrap();
+    assert_eq!(count(&cluster, "k.t"), 15);
+}
+
+#[test]
+fn node_that_was_down_takes_its_snapshot_later() {
+    let cluster = start(6, 3, 3);
+    insert(&cluster, 0..10, 1);
+    cluster.admin(0, DisableHandoff).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    flush(&cluster, 2);
+    cluster.crash(2);
+    cluster.run_for(Duration::from_secs(30));
+    cluster.execute(0, "DELETE FROM k.t WHERE a = 0", Quorum).unwrap();
+    cluster.execute(0, "ALTER TABLE k.t ADD w int", Quorum).unwrap();
+    insert(&cluster, 10..20, 1);
+    remove(&cluster, "DROP TABLE k.t");
+    assert_fails(&cluster, named("k.t"), "the node is down");
+    cluster.restart(2);
+    cluster.await_all_up();
+    cluster.run_until("the last snapshot", || {
+        cluster.node(2).metadata().schema().table("k", "t").is_none()
+    });
+    cluster.admin(1, ClearSnapshot { tag: None }).unwrap();
+    assert_eq!(undrop(&cluster, named("k.t")).unwrap().removal.nodes, 2);
+    for node in cluster.nodes() {
+        assert_eq!(cluster.count_rows(node, "SELECT w FROM k.t", NodeLocal), 19);
+    }
+}
+
+#[test]
+fn data_goes_to_the_replicas_of_the_current_ring() {
+    let mut cluster = start(7, 3, 3);
+    insert(&cluster, 0..40, 1);
+    remove(&cluster, "DROP TABLE k.t");
+    let added = cluster.add_machine(0);
+    cluster.start(added);
+    cluster.await_all_up();
+    decommission(&cluster, 1, false).unwrap();
+    assert_eq!(undrop(&cluster, named("k.t")).unwrap().removal.nodes, 2);
+    assert_eq!(cluster.count_rows(added, "SELECT * FROM k.t", NodeLocal), 40);
+}
+
+#[test]
+fn replaced_node_does_not_count_as_a_replica() {
+    let mut cluster = start(8, 3, 3);
+    insert(&cluster, 0..10, 1);
+    remove(&cluster, "DROP TABLE k.t");
+    cluster.crash(2);
+    cluster.run_for(Duration::from_secs(30));
+    cluster.wipe(2);
+    cluster.start(2);
+    cluster.await_all_up();
+    assert_eq!(list(&cluster, None)[0].nodes, 2);
+
+    cluster.admin(1, ClearSnapshot { tag: None }).unwrap();
+    assert_fails(&cluster, named("k.t"), "k.t has 1 of 2 required replicas");
+    assert_fails(&cluster, named("k.t"), "`helenus restore URL --at TIME --only k.t`");
+    assert!(cluster.node(0).metadata().schema().table("k", "t").is_none());
+    let summary = undrop(&cluster, UndropOptions { partial: true, ..named("k.t") }).unwrap();
+    assert_eq!(summary.restored.warnings.len(), 1, "{summary:?}");
+    assert_eq!(cluster.count_rows(2, "SELECT * FROM k.t", NodeLocal), 10);
+}
+
+#[test]
+fn earlier_statement_is_not_undone_in_place_of_one_without_snapshots() {
+    let cluster = start(9, 1, 1);
+    assert_fails(&cluster, named("k.t"), "`helenus restore URL --at TIME --only k.t`");
+    insert(&cluster, 0..5, 1);
+    remove(&cluster, "TRUNCATE k.t");
+    for statement in ["TRUNCATE k.t", "DROP TABLE k.t"] {
+        insert(&cluster, 5..8, 1);
+        remove(&cluster, statement);
+        let tag = list(&cluster, Some("k")).pop().unwrap().snapshot;
+        cluster.admin(0, ClearSnapshot { tag: Some(tag) }).unwrap();
+        assert_fails(&cluster, named("k.t"), "to undo the earlier TRUNCATE");
+    }
+    let snapshot = list(&cluster, None).pop().map(|removal| removal.snapshot);
+    undrop(&cluster, UndropOptions { snapshot, ..named("k.t") }).unwrap();
+    assert_eq!(count(&cluster, "k.t"), 5);
+}
