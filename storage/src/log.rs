@@ -9,8 +9,8 @@
 //!
 //! Suggested reading order: `format` (on-disk layout), `tail` (appending), `worker` (writing and
 //! syncing), `inline_write` (writing without the worker), `segment` (files), `recovery` (finding
-//! the end of the log), `replay` (reading records), `retention` (segment retention), `inspect`
-//! (text dump).
+//! the end of the log), `replay` (reading records), `retention` (segment retention), `reader`
+//! (reading for the archive), `inspect` (text dump).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -31,6 +31,7 @@ mod format;
 mod inline_write;
 mod inspect;
 mod options;
+mod reader;
 mod recovery;
 mod replay;
 mod retention;
@@ -62,12 +63,16 @@ pub struct CommitLog {
     store: SegmentStore,
     recovered_end: LogPosition,
     pub(crate) recovered_data_end: LogPosition,
+    /// The position of this run's first group.
+    pub(crate) run_start: LogPosition,
 
     // Internally synchronized.
     written: AtomicU64,
     durable: AtomicU64,
     /// In periodic mode, the position up to which a sync is due at once.
     sync_requested: AtomicU64,
+    archived: AtomicU64,
+    archive_bytes_max: AtomicU64,
     watermark_signal: Signal,
     work_signal: Signal,
     failure: OnceLock<Arc<Error>>,
@@ -163,9 +168,12 @@ impl CommitLog {
             store,
             recovered_end: LogPosition(recovered.end),
             recovered_data_end: LogPosition(recovered.data_end),
+            run_start: LogPosition(position),
             written: AtomicU64::new(position),
             durable: AtomicU64::new(position),
             sync_requested: AtomicU64::new(0),
+            archived: AtomicU64::new(0),
+            archive_bytes_max: AtomicU64::new(0),
             watermark_signal: Signal::new(),
             work_signal: Signal::new(),
             failure: OnceLock::new(),
@@ -353,7 +361,8 @@ impl CommitLog {
         persist_gaps: &dyn Fn(BTreeSet<LogPosition>) -> Result<()>,
     ) -> Result<usize> {
         let _recycling_guard = self.recycle_lock.lock();
-        let segments = self.sealed_segments.recyclable(self.durable().0, is_flushed);
+        let mut segments = self.sealed_segments.recyclable(self.durable().0, is_flushed);
+        self.exempt_unarchived(&mut segments);
         if segments.is_empty() {
             return Ok(0);
         }
@@ -378,15 +387,17 @@ impl CommitLog {
         self.gaps_without(&[])
     }
 
+    /// Returns the base of each live segment and of its predecessor.
+    fn predecessor_links(&self) -> Vec<(u64, Option<u64>)> {
+        // The append lock keeps segments from moving from the tail to the list of sealed segments.
+        let tail = self.tail.lock();
+        let mut links = self.sealed_segments.predecessor_links();
+        links.extend(tail.segments().map(|segment| (segment.base(), segment.previous())));
+        links
+    }
+
     fn gaps_without(&self, removed: &[SealedSegment]) -> BTreeSet<LogPosition> {
-        let links = {
-            // The append lock keeps segments from moving from the tail to the list of sealed
-            // segments.
-            let tail = self.tail.lock();
-            let mut links = self.sealed_segments.predecessor_links();
-            links.extend(tail.segments().map(|segment| (segment.base(), segment.previous())));
-            links
-        };
+        let links = self.predecessor_links();
         let is_removed = |base: &u64| removed.iter().any(|sealed| sealed.base == *base);
         let remaining: BTreeMap<u64, Option<u64>> =
             links.into_iter().filter(|(base, _)| !is_removed(base)).collect();

@@ -30,6 +30,9 @@ pub struct Options {
     pub segment_bytes: u64,
     /// Commit log size at which the tables that pin its oldest segment are flushed.
     pub log_bytes_max: u64,
+    /// Maximum size of the flushed commit log segments that are kept until
+    /// [`Engine::release_log`](crate::Engine::release_log). Zero if the log is not archived.
+    pub archive_bytes_max: u64,
     /// Size at which a table's memtable is flushed.
     pub memtable_bytes_max: usize,
     /// Limit for all memtables together. Above half of it, writers wake the flush worker. At the
@@ -83,6 +86,7 @@ impl Options {
             durability: Durability::GROUP,
             segment_bytes: 32 << 20,
             log_bytes_max: 1 << 30,
+            archive_bytes_max: 0,
             memtable_bytes_max: 64 << 20,
             memtable_total_bytes_max: 256 << 20,
             memtable_shards: 16,

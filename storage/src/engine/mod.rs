@@ -20,6 +20,7 @@
 //! Lock order: a table's view lock, the log's append lock, the manifest. Reads and writes never
 //! take the first or the last.
 
+mod archive;
 mod cleanup;
 mod clock;
 mod compaction_scheduler;
@@ -181,6 +182,7 @@ impl EngineInner {
             oldest.is_some_and(|oldest| oldest.is_none_or(|oldest| oldest >= end))
         };
         let is_obsolete = |id, start, end| state.covers(id, start, end) || is_flushed(id, end);
+        self.limit_unarchived_log();
         self.log.recycle(&is_obsolete, &|gaps| self.commit_gaps(gaps))?;
         self.flushes.update_log_start(&self.log);
         Ok(())

@@ -103,6 +103,11 @@ impl SealedSegments {
         self.lock().iter().map(|sealed| (sealed.base, sealed.previous)).collect()
     }
 
+    /// Returns the end of the segment that starts at `base`, if it is sealed.
+    pub(crate) fn end_of(&self, base: u64) -> Option<u64> {
+        self.lock().iter().find(|sealed| sealed.base == base).map(|sealed| sealed.end)
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.lock().len()
     }

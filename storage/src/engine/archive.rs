@@ -1,0 +1,77 @@
+//! Access to the commit log for a caller that archives it.
+//!
+//! With [`Options::archive_bytes_max`](crate::Options::archive_bytes_max), flushed segments stay
+//! until [`Engine::release_log`]. If they exceed that size, or half of the free disk space, they are
+//! recycled regardless, and [`Engine::read_log`] reports the gap. Writes never wait for the archive.
+
+use super::{Engine, EngineInner};
+use crate::error::Result;
+use crate::log::RecordView;
+use crate::model::LogPosition;
+
+impl EngineInner {
+    /// Blocks on disk I/O.
+    pub(super) fn limit_unarchived_log(&self) {
+        if self.options.archive_bytes_max == 0 {
+            return;
+        }
+        let bytes_max = self.options.archive_bytes_max.min(self.disk_space.available_bytes() / 2);
+        // A reader that keeps up needs the segment in which it stopped, and the next one.
+        self.log.set_archive_bytes_max(bytes_max.max(2 * self.options.segment_bytes));
+    }
+}
+
+impl Engine {
+    /// Returns whether the commit log is retained for an archive.
+    #[inline]
+    pub fn is_archiving(&self) -> bool {
+        self.inner.options.archive_bytes_max > 0
+    }
+
+    /// Returns the position from which [`Engine::read_log`] yields all writes of this run.
+    pub fn log_run_start(&self) -> LogPosition {
+        self.inner.log.run_start
+    }
+
+    /// Makes all earlier writes durable, and returns a position at which they have ended. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is closed or the commit log has failed.
+    pub fn sync_log_tail(&self) -> Result<LogPosition> {
+        let _close_guard = self.inner.lifecycle.block_close();
+        self.inner.lifecycle.check_not_closed()?;
+        self.inner.log.sync_to_tail()
+    }
+
+    /// Visits about 1 MiB of the records from `start`, and returns the position at which to
+    /// continue. Blocks on disk I/O.
+    ///
+    /// `start` must be an earlier result, possibly of another run, [`Engine::log_run_start`] or
+    /// [`Engine::durable_position`]. It must precede `end`, a result of [`Engine::sync_log_tail`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the records have been recycled or are unreadable.
+    pub fn read_log(
+        &self,
+        start: LogPosition,
+        end: LogPosition,
+        visit: &mut dyn FnMut(RecordView<'_>),
+    ) -> Result<LogPosition> {
+        self.inner.log.read(start, end, visit)
+    }
+
+    /// Declares that the commit log has been archived up to `position`. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the engine is closed or a segment cannot be recycled.
+    pub fn release_log(&self, position: LogPosition) -> Result<()> {
+        let _close_guard = self.inner.lifecycle.block_close();
+        self.inner.lifecycle.check_not_closed()?;
+        self.inner.log.set_archived(position);
+        self.inner.recycle_log()
+    }
+}

@@ -1,0 +1,153 @@
+//! Reading the durable records of an open log, and retaining segments until they have been read.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::chain::open_segment;
+use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordRef};
+use super::replay::RecordView;
+use super::retention::SealedSegment;
+use super::segment::Segment;
+use super::{AppendOutcome, CommitLog};
+use crate::error::{Error, ErrorKind, Result};
+use crate::model::LogPosition;
+
+/// The size of one read, unless a group is larger.
+const BATCH_BYTES: u64 = 1 << 20;
+const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
+
+impl CommitLog {
+    /// Syncs the log, and returns a position at which all earlier records have ended.
+    pub(crate) fn sync_to_tail(&self) -> Result<LogPosition> {
+        let mut position = self.with_lock(|tail| tail);
+        // Recovery deletes an empty segment, so a reader must not stop in one.
+        if position == self.run_start
+            && let AppendOutcome::Done(record) = self.append(&[], &[], |_| ())?
+        {
+            position = record.end;
+        }
+        if self.durable() < position {
+            self.sync()?;
+        }
+        Ok(position)
+    }
+
+    /// Visits the records of some of the groups from `start`, which must be durable up to `end`.
+    /// Returns the end of the last group, which may lie beyond `end`.
+    pub(crate) fn read(
+        &self,
+        start: LogPosition,
+        end: LogPosition,
+        visit: &mut dyn FnMut(RecordView<'_>),
+    ) -> Result<LogPosition> {
+        let (segment, start) = self.open_at(start.0)?;
+        let header = read_range(&segment, start, GROUP_HEADER_LEN)?;
+        let first = decode_header(&segment, &header, start)?;
+        if first.is_seal {
+            return self.read(LogPosition(start + GROUP_HEADER_LEN), end, visit);
+        }
+        let wanted_bytes = end.0.saturating_sub(start).min(BATCH_BYTES);
+        let length = wanted_bytes.max(GROUP_HEADER_LEN + u64::from(first.length));
+        let bytes = read_range(&segment, start, length)?;
+        if self.acknowledges_after_sync() {
+            // Each direct write would otherwise have to evict the pages that were read ahead.
+            segment.file.drop_cache(0, segment.header.capacity);
+        }
+        let mut position = start;
+        let mut rest = bytes.as_slice();
+        while let Some((header, after_header)) = rest.split_at_checked(GROUP_HEADER_BYTES) {
+            let header = decode_header(&segment, header, position)?;
+            if header.is_seal {
+                break;
+            }
+            let Some((records, after_group)) =
+                after_header.split_at_checked(header.length as usize)
+            else {
+                break;
+            };
+            visit_records(&segment, records, position + GROUP_HEADER_LEN, visit)?;
+            position += GROUP_HEADER_LEN + u64::from(header.length);
+            rest = after_group;
+        }
+        if position == start {
+            return Err(segment.corruption_error("group extends past the segment", start));
+        }
+        Ok(LogPosition(position))
+    }
+
+    /// Opens the segment in which the log continues at `position`, and returns the position there.
+    fn open_at(&self, position: u64) -> Result<(Arc<Segment>, u64)> {
+        let recycled = || {
+            let message = format!("the commit log no longer holds position {position}");
+            Error::new(ErrorKind::NotFound, message)
+        };
+        let links = self.predecessor_links();
+        let bases = links.iter().map(|(base, _)| *base);
+        let base = bases.filter(|base| *base < position).max().ok_or_else(recycled)?;
+        let Some(end) = self.sealed_segments.end_of(base).filter(|end| *end <= position) else {
+            return Ok((open_segment(&self.store, base)?, position));
+        };
+        // The end of a segment that recovery has sealed excludes the seal.
+        if position > end + GROUP_HEADER_LEN {
+            return Err(recycled());
+        }
+        let successor = links.iter().find(|(_, previous)| *previous == Some(base));
+        let (next_base, _) = successor.ok_or_else(recycled)?;
+        let segment = open_segment(&self.store, *next_base)?;
+        let start = segment.data_start();
+        Ok((segment, start))
+    }
+
+    /// Lets [`CommitLog::recycle`] remove the segments that end before `position`.
+    pub(crate) fn set_archived(&self, position: LogPosition) {
+        self.archived.store(position.0, Ordering::SeqCst);
+    }
+
+    /// Limits the size of the segments that are kept only because they have not been archived.
+    pub(crate) fn set_archive_bytes_max(&self, bytes: u64) {
+        self.archive_bytes_max.store(bytes, Ordering::SeqCst);
+    }
+
+    /// Removes the unarchived segments from `recyclable`, unless they exceed their limit.
+    pub(super) fn exempt_unarchived(&self, recyclable: &mut Vec<SealedSegment>) {
+        let archived = self.archived.load(Ordering::SeqCst);
+        let count = recyclable.iter().filter(|sealed| sealed.end >= archived).count();
+        if count as u64 * self.segment_bytes <= self.archive_bytes_max.load(Ordering::SeqCst) {
+            recyclable.retain(|sealed| sealed.end < archived);
+        }
+    }
+}
+
+/// Reads up to `length` bytes at a log position, or fewer at the end of the file.
+fn read_range(segment: &Segment, position: u64, length: u64) -> Result<Vec<u8>> {
+    let io_error = |error| Error::io("reading a commit log segment", &segment.path, error);
+    let file_bytes = segment.file.len().map_err(io_error)?.min(segment.header.capacity);
+    let offset = position - segment.base();
+    let mut bytes = vec![0; length.min(file_bytes.saturating_sub(offset)) as usize];
+    segment.file.read_exact_at(offset, &mut bytes).map_err(io_error)?;
+    Ok(bytes)
+}
+
+fn decode_header(segment: &Segment, bytes: &[u8], position: u64) -> Result<GroupHeader> {
+    GroupHeader::decode(bytes, segment.salt, position)
+        .map_err(|reason| segment.corruption_error(reason, position))
+}
+
+fn visit_records(
+    segment: &Segment,
+    mut bytes: &[u8],
+    mut position: u64,
+    visit: &mut dyn FnMut(RecordView<'_>),
+) -> Result<()> {
+    while !bytes.is_empty() {
+        let record = RecordRef::decode(bytes, segment.salt, position)
+            .map_err(|reason| segment.corruption_error(reason, position))?;
+        let RecordRef { tables, mutations, size } = record;
+        let start = LogPosition(position);
+        position += size as u64;
+        bytes = bytes.get(size..).unwrap_or_default();
+        visit(RecordView { start, end: LogPosition(position), tables, mutations });
+    }
+    Ok(())
+}
