@@ -22,11 +22,12 @@ use parking_lot::Mutex;
 
 use super::export::SpanWriter;
 use super::registry::table_not_found;
-use super::scan::{STEP_UNITS, SpanScanner};
+use super::scan::{PinnedSources, STEP_UNITS, SpanScanner};
 use super::{Engine, EngineInner, Table, sstable_added_edits};
 use crate::error::{Error, Result};
 use crate::index::{DIRECTORY_NAME, IndexFile, create_directory};
 use crate::manifest::TokenRanges;
+use crate::memtable::Memtable;
 use crate::model::{
     ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token,
 };
@@ -258,13 +259,39 @@ impl Ingest {
         columns: &BTreeMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
     ) -> Result<u64> {
+        let file = self.run(|ingest| {
+            let inner = &ingest.inner;
+            SsTable::open(inner.manifest.directory().disk.as_ref(), path, &inner.cache)
+        })?;
+        let sources = PinnedSources { memtables: Vec::new(), sstables: vec![file] };
+        self.import_sources(sources, spans, columns, dropped_columns)
+    }
+
+    /// Like [`Ingest::import`], for a memtable that belongs to no engine.
+    pub fn import_memtable(
+        &mut self,
+        memtable: Memtable,
+        spans: &[TableSpan],
+        columns: &BTreeMap<ColumnId, ColumnId>,
+        dropped_columns: &DroppedColumns,
+    ) -> Result<u64> {
+        let sources = PinnedSources { memtables: vec![Arc::new(memtable)], sstables: Vec::new() };
+        self.import_sources(sources, spans, columns, dropped_columns)
+    }
+
+    fn import_sources(
+        &mut self,
+        sources: PinnedSources,
+        spans: &[TableSpan],
+        columns: &BTreeMap<ColumnId, ColumnId>,
+        dropped_columns: &DroppedColumns,
+    ) -> Result<u64> {
         self.run(|ingest| {
             let spans = ingest.add_spans(spans);
             let inner = &ingest.inner;
             let disk = &ingest.inner.manifest.directory().disk;
-            let file = SsTable::open(disk.as_ref(), path, &inner.cache)?;
             let mut scanner =
-                SpanScanner::for_import(inner, file, &spans, columns, dropped_columns)?;
+                SpanScanner::for_import(inner, sources, &spans, columns, dropped_columns)?;
             let id = inner.manifest.next_id()?;
             let options = inner.writer_options(&ingest.table);
             let output = SsTableWriter::create(disk, &ingest.dir(), id, options)?;

@@ -107,7 +107,8 @@ pub struct SpanScanner {
 enum ScanInput {
     Table(Arc<Table>),
     Pinned(Arc<Table>, PinnedSources),
-    File(Arc<SsTable>),
+    /// Sources that belong to no table.
+    Foreign(PinnedSources),
 }
 
 /// Some of a table's sources. They stay readable after a flush or compaction has replaced them, and
@@ -181,10 +182,10 @@ impl EngineInner {
 }
 
 impl SpanScanner {
-    /// Starts a scan of a file that belongs to no table, renumbering its columns.
+    /// Starts a scan of sources that belong to no table, renumbering their columns.
     pub(super) fn for_import(
         inner: &Arc<EngineInner>,
-        file: Arc<SsTable>,
+        sources: PinnedSources,
         spans: &[TableSpan],
         columns: &BTreeMap<ColumnId, ColumnId>,
         dropped_columns: &DroppedColumns,
@@ -195,7 +196,7 @@ impl SpanScanner {
             columns: Some(columns.clone()),
             scratch: Vec::new(),
         };
-        SpanScanner::new(inner, ScanInput::File(file), spans, filter)
+        SpanScanner::new(inner, ScanInput::Foreign(sources), spans, filter)
     }
 
     /// Starts a scan of `sources` that keeps all tombstones.
@@ -223,7 +224,7 @@ impl SpanScanner {
         TableSpan::validate(spans)?;
         let incomplete = match &input {
             ScanInput::Table(table) => table.view.load().incomplete.clone(),
-            ScanInput::Pinned(..) | ScanInput::File(_) => Arc::default(),
+            ScanInput::Pinned(..) | ScanInput::Foreign(_) => Arc::default(),
         };
         Ok(SpanScanner {
             incomplete,
@@ -260,7 +261,7 @@ impl SpanScanner {
                 table.report_error(error)
             }),
             ScanInput::Pinned(table, _) => result.map_err(|error| table.report_error(error)),
-            ScanInput::File(_) => result,
+            ScanInput::Foreign(_) => result,
         }
     }
 
@@ -349,7 +350,7 @@ impl SpanScanner {
                 }
                 self.partitions.begin_range(&view, start, end, &command, &self.inner.metrics);
             }
-            ScanInput::Pinned(_, sources) => {
+            ScanInput::Pinned(_, sources) | ScanInput::Foreign(sources) => {
                 let mut sstables = sources.sstables.clone();
                 sstables.retain(|file| {
                     file.stats().keys.as_ref().is_some_and(|(first, last)| {
@@ -358,7 +359,6 @@ impl SpanScanner {
                 });
                 self.partitions.begin_all(sources.memtables.clone(), sstables);
             }
-            ScanInput::File(file) => self.partitions.begin_all(Vec::new(), vec![file.clone()]),
         }
         Ok(())
     }
