@@ -31,7 +31,7 @@ pub use merge::{
     CanonicalRowStats, LiveRowStats, ReadTime, canonical_row, live_row, live_row_ref, merge_rows,
     purge_row,
 };
-pub use mutation::{MutationBuilder, MutationRef, TableUpdateRef};
+pub use mutation::{MutationBuilder, MutationRef, RequestStamp, TableUpdateRef};
 pub use position::PositionRange;
 pub use range_tombstones::{Markers, RangeTombstones};
 pub use repair_times::RepairTimes;

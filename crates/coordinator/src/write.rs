@@ -20,7 +20,7 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, WriteOrigin, outbox, storage_error};
-use helenus_storage::model::{LogPosition, MutationRef};
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use parking_lot::Mutex;
 
 use super::batchlog::Batchlog;
@@ -58,6 +58,9 @@ pub struct WriteOptions {
     pub write_type: WriteType,
     /// Creation time in microseconds since the Unix epoch, or `None` for now. Hints inherit it.
     pub created_micros: Option<i64>,
+    /// The time of the mutations' [`RequestStamp`], or `None` for now. It must not precede that of
+    /// any write that they depend on.
+    pub request_micros: Option<i64>,
     /// Whether the caller batches I/O at the end of its connection turn. It must then call
     /// `LocalReplica::submit` for a local write, or [`Coordinator::end_turn`] otherwise. Valid only
     /// for blind writes.
@@ -85,6 +88,7 @@ impl WriteOptions {
             consistency,
             write_type,
             created_micros: None,
+            request_micros: None,
             deferred: false,
             paxos_ballot: None,
             skips_previous_replicas: false,
@@ -269,7 +273,16 @@ impl InFlightWrite {
         // The write is concurrent with or later than the truncation, so it can be ordered after it.
         let write_epoch = if is_truncated { metadata.epoch() } else { self.write_epoch };
         let decode = |payload| mutation_message::decode(payload).map(|m| m.mutation);
-        let records: Vec<&[u8]> = payloads.iter().filter_map(|p| decode(p).ok()).collect();
+        let mut restamped = Vec::with_capacity(payloads.len());
+        for record in payloads.iter().filter_map(|payload| decode(payload).ok()) {
+            restamped.push(match RequestStamp::split(record) {
+                (Some(stamp), rest) if is_truncated => {
+                    RequestStamp { epoch: write_epoch, ..stamp }.add_to(rest)
+                }
+                _ => record.to_vec(),
+            });
+        }
+        let records: Vec<&[u8]> = restamped.iter().map(Vec::as_slice).collect();
         // This runs outside a connection turn.
         let options = WriteOptions { deferred: false, ..self.options };
         let write = || {
@@ -382,13 +395,34 @@ impl Coordinator {
             return Err(Error::invalid(message).into());
         }
         let state = self.metadata.borrow_state();
+        // Any other member may archive its commit log.
+        if state.pending_ring.members().len() <= 1 && !self.replica.engine().is_archiving() {
+            return self.route_write(context, &state, records, write_epoch, options, locks);
+        }
+        let micros = options.request_micros.unwrap_or_else(|| self.clock.wall_micros());
+        let stamp = RequestStamp { micros, epoch: write_epoch };
+        let stamped: PerMutation<Vec<u8>> = records.iter().map(|r| stamp.add_to(r)).collect();
+        let records: PerMutation<&[u8]> = stamped.iter().map(Vec::as_slice).collect();
+        self.route_write(context, &state, &records, write_epoch, options, locks)
+    }
+
+    /// Passes a write to the engine, the batchlog or the replicas.
+    fn route_write(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        state: &Arc<ClusterState>,
+        records: &[&[u8]],
+        write_epoch: u64,
+        options: WriteOptions,
+        locks: &mut Option<PartitionGuard>,
+    ) -> StartResult {
         if options.paxos_ballot.is_none() {
-            self.check_capture_size(&state, records, 0)?;
+            self.check_capture_size(state, records, 0)?;
         }
         let is_logged = options.write_type == WriteType::Batch && records.len() > 1;
-        if self.is_local_write(&state, records, options.consistency)? {
+        if self.is_local_write(state, records, options.consistency)? {
             let position = self.append(context, records, write_epoch, options)?;
-            if self.is_ring_unchanged(&state) {
+            if self.is_ring_unchanged(state) {
                 return Ok(WriteStart::Local(position));
             }
             // The ring changed, so a new replica may have missed the write. From here on, no error
@@ -406,7 +440,7 @@ impl Coordinator {
         }
         if options.write_type == WriteType::Cas {
             let ResponseCounts { consistency, block_for, .. } =
-                self.check_replicas(&state, records, options.consistency)?;
+                self.check_replicas(state, records, options.consistency)?;
             // The condition was evaluated without Paxos, but this node is no longer the only replica.
             return Err(Error::new(
                 ErrorKind::Unavailable { consistency, required: block_for, alive: 0 },

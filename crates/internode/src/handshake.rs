@@ -49,7 +49,7 @@ const CONTENT_BYTES_MAX: usize = 2048;
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// The range of internode protocol versions that this release supports.
-pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { lowest: 3, highest: 3 };
+pub const SUPPORTED_VERSIONS: VersionRange = VersionRange { lowest: 4, highest: 4 };
 
 /// An inclusive range of protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

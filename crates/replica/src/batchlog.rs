@@ -136,6 +136,16 @@ pub fn store(replica: &LocalReplica, payload: &[u8]) -> Result<LogPosition, Repl
     replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: true })
 }
 
+/// Returns the batch that a mutation of the batchlog table stores, or `None` if it removes one.
+pub fn stored_by<'a>(mutation: &MutationRef<'a>) -> Option<Batch<'a>> {
+    let update = mutation.tables().flatten().find(|update| update.table() == TABLE)?;
+    let row = RowRef::parse(update.static_row()?).ok()?;
+    row.entries().find_map(|entry| match entry {
+        Ok(Entry::Cell(cell)) if cell.column == COLUMN => decode(cell.value).ok(),
+        _ => None,
+    })
+}
+
 fn invalid_id() -> ReplicaError {
     ReplicaError::malformed("batchlog message", "invalid batch id")
 }

@@ -20,8 +20,8 @@ use helenus_platform::signal::Signal;
 use helenus_schema::cdc::CdcRole;
 use helenus_storage::model::{
     Cell, ColumnId, Deletion, Entry, LogPosition, MutationBuilder, MutationRef, PartitionBound,
-    PartitionKey, PartitionKeyRef, PositionRange, RowBuilder, RowRef, Slice, TableId, Token,
-    position,
+    PartitionKey, PartitionKeyRef, PositionRange, RequestStamp, RowBuilder, RowRef, Slice, TableId,
+    Token, position,
 };
 use helenus_storage::{Cursor, Engine, Flow, Partitions, ReadCommand, Sink, WriteOutcome};
 use parking_lot::{Mutex, RwLock};
@@ -257,6 +257,8 @@ impl Outbox {
         let copies = sources.map_or(1, <[_]>::len);
         let is_oversized = exceeds(&state, mutations, copies, self.engine.write_bytes_max());
         for bytes in mutations {
+            // A change's id does not depend on the request that carried it.
+            let (_, bytes) = RequestStamp::split(bytes);
             let parsed = MutationRef::parse(bytes)?;
             for update in parsed.tables() {
                 let table = update?.table();

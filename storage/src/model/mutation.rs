@@ -23,6 +23,8 @@
 //!       zigzag timestamp, varint local deletion time
 //! ```
 //!
+//! A [`RequestStamp`] may precede the version.
+//!
 //! Rows may appear in any order and may repeat a position; the mutation is the merge of its parts.
 //! A varint is LEB128, and a zigzag is the varint of `(n << 1) ^ (n >> 63)`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
@@ -45,6 +47,9 @@ pub const VERSION: u8 = 1;
 /// a segment along with its headers.
 pub const MAX_MUTATION_BYTES: usize = 16 * 1024 * 1024;
 
+/// The first byte of a [`RequestStamp`]. No version has this value.
+const STAMP_TAG: u8 = 0x80;
+
 const PARTITION_DELETION: u8 = 0x01;
 const STATIC_ROW: u8 = 0x02;
 const UPDATE_FLAGS: u8 = PARTITION_DELETION | STATIC_ROW;
@@ -58,6 +63,44 @@ fn header(keyspace: KeyspaceId, key: PartitionKeyRef<'_>, additional: usize) -> 
     header.put_i64_be(key.token.0);
     header.put_bytes_varint(key.key);
     header
+}
+
+/// The moment at which a coordinator issued a mutation. A point-in-time restore cuts by it, because
+/// write timestamps belong to clients and arrival times differ among replicas.
+///
+/// It is a prefix of the mutation, so hints and batchlog entries keep it:
+/// `u8 0x80 | i64 LE micros | varint epoch`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestStamp {
+    /// The coordinator's time, in microseconds since the Unix epoch.
+    pub micros: i64,
+    /// The logical time of the write; see [`Engine::write_as_of`](crate::Engine::write_as_of).
+    pub epoch: u64,
+}
+
+impl RequestStamp {
+    /// Returns the stamp of an encoded mutation, if it has a valid one, and the rest of it.
+    #[inline]
+    pub fn split(mutation: &[u8]) -> (Option<RequestStamp>, &[u8]) {
+        let [STAMP_TAG, rest @ ..] = mutation else { return (None, mutation) };
+        let mut reader = Reader::new(rest);
+        let Ok(micros) = reader.i64_le() else { return (None, mutation) };
+        let Ok(epoch) = reader.varint() else { return (None, mutation) };
+        (Some(RequestStamp { micros, epoch }), reader.rest())
+    }
+
+    /// Returns `mutation` with this stamp, unless it already has one.
+    #[inline]
+    pub fn add_to(self, mutation: &[u8]) -> Vec<u8> {
+        let mut stamped = Vec::with_capacity(9 + VARINT_BYTES_MAX + mutation.len());
+        if mutation.first() != Some(&STAMP_TAG) {
+            stamped.put_u8(STAMP_TAG);
+            stamped.put_i64_le(self.micros);
+            stamped.put_varint(self.epoch);
+        }
+        stamped.put_bytes(mutation);
+        stamped
+    }
 }
 
 /// Builds a mutation.
@@ -288,6 +331,8 @@ impl TableUpdateBuilder {
 pub struct MutationRef<'a> {
     keyspace: KeyspaceId,
     key: PartitionKeyRef<'a>,
+    /// Everything before the updates, including any stamp.
+    header: &'a [u8],
     updates: &'a [u8],
 }
 
@@ -295,7 +340,8 @@ impl<'a> MutationRef<'a> {
     /// Parses the header and checks the size. The updates are not validated.
     pub fn parse(bytes: &'a [u8]) -> Result<MutationRef<'a>> {
         check_size(bytes.len())?;
-        let mut reader = Reader::new(bytes);
+        let (_, unstamped) = RequestStamp::split(bytes);
+        let mut reader = Reader::new(unstamped);
         let version = reader.u8()?;
         if version != VERSION {
             return Err(Error::new(
@@ -307,7 +353,8 @@ impl<'a> MutationRef<'a> {
         let token = Token(reader.i64_be()?);
         let key = reader.bytes_varint(MAX_KEY_BYTES)?;
         let key = PartitionKeyRef { token, key };
-        Ok(MutationRef { keyspace, key, updates: reader.rest() })
+        let (header, updates) = bytes.split_at(bytes.len() - reader.remaining());
+        Ok(MutationRef { keyspace, key, header, updates })
     }
 
     /// Returns the keyspace id.
@@ -333,7 +380,7 @@ impl<'a> MutationRef<'a> {
 
     /// Re-encodes the mutation without the excluded tables. Returns `None` if no update remains.
     pub fn without_tables(&self, is_excluded: impl Fn(TableId) -> bool) -> Result<Option<Vec<u8>>> {
-        let mut out = MutationBuilder::new(self.keyspace, self.key).header;
+        let mut out = self.header.to_vec();
         let header_bytes = out.len();
         let mut reader = Reader::new(self.updates);
         while !reader.is_empty() {

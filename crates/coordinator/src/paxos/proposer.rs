@@ -396,6 +396,8 @@ impl Proposer {
         let options = WriteOptions::new(consistency, WriteType::Simple, 1);
         let options = WriteOptions {
             paxos_ballot: Some(ballot),
+            // Every commit of a value has the same time, which follows that of the values it read.
+            request_micros: Some(proposal.origin.0),
             skips_previous_replicas: self.kind == TransactionKind::Repair,
             ..options
         };

@@ -14,7 +14,7 @@ use helenus_internode::{Encoded, RequestError};
 use helenus_replica::failure::{STALE_RING, TRUNCATED};
 use helenus_replica::mutation_message::{self, Mutation, MutationMessage};
 use helenus_replica::{ReplicaError, WriteOrigin};
-use helenus_storage::model::{MutationRef, PartitionKey, TableId};
+use helenus_storage::model::{MutationRef, PartitionKey, RequestStamp, TableId};
 use helenus_storage::replica::ReadRepair;
 use helenus_storage::{Partitions, ReadCommand};
 
@@ -76,8 +76,11 @@ impl ReadRepairs {
         for ReadRepair { replica: input, mutation } in repairs {
             context.services.metrics.read_repairs.increment();
             let key = MutationRef::parse(&mutation)?.key().to_key();
-            self.bytes += mutation.len();
             let epoch = context.placement_epoch;
+            // The time follows the reads, and so that of every write whose data they returned.
+            let stamp = RequestStamp { micros: context.services.clock.wall_micros(), epoch };
+            let mutation = stamp.add_to(&mutation);
+            self.bytes += mutation.len();
             let difference = Difference {
                 key: key.clone(),
                 mutation,

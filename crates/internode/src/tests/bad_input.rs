@@ -175,16 +175,16 @@ fn incompatible_version_is_rejected_with_both_ranges() {
     let env = fixture.clone();
     fixture.run(async move {
         let b = env.node(2).await;
-        let newer = Hello { versions: VersionRange { lowest: 4, highest: 5 }, ..hello(1) };
+        let newer = Hello { versions: VersionRange { lowest: 5, highest: 6 }, ..hello(1) };
         let (output, closed) = env.exchange(&encode(&Handshake::Hello(newer))).await;
         let rejection = rejection(output);
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
         assert!(
-            rejection.text.contains("4 to 5") && rejection.text.contains("upgrade"),
+            rejection.text.contains("5 to 6") && rejection.text.contains("upgrade"),
             "{rejection:?}"
         );
         assert!(closed);
-        // A newer node that still supports version 3 is accepted.
+        // A newer node that still supports version 4 is accepted.
         let compatible = Hello { versions: VersionRange { lowest: 2, highest: 5 }, ..hello(1) };
         let mut bytes = encode(&Handshake::Hello(compatible));
         bytes.extend_from_slice(&encode_frame(&[(8, b"row")]));
@@ -192,7 +192,7 @@ fn incompatible_version_is_rejected_with_both_ranges() {
         assert!(!closed);
         let welcome = Handshake::decode(&mut output).unwrap();
         let is_expected =
-            matches!(&welcome, Some(Handshake::Welcome(welcome)) if welcome.version == 3);
+            matches!(&welcome, Some(Handshake::Welcome(welcome)) if welcome.version == 4);
         assert!(is_expected, "{welcome:?}");
         let Ok(Decoded::Body(body)) = next_frame(&mut output, 1000) else { panic!("no frame") };
         let response = MessageReader::new(body).next();
@@ -234,7 +234,7 @@ fn corrupt_request_closes_connection() {
 
 #[test]
 fn corrupt_response_closes_connection() {
-    let welcome = Welcome { version: 3, identity: identity(2), instance: 9, lz4: false };
+    let welcome = Welcome { version: 4, identity: identity(2), instance: 9, lz4: false };
     let mut valid = encode(&Handshake::Welcome(welcome));
     let handshake_len = valid.len();
     let mut writer = FrameWriter::new(false);

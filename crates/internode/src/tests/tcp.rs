@@ -105,7 +105,7 @@ fn parse_hex_dump() -> BytesMut {
 #[test]
 fn documented_example_matches_encoding() {
     let hello = Handshake::Hello(Hello {
-        versions: VersionRange { lowest: 3, highest: 3 },
+        versions: VersionRange { lowest: 4, highest: 4 },
         identity: NodeIdentity {
             cluster_id: Some(ClusterId::from_u128(0xc1c1_c1c1_c1c1_4c1c_8c1c_c1c1_c1c1_c1c1)),
             host_id: HostId::from_u128(0x0123_4567_89ab_4def_8011_2233_4455_6677),
