@@ -11,6 +11,7 @@ pub mod fence;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod gossip_service;
+pub mod history;
 pub mod identity;
 pub mod inspect;
 pub mod internode_transport;

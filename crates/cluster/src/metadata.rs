@@ -52,6 +52,7 @@ use self::raft_driver::RaftDriver;
 use self::shared::{Inner, Input, Result};
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
+use super::history::History;
 use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
 use super::metadata_log::MetadataLog;
 use super::operation_plan::transition_member;
@@ -162,11 +163,15 @@ impl Metadata {
         if voters.len() == 1 && voters.contains(&host_id) {
             recovered.commit_index = recovered.log.last_index();
         }
+        let history = History::default();
         for entry in recovered.log.entries_from(state.epoch + 1) {
             if entry.index > recovered.commit_index {
                 break;
             }
-            state = state.apply_entry(entry).map_err(|error| with_path(&log_path, error))?.0;
+            let (new_state, changes) =
+                state.apply_entry(entry).map_err(|error| with_path(&log_path, error))?;
+            history.record(&state, entry, &changes);
+            state = new_state;
         }
         let raft_status = RaftStatus { role: Role::Follower, term: 0, leader: None };
         Ok(Self {
@@ -179,6 +184,7 @@ impl Metadata {
                 state: ArcSwap::from_pointee(state),
                 raft_status: ArcSwap::from_pointee(raft_status),
                 changed: Signal::new(),
+                history,
                 proposal_permit: Semaphore::new(1),
                 tasks: OnceLock::new(),
                 removal_reported: AtomicBool::new(false),
@@ -223,6 +229,11 @@ impl Metadata {
         let vote = HardState { term: 1, voted_for: Some(host_id) };
         MetadataLog::create(disk.as_ref(), dir, cluster_id, Some(&snapshot), &vote, &[])?;
         Ok(())
+    }
+
+    /// Returns the recent changes, for the archive of a backup repository.
+    pub fn history(&self) -> &History {
+        &self.inner.history
     }
 
     /// Starts participating in the Raft group, which enables changes. Call at most once.

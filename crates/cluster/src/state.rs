@@ -16,6 +16,7 @@ use minicbor::{Decode, Encode};
 use super::change::{Change, ProposalId, decode_payload, strip_version};
 use super::checkpoint::Checkpoints;
 use super::error::StateError;
+use super::history::{HistoryEvent, is_historic};
 use super::members::{CDC_LEVEL, Member, Members};
 use super::operation::Operations;
 use super::ownership_transition::{OPTION_BYTES_MAX, OwnershipTransition, Replication};
@@ -79,6 +80,8 @@ pub struct ClusterState {
     /// An upper bound for the epoch of the last [`Change::ResetRepairHistory`]. A repair that started
     /// earlier must not be recorded.
     pub repair_reset_epoch: u64,
+    /// The epoch of the last [`HistoryEvent`].
+    pub history_epoch: u64,
     /// The members that need repair, and the last repair that each took part in.
     pub replica_repairs: Arc<ReplicaRepairs>,
     /// The bound of each keyspace's last Paxos repair.
@@ -118,6 +121,7 @@ impl ClusterState {
             checkpoints: Arc::default(),
             repairs: Arc::default(),
             repair_reset_epoch: 0,
+            history_epoch: 0,
             replica_repairs: Arc::default(),
             paxos_repairs: Arc::default(),
             truncation_epochs: Arc::default(),
@@ -228,6 +232,16 @@ impl ClusterState {
         Ok((self.with_changes(epoch, id, &changes)?, changes))
     }
 
+    /// Applies the next event. Only the schema, the truncations, the roles, the members and the
+    /// natural replicas of the result are valid.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a change does not apply.
+    pub fn apply_event(&self, event: &HistoryEvent) -> Result<ClusterState, StateError> {
+        self.apply_changes(event.epoch, &event.changes)
+    }
+
     /// Returns the state that results from applying `changes` at `epoch`.
     ///
     /// # Errors
@@ -240,6 +254,9 @@ impl ClusterState {
         changes: &[Change],
     ) -> Result<ClusterState, StateError> {
         let mut new_state = self.apply_changes(epoch, changes)?;
+        if changes.iter().any(is_historic) {
+            new_state.history_epoch = epoch;
+        }
         let mut operations = Operations::clone(&new_state.operations);
         let completed = completed_replication_changes(changes);
         operations.advance(&self.members, &new_state.topology(), &completed);
@@ -593,6 +610,7 @@ impl ClusterState {
             ownership_epoch: self.ownership_epoch,
             transition: self.transition.as_deref().cloned(),
             changes,
+            history_epoch: (self.history_epoch > 0).then_some(self.history_epoch),
         };
         let mut bytes = vec![STATE_VERSION];
         encoding::encode_into(&encoded, &mut bytes);
@@ -614,6 +632,7 @@ impl ClusterState {
         state.schema = Arc::new(schema);
         state.epoch = epoch;
         state.repair_reset_epoch = epoch;
+        state.history_epoch = encoded.history_epoch.unwrap_or(0);
         state.truncation_epochs = Arc::new(encoded.truncation_epochs.into_iter().collect());
         state.recent_proposals = Arc::new(encoded.recent_proposals);
         state.previous_replication = Arc::new(encoded.previous_replication);
@@ -672,6 +691,8 @@ struct EncodedState {
     transition: Option<OwnershipTransition>,
     #[n(10)]
     changes: Vec<Change>,
+    #[n(11)]
+    history_epoch: Option<u64>,
 }
 
 impl EncodedState {

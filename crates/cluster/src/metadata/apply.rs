@@ -150,6 +150,7 @@ impl ApplyWorker {
                 .apply(&old_state, &new_state, &schema_delta)
                 .map_err(MetadataError::Applier)?;
         }
+        self.inner.history.record(&old_state, entry, &changes);
         self.publish(&old_state, new_state);
         Ok(())
     }

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use crate::change::ProposalId;
 use crate::config::MetadataConfig;
 use crate::error::MetadataError;
+use crate::history::History;
 use crate::members::Member;
 use crate::metadata_log::{
     MetadataLog, MetadataLogError, Recovered, SnapshotWriter, StagedSnapshot,
@@ -168,6 +169,7 @@ pub(super) struct Inner {
     /// Notified when a state is published, the Raft status changes, a failure occurs or the node
     /// stops.
     pub(super) changed: Signal,
+    pub(super) history: History,
     /// Serializes local proposals, which would otherwise conflict with each other. Not an
     /// `async_lock::Mutex`, whose fairness reads the system clock and so breaks simulation.
     pub(super) proposal_permit: Semaphore,
