@@ -161,7 +161,7 @@ impl Schema {
                 Change::DropTable { id, .. } => {
                     planner.changes.push(change);
                     if let Some(base) = self.table_by_id(id) {
-                        planner.drop_log(self, base);
+                        planner.drop_log(self, base)?;
                     }
                 }
                 change => planner.changes.push(change),
@@ -186,18 +186,24 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn drop_log(&mut self, previous: &Schema, base: &Table) {
+    fn drop_log(&mut self, previous: &Schema, base: &Table) -> Result<()> {
         for table in previous.change_log(base).into_iter().flatten() {
             let Table { keyspace, name, id, .. } = Table::clone(table);
-            self.changes.push(Change::DropTable { keyspace, name, id });
+            let change = Change::DropTable { keyspace, name, id };
+            // A later change may create a table with the same name.
+            if self.schema.table_by_id(id).is_some() {
+                self.schema.apply_change(&change)?;
+            }
+            self.changes.push(change);
         }
+        Ok(())
     }
 
     fn put_base(&mut self, previous: &Schema, mut base: Table) -> Result<()> {
         let old_base = previous.table_by_id(base.id);
         if !base.options.cdc {
             if let Some(old_base) = old_base {
-                self.drop_log(previous, old_base);
+                self.drop_log(previous, old_base)?;
             }
             base.options.cdc_role = None;
             return self.put(base);
