@@ -329,6 +329,26 @@ groups:
             Search the logs for "scheduled backup failed", fix the error and run `helenus backup`.
           runbook: docs/monitoring.md#helenusbackupoverdue
 
+      - alert: HelenusArchiveLag
+        expr: helenus_backup_archive_lag_seconds > 3 * helenus_backup_archive_interval_seconds
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is not archiving its commit log'
+          description: >-
+            Recent writes cannot be restored. Search its log for "cannot archive the commit log".
+          runbook: docs/monitoring.md#helenusarchivelag
+
+      - alert: HelenusArchiveGap
+        expr: increase(helenus_backup_archive_gaps_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The commit log archive of {{ $labels.instance }} has a gap
+          description: Run `helenus backup list` to see which moments can be restored.
+          runbook: docs/monitoring.md#helenusarchivegap
+
       - alert: HelenusCertificateExpiring
         expr: helenus_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         for: 10m

@@ -390,6 +390,35 @@ tests:
         exp_samples:
           - {labels: '{cluster="a"}', value: 1}
 
+  - name: HelenusArchiveLag
+    interval: 1m
+    input_series:
+      - {series: 'helenus_backup_archive_lag_seconds{instance="a"}', values: 0+60x20}
+      - {series: 'helenus_backup_archive_lag_seconds{instance="b"}', values: 59x20}
+      - {series: 'helenus_backup_archive_lag_seconds{instance="disabled"}', values: 0x20}
+      - {series: 'helenus_backup_archive_interval_seconds{instance="a"}', values: 60x20}
+      - {series: 'helenus_backup_archive_interval_seconds{instance="b"}', values: 60x20}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: HelenusArchiveLag, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: count by (instance) (ALERTS{alertname="HelenusArchiveLag",alertstate="firing"})
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}
+
+  - name: HelenusArchiveGap
+    interval: 1m
+    input_series:
+      - {series: 'helenus_backup_archive_gaps_total{instance="a"}', values: 0x10 1x10}
+      - {series: 'helenus_backup_archive_gaps_total{instance="b"}', values: 1x20}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: HelenusArchiveGap, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: count by (instance) (ALERTS{alertname="HelenusArchiveGap",alertstate="firing"})
+        exp_samples:
+          - {labels: '{instance="a"}', value: 1}
+
   - name: HelenusCertificateExpiring
     interval: 1m
     input_series:

@@ -8,6 +8,7 @@ use std::num::NonZeroUsize;
 use clap::{Args, Subcommand};
 use helenus_admin::{Backup, BackupAction, BackupOutput, Restore, RestoreOptions};
 use helenus_backup::{BackupSummary, ListedBackup, PruneSummary, RestoreSummary};
+use helenus_platform::clock::{Clock, RealClock};
 
 use super::Topic;
 use super::args::NodeArgs;
@@ -21,7 +22,7 @@ pub(crate) enum BackupCommand {
     /// Back up the whole cluster to a directory or S3, or list, verify and prune backups
     #[command(after_help = BACKUP_HELP)]
     Backup(Box<BackupArgs>),
-    /// Load a backup or snapshots into the running cluster
+    /// Load a backup or snapshots into the running cluster, or return it to a moment
     #[command(after_help = RESTORE_HELP)]
     Restore(Box<RestoreArgs>),
     /// Undo a DROP or TRUNCATE from the automatic snapshots
@@ -49,7 +50,8 @@ const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every 
 const RESTORE_HELP: &str = "Every needed file is verified before anything changes. \
     Missing keyspaces, types and tables are created, and every node must be up. Instead of a \
     backup URL, pass the snapshot directories of enough nodes to cover the ring.\n\nExamples:\n  \
-    helenus restore s3://backups/production\n  helenus restore /mnt/backups --only shop.orders \
+    helenus restore s3://backups/production\n  helenus restore /mnt/backups --at -10m --only \
+    shop.orders --replace\n  helenus restore /mnt/backups --only shop.orders \
     --as shop.old_orders\n  helenus restore ./helenus-data/snapshots/before-upgrade";
 
 #[derive(Debug, Args)]
@@ -66,7 +68,7 @@ pub(crate) struct BackupArgs {
 
 #[derive(Debug, Subcommand)]
 enum RepositoryCommand {
-    /// List the backups in a repository, oldest first
+    /// List the backups in a repository, oldest first, and the restorable window
     List(RepositoryArgs),
     /// Read every file of a backup and check its checksum
     Verify {
@@ -104,6 +106,9 @@ pub(crate) struct RestoreArgs {
     /// Name of the backup [default: the latest]
     #[arg(long, value_name = "NAME")]
     backup: Option<String>,
+    /// Restore to this moment with the commit log archive: 2026-12-29T10:15:00Z, or -10m for ten minutes ago
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_moment)]
+    at: Option<i64>,
     /// Restore only this keyspace or table
     #[arg(long, value_name = "KEYSPACE[.TABLE]")]
     only: Option<String>,
@@ -116,12 +121,28 @@ pub(crate) struct RestoreArgs {
     /// Merge into tables that are not empty; newer writes and deletes remain
     #[arg(short, long)]
     force: bool,
+    /// Replace the rows and definitions of existing tables, after the usual automatic snapshot
+    #[arg(long, conflicts_with = "force")]
+    replace: bool,
     /// Accept too few intact replicas, such as one node's snapshot; writes may be missing
     #[arg(long)]
     partial: bool,
     /// Also restore the roles and their permissions; existing roles keep their passwords
     #[arg(long, conflicts_with = "only")]
     roles: bool,
+}
+
+/// Parses a time in RFC 3339 format, or a negative duration, as microseconds since the Unix epoch.
+fn parse_moment(text: &str) -> Result<i64, String> {
+    let expected = "expected a time with its offset, such as 2026-12-29T10:15:00Z, or a negative \
+                    duration, such as -10m or -1h30m";
+    let Some(duration) = text.strip_prefix('-') else {
+        let time: jiff::Timestamp = text.parse().map_err(|_| expected)?;
+        return Ok(time.as_microsecond());
+    };
+    let age = humantime::parse_duration(duration).map_err(|_| expected)?;
+    let age_micros = i64::try_from(age.as_micros()).map_err(|_| expected)?;
+    Ok(RealClock::new().wall_micros() - age_micros)
 }
 
 /// Resolves a relative path, since the node has another working directory.
@@ -180,6 +201,8 @@ fn restore(args: RestoreArgs) -> Result<(), String> {
         force: args.force,
         partial: args.partial,
         roles: args.roles,
+        at_micros: args.at,
+        replace: args.replace,
     };
     args.node.execute_and_print(Restore(options), write_restore)
 }
@@ -217,8 +240,28 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
         rows.push(row);
     }
     write_columns(out, &rows)?;
+    for (from, until) in restorable_windows(&backups) {
+        writeln!(out, "Restorable with --at: {from} to {until}")?;
+    }
     let mut errors = backups.iter().filter_map(|backup| backup.error.as_ref());
     errors.try_for_each(|error| writeln!(out, "Warning: {error}"))
+}
+
+/// Merges the backups' windows where they overlap. Their times sort as text.
+fn restorable_windows(backups: &[ListedBackup]) -> Vec<(&str, &str)> {
+    let mut windows: Vec<(&str, &str)> = Vec::new();
+    for backup in backups {
+        let Some(from) = backup.restorable_from.as_deref() else { continue };
+        let Some(until) = backup.restorable_until.as_deref() else { continue };
+        match windows.last_mut() {
+            Some((start, end)) if from <= *end => {
+                *start = from.min(start);
+                *end = until.max(end);
+            }
+            _ => windows.push((from, until)),
+        }
+    }
+    windows
 }
 
 fn write_backup_verify(out: Out<'_>, backup: ListedBackup) -> io::Result<()> {
@@ -232,14 +275,22 @@ fn write_backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()> {
     }
     let files = counted(summary.deleted_files, "SSTable");
     let size = format_size(summary.deleted_bytes);
-    writeln!(out, "Deleted {size} in {files}")
+    writeln!(out, "Deleted {size} in {files}")?;
+    if summary.deleted_archive_bytes > 0 {
+        let size = format_size(summary.deleted_archive_bytes);
+        writeln!(out, "Deleted {size} of the commit log archive")?;
+    }
+    Ok(())
 }
 
 fn write_restore(out: Out<'_>, summary: RestoreSummary) -> io::Result<()> {
-    let RestoreSummary { name, created_at, tables, roles, bytes, warnings } = summary;
+    let RestoreSummary { name, created_at, restored_to, tables, roles, bytes, warnings } = summary;
     let count = counted(tables.len(), "table");
     let size = format_size(bytes);
-    writeln!(out, "Restored {name} of {created_at}: {count}, {size}")?;
+    match restored_to {
+        Some(time) => writeln!(out, "Restored to {time} from backup {name}: {count}, {size}")?,
+        None => writeln!(out, "Restored {name} of {created_at}: {count}, {size}")?,
+    }
     tables.iter().try_for_each(|table| writeln!(out, "  {table}"))?;
     if roles > 0 {
         writeln!(out, "Restored {}", counted(roles, "role"))?;

@@ -21,12 +21,13 @@ use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::timeline::ArchiveBase;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, NodeEntry};
 use crate::message::{Step, StepOutput};
-use crate::repository::{self, ListedBackup, SSTABLES};
+use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
 
@@ -58,7 +59,7 @@ pub struct BackupSummary {
     pub corrupt_files: Vec<String>,
 }
 
-fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
+pub(crate) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
     state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
 }
 
@@ -69,17 +70,27 @@ pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
 }
 
 /// Backs up the whole cluster to `url`, unless `task` is cancelled.
-pub(crate) async fn run(runner: &Arc<StepRunner>, url: &str, task: &Task) -> Result<BackupSummary> {
-    runner.context.with_cancellation(task, Box::pin(coordinate(runner, url, task))).await
+pub(crate) async fn run(
+    runner: &Arc<StepRunner>,
+    url: &str,
+    kind: BackupKind,
+    task: &Task,
+) -> Result<BackupSummary> {
+    runner.context.with_cancellation(task, Box::pin(coordinate(runner, url, kind, task))).await
 }
 
-async fn coordinate(runner: &Arc<StepRunner>, url: &str, task: &Task) -> Result<BackupSummary> {
+async fn coordinate(
+    runner: &Arc<StepRunner>,
+    url: &str,
+    kind: BackupKind,
+    task: &Task,
+) -> Result<BackupSummary> {
     let context = &runner.context;
     let store = store::open(context, url)?;
     let clock = context.clock.clone();
     let id = context.random.next_u64();
     let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
-    let result = coordinate_with_lease(runner, url, &*store, &mut lease, task).await;
+    let result = coordinate_with_lease(runner, url, kind, &*store, &mut lease, task).await;
     lease.release().await;
     result
 }
@@ -87,6 +98,7 @@ async fn coordinate(runner: &Arc<StepRunner>, url: &str, task: &Task) -> Result<
 async fn coordinate_with_lease(
     runner: &Arc<StepRunner>,
     url: &str,
+    kind: BackupKind,
     store: &dyn Store,
     lease: &mut Lease<'_>,
     task: &Task,
@@ -96,12 +108,13 @@ async fn coordinate_with_lease(
     lease.await_prunes(context, task).await?;
     let started_at = context.clock.wall_micros();
     let cluster = metadata.cluster_id();
-    let name = repository::backup_name(started_at, cluster);
+    let name = repository::backup_name(started_at, kind, cluster);
     let mut uploaded_bytes = 0;
     for _ in 0..ATTEMPTS_MAX {
         let flush = Step::Flush { url: url.to_owned(), lease: lease.key.clone() };
         let members = steps::participants(&metadata.state());
         let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
+        let snapshots_started_at = context.clock.wall_micros();
         let state = metadata.state();
         let tables = user_tables(&state);
         let mut manifest = Manifest::new(&name, started_at, cluster, &state);
@@ -141,6 +154,9 @@ async fn coordinate_with_lease(
             continue;
         }
         check_coverage(&manifest, &tables, &skipped_nodes, &corrupt_files)?;
+        if context.config.is_archiving() {
+            manifest.archive = Some(ArchiveBase::new(context, &state, snapshots_started_at));
+        }
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
         for reason in &skipped_nodes {
             tracing::warn!(backup = name, reason, "a node did not take part in the backup");

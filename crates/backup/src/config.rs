@@ -2,27 +2,41 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Custom, Number, Rate, Switch, Time};
+use helenus_common::config::format::{Custom, Number, Rate, Size, Switch, Time};
 use helenus_common::config::key;
-use helenus_common::config::units::{DAY, MIB, SECOND, TIB};
+use helenus_common::config::units::{DAY, GIB, MIB, SECOND, TIB};
 use helenus_common::config_section;
 
 config_section! {
     /// Backup settings.
     pub struct BackupConfig {
-        /// Repository for scheduled backups; empty disables them. Use the same value on every node.
-        /// A directory must be shared by all nodes. S3 credentials, region and endpoint come from
-        /// the AWS_* environment variables.
+        /// Repository for scheduled backups and the commit log archive; empty disables both. Use the
+        /// same value on every node. A directory must be shared by all nodes. S3 credentials, region
+        /// and endpoint come from the AWS_* environment variables.
         url: String = String::new() => key("backup.url", URL),
         /// Time between the starts of scheduled backups.
         interval: Duration = DAY => key("backup.interval", Time(SECOND, 365 * DAY)),
         /// Number of this cluster's backups, manual ones included, that remain at backup.url after
         /// a scheduled backup. Also the default for `helenus backup prune`.
         keep: usize = 7 => key("backup.keep", Number(1, 100_000)),
+        /// Time between uploads of the commit log to backup.url, which `helenus restore --at` replays.
+        /// Losing the whole cluster loses about this much of the latest writes. 0 disables the archive.
+        archive_interval: Duration = 60 * SECOND
+            => key("backup.archive_interval", Time(Duration::ZERO, DAY)),
+        /// Flushed commit log that a node keeps while it cannot upload it, within half of the free disk
+        /// space. Beyond that, the node discards it and its archive has a gap.
+        archive_backlog: u64 = 4 * GIB => key("backup.archive_backlog", Size(MIB, TIB)),
         /// Limit on the rate at which this node uploads backups; 0 means unlimited.
         throughput: u64 = 64 * MIB => key("backup.throughput", Rate(0, TIB)),
         /// Reads each file that a backup reuses, within backup.throughput, and replaces a corrupt one.
         verify_reused: bool = true => key("backup.verify_reused", Switch),
+    }
+}
+
+impl BackupConfig {
+    /// Returns whether the node archives its commit log.
+    pub fn is_archiving(&self) -> bool {
+        !self.url.is_empty() && !self.archive_interval.is_zero()
     }
 }
 

@@ -32,6 +32,10 @@ pub trait BackupHost: Send + Sync {
     /// Fails if the identity cannot be written.
     fn renew_counter_id(&self) -> std::result::Result<(), String>;
 
+    /// Returns whether a crash, corruption or rollback may have removed acknowledged writes from the
+    /// commit log before this run.
+    fn may_have_lost_writes(&self) -> bool;
+
     /// Durably queues a resync event for the table's change log, if it has one.
     ///
     /// # Errors
@@ -44,6 +48,7 @@ pub trait BackupHost: Send + Sync {
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct BackupContext {
     pub config: BackupConfig,
+    pub write_timeout: Duration,
     pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,

@@ -51,6 +51,9 @@ pub enum BackupError {
          command with --force"
     )]
     Interrupted(Box<BackupError>),
+    /// The key and the error of each chunk. The restore can try again without them.
+    #[error("{} chunks of the commit log archive are missing or corrupt", .0.len())]
+    LostChunks(Vec<(String, String)>),
     #[error("cancelled")]
     Cancelled,
     #[error("malformed backup message: {0}")]
@@ -68,6 +71,11 @@ impl BackupError {
             BackupError::Engine(error) => error.kind() == helenus_storage::ErrorKind::Corrupt,
             _ => false,
         }
+    }
+
+    /// Returns whether an object is missing or corrupt, so that repeating the read cannot help.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.is_corruption() || matches!(self, BackupError::Missing(_))
     }
 
     pub(crate) fn store(

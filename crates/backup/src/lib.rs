@@ -7,6 +7,7 @@
 //! | Module | Responsibility |
 //! | --- | --- |
 //! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
+//! | `archive` | Archives the commit log, and restores to a moment with it |
 //! | `restore`, `restore_plan` | Verifies a source, creates the schema and imports the SSTables |
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `source` | Opens and verifies a backup or a set of snapshots |
@@ -19,6 +20,7 @@
 //! | `context` | The node's services, and cancellation |
 //! | `store` | Object storage: a directory, S3, or the snapshots of members |
 
+mod archive;
 mod backup;
 pub mod config;
 mod context;

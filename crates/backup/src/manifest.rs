@@ -32,6 +32,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::archive::timeline::ArchiveBase;
 use crate::error::{BackupError, Result};
 use crate::ranges;
 use crate::undrop::removal::Removal;
@@ -62,6 +63,9 @@ pub struct Manifest {
     /// The statement before which an automatic snapshot was taken.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removal: Option<Removal>,
+    /// Present in a backup of a cluster that archives its commit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) archive: Option<ArchiveBase>,
     /// The nodes that took part.
     pub nodes: Vec<NodeEntry>,
 }
@@ -148,6 +152,7 @@ impl Manifest {
             keyspaces: BTreeMap::new(),
             roles: Vec::new(),
             removal: None,
+            archive: None,
             nodes: Vec::new(),
         }
     }
@@ -369,6 +374,19 @@ fn required_replicas(placement: &Placement) -> Vec<RequiredReplicas> {
             local.chain([required(None, factors.values().sum())]).collect()
         }
     }
+}
+
+/// Returns whether `hosts` intersect every write quorum of every range.
+pub(crate) fn has_required_replicas(placement: &Placement, hosts: &BTreeSet<HostId>) -> bool {
+    let required = required_replicas(placement);
+    placement.ranges().iter().all(|range| {
+        let mut replicas = placement.resolve_nodes(&range.replicas.natural);
+        replicas.retain(|node| hosts.contains(&node.host_id));
+        required.iter().all(|RequiredReplicas { data_center, count }| {
+            let is_counted = |name: &String| data_center.as_ref().is_none_or(|only| only == name);
+            replicas.iter().filter(|node| is_counted(&node.data_center)).count() >= *count
+        })
+    })
 }
 
 impl NodeEntry {

@@ -51,8 +51,14 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
     }
     let manifest = merge(manifests)?;
     let fingerprint = crc32(&manifest.encode()?);
-    let id = SourceId { urls: Vec::new(), name: None, fingerprint, members: Some(parts.to_vec()) };
-    Ok(Source { id, store, manifest })
+    let id = SourceId {
+        urls: Vec::new(),
+        name: None,
+        fingerprint,
+        members: Some(parts.to_vec()),
+        point: None,
+    };
+    Ok(Source { id, store, manifest, log: None })
 }
 
 /// Opens the source that the coordinator has opened.

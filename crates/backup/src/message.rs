@@ -4,6 +4,7 @@ use helenus_common::encoding;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use minicbor::{Decode, Encode};
 
+use crate::archive::restore_point::RestorePoint;
 use crate::manifest::NodeEntry;
 use crate::member_source::SnapshotPart;
 use crate::restore_plan::TableMapping;
@@ -73,12 +74,17 @@ pub(crate) enum StepOutput {
     Verified {
         #[n(0)]
         corrupt: Vec<CorruptCopy>,
+        /// The key and the error of each chunk of the archive that is missing or corrupt.
+        #[cbor(n(1), default)]
+        lost_chunks: Vec<(String, String)>,
     },
     #[n(4)]
     Loaded {
         #[n(0)]
         bytes: u64,
     },
+    #[n(5)]
+    Archived,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
@@ -102,6 +108,9 @@ pub(crate) enum Step {
     Verify(#[n(0)] VerifyStep),
     #[n(3)]
     Load(#[n(0)] LoadStep),
+    /// Archives the commit log up to this time, in microseconds since the Unix epoch.
+    #[n(4)]
+    Archive(#[n(0)] i64),
 }
 
 impl Step {
@@ -111,6 +120,7 @@ impl Step {
             Step::Upload { .. } => "uploading SSTables",
             Step::Verify(_) => "verifying the source",
             Step::Load(_) => "loading SSTables",
+            Step::Archive(_) => "archiving the latest writes",
         }
     }
 
@@ -134,6 +144,9 @@ pub(crate) struct SourceId {
     /// The snapshots to read from members, instead of `urls`.
     #[cbor(n(3), decode_with = "encoding::strict")]
     pub(crate) members: Option<Vec<SnapshotPart>>,
+    /// The moment to which the archive advances the backup.
+    #[n(4)]
+    pub(crate) point: Option<RestorePoint>,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]

@@ -1,6 +1,7 @@
 //! Sets of tokens, as lists of inclusive ranges.
 
 use helenus_cluster::placement::{Placement, Replicas};
+use helenus_storage::model::{TableSpan, Token};
 
 /// Inclusive `(first, last)` token ranges.
 pub(crate) type Ranges = Vec<(i64, i64)>;
@@ -45,6 +46,10 @@ pub(crate) fn subtract(left: &[(i64, i64)], right: &[(i64, i64)]) -> Ranges {
     }
     complement.extend(next.zip(Some(i64::MAX)));
     intersect(left, &complement)
+}
+
+pub(crate) fn spans(ranges: &[(i64, i64)]) -> Vec<TableSpan> {
+    ranges.iter().map(|(first, last)| TableSpan::tokens(Token(*first), Token(*last))).collect()
 }
 
 /// Returns the smallest number of sets that contain any one token. Each set must be disjoint.

@@ -3,6 +3,7 @@
 //! ```text
 //! backups/<time>-<cluster>.json     a manifest, written last
 //! sstables/<host id>/<name>.sst     SSTables, shared among backups
+//! archive/<cluster>/                the commit log archive
 //! leases/<id>.json                  running operations
 //! ```
 
@@ -13,6 +14,7 @@ use helenus_common::task::Task;
 use helenus_gossip::ClusterId;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::timeline::{self, Timeline};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
@@ -21,6 +23,25 @@ use crate::store::{self, Store};
 
 const BACKUPS: &str = "backups";
 pub(crate) const SSTABLES: &str = "sstables";
+
+/// Marks the name of a [`BackupKind::Extra`].
+const EXTRA_INFIX: &str = "-extra-";
+
+/// Whether a backup counts toward `backup.keep`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BackupKind {
+    /// Scheduled or requested.
+    Regular,
+    /// Taken to open a new restorable window. If it counted, a few restores in a row would push the
+    /// older backups out.
+    Extra,
+}
+
+impl BackupKind {
+    pub(crate) fn of(name: &str) -> BackupKind {
+        if name.contains(EXTRA_INFIX) { BackupKind::Extra } else { BackupKind::Regular }
+    }
+}
 
 /// A backup in a repository.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +58,12 @@ pub struct ListedBackup {
     pub files: usize,
     /// Total size of the SSTables.
     pub bytes: u64,
+    /// The first moment to which it can be restored with the archive, if any, in RFC 3339 format.
+    #[serde(default)]
+    pub restorable_from: Option<String>,
+    /// The last such moment.
+    #[serde(default)]
+    pub restorable_until: Option<String>,
     /// The reason its manifest is unreadable. Only `name` is valid then.
     pub error: Option<String>,
 }
@@ -51,7 +78,7 @@ impl From<&Manifest> for ListedBackup {
             tables: tables.map(|table| table.id).collect::<BTreeSet<_>>().len(),
             files: manifest.files().count(),
             bytes: manifest.files().fold(0, |sum, file| sum.saturating_add(file.bytes)),
-            error: None,
+            ..ListedBackup::default()
         }
     }
 }
@@ -65,6 +92,9 @@ pub struct PruneSummary {
     pub deleted_files: usize,
     /// Total size of the deleted SSTables.
     pub deleted_bytes: u64,
+    /// Total size of the deleted part of the commit log archive.
+    #[serde(default)]
+    pub deleted_archive_bytes: u64,
     /// Whether all SSTables were kept because a backup is running.
     pub files_deferred: bool,
 }
@@ -75,9 +105,10 @@ pub(crate) fn cluster_tag(cluster: ClusterId) -> String {
 }
 
 /// Returns a name such as `20261225T213000.123Z-9f3a01c4`. Names sort by time.
-pub(crate) fn backup_name(now_micros: i64, cluster: ClusterId) -> String {
+pub(crate) fn backup_name(now_micros: i64, kind: BackupKind, cluster: ClusterId) -> String {
     let time = print_timestamp_iso(now_micros / 1000).replace(['-', ':'], "");
-    format!("{time}-{}", cluster_tag(cluster))
+    let infix = if kind == BackupKind::Extra { EXTRA_INFIX } else { "-" };
+    format!("{time}{infix}{}", cluster_tag(cluster))
 }
 
 pub(crate) fn cluster_of(name: &str) -> &str {
@@ -107,9 +138,10 @@ pub(crate) async fn load(store: &dyn Store, name: &str) -> Result<Manifest> {
 
 pub(crate) async fn list(store: &dyn Store) -> Result<Vec<ListedBackup>> {
     let mut backups = Vec::new();
+    let mut timelines = BTreeMap::new();
     for name in names(store).await? {
-        backups.push(match load(store, &name).await {
-            Ok(manifest) => ListedBackup::from(&manifest),
+        backups.push(match describe(store, &name, &mut timelines).await {
+            Ok(backup) => backup,
             Err(BackupError::Missing(_)) => continue,
             Err(error) => {
                 ListedBackup { name, error: Some(error.to_string()), ..Default::default() }
@@ -117,6 +149,26 @@ pub(crate) async fn list(store: &dyn Store) -> Result<Vec<ListedBackup>> {
         });
     }
     Ok(backups)
+}
+
+/// `timelines` caches the archive of each cluster.
+async fn describe(
+    store: &dyn Store,
+    name: &str,
+    timelines: &mut BTreeMap<String, Timeline>,
+) -> Result<ListedBackup> {
+    let manifest = load(store, name).await?;
+    let mut backup = ListedBackup::from(&manifest);
+    if manifest.archive.is_none() {
+        return Ok(backup);
+    }
+    let cluster = cluster_of(name);
+    if !timelines.contains_key(cluster) {
+        timelines.insert(cluster.to_owned(), Timeline::load(store, cluster, &[]).await?);
+    }
+    let window = timelines[cluster].window(&manifest)?;
+    (backup.restorable_from, backup.restorable_until) = window.and_then(|w| w.format()).unzip();
+    Ok(backup)
 }
 
 /// Prunes the repository at `url` under a lease, unless `task` is cancelled.
@@ -139,8 +191,9 @@ pub(crate) async fn prune_cluster(
     context.with_cancellation(task, Box::pin(work)).await
 }
 
-/// Keeps the newest `keep` backups of each cluster and deletes the others, then the SSTables that no
-/// backup needs. With `cluster`, only the backups with that [`cluster_tag`] are deleted.
+/// Keeps the newest `keep` backups of each cluster and deletes the others, then the SSTables and
+/// the part of the archive that no backup needs. With `cluster`, only the backups with that
+/// [`cluster_tag`] are deleted.
 async fn prune(
     store: &dyn Store,
     lease: &mut Lease<'_>,
@@ -157,10 +210,14 @@ async fn prune(
     };
     let mut unused = store.list(SSTABLES).await?;
     let mut newer_counts = BTreeMap::<String, usize>::new();
+    let mut oldest_manifests = BTreeMap::new();
     for name in names(store).await?.into_iter().rev() {
-        let count = newer_counts.entry(cluster_of(&name).to_owned()).or_default();
-        *count += 1;
-        let is_expired = *count > keep && cluster.is_none_or(|tag| tag == cluster_of(&name));
+        let newer_count = newer_counts.entry(cluster_of(&name).to_owned()).or_default();
+        let is_selected = cluster.is_none_or(|tag| tag == cluster_of(&name));
+        let is_expired = is_selected && *newer_count >= keep;
+        if BackupKind::of(&name) == BackupKind::Regular {
+            *newer_count += 1;
+        }
         if is_expired && !holders.contains(&Holder::Reader(name.clone())) {
             summary.deleted_backups.insert(0, name);
             continue;
@@ -173,6 +230,9 @@ async fn prune(
         })?;
         for file in manifest.files() {
             unused.remove(&file.path);
+        }
+        if is_selected {
+            oldest_manifests.insert(cluster_of(&name).to_owned(), manifest);
         }
     }
     // Manifests go first, so that an interrupted prune leaves only complete backups.
@@ -191,6 +251,14 @@ async fn prune(
         summary.deleted_files += 1;
         summary.deleted_bytes += bytes;
         task.advance(1);
+    }
+    for (cluster, oldest) in &oldest_manifests {
+        task.set_activity("pruning the commit log archive");
+        for (key, bytes) in timeline::expired_objects(store, cluster, oldest).await? {
+            proceed().await?;
+            store.delete(&key).await?;
+            summary.deleted_archive_bytes += bytes;
+        }
     }
     Ok(summary)
 }

@@ -1,22 +1,27 @@
 //! Restoring into a running cluster. The nodes verify the source, the coordinator creates the
 //! schema, and each node then imports its ranges from every node of the source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
 use cql_lite::types::text::hex;
+use helenus_auth::{Resource, RoleChange};
 use helenus_cluster::change::Change;
 use helenus_cluster::members::Member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
 use helenus_schema::{Schema, Table};
-use helenus_storage::model::{ColumnId, TableId, TableSpan, Token};
+use helenus_storage::model::TableId;
 use helenus_storage::{Ingest, IngestOutcome};
 use serde::{Deserialize, Serialize};
 
+use crate::archive::micros;
+use crate::archive::replay::{self, TableLoad};
+use crate::archive::restore_point::{self, format_time};
 use crate::backup::{catch_up, is_unchanged};
+use crate::config::BackupUrl;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
@@ -38,6 +43,9 @@ pub struct RestoreSummary {
     pub name: String,
     /// The time at which it was taken.
     pub created_at: String,
+    /// The moment to which the commit log archive advanced it.
+    #[serde(default)]
+    pub restored_to: Option<String>,
     /// The restored tables, by their names in this cluster.
     pub tables: Vec<String>,
     /// The number of roles that were created or merged.
@@ -53,9 +61,93 @@ pub(crate) async fn coordinate(
     options: &RestoreOptions,
     task: &Task,
 ) -> Result<RestoreSummary> {
+    if let Some(at_micros) = options.at_micros {
+        return restore_to_moment(runner, options, at_micros, task).await;
+    }
     let context = &runner.context;
     let source = Source::open(context, &options.urls, options.backup.as_deref()).await?;
     restore_source(runner, &source, options, task).await
+}
+
+async fn restore_to_moment(
+    runner: &Arc<StepRunner>,
+    options: &RestoreOptions,
+    at_micros: i64,
+    task: &Task,
+) -> Result<RestoreSummary> {
+    let context = &runner.context;
+    let [url] = options.urls.as_slice() else {
+        return Err(BackupError::Rejected("--at needs exactly one repository".to_owned()));
+    };
+    archive_recent_writes(runner, url, at_micros, task).await?;
+    task.set_activity("reading the repository");
+    let name = options.backup.as_deref();
+    let mut excluded = Vec::new();
+    let mut warnings = Vec::new();
+    loop {
+        let source = match restore_point::open(context, url, name, at_micros, &excluded).await {
+            Ok(source) => source,
+            Err(error) if warnings.is_empty() => return Err(error),
+            Err(error) => {
+                return Err(BackupError::Rejected(format!("{}\n{error}", warnings.join("\n"))));
+            }
+        };
+        match restore_source(runner, &source, options, task).await {
+            // Other replicas may cover the time of the lost chunks.
+            Err(BackupError::LostChunks(lost)) => {
+                for (key, error) in lost {
+                    excluded.push(key);
+                    warnings.push(error);
+                }
+            }
+            Err(error) => return Err(error),
+            Ok(mut summary) => {
+                summary.restored_to = Some(format_time(at_micros));
+                summary
+                    .warnings
+                    .extend(warnings.iter().map(|error| format!("{error}; skipped it")));
+                return Ok(summary);
+            }
+        }
+    }
+}
+
+/// Has the members archive their logs now, if this cluster's window may not reach `at_micros` yet.
+async fn archive_recent_writes(
+    runner: &Arc<StepRunner>,
+    url: &str,
+    at_micros: i64,
+    task: &Task,
+) -> Result<()> {
+    let context = &runner.context;
+    let config = &context.config;
+    if !config.is_archiving() || BackupUrl::parse(url) != BackupUrl::parse(&config.url) {
+        return Ok(());
+    }
+    let now = context.clock.wall_micros();
+    let delay = micros(2 * config.archive_interval + context.write_timeout);
+    if (now.saturating_sub(delay)..=now).contains(&at_micros) {
+        let step = Step::Archive(at_micros + micros(context.write_timeout) + 1);
+        let members = steps::participants(&context.metadata.state());
+        // The window shows whether enough of them succeeded.
+        steps::run(runner, &members, |_| step.clone(), None, task).await?;
+    }
+    Ok(())
+}
+
+/// Returns the changes that restore the permissions on the tables that `changes` recreate.
+fn retained_grants(state: &ClusterState, changes: &[helenus_schema::Change]) -> Vec<Change> {
+    let mut dropped = BTreeSet::new();
+    for change in changes {
+        if let helenus_schema::Change::DropTable { keyspace, name, .. } = change {
+            dropped.insert(Resource::Table(keyspace.clone(), name.clone()));
+        }
+    }
+    let mut grants = state.roles.as_changes();
+    grants.retain(|change| {
+        matches!(change, RoleChange::SetPermissions { resource, .. } if dropped.contains(resource))
+    });
+    grants.into_iter().map(Change::from).collect()
 }
 
 /// Restores a source that is already open. `options.urls` and `options.backup` are ignored.
@@ -95,8 +187,7 @@ fn merge_warning(state: &ClusterState, plan: &RestorePlan) -> Option<String> {
     Some(format!(
         "--force merged the backup into the existing data of {}. Newer writes and deletes remain, \
          so rows that were deleted after the backup are still deleted. To get exactly the backup, \
-         TRUNCATE each table and restore again without --force, or restore under another name \
-         with --only and --as",
+         restore again with --replace, or under another name with --only and --as",
         names.join(", ")
     ))
 }
@@ -113,14 +204,16 @@ impl Restore<'_> {
         let skipped = self.verify(&state, &plan).await?;
         let mut warnings = self.check_remaining_copies(&plan, &skipped)?;
         // The commands that read from members explain the merge in their own terms.
-        if self.options.force && self.source.id.members.is_none() {
+        if self.options.force && !self.options.replace && self.source.id.members.is_none() {
             warnings.extend(merge_warning(&state, &plan));
         }
 
         self.task.set_activity("creating the schema");
         check_cancelled(self.task)?;
         let changes = |state: &ClusterState| -> Result<Vec<Change>> {
-            Ok(self.plan(state)?.changes.into_iter().map(Change::from).collect())
+            let schema_changes = self.plan(state)?.changes;
+            let grants = retained_grants(state, &schema_changes);
+            Ok(schema_changes.into_iter().map(Change::from).chain(grants).collect())
         };
         context.metadata.change(changes).await?;
 
@@ -140,7 +233,15 @@ impl Restore<'_> {
         let tables = plan.targets.iter().map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
         tracing::info!(source = name, bytes, "restore complete");
         warnings.extend(plan.warnings);
-        Ok(RestoreSummary { name, created_at, tables, roles: role_count, bytes, warnings })
+        Ok(RestoreSummary {
+            name,
+            created_at,
+            restored_to: None,
+            tables,
+            roles: role_count,
+            bytes,
+            warnings,
+        })
     }
 
     /// Returns the roles to restore, after checking that they can be merged into `state`.
@@ -191,7 +292,8 @@ impl Restore<'_> {
             }
         }
         let remedy = "Rows may be missing, and deleted rows may return";
-        if let Err(error) = remaining.check_coverage(&plan.sources, remedy) {
+        if let Err(error) = remaining.check_coverage(&self.source.backed_up(&plan.sources), remedy)
+        {
             if !self.options.partial {
                 return Err(BackupError::Rejected(format!(
                     "{causes}{error}; accept that with --partial"
@@ -229,15 +331,16 @@ impl Restore<'_> {
             let remedy = "A snapshot holds the data of one node: pass the snapshots of the other \
                           nodes too, or accept missing rows with --partial. `helenus backup` saves \
                           a whole cluster";
-            self.source.manifest.check_coverage(&plan.sources, remedy)?;
+            self.source.manifest.check_coverage(&self.source.backed_up(&plan.sources), remedy)?;
         }
         let members = self.members(state)?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
+        let needs_empty_tables = !self.options.force && !self.options.replace;
         let step = VerifyStep {
             source: self.source.id.clone(),
             tables: plan.sources.iter().map(|table| table.id.0).collect(),
             share: (0, 1),
-            empty_tables: existing.filter(|_| !self.options.force).map(|t| t.id.0).collect(),
+            empty_tables: existing.filter(|_| needs_empty_tables).map(|t| t.id.0).collect(),
             epoch: state.required_epoch(),
             tolerates_corruption: true,
         };
@@ -246,13 +349,18 @@ impl Restore<'_> {
         let results = steps::run(self.runner, &members, step, self.lease.as_mut(), self.task);
         let outputs = results.await?.require_all()?;
         let mut corrupt = BTreeMap::new();
+        let mut lost = Vec::new();
         for output in outputs {
-            let StepOutput::Verified { corrupt: copies } = output else {
+            let StepOutput::Verified { corrupt: copies, lost_chunks } = output else {
                 return Err(steps::unexpected_output());
             };
+            lost.extend(lost_chunks);
             for copy in copies {
                 corrupt.insert((copy.host_id.clone(), copy.table), copy);
             }
+        }
+        if !lost.is_empty() {
+            return Err(BackupError::LostChunks(lost));
         }
         Ok(corrupt.into_values().collect())
     }
@@ -260,9 +368,12 @@ impl Restore<'_> {
     /// Loads the data on every node, again if the ring changes meanwhile. Returns the bytes added.
     async fn load(&mut self, skipped: &[CorruptCopy]) -> Result<u64> {
         let metadata = &self.runner.context.metadata;
+        // The tables have been cleared already.
+        let options = RestoreOptions { replace: false, ..self.options.clone() };
         for _ in 0..ATTEMPTS_MAX {
             let state = metadata.state();
-            let plan = self.plan(&state)?;
+            let plan =
+                RestorePlan::new(&self.schema, &state, &options, &*self.runner.context.random)?;
             if !plan.changes.is_empty() {
                 return Err(changed_concurrently());
             }
@@ -323,29 +434,35 @@ pub(crate) async fn load(context: &BackupContext, step: &LoadStep, task: &Task) 
         source.manifest.remove_copy(&copy.host_id, copy.table);
     }
     let source_schema = source.manifest.schema()?;
-    let mut imports = Vec::new();
+    let mut loads = Vec::new();
+    let mut has_counters = false;
     for mapping in &step.tables {
         let tables = (source_schema.table_by_id(TableId(mapping.source)))
             .zip(state.schema.table_by_id(TableId(mapping.target)));
         let (original, target) = tables.ok_or_else(changed_concurrently)?;
-        let files = needed_files(&source, original, &local_ranges(context, &state, target));
-        imports.push((mapping, original, target, files));
+        has_counters |= target.counter;
+        // One ingest per table, so that no compaction purges a tombstone before the rows that it
+        // shadows have arrived.
+        let ingest = context.engine.begin_ingest(target.id)?;
+        let ranges = local_ranges(context, &state, target);
+        loads.push(TableLoad { mapping, original, target, ranges, ingest });
     }
-    let files = imports.iter().flat_map(|(.., files)| files);
-    task.set_total(files.fold(0, |sum, (file, _)| file.bytes.saturating_add(sum)), "bytes");
-    if imports.iter().any(|(_, _, target, _)| target.counter) {
+    let files: Vec<_> =
+        loads.iter().map(|l| needed_files(&source, l.original, &l.ranges)).collect();
+    let file_sizes = files.iter().flatten().map(|(file, _)| file.bytes);
+    let chunk_sizes = source.chunks().iter().map(|chunk| chunk.bytes);
+    task.set_total(file_sizes.chain(chunk_sizes).fold(0, u64::saturating_add), "bytes");
+    if has_counters {
         // The source may hold shards under this node's counter id. An increment that is made before
         // they are loaded would replace them.
         context.host.renew_counter_id().map_err(BackupError::Rejected)?;
     }
     let dir = context.temporary_dir()?;
-    let mut bytes = 0;
-    for (mapping, original, target, files) in imports {
+    let mut bytes = replay::stage(&source, &mut loads, task).await?;
+    for (load, files) in loads.into_iter().zip(files) {
+        let TableLoad { mapping, original, target, mut ingest, .. } = load;
         task.set_activity(format!("{}.{}", target.keyspace, target.name));
         let importer = Importer { context, source: &source, mapping, original, task };
-        // One ingest per table, so that no compaction purges a tombstone before the rows that it
-        // shadows have arrived.
-        let mut ingest = context.engine.begin_ingest(target.id)?;
         for (file, ranges) in files {
             bytes += importer.import(&mut ingest, file, &ranges, &dir.path).await?;
         }
@@ -411,14 +528,8 @@ impl Importer<'_> {
         dir: &Path,
     ) -> Result<u64> {
         check_cancelled(self.task)?;
-        let spans: Vec<TableSpan> =
-            ranges.iter().map(|r| TableSpan::tokens(Token(r.0), Token(r.1))).collect();
-        let columns: BTreeMap<ColumnId, ColumnId> = self
-            .mapping
-            .columns
-            .iter()
-            .map(|(from, to)| (ColumnId(*from), ColumnId(*to)))
-            .collect();
+        let spans = ranges::spans(ranges);
+        let columns = self.mapping.column_ids();
         let dropped = self.original.engine_options().dropped_columns;
         let bytes = if let Some(path) = self.source.store.local_path(&file.path) {
             ingest.import(&path, &spans, &columns, &dropped)?

@@ -12,7 +12,7 @@ use helenus_schema::{
     Change, Column, Index, Keyspace, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema,
     Table,
 };
-use helenus_storage::model::{KeyspaceId, TableId};
+use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,12 @@ pub struct RestoreOptions {
     /// Also adds the backup's roles and their permissions. Existing roles keep their options.
     #[serde(default)]
     pub roles: bool,
+    /// Restores to this moment, in microseconds since the Unix epoch, with the commit log archive.
+    #[serde(default)]
+    pub at_micros: Option<i64>,
+    /// Truncates the tables that exist, or recreates those whose definition differs.
+    #[serde(default)]
+    pub replace: bool,
 }
 
 /// The ids of a table and of its non-key columns, in the source and in the cluster.
@@ -52,6 +58,12 @@ pub(crate) struct TableMapping {
     pub(crate) target: u32,
     #[n(2)]
     pub(crate) columns: Vec<(u32, u32)>,
+}
+
+impl TableMapping {
+    pub(crate) fn column_ids(&self) -> BTreeMap<ColumnId, ColumnId> {
+        self.columns.iter().map(|(from, to)| (ColumnId(*from), ColumnId(*to))).collect()
+    }
 }
 
 /// `sources`, `targets` and `mappings` have one element per table.
@@ -123,8 +135,14 @@ impl RestorePlan {
             for table in keyspace.tables.values().filter(|table| !table.is_cdc_table()) {
                 if only_table.is_none_or(|name| name == table.name) {
                     let name = rename.and_then(|(_, name)| name).unwrap_or(&table.name);
+                    if options.replace {
+                        planner.clear_table(table, name, &mut target);
+                    }
                     planner.table(table, name, &mut target)?;
                 }
+            }
+            if options.replace && only_table.is_none() {
+                planner.warn_of_other_tables(keyspace, &target);
             }
         }
         let changes = state.with_cdc_changes(planner.plan.changes, random);
@@ -281,6 +299,40 @@ impl Planner<'_> {
         })
     }
 
+    /// Plans to truncate the table `name` if it is defined like `source`, and otherwise to drop it.
+    fn clear_table(&mut self, source: &Table, name: &str, keyspace: &mut Keyspace) {
+        let Some(existing) = keyspace.tables.get(name).filter(|t| !t.is_cdc_table()) else {
+            return;
+        };
+        let id = existing.id;
+        let mut renamed = Table {
+            id,
+            uuid: existing.uuid,
+            keyspace: existing.keyspace.clone(),
+            name: existing.name.clone(),
+            ..source.clone()
+        };
+        renamed.options.cdc_role = existing.options.cdc_role;
+        if renamed == **existing {
+            self.plan.changes.push(Change::Truncate { table: id });
+            return;
+        }
+        let name = name.to_owned();
+        keyspace.tables.remove(&name);
+        self.plan.changes.push(Change::DropTable { keyspace: keyspace.name.clone(), name, id });
+    }
+
+    fn warn_of_other_tables(&mut self, source: &Keyspace, target: &Keyspace) {
+        for table in target.tables.values().filter(|table| !table.is_cdc_table()) {
+            if source.tables.get(&table.name).is_none() {
+                self.plan.warnings.push(format!(
+                    "kept table {}.{}, which the source does not have; drop it if it is unwanted",
+                    target.name, table.name
+                ));
+            }
+        }
+    }
+
     fn table(&mut self, source: &Arc<Table>, name: &str, keyspace: &mut Keyspace) -> Result<()> {
         check_name(name, TABLE_NAME_CHARS_MAX)?;
         let target = match keyspace.tables.get(name) {
@@ -311,8 +363,8 @@ impl Planner<'_> {
         };
         let columns = map_columns(source, &target).or_else(|reason| {
             rejected(format!(
-                "table {}.{name} is incompatible with the backup: {reason}; drop it, or restore \
-                 under another name with --as",
+                "table {}.{name} is incompatible with the backup: {reason}; recreate it with \
+                 --replace, or restore under another name with --as",
                 keyspace.name
             ))
         })?;

@@ -2,24 +2,32 @@
 //!
 //! The live member with the lowest host id takes them, preferably one with a healthy disk. The
 //! repository records when the last one was taken, so the schedule survives restarts and a change of
-//! that member.
+//! that member. It also takes an extra backup when the restorable window has closed.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
 use helenus_common::task::Task;
+use helenus_platform::backoff::Backoff;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
-use crate::backup::{self, user_tables};
+use crate::archive::Archiver;
+use crate::archive::timeline::Timeline;
+use crate::backup::{self, user_keyspaces};
 use crate::context::BackupContext;
 use crate::error::Result;
-use crate::repository::{self, cluster_of, cluster_tag};
-use crate::steps::StepRunner;
+use crate::repository::{self, BackupKind, cluster_of, cluster_tag};
+use crate::steps::{RESTORE_STEP, StepRunner};
 use crate::store;
 
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time between two listings of the backups.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const RETRY_DELAY: Duration = Duration::from_secs(600);
+/// Checking the window lists the whole archive, so it happens only once in this many of its rounds.
+const ROUNDS_PER_WINDOW_CHECK: u32 = 5;
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 
 #[derive(Clone)]
 pub(crate) struct ScheduleMetrics {
@@ -44,23 +52,84 @@ impl ScheduleMetrics {
     }
 }
 
-pub(crate) async fn run(runner: Arc<StepRunner>, metrics: ScheduleMetrics) {
+pub(crate) async fn run(
+    runner: Arc<StepRunner>,
+    archiver: Arc<Archiver>,
+    metrics: ScheduleMetrics,
+) {
     let context = &runner.context;
-    let interval = context.config.interval;
+    let config = &context.config;
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     let mut latest = None;
+    let mut next_check_at = Duration::ZERO;
+    let mut next_window_check_at = Duration::ZERO;
+    let mut checked_load_epoch = 0;
     loop {
-        context.tasks.runtime().sleep(interval.min(CHECK_INTERVAL)).await;
+        context.tasks.runtime().sleep(POLL_INTERVAL).await;
+        let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
-        if !is_scheduler(context) || user_tables(&context.metadata.state()).is_empty() {
+        let has_tables = user_keyspaces(&state).any(|keyspace| !keyspace.tables.is_empty());
+        if !has_tables || !is_scheduler(context) || is_restoring(context) {
             continue;
         }
-        if let Err(error) = back_up_if_due(&runner, &metrics, &mut latest).await {
-            let retry_in = interval.min(RETRY_DELAY);
-            tracing::warn!(%error, ?retry_in, "scheduled backup failed");
-            metrics.failures.increment();
-            context.tasks.runtime().sleep(retry_in).await;
+        let now = context.clock.monotonic();
+        let mut result = Ok(());
+        if now >= next_check_at {
+            match back_up_if_due(&runner, &metrics, &mut latest).await {
+                Ok(due_in) => next_check_at = now + due_in.min(CHECK_INTERVAL),
+                Err(error) => result = Err(error),
+            }
         }
+        let has_loaded = state.repair_reset_epoch != checked_load_epoch;
+        if result.is_ok() && config.is_archiving() && (has_loaded || now >= next_window_check_at) {
+            next_window_check_at = now + config.archive_interval * ROUNDS_PER_WINDOW_CHECK;
+            checked_load_epoch = state.repair_reset_epoch;
+            if has_loaded {
+                archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
+            }
+            result = reopen_window(&runner).await;
+        }
+        let Err(error) = result else {
+            backoff.reset();
+            continue;
+        };
+        let retry_in = config.interval.min(backoff.next_delay());
+        tracing::warn!(%error, ?retry_in, "scheduled backup failed");
+        metrics.failures.increment();
+        context.tasks.runtime().sleep(retry_in).await;
+        next_check_at = Duration::ZERO;
+        next_window_check_at = Duration::ZERO;
     }
+}
+
+/// Every node takes part in a restore.
+fn is_restoring(context: &BackupContext) -> bool {
+    let tasks = context.task_registry.list();
+    tasks.iter().any(|task| task.kind == RESTORE_STEP && !task.state.is_finished())
+}
+
+/// Takes an extra backup if the archive cannot advance the latest one any further.
+async fn reopen_window(runner: &Arc<StepRunner>) -> Result<()> {
+    let context = &runner.context;
+    let url = &context.config.url;
+    let cluster = cluster_tag(context.metadata.cluster_id());
+    let store = store::open(context, url)?;
+    let names = repository::names(&*store).await?;
+    let Some(name) = names.iter().rfind(|name| cluster_of(name) == cluster) else { return Ok(()) };
+    let timeline = Timeline::load(&*store, &cluster, &[]).await?;
+    let window = match repository::load(&*store, name).await {
+        Ok(manifest) => timeline.window(&manifest)?,
+        Err(error) if error.is_lost() => None,
+        Err(error) => return Err(error),
+    };
+    if window.is_some_and(|window| !window.is_closed) {
+        return Ok(());
+    }
+    let task = context.task_registry.start("backup", format!("to open a new window, to {url}"));
+    let result = backup::run(runner, url, BackupKind::Extra, &task).await;
+    let result = result.and_then(|summary| Ok(serde_json::to_value(summary)?));
+    task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
+    result.map(drop)
 }
 
 fn is_scheduler(context: &BackupContext) -> bool {
@@ -72,24 +141,26 @@ fn is_scheduler(context: &BackupContext) -> bool {
     first == Some(context.metadata.host_id())
 }
 
-/// `latest` caches the name and start time of this cluster's latest backup.
+/// Returns the time after which the next backup is due. `latest` caches the name and start time of
+/// this cluster's latest backup.
 async fn back_up_if_due(
     runner: &Arc<StepRunner>,
     metrics: &ScheduleMetrics,
     latest: &mut Option<(String, i64)>,
-) -> Result<()> {
+) -> Result<Duration> {
     let context = &runner.context;
     let config = &runner.context.config;
     let cluster = cluster_tag(context.metadata.cluster_id());
     let age = refresh_latest(context, metrics, &cluster, latest).await?;
-    if age.is_some_and(|age| age < config.interval) {
-        return Ok(());
+    if let Some(age) = age.filter(|age| *age < config.interval) {
+        return Ok(config.interval - age);
     }
     let task = context.task_registry.start("backup", format!("scheduled, to {}", config.url));
     let result = back_up_and_prune(runner, &cluster, &task).await;
     task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
     result?;
-    refresh_latest(context, metrics, &cluster, latest).await.map(drop)
+    refresh_latest(context, metrics, &cluster, latest).await?;
+    Ok(config.interval)
 }
 
 /// Updates `latest` and the metric, and returns the age of the latest backup.
@@ -101,9 +172,9 @@ async fn refresh_latest(
 ) -> Result<Option<Duration>> {
     let store = store::open(context, &context.config.url)?;
     let names = repository::names(&*store).await?;
-    let Some(name) = names.into_iter().rfind(|name| cluster_of(name) == cluster) else {
-        return Ok(None);
-    };
+    let is_counted =
+        |name: &String| cluster_of(name) == cluster && BackupKind::of(name) == BackupKind::Regular;
+    let Some(name) = names.into_iter().rfind(is_counted) else { return Ok(None) };
     let started_at = match latest {
         Some((cached, started_at)) if *cached == name => *started_at,
         _ => match repository::load(&*store, &name).await {
@@ -126,7 +197,7 @@ async fn back_up_and_prune(
     task: &Task,
 ) -> Result<serde_json::Value> {
     let config = &runner.context.config;
-    let summary = backup::run(runner, &config.url, task).await?;
+    let summary = backup::run(runner, &config.url, BackupKind::Regular, task).await?;
     task.set_activity("pruning");
     repository::prune_cluster(&runner.context, &config.url, config.keep, Some(cluster), task)
         .await?;

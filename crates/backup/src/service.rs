@@ -1,18 +1,20 @@
 //! The [`BackupService`]: the entry point of the backup and restore commands on one node.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_common::task::Task;
 use helenus_internode::VerbRegistry;
 use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::Registry;
 
+use crate::archive::Archiver;
 use crate::backup::{self, BackupSummary, UploadThrottle};
 use crate::context::BackupContext;
 use crate::error::Result;
 use crate::member_source::{self, MemberSnapshot, SnapshotPart};
 use crate::message::{Step, StepOutput};
-use crate::repository::{self, ListedBackup, PruneSummary};
+use crate::repository::{self, BackupKind, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
 use crate::schedule::{self, ScheduleMetrics};
@@ -21,27 +23,54 @@ use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
 use crate::undrop::{self, RemovalList, UndropOptions, UndropSummary};
 
+/// Time that a stopping node allows for its last upload to the archive.
+const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a restore allows for archiving the latest writes.
+const REQUESTED_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Coordinates backups and restores, and runs this node's steps of those that any node coordinates.
 ///
 /// All futures may block on disk I/O, so they must run on a worker thread.
 pub struct BackupService {
     runner: Arc<StepRunner>,
+    archiver: Arc<Archiver>,
     metrics: ScheduleMetrics,
 }
 
 impl BackupService {
     /// Creates the service and registers its metrics.
     pub fn new(context: BackupContext, registry: &Registry) -> Arc<BackupService> {
-        let runner = Arc::new(StepRunner::new(context, Box::<LocalExecutor>::default()));
-        Arc::new(BackupService { runner, metrics: ScheduleMetrics::new(registry) })
+        let archiver = Arc::new(Archiver::new(&context, registry));
+        let executor =
+            LocalExecutor { throttle: UploadThrottle::default(), archiver: archiver.clone() };
+        let runner = Arc::new(StepRunner::new(context, Box::new(executor)));
+        Arc::new(BackupService { runner, archiver, metrics: ScheduleMetrics::new(registry) })
     }
 
-    /// Starts taking scheduled backups, if they are configured.
+    /// Starts taking scheduled backups and archiving the commit log, if they are configured.
     pub fn start(&self) {
-        if !self.runner.context.config.url.is_empty() {
-            let schedule = schedule::run(self.runner.clone(), self.metrics.clone());
+        let BackupContext { config, tasks, .. } = &self.runner.context;
+        if !config.url.is_empty() {
+            let schedule =
+                schedule::run(self.runner.clone(), self.archiver.clone(), self.metrics.clone());
             self.runner.context.spawn_worker(Box::pin(schedule));
         }
+        if config.is_archiving() {
+            let runner = self.runner.clone();
+            let archiver = self.archiver.clone();
+            let archive = Box::pin(async move { archiver.run(&runner.context).await });
+            tasks.spawn_worker("helenus-archive", tasks.cancel_on_stop(archive));
+            let runner = self.runner.clone();
+            let archiver = self.archiver.clone();
+            tasks.spawn("archive lag", async move { archiver.report_lag(&runner.context).await });
+        }
+    }
+
+    /// Archives the rest of the commit log before the node stops. Waits five seconds at most, and
+    /// not at all if the repository is unreachable.
+    pub async fn finish_archiving(&self) {
+        let context = &self.runner.context;
+        self.archiver.catch_up(context, context.clock.wall_micros(), FINAL_ARCHIVE_TIMEOUT).await;
     }
 
     /// Registers the handlers for the steps and snapshot files that other nodes request.
@@ -57,7 +86,7 @@ impl BackupService {
     /// Fails, without creating a backup, unless the nodes that upload their data intersect every
     /// write quorum.
     pub async fn backup(&self, url: &str, task: &Task) -> Result<BackupSummary> {
-        backup::run(&self.runner, url, task).await
+        backup::run(&self.runner, url, BackupKind::Regular, task).await
     }
 
     /// Loads a backup or a set of snapshots into this cluster.
@@ -153,8 +182,8 @@ impl BackupService {
     }
 }
 
-#[derive(Default)]
 struct LocalExecutor {
+    archiver: Arc<Archiver>,
     throttle: UploadThrottle,
 }
 
@@ -174,8 +203,10 @@ impl StepExecutor for LocalExecutor {
                 Step::Upload { url, epoch } => {
                     backup::upload(context, &self.throttle, &url, epoch, task).await?
                 }
-                Step::Verify(step) => {
-                    StepOutput::Verified { corrupt: source::verify(context, &step, task).await? }
+                Step::Verify(step) => source::verify(context, &step, task).await?,
+                Step::Archive(until_micros) => {
+                    self.archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;
+                    StepOutput::Archived
                 }
                 Step::Load(step) => {
                     StepOutput::Loaded { bytes: restore::load(context, &step, task).await? }

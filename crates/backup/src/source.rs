@@ -7,6 +7,8 @@ use helenus_common::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_storage::model::{LogPosition, TableId};
 
+use crate::archive::replay;
+use crate::archive::restore_point::ArchivedLog;
 use crate::backup::catch_up;
 use crate::config::BackupUrl;
 use crate::context::{BackupContext, check_cancelled};
@@ -14,7 +16,7 @@ use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, SNAPSHOT_FILE_NAME};
 use crate::member_source;
-use crate::message::{CorruptCopy, SourceId, Step, VerifyStep};
+use crate::message::{CorruptCopy, SourceId, Step, StepOutput, VerifyStep};
 use crate::repository::{self, ListedBackup};
 use crate::steps::{self, StepRunner};
 use crate::store::{self, DirectoryStore, Store};
@@ -25,6 +27,8 @@ pub(crate) struct Source {
     pub(crate) id: SourceId,
     pub(crate) store: Box<dyn Store>,
     pub(crate) manifest: Manifest,
+    /// Set for a restore to a moment.
+    pub(crate) log: Option<ArchivedLog>,
 }
 
 impl Source {
@@ -65,8 +69,8 @@ impl Source {
             }
         };
         let fingerprint = crc32(&manifest.encode()?);
-        let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None };
-        Ok(Source { id, store, manifest })
+        let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None, point: None };
+        Ok(Source { id, store, manifest, log: None })
     }
 
     /// Opens the source that the coordinator has opened.
@@ -75,7 +79,12 @@ impl Source {
             return member_source::reopen(context, parts, id.fingerprint).await;
         }
         match Source::open(context, &id.urls, id.name.as_deref()).await {
-            Ok(source) if source.id.fingerprint == id.fingerprint => Ok(source),
+            Ok(mut source) if source.id.fingerprint == id.fingerprint => {
+                if let Some(point) = &id.point {
+                    source.reopen_archive(point).await?;
+                }
+                Ok(source)
+            }
             Ok(_) | Err(BackupError::NoBackup(_) | BackupError::UnknownBackup { .. }) => {
                 Err(BackupError::NotShared(id.urls.join(" ")))
             }
@@ -179,7 +188,7 @@ pub(crate) async fn verify(
     context: &BackupContext,
     step: &VerifyStep,
     task: &Task,
-) -> Result<Vec<CorruptCopy>> {
+) -> Result<StepOutput> {
     let state = catch_up(context, step.epoch).await?;
     for table in step.empty_tables.iter().filter_map(|id| state.schema.table_by_id(TableId(*id))) {
         // Tombstones count as data, since they would shadow restored rows.
@@ -187,8 +196,8 @@ pub(crate) async fn verify(
             || !context.engine.table_files(table.id).is_empty()
         {
             return Err(BackupError::Rejected(format!(
-                "{}.{} is not empty: truncate it, restore under another name with --as, or merge \
-                 into its rows with --force, which keeps newer writes and deletes",
+                "{}.{} is not empty: replace its rows with --replace, restore under another name \
+                 with --as, or merge into its rows with --force, which keeps newer writes and deletes",
                 table.keyspace, table.name
             )));
         }
@@ -206,13 +215,14 @@ pub(crate) async fn verify(
     // Each node may have its own copy of a snapshot.
     let (index, count) = if source.id.name.is_some() { step.share } else { (0, 1) };
     let files: Vec<_> = files.into_iter().skip(index).step_by(count.max(1)).collect();
-    let total = files.iter().fold(0, |sum, (_, _, file)| file.bytes.saturating_add(sum));
-    task.set_total(total, "bytes");
+    let chunks: Vec<_> = source.chunks().iter().skip(index).step_by(count.max(1)).collect();
+    let sizes = files.iter().map(|(_, _, file)| file.bytes).chain(chunks.iter().map(|c| c.bytes));
+    task.set_total(sizes.fold(0, u64::saturating_add), "bytes");
+    let lost_chunks = replay::verify(&source, &chunks, task).await?;
     let mut corrupt = Vec::new();
     for (host_id, table, file) in files {
         if let Err(error) = source.verify_file(context, file, task).await {
-            let is_lost = error.is_corruption() || matches!(error, BackupError::Missing(_));
-            if step.tolerates_corruption && is_lost {
+            if step.tolerates_corruption && error.is_lost() {
                 let host_id = host_id.to_owned();
                 let error = error.to_string();
                 corrupt.push(CorruptCopy { host_id, table, error });
@@ -226,7 +236,7 @@ pub(crate) async fn verify(
         }
         task.advance(file.bytes);
     }
-    Ok(corrupt)
+    Ok(StepOutput::Verified { corrupt, lost_chunks })
 }
 
 /// Verifies a whole backup on this node.

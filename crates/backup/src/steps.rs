@@ -41,6 +41,9 @@ const ABANDONED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each step occupies a thread.
 const STEPS_MAX: usize = 16;
 
+/// The kind of the task that runs a step of a restore.
+pub(crate) const RESTORE_STEP: &str = "restore step";
+
 /// Performs this node's part of a step.
 pub(crate) trait StepExecutor: Send + Sync {
     fn execute<'a>(
@@ -128,7 +131,7 @@ fn start(runner: &Arc<StepRunner>, id: u64, step: Step) -> Result<TaskId> {
     if steps.len() >= STEPS_MAX {
         return Err(BackupError::Rejected("too many concurrent backups and restores".to_owned()));
     }
-    let kind = if step.needs_every_node() { "restore step" } else { "backup step" };
+    let kind = if step.needs_every_node() { RESTORE_STEP } else { "backup step" };
     let task = context.task_registry.start(kind, step.description().to_owned());
     let task_id = task.id();
     steps.insert(id, RunningStep { task: task_id, polled_at: now, result: None });

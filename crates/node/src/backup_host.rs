@@ -1,6 +1,7 @@
 //! The node services that backup and restore use.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use helenus_backup::BackupHost;
 use helenus_platform::runtime::BoxFuture;
@@ -8,6 +9,7 @@ use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_storage::model::TableId;
 
+use crate::run_history::RollbackPhase;
 use crate::store::LocalStore;
 
 pub(crate) struct NodeBackupHost {
@@ -18,6 +20,11 @@ pub(crate) struct NodeBackupHost {
 impl BackupHost for NodeBackupHost {
     fn renew_counter_id(&self) -> Result<(), String> {
         self.store.renew_counter_id().map_err(|error| error.to_string())
+    }
+
+    fn may_have_lost_writes(&self) -> bool {
+        self.store.may_have_lost_writes.load(Ordering::SeqCst)
+            || self.store.runs.phase() != RollbackPhase::Current
     }
 
     fn signal_resync(&self, table: TableId) -> BoxFuture<'_, Result<(), String>> {

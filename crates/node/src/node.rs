@@ -393,6 +393,7 @@ impl Node {
         }
         let backup_context = BackupContext {
             config: config.backup.clone(),
+            write_timeout: config.timeouts.write,
             data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
             clock: platform.clock.clone(),
@@ -691,6 +692,7 @@ impl Node {
             shared.tasks.join().await;
             return Ok(());
         }
+        shared.managed.backups.finish_archiving().await;
         self.services().hash_pool.close();
         shared.tasks.stop();
         shared.maintenance.wake_workers();

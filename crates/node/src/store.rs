@@ -381,6 +381,11 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         },
         segment_bytes: config.commit_log.segment_size,
         log_bytes_max: config.commit_log.total_space,
+        archive_bytes_max: if config.backup.is_archiving() {
+            config.backup.archive_backlog
+        } else {
+            0
+        },
         memtable_bytes_max: config.memtable.flush_size.bytes,
         memtable_total_bytes_max: config.memtable.heap_space.bytes,
         block_cache_bytes: config.cache.file_cache_size.bytes,

@@ -15,7 +15,7 @@ const USER_HZ: f64 = 100.0;
 /// A metric's name, help text and accessor. It has no sample if the accessor returns `None`.
 type Definition = (&'static str, &'static str, fn(&ManagedServices) -> Option<f64>);
 
-const DEFINITIONS: [Definition; 10] = [
+const DEFINITIONS: [Definition; 11] = [
     ("process_cpu_seconds_total", "User and system CPU time. Linux only.", |_| {
         cpu_seconds(&read_proc("stat")?)
     }),
@@ -55,6 +55,14 @@ const DEFINITIONS: [Definition; 10] = [
         let config = &managed.config;
         (!config.backup.url.is_empty()).then_some(config.backup.interval.as_secs_f64())
     }),
+    (
+        "helenus_backup_archive_interval_seconds",
+        "`backup.archive_interval`, if the commit log is archived.",
+        |managed| {
+            let config = &managed.config.backup;
+            config.is_archiving().then_some(config.archive_interval.as_secs_f64())
+        },
+    ),
 ];
 
 pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {

@@ -1,0 +1,381 @@
+//! Uploads this node's commit log to `backup.url`.
+//!
+//! A *round* uploads the new history events, then the mutations up to the tail of the log, in chunks.
+//! The `ARCHIVE` file records where it ended. If records are lost before they are uploaded, the next
+//! round does not claim their time, which leaves a gap.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream;
+use helenus_cluster::history::HistoryEvent;
+use helenus_cluster::state::ClusterState;
+use helenus_common::encoding;
+use helenus_platform::backoff::Backoff;
+use helenus_platform::codec::Put;
+use helenus_platform::signal::Signal;
+use helenus_replica::{batchlog, local_tables};
+use helenus_schema::Schema;
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
+use helenus_telemetry::{Counter, Gauge, Registry};
+use minicbor::{Decode, Encode};
+
+use super::chunk::{ChunkName, RoundEnd, history_key};
+use super::object;
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::repository::cluster_tag;
+use crate::store::{self, DirectoryStore, Store};
+
+const FILE_NAME: &str = "ARCHIVE";
+const CHUNK_BYTES: usize = 4 << 20;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A round starts early once the unarchived log is this fraction of `backup.archive_backlog`.
+const BACKLOG_DIVISOR: u64 = 8;
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+/// A persistent failure is logged once in this many attempts.
+const ATTEMPTS_PER_WARNING: u32 = 30;
+
+/// The end of the last round, and the contents of the `ARCHIVE` file.
+#[derive(Clone, Copy, Encode, Decode)]
+struct ArchivedPoint {
+    /// The commit log position at which the next round starts.
+    #[n(0)]
+    position: u64,
+    /// Every record that was logged from this time onwards follows `position`.
+    #[n(1)]
+    micros: i64,
+    /// The last history event that was uploaded.
+    #[n(2)]
+    epoch: u64,
+}
+
+/// The state of this node's archiving, shared between its worker and those who wait for it.
+pub(crate) struct Archiver {
+    /// Where the archive starts if this run cannot continue an earlier one's.
+    first_point: ArchivedPoint,
+    started_micros: i64,
+    /// The start of the last complete round.
+    archived_micros: AtomicI64,
+    is_round_requested: AtomicBool,
+    is_running: AtomicBool,
+    is_failing: AtomicBool,
+    changed: Signal,
+    lag: Arc<Gauge>,
+    bytes: Arc<Counter>,
+    gaps: Arc<Counter>,
+}
+
+impl Archiver {
+    /// Creates the archiver and registers its metrics. The node must not have served writes yet.
+    pub(crate) fn new(context: &BackupContext, registry: &Registry) -> Archiver {
+        let started_micros = context.clock.wall_micros();
+        let next_table_id = |state: &ClusterState| state.schema.next_table_id();
+        let has_had_tables = !ClusterState::empty()
+            .is_ok_and(|empty| next_table_id(&empty) == next_table_id(&context.metadata.state()));
+        let first_point = ArchivedPoint {
+            position: context.engine.log_run_start().0,
+            micros: if has_had_tables { started_micros } else { 0 },
+            epoch: 0,
+        };
+        if !context.engine.is_archiving() {
+            context.metadata.history().discard_through(u64::MAX);
+        }
+        Archiver {
+            first_point,
+            started_micros,
+            archived_micros: AtomicI64::new(started_micros),
+            is_round_requested: AtomicBool::new(false),
+            is_running: AtomicBool::new(false),
+            is_failing: AtomicBool::new(false),
+            changed: Signal::new(),
+            lag: registry.gauge(
+                "helenus_backup_archive_lag_seconds",
+                "Time since the point up to which this node has archived its commit log.",
+                Vec::new(),
+            ),
+            bytes: registry.counter(
+                "helenus_backup_archive_bytes_total",
+                "Bytes that this node has added to the commit log archive.",
+                Vec::new(),
+            ),
+            gaps: registry.counter(
+                "helenus_backup_archive_gaps_total",
+                "Times that this node lost commit log records before it had archived them.",
+                Vec::new(),
+            ),
+        }
+    }
+
+    /// Waits until everything that this node logs before `until_micros` is archived. Returns early if
+    /// the node does not archive or an upload has failed, and after `timeout` at the latest.
+    pub(crate) async fn catch_up(
+        &self,
+        context: &BackupContext,
+        until_micros: i64,
+        timeout: Duration,
+    ) {
+        if !self.is_running.load(Ordering::SeqCst) {
+            return;
+        }
+        let runtime = context.tasks.runtime();
+        let has_ended = || {
+            self.archived_micros.load(Ordering::SeqCst) >= until_micros
+                || self.is_failing.load(Ordering::SeqCst)
+        };
+        let archive = async {
+            while !has_ended() {
+                let early_micros = until_micros.saturating_sub(context.clock.wall_micros());
+                if early_micros > 0 {
+                    runtime.sleep(Duration::from_micros(early_micros.unsigned_abs())).await;
+                    continue;
+                }
+                self.is_round_requested.store(true, Ordering::SeqCst);
+                self.changed.notify_all();
+                self.changed.wait_until(has_ended).await;
+            }
+        };
+        runtime.timeout(timeout, Box::pin(archive)).await;
+    }
+
+    /// Keeps the lag metric current, also while an upload hangs.
+    pub(crate) async fn report_lag(&self, context: &BackupContext) {
+        while context.tasks.sleep(POLL_INTERVAL).await.is_ok() {
+            let archived_micros = self.archived_micros.load(Ordering::SeqCst);
+            self.lag.set((context.clock.wall_micros() - archived_micros).max(0) / 1_000_000);
+        }
+    }
+
+    /// Archives until the future is dropped. Blocks on disk I/O.
+    pub(crate) async fn run(&self, context: &BackupContext) {
+        self.is_running.store(true, Ordering::SeqCst);
+        let point = match load_point(context).await {
+            Ok(point) => point,
+            Err(BackupError::Missing(_)) => self.first_point,
+            Err(error) => {
+                tracing::warn!(%error, "starting a new commit log archive");
+                self.first_point
+            }
+        };
+        context.metadata.history().discard_through(point.epoch);
+        let mut worker = Worker {
+            archiver: self,
+            context,
+            cluster: cluster_tag(context.metadata.cluster_id()),
+            host: context.metadata.host_id().to_string(),
+            store: None,
+            point,
+            has_reported_loss: false,
+        };
+        loop {
+            let next_round_at = context.clock.monotonic() + context.config.archive_interval;
+            self.is_round_requested.store(false, Ordering::SeqCst);
+            if let Err(error) = worker.archive_round().await {
+                tracing::warn!(%error, "cannot archive the commit log");
+                self.set_failing(true);
+            }
+            worker.wait_for_round(next_round_at).await;
+        }
+    }
+
+    fn set_failing(&self, is_failing: bool) {
+        self.is_failing.store(is_failing, Ordering::SeqCst);
+        self.changed.notify_all();
+    }
+}
+
+struct Worker<'a> {
+    archiver: &'a Archiver,
+    context: &'a BackupContext,
+    cluster: String,
+    host: String,
+    store: Option<Box<dyn Store>>,
+    point: ArchivedPoint,
+    has_reported_loss: bool,
+}
+
+impl Worker<'_> {
+    async fn wait_for_round(&self, next_round_at: Duration) {
+        let Worker { archiver, context, .. } = self;
+        let is_requested = || archiver.is_round_requested.load(Ordering::SeqCst);
+        let backlog_max = context.config.archive_backlog / BACKLOG_DIVISOR;
+        loop {
+            let remaining = next_round_at.saturating_sub(context.clock.monotonic());
+            let requested = archiver.changed.wait_until(is_requested);
+            context.tasks.runtime().timeout(remaining.min(POLL_INTERVAL), requested).await;
+            let backlog = context.engine.durable_position().0.saturating_sub(self.point.position);
+            if is_requested() || remaining <= POLL_INTERVAL || backlog > backlog_max {
+                return;
+            }
+        }
+    }
+
+    async fn archive_round(&mut self) -> Result<()> {
+        let context = self.context;
+        let until = context.clock.wall_micros().max(self.point.micros.saturating_add(1));
+        let tail = context.engine.sync_log_tail()?;
+        let state = context.metadata.state();
+        self.upload_history().await;
+
+        let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch };
+        if !self.has_reported_loss && context.host.may_have_lost_writes() {
+            self.has_reported_loss = true;
+            end.from = end.from.max(self.archiver.started_micros).min(until);
+            self.report_gap(&"the node may have lost acknowledged writes before it started");
+        }
+        let mut next = ArchivedPoint { micros: until, ..self.point };
+        let mut chunk = ChunkBuilder::new(state.schema.clone());
+        let mut part = 0;
+        while next.position != tail.0 {
+            if chunk.body.len() >= CHUNK_BYTES {
+                let name = ChunkName { until, part, oldest: chunk.oldest.take(), end: None };
+                self.upload(&name.key(&self.cluster, &self.host), &chunk.body).await;
+                chunk.body.clear();
+                part += 1;
+            }
+            let result = context.engine.read_log(LogPosition(next.position), tail, &mut |record| {
+                for mutation in record.mutations {
+                    chunk.add_record(mutation);
+                }
+            });
+            match result {
+                Ok(position) => next.position = position.0,
+                Err(error) => {
+                    self.report_gap(&error);
+                    end.from = until;
+                    // The position comes first, so that it precedes every record after the time.
+                    next.position = context.engine.durable_position().0;
+                    next.micros = context.clock.wall_micros().max(until);
+                }
+            }
+            if next.position > tail.0 {
+                break;
+            }
+        }
+        if chunk.has_unstamped {
+            self.report_gap(&"the log has writes from before archiving was enabled");
+            end.from = until;
+        }
+        let name = ChunkName { until, part, oldest: chunk.oldest, end: Some(end) };
+        self.upload(&name.key(&self.cluster, &self.host), &chunk.body).await;
+
+        self.point = next;
+        if let Err(error) = store_point(context, &next).await {
+            tracing::warn!(%error, "cannot write {FILE_NAME}; a restart may leave a gap");
+        }
+        self.archiver.archived_micros.store(until, Ordering::SeqCst);
+        self.archiver.set_failing(false);
+        Ok(context.engine.release_log(LogPosition(next.position))?)
+    }
+
+    /// Uploads the new events, as one object for each unbroken sequence.
+    async fn upload_history(&mut self) {
+        let history = self.context.metadata.history();
+        let events = history.events();
+        let follows =
+            |first: &HistoryEvent, next: &HistoryEvent| next.previous_epoch == first.epoch;
+        for sequence in events.chunk_by(follows) {
+            let (Some(first), Some(last)) = (sequence.first(), sequence.last()) else { continue };
+            let key = history_key(&self.cluster, first.previous_epoch, last.epoch);
+            self.upload(&key, &encoding::encode(sequence)).await;
+            self.point.epoch = last.epoch;
+            history.discard_through(last.epoch);
+        }
+    }
+
+    /// Retries until the repository has the object.
+    async fn upload(&mut self, key: &str, body: &[u8]) {
+        let bytes = Bytes::from(object::encode(key, body));
+        let mut backoff = Backoff::up_to(RETRY_DELAY_MAX.min(self.context.config.archive_interval));
+        while let Err(error) = self.try_upload(key, bytes.clone()).await {
+            if backoff.failures().is_multiple_of(ATTEMPTS_PER_WARNING) {
+                tracing::warn!(%error, "cannot archive the commit log, retrying");
+            }
+            self.archiver.set_failing(true);
+            self.context.tasks.runtime().sleep(backoff.next_delay()).await;
+        }
+        self.archiver.bytes.add(bytes.len() as u64);
+    }
+
+    async fn try_upload(&mut self, key: &str, bytes: Bytes) -> Result<()> {
+        let store = match &mut self.store {
+            Some(store) => store,
+            unopened => unopened.insert(store::open(self.context, &self.context.config.url)?),
+        };
+        store.put(key, bytes.len() as u64, Box::pin(stream::iter([Ok(bytes)]))).await
+    }
+
+    fn report_gap(&self, cause: &dyn std::fmt::Display) {
+        self.archiver.gaps.increment();
+        tracing::warn!(%cause, "this node's commit log archive has a gap; see `helenus backup list`");
+    }
+}
+
+/// Collects the mutations that a restore needs, each with its length as a varint.
+struct ChunkBuilder {
+    schema: Arc<Schema>,
+    body: Vec<u8>,
+    oldest: Option<i64>,
+    has_unstamped: bool,
+}
+
+impl ChunkBuilder {
+    fn new(schema: Arc<Schema>) -> ChunkBuilder {
+        ChunkBuilder { schema, body: Vec::new(), oldest: None, has_unstamped: false }
+    }
+
+    fn add_record(&mut self, bytes: &[u8]) {
+        if let (Some(stamp), _) = RequestStamp::split(bytes) {
+            self.add_stamped(stamp, bytes);
+            return;
+        }
+        match MutationRef::parse(bytes) {
+            Ok(mutation) if mutation.keyspace() == local_tables::KEYSPACE => {
+                // The batchlog has the parts of a batch that have not reached their replicas.
+                let Some(batch) = batchlog::stored_by(&mutation) else { return };
+                for record in batch.records {
+                    match RequestStamp::split(record) {
+                        (Some(stamp), _) => self.add_stamped(stamp, record),
+                        (None, _) => self.has_unstamped = true,
+                    }
+                }
+            }
+            _ => self.has_unstamped = true,
+        }
+    }
+
+    fn add_stamped(&mut self, stamp: RequestStamp, bytes: &[u8]) {
+        if self.schema.has_change_logs() && self.is_change_log_update(bytes) {
+            return;
+        }
+        self.body.put_bytes_varint(bytes);
+        self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
+    }
+
+    /// A restored table starts a new change log, so those are not archived.
+    fn is_change_log_update(&self, bytes: &[u8]) -> bool {
+        let Ok(mutation) = MutationRef::parse(bytes) else { return false };
+        mutation.tables().flatten().all(|update| {
+            self.schema.table_by_id(update.table()).is_some_and(|table| table.is_cdc_table())
+        })
+    }
+}
+
+fn data_directory(context: &BackupContext) -> Box<dyn Store> {
+    let disk = context.disk.clone();
+    let random = context.random.clone();
+    Box::new(DirectoryStore { disk, random, root: context.data_dir.clone() })
+}
+
+async fn load_point(context: &BackupContext) -> Result<ArchivedPoint> {
+    let directory = data_directory(context);
+    let body = object::load(&*directory, FILE_NAME).await?;
+    encoding::decode(&body).map_err(|error| BackupError::corrupt(FILE_NAME, error))
+}
+
+async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<()> {
+    let bytes = object::encode(FILE_NAME, &encoding::encode(point));
+    data_directory(context).put_all(FILE_NAME, bytes).await
+}

@@ -1,0 +1,82 @@
+//! The keys of archive objects. They hold everything that is needed to compute the restorable
+//! windows, so that listing a repository downloads no chunk.
+
+/// The parent of each cluster's archive.
+pub(super) const ARCHIVE: &str = "archive";
+/// Beside the hosts' directories.
+pub(super) const HISTORY: &str = "history";
+
+/// The name of a part of one node's mutations. All times are in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ChunkName {
+    /// The time at which its round began, which identifies the round.
+    pub(super) until: i64,
+    /// The index in its round.
+    pub(super) part: u64,
+    /// The earliest request stamp in it, unless it is empty.
+    pub(super) oldest: Option<i64>,
+    /// Set in the last chunk of a round.
+    pub(super) end: Option<RoundEnd>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RoundEnd {
+    /// The round holds every mutation that the node logged from this time to just before `until`.
+    pub(super) from: i64,
+    /// The epoch of the last history event that the node had applied.
+    pub(super) epoch: u64,
+}
+
+impl ChunkName {
+    pub(super) fn key(&self, cluster: &str, host: &str) -> String {
+        let ChunkName { until, part, .. } = self;
+        let oldest = self.oldest.map_or_else(|| "none".to_owned(), |time| time.max(0).to_string());
+        let mut key = format!("{ARCHIVE}/{cluster}/{host}/{until}-{part}-{oldest}");
+        if let Some(RoundEnd { from, epoch }) = self.end {
+            key += &format!("-{from}-{epoch}");
+        }
+        key + ".log"
+    }
+
+    pub(super) fn parse(name: &str) -> Option<ChunkName> {
+        let fields: Vec<&str> = name.strip_suffix(".log")?.split('-').collect();
+        let [until, part, oldest, rest @ ..] = fields.as_slice() else { return None };
+        let end = match rest {
+            [] => None,
+            [from, epoch] => {
+                Some(RoundEnd { from: from.parse().ok()?, epoch: epoch.parse().ok()? })
+            }
+            _ => return None,
+        };
+        let oldest = if *oldest == "none" { None } else { Some(oldest.parse().ok()?) };
+        Some(ChunkName { until: until.parse().ok()?, part: part.parse().ok()?, oldest, end })
+    }
+}
+
+/// Returns the key of the history events after `previous_epoch`, up to `last_epoch`.
+pub(super) fn history_key(cluster: &str, previous_epoch: u64, last_epoch: u64) -> String {
+    format!("{ARCHIVE}/{cluster}/{HISTORY}/{previous_epoch}-{last_epoch}.events")
+}
+
+/// Returns the epochs in the last component of a [`history_key`].
+pub(super) fn parse_history_name(name: &str) -> Option<(u64, u64)> {
+    let (previous_epoch, last_epoch) = name.strip_suffix(".events")?.split_once('-')?;
+    Some((previous_epoch.parse().ok()?, last_epoch.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_round_trip_and_temporary_files_are_ignored() {
+        let first = ChunkName { until: 90, part: 0, oldest: Some(70), end: None };
+        let end = Some(RoundEnd { from: 80, epoch: 5 });
+        let last = ChunkName { until: 90, part: 1, oldest: None, end };
+        assert_eq!(first.key("c", "h"), "archive/c/h/90-0-70.log");
+        assert_eq!(last.key("c", "h"), "archive/c/h/90-1-none-80-5.log");
+        assert_eq!(ChunkName::parse("90-0-70.log"), Some(first));
+        assert_eq!(ChunkName::parse("90-1-none-80-5.log"), Some(last));
+        assert_eq!(ChunkName::parse("90-0-70.log.00000000000000ab.tmp"), None);
+    }
+}

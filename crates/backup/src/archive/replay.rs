@@ -1,0 +1,170 @@
+//! Verifies archived chunks, and stages their mutations for a restore.
+//!
+//! Mutations commute and are idempotent, so the chunks of all replicas are merged in any order.
+
+use std::collections::BTreeMap;
+
+use helenus_common::task::Task;
+use helenus_platform::codec::Reader;
+use helenus_schema::Table;
+use helenus_storage::Ingest;
+use helenus_storage::memtable::Memtable;
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
+
+use super::object;
+use super::restore_point::ArchivedLog;
+use super::timeline::Chunk;
+use crate::context::check_cancelled;
+use crate::error::{BackupError, Result};
+use crate::ranges::{self, Ranges};
+use crate::restore_plan::TableMapping;
+use crate::source::Source;
+
+/// Limit on the mutations that are held in memory, in addition to one chunk's.
+const MEMTABLE_BYTES_MAX: usize = 32 << 20;
+
+/// A table that is being restored on this node.
+pub(crate) struct TableLoad<'a> {
+    pub(crate) mapping: &'a TableMapping,
+    /// The definition in the source.
+    pub(crate) original: &'a Table,
+    pub(crate) target: &'a Table,
+    /// This node's ranges: sorted and disjoint.
+    pub(crate) ranges: Ranges,
+    pub(crate) ingest: Ingest,
+}
+
+/// The mutations of one table that have not been staged yet.
+struct TableBuffer {
+    /// Index of the [`TableLoad`].
+    index: usize,
+    /// Mutations with an earlier request time are not replayed.
+    first_micros: i64,
+    /// The epoch of the table's last truncation before the moment.
+    truncated_at: u64,
+    memtable: Memtable,
+}
+
+fn new_memtable(table: TableId) -> Memtable {
+    Memtable::new(table, 1, LogPosition::START)
+}
+
+impl ArchivedLog {
+    /// Returns the earliest request time of the mutations of `table` that are replayed.
+    ///
+    /// An older mutation was not acknowledged by a quorum unless the backup has it. It is replayed,
+    /// to complete a batch for example, only if the backup still has any tombstone that shadows it.
+    fn first_micros(&self, table: &Table) -> i64 {
+        let grace_micros = i64::from(table.options.gc_grace_seconds).saturating_mul(1_000_000);
+        let unpurged_from = self.base.finished_at_micros.saturating_sub(grace_micros);
+        self.base.replay_from_micros().min(unpurged_from)
+    }
+}
+
+/// Stages the archived mutations of `tables` in their ingests, and returns the bytes staged.
+pub(crate) async fn stage(
+    source: &Source,
+    tables: &mut [TableLoad<'_>],
+    task: &Task,
+) -> Result<u64> {
+    let Some(log) = &source.log else { return Ok(0) };
+    task.set_activity("replaying the commit log archive");
+    let mut buffers = BTreeMap::new();
+    for (index, TableLoad { original, .. }) in tables.iter().enumerate() {
+        let buffer = TableBuffer {
+            index,
+            first_micros: log.first_micros(original),
+            truncated_at: log.state.truncated_at(original.id),
+            memtable: new_memtable(original.id),
+        };
+        buffers.insert(original.id, buffer);
+    }
+    let mut staged_bytes = 0;
+    for chunk in &log.chunks {
+        read_chunk(source, chunk, task, |stamp, mutation| {
+            if stamp.micros > log.at_micros {
+                return Ok(());
+            }
+            for update in mutation.tables() {
+                let update = update?;
+                let Some(buffer) = buffers.get(&update.table()) else { continue };
+                if stamp.micros >= buffer.first_micros
+                    && stamp.epoch >= buffer.truncated_at
+                    && contains(&tables[buffer.index].ranges, mutation.key().token.0)
+                {
+                    buffer.memtable.apply(mutation.key(), &update, LogPosition::START)?;
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        while buffers.values().map(|b| b.memtable.bytes()).sum::<usize>() > MEMTABLE_BYTES_MAX
+            && let Some(largest) = buffers.values_mut().max_by_key(|b| b.memtable.bytes())
+            && !largest.memtable.is_empty()
+        {
+            staged_bytes += flush(largest, tables)?;
+        }
+    }
+    for buffer in buffers.values_mut() {
+        if !buffer.memtable.is_empty() {
+            staged_bytes += flush(buffer, tables)?;
+        }
+    }
+    Ok(staged_bytes)
+}
+
+fn contains(ranges: &[(i64, i64)], token: i64) -> bool {
+    let index = ranges.partition_point(|(_, last)| *last < token);
+    ranges.get(index).is_some_and(|(first, _)| *first <= token)
+}
+
+fn flush(buffer: &mut TableBuffer, tables: &mut [TableLoad<'_>]) -> Result<u64> {
+    let TableLoad { mapping, original, ranges, ingest, .. } = &mut tables[buffer.index];
+    let memtable = std::mem::replace(&mut buffer.memtable, new_memtable(original.id));
+    let spans = ranges::spans(ranges);
+    let dropped = original.engine_options().dropped_columns;
+    Ok(ingest.import_memtable(memtable, &spans, &mapping.column_ids(), &dropped)?)
+}
+
+/// Downloads a chunk and passes each of its mutations to `visit`.
+async fn read_chunk(
+    source: &Source,
+    chunk: &Chunk,
+    task: &Task,
+    mut visit: impl FnMut(RequestStamp, MutationRef<'_>) -> helenus_storage::Result<()>,
+) -> Result<()> {
+    check_cancelled(task)?;
+    let body = object::load(&*source.store, &chunk.key).await?;
+    let corrupt = |detail: &dyn std::fmt::Display| {
+        BackupError::corrupt(source.store.location(&chunk.key), detail)
+    };
+    let mut reader = Reader::new(&body);
+    while !reader.is_empty() {
+        let bytes = reader.bytes_varint(body.len()).map_err(|error| corrupt(&error))?;
+        let (Some(stamp), _) = RequestStamp::split(bytes) else {
+            return Err(corrupt(&"a mutation has no request stamp"));
+        };
+        let mutation = MutationRef::parse(bytes).map_err(|error| corrupt(&error))?;
+        visit(stamp, mutation).map_err(|error| corrupt(&error))?;
+    }
+    task.add_bytes(chunk.bytes);
+    task.advance(chunk.bytes);
+    Ok(())
+}
+
+/// Reads `chunks`, and returns the key and the error of each that is missing or corrupt.
+pub(crate) async fn verify(
+    source: &Source,
+    chunks: &[&Chunk],
+    task: &Task,
+) -> Result<Vec<(String, String)>> {
+    let mut lost = Vec::new();
+    for chunk in chunks {
+        match read_chunk(source, chunk, task, |_, mutation| mutation.validate()).await {
+            Ok(()) => {}
+            Err(error) if error.is_lost() => lost.push((chunk.key.clone(), error.to_string())),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(lost)
+}

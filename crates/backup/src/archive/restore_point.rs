@@ -1,0 +1,253 @@
+//! Selects what a restore to a moment reads: a backup, the metadata at that moment, and chunks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cql_lite::types::text::print_timestamp_iso;
+use helenus_cluster::state::ClusterState;
+use helenus_platform::checksum::Crc32;
+use helenus_schema::Table;
+use helenus_storage::model::TableId;
+use minicbor::{Decode, Encode};
+
+use super::timeline::{ArchiveBase, Chunk, Timeline, Window, apply_event};
+use crate::backup::{user_keyspaces, user_tables};
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::manifest::Manifest;
+use crate::repository::{self, cluster_of, cluster_tag};
+use crate::source::Source;
+use crate::store;
+
+/// Identifies the archive's part of a source, so that all nodes read the same while it grows.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct RestorePoint {
+    /// The moment, in microseconds since the Unix epoch.
+    #[n(0)]
+    pub(crate) at_micros: i64,
+    /// The metadata epoch at that moment.
+    #[n(1)]
+    epoch: u64,
+    /// The last round of each host.
+    #[n(2)]
+    last_rounds: BTreeMap<String, i64>,
+    /// The keys of the chunks that proved to be corrupt.
+    #[n(3)]
+    excluded: Vec<String>,
+    /// The checksum of the keys of the chunks.
+    #[n(4)]
+    fingerprint: u32,
+}
+
+/// The mutations that a restore replays onto its backup.
+pub(crate) struct ArchivedLog {
+    pub(super) at_micros: i64,
+    /// The metadata at that moment.
+    pub(super) state: ClusterState,
+    pub(super) base: ArchiveBase,
+    pub(super) chunks: Vec<Chunk>,
+}
+
+/// Formats a time in microseconds since the Unix epoch, rounded down to a millisecond.
+pub(crate) fn format_time(micros: i64) -> String {
+    print_timestamp_iso(micros.div_euclid(1000))
+}
+
+impl Window {
+    /// Returns the first and last restorable millisecond, unless there is none.
+    pub(crate) fn format(&self) -> Option<(String, String)> {
+        let first = self.first.saturating_add(999).div_euclid(1000) * 1000;
+        (first <= self.last).then(|| (format_time(first), format_time(self.last)))
+    }
+}
+
+/// Opens the latest backup at `url` whose window contains `at_micros`, advanced to that moment.
+///
+/// This cluster's own backups take precedence. `name` allows only that backup.
+pub(crate) async fn open(
+    context: &BackupContext,
+    url: &str,
+    name: Option<&str>,
+    at_micros: i64,
+    excluded: &[String],
+) -> Result<Source> {
+    let store = store::open(context, url)?;
+    let mut names = repository::names(&*store).await?;
+    if names.is_empty() {
+        return Err(BackupError::NoBackup(url.to_owned()));
+    }
+    if let Some(name) = name {
+        names.retain(|candidate| candidate == name);
+        if names.is_empty() {
+            return Err(BackupError::UnknownBackup { url: url.to_owned(), name: name.to_owned() });
+        }
+    }
+    let own_cluster = cluster_tag(context.metadata.cluster_id());
+    names.sort_by_key(|name| cluster_of(name) == own_cluster);
+    let mut timelines = BTreeMap::new();
+    let mut windows = Vec::new();
+    for name in names.iter().rev() {
+        let cluster = cluster_of(name);
+        if !timelines.contains_key(cluster) {
+            timelines.insert(cluster, Timeline::load(&*store, cluster, excluded).await?);
+        }
+        let timeline = &timelines[cluster];
+        let manifest = match repository::load(&*store, name).await {
+            Ok(manifest) => manifest,
+            Err(error) if error.is_lost() => {
+                tracing::warn!(%error, "skipping an unreadable backup");
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        let Some(window) = timeline.window(&manifest)? else { continue };
+        if !(window.first..=window.last).contains(&at_micros) {
+            windows.push(window);
+            continue;
+        }
+        let mut source = Source::open(context, &[url.to_owned()], Some(name)).await?;
+        let mut point = RestorePoint::new(timeline, &source.manifest, at_micros, excluded);
+        source.advance(timeline, &point)?;
+        point.fingerprint = source.chunk_fingerprint();
+        source.id.point = Some(point);
+        return Ok(source);
+    }
+    Err(unrestorable(url, at_micros, &windows))
+}
+
+/// Returns the error for a moment that none of `windows` contains.
+fn unrestorable(url: &str, at_micros: i64, windows: &[Window]) -> BackupError {
+    let mut windows: Vec<_> = windows.iter().filter(|window| window.format().is_some()).collect();
+    windows.sort_by_key(|window| window.last);
+    let before = windows.iter().rfind(|window| window.last < at_micros);
+    let before = before.and_then(|window| window.format()).map(|(_, last)| last);
+    windows.sort_by_key(|window| window.first);
+    let after = windows.iter().find(|window| window.first > at_micros);
+    let after = after.and_then(|window| window.format()).map(|(first, _)| first);
+    let reason = match (before, after) {
+        (Some(before), Some(after)) => format!(
+            "the archive has a gap there. The nearest restorable times are {before} and {after}"
+        ),
+        (Some(before), None) => format!("the latest restorable time is {before}"),
+        (None, Some(after)) => format!("the earliest restorable time is {after}"),
+        (None, None) => "no backup has an archived commit log. Set backup.url on every node to \
+                         archive it, or restore a backup without --at"
+            .to_owned(),
+    };
+    let at = format_time(at_micros);
+    BackupError::Rejected(format!("cannot restore {url} to {at}: {reason}. Nothing was changed"))
+}
+
+impl RestorePoint {
+    fn new(
+        timeline: &Timeline,
+        manifest: &Manifest,
+        at_micros: i64,
+        excluded: &[String],
+    ) -> RestorePoint {
+        let mut epoch = manifest.archive.as_ref().map_or(0, |base| base.epoch);
+        for event in timeline.events_after(epoch) {
+            if event.wall_micros > at_micros {
+                break;
+            }
+            epoch = event.epoch;
+        }
+        let mut last_rounds = BTreeMap::new();
+        for (host, rounds) in &timeline.rounds {
+            if let Some(round) = rounds.last() {
+                last_rounds.insert(host.clone(), round.until);
+            }
+        }
+        RestorePoint { at_micros, epoch, last_rounds, excluded: excluded.to_vec(), fingerprint: 0 }
+    }
+}
+
+impl Source {
+    /// Advances a backup to the point that the coordinator has chosen.
+    pub(crate) async fn reopen_archive(&mut self, point: &RestorePoint) -> Result<()> {
+        let cluster = cluster_of(&self.manifest.name);
+        let timeline = Timeline::load(&*self.store, cluster, &point.excluded).await?;
+        self.advance(&timeline, point)?;
+        if self.chunk_fingerprint() != point.fingerprint {
+            return Err(archive_changed());
+        }
+        Ok(())
+    }
+
+    /// Returns the chunks of the archive that a restore replays.
+    pub(crate) fn chunks(&self) -> &[Chunk] {
+        self.log.as_ref().map_or(&[], |log| &log.chunks)
+    }
+
+    fn chunk_fingerprint(&self) -> u32 {
+        let mut crc = Crc32::new();
+        for chunk in self.chunks() {
+            crc.update(chunk.key.as_bytes());
+        }
+        crc.finish()
+    }
+
+    /// Gives the manifest the definitions at `point`, and selects the chunks.
+    fn advance(&mut self, timeline: &Timeline, point: &RestorePoint) -> Result<()> {
+        let base = self.manifest.archive.clone().ok_or_else(archive_changed)?;
+        let mut state = base.state(&self.manifest.name)?;
+        for event in timeline.events_after(base.epoch) {
+            if event.epoch <= point.epoch {
+                state = apply_event(&state, event)?;
+            }
+        }
+        if state.epoch != point.epoch {
+            return Err(archive_changed());
+        }
+        advance_manifest(&mut self.manifest, &state, base.epoch);
+        let mut chunks = Vec::new();
+        for (host, last_round) in &point.last_rounds {
+            for round in timeline.rounds.get(host).into_iter().flatten() {
+                if !(base.replay_from_micros()..=*last_round).contains(&round.until) {
+                    continue;
+                }
+                // A later round may hold a hint or a replayed batch from before the moment.
+                let is_needed =
+                    |chunk: &&Chunk| chunk.oldest.is_some_and(|oldest| oldest <= point.at_micros);
+                chunks.extend(round.chunks.iter().filter(is_needed).cloned());
+            }
+        }
+        self.log = Some(ArchivedLog { at_micros: point.at_micros, state, base, chunks });
+        Ok(())
+    }
+
+    /// Returns those of `tables` that need SSTables. The archive alone holds a table that was
+    /// created or truncated after the backup.
+    pub(crate) fn backed_up(&self, tables: &[Arc<Table>]) -> Vec<Arc<Table>> {
+        let is_backed_up = |table: &&Arc<Table>| {
+            self.log.is_none() || self.manifest.nodes.iter().any(|n| n.table(table.id).is_some())
+        };
+        tables.iter().filter(is_backed_up).cloned().collect()
+    }
+}
+
+fn advance_manifest(manifest: &mut Manifest, state: &ClusterState, base_epoch: u64) {
+    let backed_up = std::mem::take(&mut manifest.keyspaces);
+    let tables = user_tables(state);
+    for keyspace in user_keyspaces(state) {
+        manifest.add_keyspace(state, keyspace, &tables);
+    }
+    // The SSTables were replicated as at the time of the backup.
+    for (name, original) in backed_up {
+        if let Some(entry) = manifest.keyspaces.get_mut(&name) {
+            entry.required_replicas = original.required_replicas;
+        }
+    }
+    manifest.set_roles(&state.roles);
+    for node in &mut manifest.nodes {
+        node.tables.retain(|entry| {
+            let id = TableId(entry.id);
+            state.schema.table_by_id(id).is_some() && state.truncated_at(id) <= base_epoch
+        });
+    }
+}
+
+fn archive_changed() -> BackupError {
+    let message = "objects of the archive were deleted during the restore; repeat the command";
+    BackupError::Rejected(message.to_owned())
+}

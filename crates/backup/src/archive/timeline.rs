@@ -1,0 +1,332 @@
+//! What a repository's archive holds of one cluster, and the moments that it can restore.
+//!
+//! A moment is *covered* if the nodes that have archived it intersect every write quorum. A backup's
+//! *window* starts when it has finished. It ends a write timeout before the first moment that is not
+//! covered, or earlier at a bulk load or a break in the history.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cql_lite::types::text::{hex, parse_hex};
+use helenus_cluster::history::HistoryEvent;
+use helenus_cluster::placement::SharedPlacements;
+use helenus_cluster::state::ClusterState;
+use helenus_common::encoding;
+use helenus_gossip::HostId;
+use serde::{Deserialize, Serialize};
+
+use super::chunk::{ARCHIVE, ChunkName, HISTORY, parse_history_name};
+use super::{micros, object};
+use crate::backup::user_keyspaces;
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::manifest::{Manifest, has_required_replicas};
+use crate::store::Store;
+
+/// A logged batch waits this many write timeouts at most: for the batchlog, for memtable space and
+/// for its replicas.
+const WRITE_TIMEOUTS_MAX: i64 = 3;
+const UNARCHIVED_LOOKBACK_MICROS: i64 = 3_600_000_000;
+
+/// The part of a manifest that connects the backup to the archive. Times are in microseconds since
+/// the Unix epoch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArchiveBase {
+    /// The metadata epoch of the snapshots.
+    pub(super) epoch: u64,
+    /// The encoded cluster state at that epoch, in hex.
+    state: String,
+    /// A time before every node's snapshot.
+    started_at_micros: i64,
+    /// A time after every node's snapshot.
+    pub(super) finished_at_micros: i64,
+    write_timeout_micros: i64,
+}
+
+impl ArchiveBase {
+    /// Describes a backup whose snapshots of `state` have just been uploaded.
+    pub(crate) fn new(
+        context: &BackupContext,
+        state: &ClusterState,
+        started_at_micros: i64,
+    ) -> ArchiveBase {
+        ArchiveBase {
+            epoch: state.epoch,
+            state: hex(&state.encode()),
+            started_at_micros,
+            finished_at_micros: context.clock.wall_micros(),
+            write_timeout_micros: micros(context.write_timeout),
+        }
+    }
+
+    /// Returns the earliest request time of a write that the snapshots may lack although a quorum
+    /// acknowledged it.
+    pub(super) fn replay_from_micros(&self) -> i64 {
+        self.started_at_micros.saturating_sub(self.lookback_micros())
+    }
+
+    fn lookback_micros(&self) -> i64 {
+        self.write_timeout_micros.saturating_mul(WRITE_TIMEOUTS_MAX)
+    }
+
+    pub(super) fn state(&self, backup: &str) -> Result<ClusterState> {
+        let corrupt = |detail: String| BackupError::corrupt(format!("{backup}'s metadata"), detail);
+        let bytes = parse_hex(&self.state).ok_or_else(|| corrupt("invalid hex".to_owned()))?;
+        ClusterState::decode(&bytes, self.epoch).map_err(|error| corrupt(error.to_string()))
+    }
+}
+
+/// The moments to which one backup can be restored, in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window {
+    pub(crate) first: i64,
+    /// Inclusive. It precedes `first` if the window is empty.
+    pub(crate) last: i64,
+    /// Whether the archive has continued after a break, so that only a new backup helps.
+    pub(crate) is_closed: bool,
+}
+
+/// One object with mutations.
+#[derive(Clone, Debug)]
+pub(crate) struct Chunk {
+    pub(crate) key: String,
+    pub(crate) bytes: u64,
+    pub(super) oldest: Option<i64>,
+}
+
+/// A round of which the repository has every chunk.
+pub(super) struct Round {
+    from: i64,
+    pub(super) until: i64,
+    epoch: u64,
+    pub(super) chunks: Vec<Chunk>,
+}
+
+/// The archive of one cluster.
+#[derive(Default)]
+pub(crate) struct Timeline {
+    /// By host id, oldest first.
+    pub(super) rounds: BTreeMap<String, Vec<Round>>,
+    /// The disjoint, ascending, half-open intervals that each host has archived.
+    intervals: BTreeMap<String, Vec<(i64, i64)>>,
+    /// The ends of all those intervals. Only there can a moment stop being covered.
+    interval_ends: BTreeSet<i64>,
+    events: BTreeMap<u64, HistoryEvent>,
+}
+
+/// Splits a key into its directory below the cluster's, and its name.
+fn split_key(key: &str) -> Option<(&str, &str)> {
+    let mut components = key.rsplit('/');
+    let name = components.next()?;
+    Some((components.next()?, name))
+}
+
+impl Timeline {
+    /// Reads the archive of the cluster with this tag, as if the `excluded` chunks did not exist.
+    pub(crate) async fn load(
+        store: &dyn Store,
+        cluster: &str,
+        excluded: &[String],
+    ) -> Result<Timeline> {
+        let mut parts = BTreeMap::<(String, i64), Vec<(ChunkName, Chunk)>>::new();
+        for (key, bytes) in store.list(&format!("{ARCHIVE}/{cluster}")).await? {
+            let Some((host, name)) = split_key(&key) else { continue };
+            let Some(name) = ChunkName::parse(name) else { continue };
+            if !excluded.contains(&key) {
+                let round = parts.entry((host.to_owned(), name.until)).or_default();
+                round.push((name, Chunk { key, bytes, oldest: name.oldest }));
+            }
+        }
+        let mut timeline = Timeline::default();
+        for ((host, _), parts) in parts {
+            if let Some(round) = complete_round(parts) {
+                timeline.rounds.entry(host).or_default().push(round);
+            }
+        }
+        for (host, rounds) in &timeline.rounds {
+            let intervals = merge_intervals(rounds);
+            timeline.interval_ends.extend(intervals.iter().map(|(_, end)| *end));
+            timeline.intervals.insert(host.clone(), intervals);
+        }
+        // A node uploads its events before the round that refers to them, so they are listed last.
+        timeline.load_events(store, cluster).await?;
+        Ok(timeline)
+    }
+
+    async fn load_events(&mut self, store: &dyn Store, cluster: &str) -> Result<()> {
+        let mut objects = Vec::new();
+        for key in store.list(&format!("{ARCHIVE}/{cluster}/{HISTORY}")).await?.into_keys() {
+            if let Some(epochs) = split_key(&key).and_then(|(_, name)| parse_history_name(name)) {
+                objects.push((epochs, key));
+            }
+        }
+        // Every node uploads the same events, so most objects add nothing.
+        objects.sort_by_key(|((previous, last), _)| (*previous, std::cmp::Reverse(*last)));
+        let mut loaded_epoch = 0;
+        for ((_, last_epoch), key) in objects {
+            if last_epoch <= loaded_epoch {
+                continue;
+            }
+            let events = object::load(store, &key).await.and_then(|body| {
+                let events = encoding::decode::<Vec<HistoryEvent>>(&body);
+                events.map_err(|error| BackupError::corrupt(store.location(&key), error))
+            });
+            match events {
+                Ok(events) => {
+                    self.events.extend(events.into_iter().map(|event| (event.epoch, event)));
+                    loaded_epoch = last_epoch;
+                }
+                Err(error) if error.is_lost() => {
+                    tracing::warn!(%error, "skipping an object of the archive");
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the events that follow `epoch` without a break.
+    pub(super) fn events_after(&self, mut epoch: u64) -> Vec<&HistoryEvent> {
+        let mut events = Vec::new();
+        for (_, event) in self.events.range(epoch.saturating_add(1)..) {
+            if event.previous_epoch > epoch {
+                break;
+            }
+            epoch = event.epoch;
+            events.push(event);
+        }
+        events
+    }
+
+    /// Returns the window of a backup of this cluster, unless it was taken without an archive.
+    pub(crate) fn window(&self, manifest: &Manifest) -> Result<Option<Window>> {
+        let Some(base) = &manifest.archive else { return Ok(None) };
+        let events = self.events_after(base.epoch);
+        let mut state = base.state(&manifest.name)?;
+        let mut covered_until = base.replay_from_micros();
+        let mut gap = None;
+        for event in &events {
+            let time = event.wall_micros.max(covered_until);
+            gap = gap.or_else(|| self.first_gap(&state, covered_until, time));
+            state = apply_event(&state, event)?;
+            covered_until = time;
+        }
+        let gap = gap.or_else(|| self.first_gap(&state, covered_until, i64::MAX));
+        let gap = gap.unwrap_or(covered_until);
+
+        let bulk_load = events.iter().find(|event| event.is_bulk_load());
+        let ends = [bulk_load.map(|event| event.wall_micros), self.history_break(state.epoch)];
+        let history_end = ends.into_iter().flatten().min();
+        let end = gap.saturating_sub(base.write_timeout_micros);
+        let end = end.min(history_end.unwrap_or(i64::MAX));
+        let is_closed = history_end.is_some() || self.has_resumed(&state, gap, base);
+        Ok(Some(Window { first: base.finished_at_micros, last: end.saturating_sub(1), is_closed }))
+    }
+
+    /// If an event after `epoch` is missing, returns a time at which it had not happened yet.
+    fn history_break(&self, epoch: u64) -> Option<i64> {
+        let mut is_broken = self.events.last_key_value().is_some_and(|(last, _)| *last > epoch);
+        let mut times = Vec::new();
+        for rounds in self.rounds.values() {
+            let Some(index) = rounds.iter().position(|round| round.epoch > epoch) else { continue };
+            is_broken = true;
+            if let Some(previous) = index.checked_sub(1) {
+                times.push(rounds[previous].until);
+            }
+        }
+        is_broken.then(|| times.into_iter().min().unwrap_or(i64::MIN))
+    }
+
+    /// Returns whether the archive is covered again after `gap`, for long enough that a backup like
+    /// `base` would have a window.
+    fn has_resumed(&self, state: &ClusterState, gap: i64, base: &ArchiveBase) -> bool {
+        let mut later_ends = self.interval_ends.range(gap.saturating_add(1)..).rev();
+        let Some(latest) = later_ends.find(|end| self.is_covered(state, **end - 1)) else {
+            return false;
+        };
+        let start = latest.saturating_sub(base.lookback_micros());
+        start >= gap && self.first_gap(state, start, *latest).is_none()
+    }
+
+    /// Returns the first moment in `start..end` that is not covered.
+    fn first_gap(&self, state: &ClusterState, start: i64, end: i64) -> Option<i64> {
+        if start >= end {
+            return None;
+        }
+        let mut candidates =
+            [start].into_iter().chain(self.interval_ends.range(start..end).copied());
+        candidates.find(|moment| !self.is_covered(state, *moment))
+    }
+
+    fn is_covered(&self, state: &ClusterState, moment: i64) -> bool {
+        let has_archived = |host: &HostId| {
+            let Some(intervals) = self.intervals.get(&host.to_string()) else { return false };
+            let index = intervals.partition_point(|(_, end)| *end <= moment);
+            intervals.get(index).is_some_and(|(start, _)| *start <= moment)
+        };
+        let members = state.ring.members();
+        let archived: BTreeSet<HostId> =
+            members.iter().map(|member| member.host_id).filter(has_archived).collect();
+        if archived.is_empty() {
+            return false;
+        }
+        if archived.len() == members.len() {
+            return true;
+        }
+        let mut placements = SharedPlacements::new(state, HostId::NIL);
+        let mut keyspaces = user_keyspaces(state).filter(|keyspace| !keyspace.tables.is_empty());
+        keyspaces.all(|keyspace| has_required_replicas(&placements.get(keyspace), &archived))
+    }
+}
+
+pub(super) fn apply_event(state: &ClusterState, event: &HistoryEvent) -> Result<ClusterState> {
+    state.apply_event(event).map_err(|error| {
+        BackupError::corrupt(format!("the archived metadata of epoch {}", event.epoch), error)
+    })
+}
+
+/// Returns the round that consists of `parts`, unless one is missing.
+fn complete_round(mut parts: Vec<(ChunkName, Chunk)>) -> Option<Round> {
+    parts.sort_by_key(|(name, _)| name.part);
+    let last = parts.last()?.0;
+    let end = last.end?;
+    let is_complete = parts.iter().zip(0..).all(|((name, _), index)| name.part == index);
+    let chunks = parts.into_iter().map(|(_, chunk)| chunk).collect();
+    is_complete.then_some(Round { from: end.from, until: last.until, epoch: end.epoch, chunks })
+}
+
+fn merge_intervals(rounds: &[Round]) -> Vec<(i64, i64)> {
+    let mut sorted: Vec<_> = rounds.iter().map(|round| (round.from, round.until)).collect();
+    sorted.retain(|(from, until)| from < until);
+    sorted.sort_unstable();
+    let mut merged: Vec<(i64, i64)> = Vec::new();
+    for (from, until) in sorted {
+        match merged.last_mut() {
+            Some((_, end)) if from <= *end => *end = until.max(*end),
+            _ => merged.push((from, until)),
+        }
+    }
+    merged
+}
+
+/// Returns the keys and sizes of the cluster's archive objects that precede `oldest`, its oldest
+/// backup.
+pub(crate) async fn expired_objects(
+    store: &dyn Store,
+    cluster: &str,
+    oldest: &Manifest,
+) -> Result<BTreeMap<String, u64>> {
+    let (first_micros, epoch) = match &oldest.archive {
+        Some(base) => (base.replay_from_micros(), base.epoch),
+        // Later backups need nothing from long before this one.
+        None => (oldest.created_at_micros.saturating_sub(UNARCHIVED_LOOKBACK_MICROS), 0),
+    };
+    let mut objects = store.list(&format!("{ARCHIVE}/{cluster}")).await?;
+    objects.retain(|key, _| {
+        let Some((_, name)) = split_key(key) else { return false };
+        // A crash leaves a temporary file, whose name extends that of its object.
+        let name = name.split_inclusive(".log").next().unwrap_or(name);
+        ChunkName::parse(name).is_some_and(|chunk| chunk.until < first_micros)
+            || parse_history_name(name).is_some_and(|(_, last_epoch)| last_epoch <= epoch)
+    });
+    Ok(objects)
+}
