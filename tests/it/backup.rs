@@ -1,17 +1,19 @@
 //! Backup and restore of a four-node cluster, with real processes.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use helenus_launcher::{Node, TempDir};
+use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::random::{Random, SeededRandom};
 use parking_lot::Mutex;
 use scylla::client::session::Session;
 use scylla::statement::{Consistency, Statement};
+use scylla::value::{CqlValue, Row};
 use serde_json::Value;
 
 use crate::admin::{helenus, helenus_ok};
@@ -26,11 +28,15 @@ struct Cluster {
 impl Cluster {
     /// Starts `size` nodes and waits until each sees all of them as normal.
     fn start(size: usize) -> Cluster {
+        Cluster::start_with(size, &[])
+    }
+
+    fn start_with(size: usize, settings: &[&str]) -> Cluster {
         static NEXT: AtomicU8 = AtomicU8::new(0);
         let network = [127, 70 + NEXT.fetch_add(1, Ordering::Relaxed), std::process::id() as u8];
         let ip = |node: usize| IpAddr::from([network[0], network[1], network[2], node as u8 + 1]);
         let seeds = format!("cluster.seeds={}", ip(0));
-        let settings = ["listen.storage_port=7000", seeds.as_str()];
+        let settings = [settings, &["listen.storage_port=7000", seeds.as_str()]].concat();
         let mut cluster = Cluster { nodes: Vec::new(), dirs: Vec::new() };
         for node in 0..size {
             let dir = TempDir::new();
@@ -187,6 +193,132 @@ async fn s3_backup_transfers_large_files_in_parts() {
     run(&session, "DROP KEYSPACE shop").await;
     cluster.json(&["restore", &url]);
     cluster.assert_contains(&(0..5000).collect()).await;
+}
+
+/// The times at which a write began and, if it did, was acknowledged.
+type WriteTimes = (jiff::Timestamp, Option<jiff::Timestamp>);
+
+fn now() -> jiff::Timestamp {
+    jiff::Timestamp::from_microsecond(RealClock::new().wall_micros()).unwrap()
+}
+
+/// Alternates logged batches of three partitions with conditional updates, each of which needs the
+/// one before it.
+async fn write_until_stopped(session: Session, is_stopped: Arc<AtomicBool>) -> Vec<WriteTimes> {
+    let mut writes = Vec::new();
+    let mut link = 0;
+    while !is_stopped.load(Ordering::SeqCst) {
+        let id = writes.len();
+        let mut cql = "BEGIN BATCH ".to_owned();
+        if id % 2 == 0 {
+            for part in 0..3 {
+                cql += &format!("INSERT INTO shop.parts (id, part) VALUES ({id}, {part}); ");
+            }
+        } else {
+            cql += &format!(
+                "UPDATE shop.chain SET head = {0} WHERE k = 0 IF head = {link}; \
+                 INSERT INTO shop.chain (k, link, id) VALUES (0, {0}, {id}); ",
+                link + 1
+            );
+        }
+        let mut statement = Statement::new(cql + "APPLY BATCH");
+        statement.set_consistency(Consistency::Quorum);
+        let begun_at = now();
+        let result = session.query_unpaged(statement, ()).await;
+        let mut is_applied = result.is_ok();
+        if let Ok(result) = result
+            && id % 2 == 1
+        {
+            let row = result.into_rows_result().unwrap().first_row::<Row>().unwrap();
+            // Otherwise an update that timed out has taken this link.
+            is_applied = row.columns[0] == Some(CqlValue::Boolean(true));
+            link += 1;
+        }
+        writes.push((begun_at, is_applied.then(now)));
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    writes
+}
+
+async fn select_ints(session: &Session, cql: &str) -> Vec<i32> {
+    let rows = session.query_unpaged(cql, ()).await.unwrap().into_rows_result().unwrap();
+    rows.rows::<(Option<i32>,)>().unwrap().filter_map(|row| row.unwrap().0).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an S3 server: tests/tools/with-s3"]
+async fn s3_archive_restores_moments_around_a_crash_a_join_and_a_lost_node() {
+    let url = s3_url("archive");
+    let url_setting = format!("backup.url={url}");
+    let mut settings = vec![url_setting.as_str(), "backup.archive_interval=1s"];
+    let mut source = Cluster::start_with(3, &settings);
+    let seed_setting = format!("cluster.seeds={}", source.nodes[0].address.ip());
+    settings.extend(["listen.storage_port=7000", &seed_setting]);
+    let writer = source.create_schema().await;
+    run(&writer, "CREATE TABLE shop.parts (id int, part int, PRIMARY KEY ((id, part)))").await;
+    let columns = "k int, link int, id int, head int STATIC, PRIMARY KEY (k, link)";
+    run(&writer, &format!("CREATE TABLE shop.chain ({columns})")).await;
+    run(&writer, "INSERT INTO shop.chain (k, head) VALUES (0, 0)").await;
+    source.json(&["backup", &url]);
+    let is_stopped = Arc::<AtomicBool>::default();
+    let writer = tokio::spawn(write_until_stopped(writer, is_stopped.clone()));
+    let mut moments = Vec::new();
+    let mut record_moment = async || {
+        tokio::time::sleep(Duration::from_millis(700)).await;
+        moments.push(now());
+    };
+
+    record_moment().await;
+    let address = source.nodes[2].address;
+    source.nodes.remove(2).kill();
+    record_moment().await;
+    source.nodes.push(Node::spawn(source.dirs[2].path(), address, &settings));
+    source.nodes[2].wait_until_ready();
+    let IpAddr::V4(ip) = address.ip() else { unreachable!() };
+    let address = SocketAddr::new(Ipv4Addr::from_bits(ip.to_bits() + 1).into(), 9042);
+    let dir = TempDir::new();
+    let mut joined = Node::spawn(dir.path(), address, &settings);
+    record_moment().await;
+    joined.wait_until_ready();
+    record_moment().await;
+    source.nodes.remove(1).kill();
+    record_moment().await;
+    is_stopped.store(true, Ordering::SeqCst);
+    let writes = writer.await.unwrap();
+    let deadline = Instant::now() + Duration::from_secs(60);
+    loop {
+        let backups = source.json(&["backup", "list", &url]);
+        let end = backups[0]["restorable_until"].as_str().map(|time| time.parse().unwrap());
+        if end >= moments.last().copied() {
+            break;
+        }
+        assert!(Instant::now() < deadline, "the window does not advance: {backups}");
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    drop((source, joined));
+
+    let target = Cluster::start(1);
+    let session = session(&target.nodes[0]).await;
+    for moment in moments {
+        target.json(&["restore", &url, "--at", &moment.to_string(), "--replace"]);
+        let parts = select_ints(&session, "SELECT id FROM shop.parts").await;
+        let linked = select_ints(&session, "SELECT id FROM shop.chain").await;
+        let links = select_ints(&session, "SELECT link FROM shop.chain").await;
+        assert!(links.iter().copied().eq(1..=links.len() as i32), "{links:?}");
+        assert!(!links.is_empty() && !parts.is_empty());
+        for ((begun_at, acknowledged_at), id) in writes.iter().zip(0..) {
+            let part_count = parts.iter().filter(|other| **other == id).count();
+            assert!(matches!(part_count, 0 | 3), "batch {id} is split at {moment}");
+            if part_count > 0 || linked.contains(&id) {
+                assert!(*begun_at <= moment, "write {id} began after {moment}");
+            } else {
+                let is_required = acknowledged_at.is_some_and(|time| time <= moment);
+                assert!(!is_required, "write {id} is missing at {moment}");
+            }
+        }
+    }
+    let output = helenus(target.dirs[0].path(), &["restore", &url, "--at", "-1h"]);
+    assert!(format!("{output:?}").contains("the earliest restorable time is"), "{output:?}");
 }
 
 #[tokio::test]

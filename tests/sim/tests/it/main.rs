@@ -2,6 +2,7 @@
 //! and detection of injected bugs.
 #![expect(clippy::unwrap_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod archive;
 mod availability;
 mod blocking_io;
 mod cluster;

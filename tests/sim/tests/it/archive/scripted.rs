@@ -1,0 +1,262 @@
+//! Schema changes, gaps, outages and pruning.
+
+use std::time::Duration;
+
+use cql_lite::wire::Consistency::Quorum;
+use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions};
+use helenus_node::config::Config;
+use helenus_platform::disk::{Disk, FaultyDisk};
+use helenus_sim::SimCluster;
+use serde_json::Value;
+
+use super::{
+    URL, at, await_window, chunks, enable_archive, list, now, restore_copy, select, start, windows,
+};
+use crate::node::flush;
+
+/// Starts a cluster with the table `k.t` and an open window.
+fn start_archiving(nodes: usize, configure: impl Fn(&mut Config)) -> (SimCluster, FaultyDisk) {
+    let repository = FaultyDisk::new(1);
+    let cluster = start(1, nodes, &repository, |config| {
+        enable_archive(config);
+        configure(config);
+    });
+    cluster.create_keyspace("k", nodes);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int, filler text)");
+    insert(&cluster, 0);
+    await_window(&cluster, 0);
+    (cluster, repository)
+}
+
+#[track_caller]
+fn run(cluster: &SimCluster, cql: &str) {
+    cluster.execute(0, cql, Quorum).unwrap();
+}
+
+fn insert(cluster: &SimCluster, key: i64) {
+    run(cluster, &format!("INSERT INTO k.t (a, v) VALUES ({key}, {key})"));
+}
+
+/// Returns a moment after all earlier requests and before all later ones.
+fn moment(cluster: &SimCluster) -> i64 {
+    cluster.run_for(Duration::from_millis(5));
+    let moment = now(cluster);
+    cluster.run_for(Duration::from_millis(5));
+    moment
+}
+
+#[track_caller]
+fn keys(cluster: &SimCluster, table: &str) -> Vec<i64> {
+    select(cluster, &format!("SELECT a FROM {table}")).concat()
+}
+
+fn replace(cluster: &SimCluster, micros: i64) -> Result<Value, String> {
+    cluster.admin(0, Restore(RestoreOptions { replace: true, ..at(micros) }))
+}
+
+#[track_caller]
+fn assert_fails(result: Result<Value, String>, expected: &str) {
+    let error = result.unwrap_err();
+    assert!(error.contains(expected), "{error}");
+}
+
+#[test]
+fn schema_changes_and_truncations_are_replayed_in_order() {
+    let (cluster, _) = start_archiving(3, |_| {});
+    insert(&cluster, 1);
+    let before_truncation = moment(&cluster);
+    cluster.ddl("TRUNCATE k.t");
+    insert(&cluster, 2);
+    cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY) WITH cdc = true");
+    run(&cluster, "INSERT INTO k.u (a) VALUES (7)");
+    let before_alter = moment(&cluster);
+    cluster.ddl("ALTER TABLE k.t DROP v");
+    cluster.ddl("ALTER TABLE k.t ADD v int");
+    cluster.ddl("ALTER TABLE k.u ADD w int");
+    insert(&cluster, 3);
+    let before_drop = moment(&cluster);
+    cluster.ddl("DROP KEYSPACE k");
+
+    // The last moment is not archived yet.
+    restore_copy(&cluster, before_drop, "third").unwrap();
+    assert_eq!(select(&cluster, "SELECT a, v FROM third.t"), [[2, -1], [3, 3]]);
+    restore_copy(&cluster, before_truncation, "first").unwrap();
+    assert_eq!(keys(&cluster, "first.t"), [0, 1]);
+    assert!(cluster.node(0).metadata().schema().table("first", "u").is_none());
+
+    cluster.admin(0, Restore(at(before_drop))).unwrap();
+    assert_fails(cluster.admin(0, Restore(at(before_drop))), "--replace");
+    replace(&cluster, before_alter).unwrap();
+    assert_eq!(select(&cluster, "SELECT a, v FROM k.t"), [[2, 2]]);
+    assert_eq!(select(&cluster, "SELECT * FROM k.u"), [[7]]);
+    let summary = replace(&cluster, before_truncation).unwrap();
+    assert!(summary["warnings"][0].as_str().unwrap().contains("kept table k.u"), "{summary}");
+    assert_eq!(keys(&cluster, "k.t"), [0, 1]);
+}
+
+#[test]
+fn replace_undoes_a_delete_and_an_extra_backup_opens_a_new_window() {
+    let (cluster, _) = start_archiving(3, |config| config.backup.keep = 1);
+    insert(&cluster, 1);
+    let before_delete = moment(&cluster);
+    run(&cluster, "DELETE FROM k.t WHERE a IN (0, 1)");
+    insert(&cluster, 2);
+    let before_restore = moment(&cluster);
+    replace(&cluster, before_delete).unwrap();
+    assert_eq!(keys(&cluster, "k.t"), [0, 1]);
+
+    // The archive lacks the restored rows.
+    let after_restore = moment(&cluster);
+    await_window(&cluster, 0);
+    assert_eq!(windows(&cluster, 0).len(), 2);
+    assert_fails(restore_copy(&cluster, after_restore, "copy"), "the archive has a gap there");
+    cluster
+        .admin(0, Backup { url: URL.into(), action: BackupAction::Prune { keep: None } })
+        .unwrap();
+    restore_copy(&cluster, moment(&cluster), "later").unwrap();
+    assert_eq!(keys(&cluster, "later.t"), [0, 1]);
+    restore_copy(&cluster, before_restore, "earlier").unwrap();
+    assert_eq!(keys(&cluster, "earlier.t"), [2]);
+}
+
+#[test]
+fn moment_outside_the_window_changes_nothing() {
+    let (cluster, _) = start_archiving(1, |_| {});
+    let (first, _) = windows(&cluster, 0)[0];
+    let from = list(&cluster, 0)[0]["restorable_from"].as_str().unwrap().to_owned();
+    assert_fails(replace(&cluster, first - 1_000), &format!("earliest restorable time is {from}"));
+    assert_fails(replace(&cluster, now(&cluster) + 60_000_000), "the latest restorable time is");
+    assert_fails(replace(&cluster, i64::MAX), "the latest restorable time is");
+    assert_fails(replace(&cluster, i64::MIN), "the earliest restorable time is");
+    assert_eq!(keys(&cluster, "k.t"), [0]);
+    replace(&cluster, first).unwrap();
+}
+
+#[test]
+fn missing_or_corrupt_chunk_is_a_gap_unless_other_replicas_cover_it() {
+    let (cluster, repository) = start_archiving(3, |_| {});
+    let earlier_chunks = chunks(&repository);
+    cluster.run_for(Duration::from_secs(3));
+    insert(&cluster, 1);
+    let after_insert = moment(&cluster);
+    await_window(&cluster, 0);
+    drop(cluster);
+    let mut paths = chunks(&repository);
+    paths.retain(|path| !earlier_chunks.contains(path));
+    assert_eq!(paths.len(), 3);
+
+    let target = start(2, 1, &repository, |_| {});
+    repository.flip_bit(&paths[0], 80).unwrap();
+    let summary = restore_copy(&target, after_insert, "intact").unwrap();
+    assert!(summary["warnings"].to_string().contains("is corrupt"), "{summary}");
+    assert_eq!(keys(&target, "intact.t"), [0, 1]);
+    repository.remove(&paths[1]).unwrap();
+    assert_fails(restore_copy(&target, after_insert, "lost"), "the latest restorable time is");
+    assert!(target.node(0).metadata().schema().keyspace("lost").is_none());
+    repository.remove(&paths[0]).unwrap();
+    assert!(windows(&target, 0)[0].1 < after_insert);
+}
+
+fn small_log(config: &mut Config) {
+    config.commit_log.segment_size = 16 << 10;
+    config.backup.archive_backlog = 160 << 10;
+}
+
+/// Writes `count` rows of 1 KiB from key 100, and flushes them.
+fn fill(cluster: &SimCluster, count: usize) {
+    for key in 100..100 + count {
+        run(cluster, &format!("INSERT INTO k.t (a, filler) VALUES ({key}, '{key:01024}')"));
+    }
+    flush(cluster, 0);
+}
+
+#[test]
+fn flushed_log_survives_an_outage_and_a_crash() {
+    let (cluster, repository) = start_archiving(1, small_log);
+    repository.set_read_only(true);
+    fill(&cluster, 80);
+    cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY)");
+    run(&cluster, "INSERT INTO k.u (a) VALUES (7)");
+    let during_outage = moment(&cluster);
+    for _ in 0..2 {
+        cluster.restart(0);
+    }
+    repository.set_read_only(false);
+    await_window(&cluster, 0);
+    assert_eq!(windows(&cluster, 0).len(), 1);
+    let segments = cluster.disk(0).list("/data/engine/log".as_ref()).unwrap();
+    assert!(segments.len() <= 6, "{segments:?}");
+    restore_copy(&cluster, during_outage, "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t").len(), 81);
+    assert_eq!(keys(&cluster, "copy.u"), [7]);
+}
+
+#[test]
+fn long_outage_leaves_a_gap_instead_of_filling_the_disk() {
+    let (cluster, repository) = start_archiving(1, small_log);
+    cluster.run_for(Duration::from_secs(3));
+    repository.set_read_only(true);
+    cluster.run_for(Duration::from_secs(3));
+    fill(&cluster, 400);
+    let during_outage = moment(&cluster);
+    let segments = cluster.disk(0).list("/data/engine/log".as_ref()).unwrap();
+    assert!(segments.len() <= 14, "{segments:?}");
+    repository.set_read_only(false);
+    cluster.await_log(0, "archive has a gap");
+    await_window(&cluster, 0);
+    assert_fails(restore_copy(&cluster, during_outage, "copy"), "The nearest restorable times are");
+    restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t").len(), 401);
+}
+
+#[test]
+fn writes_while_the_archive_was_off_are_a_gap() {
+    let (mut cluster, _) = start_archiving(1, |_| {});
+    cluster.machines[0].config.backup.archive_interval = Duration::ZERO;
+    cluster.restart(0);
+    insert(&cluster, 1);
+    let while_off = moment(&cluster);
+    enable_archive(&mut cluster.machines[0].config);
+    cluster.restart(0);
+    await_window(&cluster, 0);
+    assert_fails(restore_copy(&cluster, while_off, "copy"), "restorable time");
+    restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
+}
+
+#[test]
+fn stopping_node_archives_the_rest_of_its_log() {
+    let (cluster, repository) = start_archiving(1, |config| {
+        config.backup.archive_interval = Duration::from_secs(30);
+    });
+    insert(&cluster, 1);
+    let after_insert = moment(&cluster);
+    cluster.run_for(Duration::from_secs(3));
+    cluster.stop(0);
+    drop(cluster);
+    let target = start(2, 1, &repository, |_| {});
+    target.admin(0, Restore(at(after_insert))).unwrap();
+    assert_eq!(keys(&target, "k.t"), [0, 1]);
+}
+
+#[test]
+fn pruning_keeps_the_window_unbroken() {
+    let (cluster, repository) = start_archiving(3, |config| {
+        config.backup.interval = Duration::from_secs(10);
+        config.backup.keep = 2;
+    });
+    let mut moments = Vec::new();
+    for key in 1..50 {
+        insert(&cluster, key);
+        moments.push(moment(&cluster));
+        cluster.run_for(Duration::from_secs(1));
+    }
+    let [(first, _)] = windows(&cluster, 0)[..] else { panic!("the window is broken") };
+    let index = moments.partition_point(|moment| *moment < first);
+    assert!((20..45).contains(&index), "{index}");
+    assert!(chunks(&repository).len() < 3 * 40);
+    drop(cluster);
+    let target = start(2, 1, &repository, |_| {});
+    restore_copy(&target, moments[index], "copy").unwrap();
+    assert_eq!(keys(&target, "copy.t").len(), index + 2);
+}
