@@ -47,7 +47,7 @@ pub use error::BackupError;
 pub use member_source::MemberSnapshot;
 pub use repository::{ListedBackup, PruneSummary};
 pub use restore::RestoreSummary;
-pub use restore_plan::RestoreOptions;
+pub use restore_plan::{RestoreOptions, check_columns};
 pub use service::BackupService;
 pub use undrop::removal::{Removal, RemovalKind};
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};

@@ -424,6 +424,24 @@ impl NodeEntry {
         }
     }
 
+    /// Describes a copy of every range of `tables` that `host` holds, without any files.
+    pub fn for_whole_ring(host: HostId, tables: &[Arc<Table>]) -> NodeEntry {
+        let whole_ring = |table: &Arc<Table>| (table.keyspace.clone(), vec![ranges::WHOLE_RING]);
+        let entry = |table: &Arc<Table>| TableEntry {
+            keyspace: table.keyspace.clone(),
+            table: table.name.clone(),
+            id: table.id.0,
+            incomplete: Vec::new(),
+            files: Vec::new(),
+        };
+        NodeEntry {
+            host_id: host.to_string(),
+            data_center: String::new(),
+            ranges: tables.iter().map(whole_ring).collect(),
+            tables: tables.iter().map(entry).collect(),
+        }
+    }
+
     /// Adds the ranges that `engine` has lost to corruption. Call it both before and after linking
     /// the SSTables, since a quarantine or a repair may complete in between.
     pub fn record_incomplete_ranges(&mut self, engine: &Engine) {

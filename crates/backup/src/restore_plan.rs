@@ -391,6 +391,15 @@ impl Planner<'_> {
     }
 }
 
+/// Checks that the data of `source` can be restored into `target`.
+///
+/// # Errors
+///
+/// Fails with the reason that some data would be lost or misread.
+pub fn check_columns(source: &Table, target: &Table) -> std::result::Result<(), String> {
+    map_columns(source, target).map(drop)
+}
+
 /// Pairs the ids of the non-key columns by name, or returns the reason that some data would be lost
 /// or misread.
 fn map_columns(source: &Table, target: &Table) -> std::result::Result<Vec<(u32, u32)>, String> {

@@ -47,6 +47,11 @@ impl BackupService {
         Arc::new(BackupService { runner, archiver, metrics: ScheduleMetrics::new(registry) })
     }
 
+    /// Returns the node's services, with which an import prepares a snapshot to restore.
+    pub fn context(&self) -> &BackupContext {
+        &self.runner.context
+    }
+
     /// Starts taking scheduled backups and archiving the commit log, if they are configured.
     pub fn start(&self) {
         let BackupContext { config, tasks, .. } = &self.runner.context;
