@@ -101,7 +101,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/replica", "crates/shell"],
     &["crates/coordinator"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
-    &["crates/node", "crates/migrate"],
+    &["crates/node", "crates/migrate", "crates/import"],
     &["crates/admin"],
     &["driver", "crates/console"],
     &["crates/bridge"],

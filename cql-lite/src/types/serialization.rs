@@ -11,7 +11,7 @@
 //! Allocations are bounded by a small multiple of the input size.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-pub(super) mod vint;
+pub mod vint;
 
 use helenus_platform::codec::{Put, Reader};
 

@@ -1,4 +1,4 @@
-//! Cassandra's variable-length integers, used by durations and vectors.
+//! Cassandra's variable-length integers, used by durations, vectors and its SSTables.
 //!
 //! The number of leading one bits of the first byte is the number of bytes that follow; the bits
 //! after the first zero bit, and all following bytes, are the number, big-endian. A first byte of
@@ -11,7 +11,7 @@
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 /// Reads an unsigned vint. Like Cassandra, accepts non-minimal encodings.
-pub(in crate::types) fn read_unsigned(reader: &mut Reader<'_>) -> Result<u64, CodecError> {
+pub fn read_unsigned(reader: &mut Reader<'_>) -> Result<u64, CodecError> {
     let first = reader.u8()?;
     let extra_bytes = first.leading_ones();
     let mut value = if extra_bytes >= 7 { 0 } else { u64::from(first & (0x7f >> extra_bytes)) };

@@ -1,0 +1,152 @@
+//! Finds SSTables in Cassandra's directory layout.
+//!
+//! ```text
+//! <keyspace>/<table>-<id>/                     live SSTables
+//! <keyspace>/<table>-<id>/.<index>/            the SSTables of a secondary index
+//! <keyspace>/<table>-<id>/backups/             incremental backups
+//! <keyspace>/<table>-<id>/snapshots/<tag>/     a snapshot, with schema.cql
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+
+use helenus_platform::disk::Disk;
+
+use crate::ImportOptions;
+use crate::error::{ImportError, Result};
+use crate::files;
+use crate::sstable::Descriptor;
+
+const SNAPSHOTS: &str = "snapshots";
+const BACKUPS: &str = "backups";
+const SCHEMA_FILE_NAME: &str = "schema.cql";
+const SYSTEM_KEYSPACES: [&str; 5] =
+    ["system", "system_auth", "system_distributed", "system_schema", "system_traces"];
+/// Hexadecimal digits of the id in the name of a table's directory.
+const TABLE_ID_DIGITS: usize = 32;
+/// Maximum depth of a directory below one that the command names.
+const DEPTH_MAX: usize = 16;
+
+/// A directory with the SSTables or the schema of one table.
+pub(crate) struct TableDirectory {
+    pub(crate) path: PathBuf,
+    /// The keyspace and table, if the path follows Cassandra's layout.
+    pub(crate) name: Option<(String, String)>,
+    /// The contents of `schema.cql`.
+    pub(crate) schema: Option<String>,
+    pub(crate) sstables: Vec<Descriptor>,
+}
+
+/// Returns the table directories at or below `options.directories`, ordered by path.
+pub(crate) fn find(disk: &dyn Disk, options: &ImportOptions) -> Result<Vec<TableDirectory>> {
+    let mut found = BTreeMap::new();
+    for root in &options.directories {
+        let tag = options.snapshot.as_deref();
+        let mut search = Search { disk, tag, other_tags: BTreeSet::new(), found: Vec::new() };
+        search.visit(Path::new(root), 0)?;
+        if search.found.is_empty() {
+            return Err(search.nothing_found(root));
+        }
+        found.extend(search.found.into_iter().map(|dir| (dir.path.clone(), dir)));
+    }
+    Ok(found.into_values().collect())
+}
+
+struct Search<'a> {
+    disk: &'a dyn Disk,
+    tag: Option<&'a str>,
+    /// The snapshots that were skipped.
+    other_tags: BTreeSet<String>,
+    found: Vec<TableDirectory>,
+}
+
+impl Search<'_> {
+    fn visit(&mut self, dir: &Path, depth: usize) -> Result<()> {
+        if depth > DEPTH_MAX {
+            return Err(ImportError::Rejected(format!(
+                "{} is nested too deeply: name a directory closer to the SSTables",
+                dir.display()
+            )));
+        }
+        let name = table_name(dir);
+        if name.as_ref().is_some_and(|(keyspace, _)| SYSTEM_KEYSPACES.contains(&&**keyspace)) {
+            return Ok(());
+        }
+        let mut entries = self.disk.list(dir).map_err(ImportError::io("list", dir))?;
+        for entry in entries.iter_mut().filter(|entry| !entry.is_dir) {
+            // A listing does not follow symbolic links.
+            entry.is_dir = self.disk.list(&dir.join(&entry.name)).is_ok();
+        }
+        let holds_snapshots = file_name(dir) == Some(SNAPSHOTS)
+            && dir.parent().and_then(file_name).and_then(strip_table_id).is_some();
+        let is_table = file_name(dir).and_then(strip_table_id).is_some();
+        for entry in entries.iter().filter(|entry| entry.is_dir) {
+            if holds_snapshots && self.tag != Some(&entry.name) {
+                self.other_tags.insert(entry.name.clone());
+            } else if !(entry.name.starts_with('.') || is_table && entry.name == BACKUPS) {
+                self.visit(&dir.join(&entry.name), depth + 1)?;
+            }
+        }
+        if self.tag.is_some_and(|tag| !dir.ends_with(Path::new(SNAPSHOTS).join(tag))) {
+            return Ok(());
+        }
+
+        let mut sstables = Vec::new();
+        for entry in entries.iter().filter(|entry| !entry.is_dir) {
+            if entry.name.contains("_txn_") && entry.name.ends_with(".log") {
+                return Err(ImportError::Rejected(format!(
+                    "{} holds an unfinished flush or compaction ({}): import a snapshot instead",
+                    dir.display(),
+                    entry.name
+                )));
+            }
+            let path = dir.join(&entry.name);
+            let descriptor = Descriptor::open(self.disk, dir, &entry.name);
+            sstables.extend(descriptor.map_err(ImportError::io("read", &path))?);
+        }
+        // Two files identify each SSTable, so that one that lacks either is reported.
+        sstables.sort();
+        sstables.dedup();
+        let path = dir.join(SCHEMA_FILE_NAME);
+        let schema =
+            files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
+        let schema = schema.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        if !sstables.is_empty() || (schema.is_some() && name.is_some()) {
+            self.found.push(TableDirectory { path: dir.to_owned(), name, schema, sstables });
+        }
+        Ok(())
+    }
+
+    fn nothing_found(&self, root: &str) -> ImportError {
+        let mut message = match self.tag {
+            Some(tag) => format!("{root} contains no snapshot named {tag}"),
+            None => format!("{root} contains no SSTables outside snapshots and system keyspaces"),
+        };
+        if !self.other_tags.is_empty() {
+            let tags: Vec<&str> = self.other_tags.iter().map(String::as_str).collect();
+            message.push_str(&format!("; pass --snapshot with one of: {}", tags.join(", ")));
+        }
+        ImportError::Rejected(message)
+    }
+}
+
+fn file_name(path: &Path) -> Option<&str> {
+    path.file_name().and_then(OsStr::to_str)
+}
+
+/// Returns the table in a directory name of the form `<table>-<id>`.
+fn strip_table_id(name: &str) -> Option<&str> {
+    let (table, id) = name.rsplit_once('-')?;
+    let is_id = id.len() == TABLE_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_id.then_some(table)
+}
+
+/// Returns the keyspace and table of a table's directory, or of its snapshots or backups.
+fn table_name(dir: &Path) -> Option<(String, String)> {
+    dir.ancestors().take(3).find_map(|ancestor| {
+        let table = strip_table_id(file_name(ancestor)?)?;
+        let keyspace = file_name(ancestor.parent()?)?;
+        Some((keyspace.to_owned(), table.to_owned()))
+    })
+}

@@ -1,0 +1,240 @@
+//! Groups the directories by their target table, and determines each table's definition.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use helenus_backup::manifest::Manifest;
+use helenus_cluster::state::ClusterState;
+use helenus_platform::disk::Disk;
+use helenus_schema::{
+    FIRST_USER_KEYSPACE_ID, FIRST_USER_TABLE_ID, Keyspace, KeyspaceKind, Schema, Table,
+};
+use helenus_storage::model::{KeyspaceId, TableId};
+
+use crate::ImportOptions;
+use crate::definition::{Script, placeholder_options};
+use crate::discovery::{self, TableDirectory};
+use crate::error::{ImportError, Result};
+use crate::sstable::Descriptor;
+use crate::user_types::UserTypes;
+
+/// A keyspace and a table.
+type Name = (String, String);
+
+/// The SSTables of one table, from any number of Cassandra nodes.
+pub(crate) struct TablePlan {
+    /// The definition that the SSTables are read with, under the target's name. The restore maps it
+    /// to the cluster's table, which it creates if necessary.
+    pub(crate) table: Arc<Table>,
+    pub(crate) sstables: Vec<Descriptor>,
+}
+
+pub(crate) struct ImportPlan {
+    pub(crate) tables: Vec<TablePlan>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// The directories that have the same original name.
+#[derive(Default)]
+struct Group {
+    /// The scripts, each with its directory.
+    scripts: Vec<(PathBuf, Script)>,
+    sstables: Vec<Descriptor>,
+}
+
+fn rejected<T>(message: String) -> Result<T> {
+    Err(ImportError::Rejected(message))
+}
+
+impl ImportPlan {
+    /// Lists the SSTables and reads the schemas. Blocks on disk I/O.
+    pub(crate) fn new(disk: &dyn Disk, schema: &Schema, options: &ImportOptions) -> Result<Self> {
+        let mut plan = ImportPlan { tables: Vec::new(), warnings: Vec::new() };
+        let groups = plan.group(discovery::find(disk, options)?, options)?;
+        let keyspaces = plan.keyspaces(disk, schema, &groups, options)?;
+        let mut originals = BTreeMap::new();
+        for (id, (original, group)) in (FIRST_USER_TABLE_ID..).zip(groups) {
+            let (keyspace, name) = target_name(&original, options);
+            if let Some(other) =
+                originals.insert((keyspace.clone(), name.clone()), original.clone())
+            {
+                return rejected(format!(
+                    "both {}.{} and {}.{} would be loaded into {keyspace}.{name}: import them \
+                     separately",
+                    other.0, other.1, original.0, original.1
+                ));
+            }
+            let existing = schema.table(&keyspace, &name);
+            let defined = match keyspaces.get(&original.0) {
+                Some(base) => plan.define(base, group.scripts, existing.is_some())?,
+                None => None,
+            };
+            let Some(table) = defined.or_else(|| existing.map(|table| Table::clone(table))) else {
+                return rejected(format!(
+                    "table {keyspace}.{name} does not exist, and its SSTables have no schema.cql: \
+                     create the table, or import a snapshot"
+                ));
+            };
+            if schema.keyspace(&keyspace).is_none() && options.replication_factor.is_none() {
+                return rejected(format!(
+                    "keyspace {keyspace} does not exist, and SSTables do not record its \
+                     replication: create it, or pass --replication-factor"
+                ));
+            }
+            if table.is_cdc_table() {
+                return rejected(format!("cannot import into the CDC table {keyspace}.{name}"));
+            }
+            let table = Arc::new(Table { id: TableId(id), keyspace, name, ..table });
+            plan.tables.push(TablePlan { table, sstables: group.sstables });
+        }
+        Ok(plan)
+    }
+
+    fn group(
+        &mut self,
+        dirs: Vec<TableDirectory>,
+        options: &ImportOptions,
+    ) -> Result<BTreeMap<Name, Group>> {
+        let mut groups: BTreeMap<Name, Group> = BTreeMap::new();
+        for TableDirectory { path, name, schema, sstables } in dirs {
+            let script = schema.as_deref().map(Script::parse).transpose();
+            let script = script.map_err(|reason| invalid_script(&path, &reason))?;
+            let defined = script.as_ref().map(|s| (s.keyspace.clone(), s.table.clone()));
+            let Some(name) = defined.or(name).or_else(|| renamed_table(options)) else {
+                return rejected(format!(
+                    "{} has no schema.cql, and its path does not name a table: pass --as \
+                     KEYSPACE.TABLE",
+                    path.display()
+                ));
+            };
+            if script.as_ref().is_some_and(|script| script.is_view) {
+                let warning = format!("skipped the materialized view {}.{}", name.0, name.1);
+                if !self.warnings.contains(&warning) {
+                    self.warnings.push(warning);
+                }
+                continue;
+            }
+            let group = groups.entry(name).or_default();
+            group.scripts.extend(script.map(|script| (path, script)));
+            group.sstables.extend(sstables);
+        }
+        Ok(groups)
+    }
+
+    /// Returns, for each original keyspace that has a script, a schema with its user-defined types.
+    fn keyspaces(
+        &mut self,
+        disk: &dyn Disk,
+        cluster: &Schema,
+        groups: &BTreeMap<Name, Group>,
+        options: &ImportOptions,
+    ) -> Result<BTreeMap<String, Schema>> {
+        let mut collected: BTreeMap<&String, UserTypes> = BTreeMap::new();
+        for ((keyspace, _), group) in groups.iter().filter(|(_, group)| !group.scripts.is_empty()) {
+            let types = collected.entry(keyspace).or_default();
+            for (_, script) in &group.scripts {
+                types.add_script(script);
+            }
+            // The conversion reports an SSTable whose header is unreadable.
+            for ty in group.sstables.iter().filter_map(|input| input.types(disk).ok()).flatten() {
+                types.add_stored(&ty);
+            }
+        }
+        let mut schemas = BTreeMap::new();
+        for (keyspace, types) in collected {
+            let (target, _) = target_name(&(keyspace.clone(), String::new()), options);
+            let target = cluster.keyspace(&target).into_iter();
+            let existing: Vec<_> =
+                target.flat_map(|target| target.types.values().cloned()).collect();
+            let (schema, recovered) = types.into_schema(keyspace, &existing).or_else(rejected)?;
+            for name in recovered {
+                self.warnings.push(format!(
+                    "type {keyspace}.{name} is in no schema.cql, so it has the fields that the \
+                     SSTables record"
+                ));
+            }
+            schemas.insert(keyspace.clone(), schema);
+        }
+        Ok(schemas)
+    }
+
+    /// Returns the table that `scripts` define, which must agree, or `None` if there are none.
+    fn define(
+        &mut self,
+        base: &Schema,
+        scripts: Vec<(PathBuf, Script)>,
+        exists: bool,
+    ) -> Result<Option<Table>> {
+        let mut first: Option<(PathBuf, Table)> = None;
+        for (dir, mut script) in scripts {
+            if exists || first.is_some() {
+                script = script.columns_only();
+            }
+            let table = script.table(base, &mut self.warnings);
+            let table = table.map_err(|reason| invalid_script(&dir, &reason))?;
+            match &first {
+                None => first = Some((dir, table)),
+                Some((_, first_table)) if have_same_columns(first_table, &table) => {}
+                Some((first_dir, _)) => {
+                    return rejected(format!(
+                        "the schema.cql files in {} and {} define different columns: take the \
+                         snapshots again, or keep only the newest schema.cql",
+                        first_dir.display(),
+                        dir.display()
+                    ));
+                }
+            }
+        }
+        Ok(first.map(|(_, table)| table))
+    }
+
+    pub(crate) fn sstables(&self) -> impl Iterator<Item = &Descriptor> {
+        self.tables.iter().flat_map(|plan| &plan.sstables)
+    }
+
+    pub(crate) fn definitions(&self) -> Vec<Arc<Table>> {
+        self.tables.iter().map(|plan| plan.table.clone()).collect()
+    }
+
+    /// Records the tables in `manifest`. Their columns carry the user-defined types.
+    pub(crate) fn add_definitions(&self, manifest: &mut Manifest, state: &ClusterState) {
+        let tables = self.definitions();
+        let mut names: Vec<&String> = tables.iter().map(|table| &table.keyspace).collect();
+        names.sort();
+        names.dedup();
+        for (id, name) in (FIRST_USER_KEYSPACE_ID..).zip(names) {
+            let options = placeholder_options();
+            let keyspace = Keyspace::new(KeyspaceId(id), name.clone(), KeyspaceKind::User, options);
+            manifest.add_keyspace(state, &keyspace, &tables);
+        }
+    }
+}
+
+fn invalid_script(dir: &Path, reason: &str) -> ImportError {
+    ImportError::Rejected(format!(
+        "cannot use {}/schema.cql: {reason}. Edit the file, or create the table or type first",
+        dir.display()
+    ))
+}
+
+/// Returns the name in `--as`, if it is that of a table.
+fn renamed_table(options: &ImportOptions) -> Option<Name> {
+    let (keyspace, table) = options.rename.as_deref()?.split_once('.')?;
+    Some((keyspace.to_owned(), table.to_owned()))
+}
+
+fn target_name((keyspace, table): &Name, options: &ImportOptions) -> Name {
+    let keyspace = options.rename.as_ref().unwrap_or(keyspace);
+    renamed_table(options).unwrap_or_else(|| (keyspace.clone(), table.clone()))
+}
+
+/// Compares the columns and their drops, but not their ids, which follow the order in the script.
+fn have_same_columns(a: &Table, b: &Table) -> bool {
+    let describe = |table: &Table| {
+        let columns = table.columns().map(|c| (c.name.clone(), c.ty.clone(), c.kind, c.descending));
+        let drops = table.dropped.iter().map(|(name, dropped)| (name.clone(), dropped.dropped_at));
+        (columns.collect::<Vec<_>>(), drops.collect::<Vec<_>>())
+    };
+    describe(a) == describe(b)
+}

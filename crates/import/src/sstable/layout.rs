@@ -1,0 +1,187 @@
+//! Matches the types in an SSTable's header with the columns of the table.
+//!
+//! The header determines how a value is stored, and the table what it means.
+
+use cql_lite::types::CqlType;
+use cql_lite::types::key::clustering::KeyColumn;
+use cql_lite::wire::class_name;
+use helenus_schema::{Column, ColumnKind, Table};
+use helenus_storage::model::ColumnId;
+
+use super::statistics::{Header, TimeBases};
+use super::{Result, Version};
+use crate::error::SsTableError;
+
+const COMPOSITE_PREFIX: &str = "org.apache.cassandra.db.marshal.CompositeType(";
+const REVERSED_PREFIX: &str = "org.apache.cassandra.db.marshal.ReversedType(";
+
+/// Everything that is needed to decode the partitions of one SSTable.
+pub(super) struct Layout<'a> {
+    pub(super) version: Version,
+    pub(super) bases: TimeBases,
+    pub(super) key_components: usize,
+    pub(super) clustering: Vec<KeyColumn<'a>>,
+    /// The stored size of each clustering value that has no length prefix.
+    pub(super) clustering_lengths: Vec<Option<usize>>,
+    pub(super) statics: Vec<StoredColumn>,
+    pub(super) regulars: Vec<StoredColumn>,
+}
+
+/// A static or regular column in the header.
+pub(super) struct StoredColumn {
+    /// `None` if the column was dropped.
+    pub(super) id: Option<ColumnId>,
+    pub(super) shape: Shape,
+}
+
+/// How the cells of a column are stored.
+pub(super) enum Shape {
+    /// One cell, whose value has a length prefix unless its size is given.
+    Single(Option<usize>),
+    Counter,
+    /// One cell per element, whose path is a value of this type.
+    Collection(CqlType),
+    /// One cell per field of a user-defined type.
+    Fields,
+}
+
+fn mismatch<T>(detail: String) -> Result<T> {
+    Err(SsTableError::Mismatch(detail))
+}
+
+fn parse_type(class: &str) -> Result<CqlType> {
+    class_name::parse(class)
+        .ok_or_else(|| SsTableError::Unsupported(format!("it uses type {class}")))
+}
+
+fn key_types(header: &Header<'_>) -> Result<Vec<CqlType>> {
+    let Some(components) = header.key_type.strip_prefix(COMPOSITE_PREFIX) else {
+        return Ok(vec![parse_type(header.key_type)?]);
+    };
+    // A tuple's class name lists its components in the same way.
+    let tuple = parse_type(&format!("TupleType({components}"))?;
+    Ok(tuple.children().into_iter().cloned().collect())
+}
+
+/// Returns the type of every column in `header`.
+pub(super) fn header_types(header: &Header<'_>) -> Result<Vec<CqlType>> {
+    let mut types = key_types(header)?;
+    let cells = header.statics.iter().chain(&header.regulars).map(|(_, class)| class);
+    for class in header.clustering_types.iter().chain(cells) {
+        types.push(parse_type(class)?);
+    }
+    Ok(types)
+}
+
+impl<'a> Layout<'a> {
+    pub(super) fn new(header: &Header<'_>, table: &'a Table, version: Version) -> Result<Self> {
+        let key_types = key_types(header)?;
+        if key_types.len() != table.partition_key.len()
+            || header.clustering_types.len() != table.clustering.len()
+        {
+            return mismatch("its primary key has a different number of columns".to_owned());
+        }
+        for (column, stored) in table.partition_key.iter().zip(&key_types) {
+            check_type(column, stored)?;
+        }
+        let mut clustering = Vec::new();
+        let mut clustering_lengths = Vec::new();
+        for (column, class) in table.clustering.iter().zip(&header.clustering_types) {
+            let stored = parse_type(class)?;
+            check_type(column, &stored)?;
+            if column.descending != class.starts_with(REVERSED_PREFIX) {
+                return mismatch(format!("column {} has the other clustering order", column.name));
+            }
+            clustering.push(KeyColumn { ty: &column.ty, descending: column.descending });
+            clustering_lengths.push(fixed_length(&stored));
+        }
+        let map_columns = |columns: &[(&str, &str)], kind: ColumnKind| -> Result<Vec<_>> {
+            let map = |(name, class): &(&str, &str)| map_column(table, name, class, kind, version);
+            columns.iter().map(map).collect()
+        };
+        Ok(Layout {
+            version,
+            bases: header.bases,
+            key_components: key_types.len(),
+            clustering,
+            clustering_lengths,
+            statics: map_columns(&header.statics, ColumnKind::Static)?,
+            regulars: map_columns(&header.regulars, ColumnKind::Regular)?,
+        })
+    }
+}
+
+fn map_column(
+    table: &Table,
+    name: &str,
+    class: &str,
+    kind: ColumnKind,
+    version: Version,
+) -> Result<StoredColumn> {
+    let mut stored = parse_type(class)?;
+    let Some(column) = table.column(name) else {
+        if table.dropped.contains_key(name) {
+            return Ok(StoredColumn { id: None, shape: shape(&stored, &stored) });
+        }
+        return mismatch(format!(
+            "it has a column {name}, which the table lacks; add the column, and drop it again if \
+             its data is not wanted"
+        ));
+    };
+    if column.kind != kind {
+        return mismatch(format!(
+            "its column {name} is {}, not {}",
+            kind.name(),
+            column.kind.name()
+        ));
+    }
+    // Cassandra 3.0 has only frozen user-defined types, and does not mark them (CASSANDRA-15035).
+    if version == Version::V3 && stored.is_udt() && column.ty.is_frozen() {
+        stored = stored.frozen();
+    }
+    check_type(column, &stored)?;
+    Ok(StoredColumn { id: Some(column.id), shape: shape(&column.ty, &stored) })
+}
+
+fn shape(ty: &CqlType, stored: &CqlType) -> Shape {
+    match ty {
+        CqlType::Counter => Shape::Counter,
+        CqlType::List(_) => Shape::Collection(CqlType::Timeuuid),
+        CqlType::Set(key) | CqlType::Map(key, _) => Shape::Collection(CqlType::clone(key)),
+        CqlType::Udt(_) => Shape::Fields,
+        _ => Shape::Single(fixed_length(stored)),
+    }
+}
+
+fn fixed_length(stored: &CqlType) -> Option<usize> {
+    if *stored == CqlType::Empty { Some(0) } else { stored.fixed_length() }
+}
+
+fn check_type(column: &Column, stored: &CqlType) -> Result<()> {
+    let is_key = column.kind.is_key();
+    let has_same_cells = column.ty.is_multi_cell() == stored.is_multi_cell()
+        && column.ty.is_counter() == stored.is_counter();
+    if (is_key || has_same_cells) && can_read(&column.ty, stored, is_key) {
+        return Ok(());
+    }
+    mismatch(format!("its column {} has type {stored}, not {}", column.name, column.ty))
+}
+
+/// Returns whether every `stored` value is a value of `ty`, in the same order if `is_key`.
+///
+/// The names of user-defined types and their fields do not matter, and `ty` may have more fields.
+fn can_read(ty: &CqlType, stored: &CqlType, is_key: bool) -> bool {
+    use CqlType::{Ascii, Blob, List, Map, Set, Text, Tuple, Udt, Vector};
+    let ty = ty.unfrozen();
+    let stored = stored.unfrozen();
+    let children = ty.children();
+    let stored_children = stored.children();
+    let has_same_shape = match (ty, stored) {
+        (Udt(_) | Tuple(_), Udt(_) | Tuple(_)) => children.len() >= stored_children.len(),
+        (Vector(_, length), Vector(_, stored_length)) => length == stored_length,
+        (List(_), List(_)) | (Set(_), Set(_)) | (Map(..), Map(..)) => true,
+        (Blob, Ascii | Text) | (Text, Ascii) => true,
+        _ => return ty == stored || (!is_key && ty.is_value_compatible_with(stored)),
+    };
+    has_same_shape && children.iter().zip(stored_children).all(|(a, b)| can_read(a, b, is_key))
+}

@@ -1,0 +1,141 @@
+//! A sequential reader of Cassandra's SSTables. docs/format/cassandra.md describes the formats.
+//!
+//! It needs no index, so BIG and BTI differ only in details. Memory use is bounded by the largest
+//! row and the chunk size.
+//!
+//! | Module | Reads |
+//! | --- | --- |
+//! | `statistics` | The partitioner and the serialization header in `Statistics.db` |
+//! | `layout` | The header's types, which it matches with the table's columns |
+//! | `chunks` | `Data.db` as verified and decompressed bytes |
+//! | `partitions`, `rows` | The partitions, range tombstones, rows and cells in those bytes |
+
+mod chunks;
+mod layout;
+mod partitions;
+mod rows;
+mod statistics;
+mod vint;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use cql_lite::types::CqlType;
+use helenus_backup::manifest::FileEntry;
+use helenus_common::task::Task;
+use helenus_platform::checksum::crc32;
+use helenus_platform::disk::Disk;
+use helenus_schema::Table;
+
+use crate::error::SsTableError;
+use crate::files;
+use crate::output::{Destination, Output};
+use chunks::DataStream;
+use layout::Layout;
+use statistics::Header;
+
+type Result<T> = std::result::Result<T, SsTableError>;
+
+const DATA: &str = "Data.db";
+const STATISTICS: &str = "Statistics.db";
+const COMPRESSION_INFO: &str = "CompressionInfo.db";
+const CHUNK_CHECKSUMS: &str = "CRC.db";
+const DIGEST: &str = "Digest.crc32";
+
+/// Identifies the files of one Cassandra SSTable.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Descriptor {
+    /// The directory.
+    pub dir: PathBuf,
+    /// The common start of the file names, such as `nb-1-big`.
+    pub name: String,
+    /// The size of `Data.db`.
+    pub data_bytes: u64,
+}
+
+impl Descriptor {
+    /// Returns the SSTable whose data or statistics are in `file_name`, or `None` for another file.
+    pub(crate) fn open(disk: &dyn Disk, dir: &Path, file_name: &str) -> io::Result<Option<Self>> {
+        let Some((name, DATA | STATISTICS)) = file_name.rsplit_once('-') else { return Ok(None) };
+        let mut sstable = Descriptor { dir: dir.to_owned(), name: name.to_owned(), data_bytes: 0 };
+        if disk.exists(&sstable.data_path())? {
+            sstable.data_bytes = disk.open(&sstable.data_path())?.len()?;
+        }
+        Ok(Some(sstable))
+    }
+
+    fn path(&self, component: &str) -> PathBuf {
+        self.dir.join(format!("{}-{component}", self.name))
+    }
+
+    pub(crate) fn data_path(&self) -> PathBuf {
+        self.path(DATA)
+    }
+
+    /// Returns checksums that tell this SSTable from another of the same name. The conversion
+    /// reports a file that cannot be read.
+    pub(crate) fn checksums(&self, disk: &dyn Disk) -> [Option<u32>; 2] {
+        let checksum = |name| files::read(disk, &self.path(name)).ok().map(|bytes| crc32(&bytes));
+        [DIGEST, STATISTICS].map(checksum)
+    }
+
+    /// Returns the types of the columns in the header. Blocks on disk I/O.
+    pub(crate) fn types(&self, disk: &dyn Disk) -> Result<Vec<CqlType>> {
+        let statistics = self.read_statistics(disk)?;
+        layout::header_types(&Header::decode(&statistics, self.version()?)?)
+    }
+
+    fn read_statistics(&self, disk: &dyn Disk) -> Result<Vec<u8>> {
+        files::read(disk, &self.path(STATISTICS)).map_err(SsTableError::io(STATISTICS))
+    }
+
+    fn version(&self) -> Result<Version> {
+        let parts: Vec<&str> = self.name.split('-').collect();
+        match parts.as_slice() {
+            ["ma" | "mb" | "mc" | "md" | "me", _, "big"] => Ok(Version::V3),
+            ["na" | "nb", _, "big"] => Ok(Version::V4),
+            ["oa", _, "big"] | ["da", _, "bti"] => Ok(Version::V5),
+            _ => Err(SsTableError::Unsupported(
+                "its format is none of ma to me, na, nb and oa (BIG) or da (BTI); rewrite it with \
+                 `nodetool upgradesstables` of Cassandra 3.11 to 5.0"
+                    .to_owned(),
+            )),
+        }
+    }
+}
+
+/// The major version of Cassandra that introduced a format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Version {
+    V3,
+    /// Adds checksums to `Statistics.db`, and chunks that are stored uncompressed.
+    V4,
+    /// Changes the encoding of partition deletions.
+    V5,
+}
+
+/// Converts one SSTable of `table`, and returns the new files. Blocks on disk I/O.
+///
+/// Advances `task` by the bytes read from `Data.db`.
+///
+/// # Errors
+///
+/// Fails if a checksum does not match, the data is malformed or does not fit `table`, or the task
+/// is cancelled. The caller must then discard the contents of the destination.
+pub fn convert(
+    input: &Descriptor,
+    table: &Table,
+    destination: &Destination<'_>,
+    task: &Task,
+) -> Result<Vec<FileEntry>> {
+    let disk = &**destination.disk;
+    let version = input.version()?;
+    let statistics = input.read_statistics(disk)?;
+    let header = Header::decode(&statistics, version)?;
+    let layout = Layout::new(&header, table, version)?;
+    let mut data = DataStream::open(disk, input, version, task)?;
+    let mut output = Output::new(destination, table.id);
+    partitions::convert(&mut data, &layout, &mut output)?;
+    data.finish()?;
+    output.finish()
+}

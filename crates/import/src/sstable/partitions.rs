@@ -1,0 +1,205 @@
+//! Decodes partitions: their keys, and the positions of their rows and range tombstone markers.
+
+use cql_lite::types::key::clustering;
+use cql_lite::types::partition_key;
+use helenus_platform::codec::Reader;
+use helenus_storage::model::{Deletion, MAX_KEY_BYTES, PartitionHeader, PartitionKey, Slice};
+use helenus_storage::sstable::{ROW_BYTES_MAX, murmur3_token};
+
+use super::chunks::DataStream;
+use super::layout::Layout;
+use super::statistics::deletion;
+use super::{Result, Version, rows, vint};
+use crate::error::SsTableError;
+use crate::output::{Output, PartitionWriter};
+
+const END_OF_PARTITION: u8 = 0x01;
+const IS_MARKER: u8 = 0x02;
+const HAS_EXTENDED_FLAGS: u8 = 0x80;
+/// The only extended flag that a table's rows use. Another marks the deletions of views.
+const IS_STATIC: u8 = 0x01;
+/// Replaces a partition deletion from Cassandra 5.0 onwards, if there is none.
+const NO_DELETION: u8 = 0x80;
+/// One header has two bits for each of this many clustering values.
+const VALUES_PER_HEADER: usize = 32;
+
+/// Copies every partition of `data` to `output`.
+pub(super) fn convert(
+    data: &mut DataStream<'_>,
+    layout: &Layout<'_>,
+    output: &mut Output<'_>,
+) -> Result<()> {
+    let mut decoder = Decoder { data, layout };
+    let mut previous_key = None;
+    while decoder.data.remaining() > 0 {
+        let header = decoder.partition_header()?;
+        // The writer checks the order only within one of its files.
+        if previous_key.is_some_and(|previous| previous >= header.key) {
+            return Err(SsTableError::corrupt("its partitions are out of order"));
+        }
+        previous_key = Some(header.key.clone());
+        let mut partition = output.partition(header);
+        loop {
+            match decoder.data.u8()? {
+                END_OF_PARTITION => break,
+                IS_MARKER => decoder.marker(&mut partition)?,
+                flags => decoder.row(flags, &mut partition)?,
+            }
+        }
+        partition.finish()?;
+    }
+    Ok(())
+}
+
+struct Decoder<'a, 'b> {
+    data: &'a mut DataStream<'b>,
+    layout: &'a Layout<'a>,
+}
+
+impl Decoder<'_, '_> {
+    fn partition_header(&mut self) -> Result<PartitionHeader> {
+        let key_bytes = self.data.reader(2)?.u16_be()?;
+        let key = self.data.bytes(key_bytes.into())?;
+        if key.is_empty() || partition_key::split(key, self.layout.key_components).is_err() {
+            return Err(SsTableError::corrupt("a partition key is malformed"));
+        }
+        let key = PartitionKey { token: murmur3_token(key), key: Slice::copy(key) };
+        let deletion = self.partition_deletion()?;
+        let static_row = self.static_row()?.map(Slice::from);
+        Ok(PartitionHeader { key, deletion, static_row })
+    }
+
+    fn partition_deletion(&mut self) -> Result<Deletion> {
+        if self.layout.version < Version::V5 {
+            let mut reader = self.data.reader(12)?;
+            let local_time = reader.u32_be()?;
+            return Ok(deletion(reader.i64_be()?, local_time.into()));
+        }
+        let first_byte = self.data.u8()?;
+        if first_byte == NO_DELETION {
+            return Ok(Deletion::NONE);
+        }
+        let mut reader = self.data.reader(11)?;
+        let mut timestamp = [first_byte; 8];
+        timestamp.split_at_mut(1).1.copy_from_slice(reader.bytes(7)?);
+        Ok(deletion(i64::from_be_bytes(timestamp), reader.u32_be()?.into()))
+    }
+
+    /// Every partition has a static row, which may be empty, if the header has static columns.
+    fn static_row(&mut self) -> Result<Option<Vec<u8>>> {
+        let layout = self.layout;
+        if layout.statics.is_empty() {
+            return Ok(None);
+        }
+        let flags = self.data.u8()?;
+        let kind = flags & (END_OF_PARTITION | IS_MARKER | HAS_EXTENDED_FLAGS);
+        if kind != HAS_EXTENDED_FLAGS || self.data.u8()? != IS_STATIC {
+            return Err(SsTableError::corrupt("a partition lacks its static row"));
+        }
+        rows::convert(self.body()?, flags, None, &layout.statics, layout.bases)
+    }
+
+    fn row(&mut self, flags: u8, partition: &mut PartitionWriter<'_, '_>) -> Result<()> {
+        let layout = self.layout;
+        if flags & (END_OF_PARTITION | IS_MARKER) != 0 {
+            return Err(SsTableError::corrupt("a row has invalid flags"));
+        }
+        if flags & HAS_EXTENDED_FLAGS != 0 && self.data.u8()? != 0 {
+            let reason = "it has a kind of row that only materialized views use";
+            return Err(SsTableError::Unsupported(reason.to_owned()));
+        }
+        let values = self.clustering_values(layout.clustering.len())?;
+        let values: Vec<_> = values.iter().map(Option::as_deref).collect();
+        let position = clustering::row(&layout.clustering, &values)?;
+        let original_key = clustering::original_key(&layout.clustering, &values);
+        let body = self.body()?;
+        match rows::convert(body, flags, original_key.as_deref(), &layout.regulars, layout.bases)? {
+            Some(row) => partition.row(position, row),
+            None => Ok(()),
+        }
+    }
+
+    fn marker(&mut self, partition: &mut PartitionWriter<'_, '_>) -> Result<()> {
+        let layout = self.layout;
+        let kind = MarkerKind::decode(self.data.u8()?)?;
+        let count = usize::from(self.data.reader(2)?.u16_be()?);
+        let values = self.clustering_values(count)?;
+        let values: Vec<_> = values.iter().map(Option::as_deref).collect();
+        let prefix = clustering::prefix(&layout.clustering, &values)?;
+        let position =
+            if kind.is_after { clustering::after(prefix) } else { clustering::before(prefix) };
+
+        let mut body = self.body()?;
+        if kind.closes {
+            layout.bases.deletion(&mut body)?;
+        }
+        let opened = if kind.opens { layout.bases.deletion(&mut body)? } else { Deletion::NONE };
+        if !body.is_empty() || kind.closes == partition.open_deletion().is_none() {
+            return Err(SsTableError::corrupt("a range tombstone is malformed"));
+        }
+        partition.marker(position, opened)
+    }
+
+    /// Reads the values of the first `count` clustering columns.
+    fn clustering_values(&mut self, count: usize) -> Result<Vec<Option<Vec<u8>>>> {
+        let too_long = || SsTableError::corrupt("a clustering key is too long");
+        let lengths = self.layout.clustering_lengths.get(..count).ok_or_else(too_long)?;
+        let mut values = Vec::with_capacity(count);
+        for group in lengths.chunks(VALUES_PER_HEADER) {
+            let mut header = self.data.vint()?;
+            for fixed_length in group {
+                let is_empty = header & 1 != 0;
+                let is_null = header & 2 != 0;
+                header >>= 2;
+                if is_null {
+                    values.push(None);
+                    continue;
+                }
+                let length = match fixed_length {
+                    _ if is_empty => 0,
+                    Some(length) => *length as u64,
+                    None => self.data.vint()?,
+                };
+                if length > MAX_KEY_BYTES as u64 {
+                    return Err(too_long());
+                }
+                values.push(Some(self.data.bytes(length as usize)?.to_vec()));
+            }
+        }
+        Ok(values)
+    }
+
+    /// Returns the rest of a row or marker, which follows its size and that of its predecessor.
+    fn body(&mut self) -> Result<Reader<'_>> {
+        let size = self.data.vint()?;
+        if size > ROW_BYTES_MAX as u64 {
+            let reason = format!("a row of {size} bytes exceeds the limit of {ROW_BYTES_MAX}");
+            return Err(SsTableError::Unsupported(reason));
+        }
+        let mut body = self.data.reader(size as usize)?;
+        vint::read(&mut body)?;
+        Ok(body)
+    }
+}
+
+/// The bound of one range tombstone, or the boundary between two.
+struct MarkerKind {
+    /// Whether it lies after the rows that have its prefix.
+    is_after: bool,
+    closes: bool,
+    opens: bool,
+}
+
+impl MarkerKind {
+    fn decode(code: u8) -> Result<MarkerKind> {
+        Ok(match code {
+            0 => MarkerKind { is_after: false, closes: true, opens: false },
+            1 => MarkerKind { is_after: false, closes: false, opens: true },
+            2 => MarkerKind { is_after: false, closes: true, opens: true },
+            5 => MarkerKind { is_after: true, closes: true, opens: true },
+            6 => MarkerKind { is_after: true, closes: true, opens: false },
+            7 => MarkerKind { is_after: true, closes: false, opens: true },
+            _ => return Err(SsTableError::corrupt("a range tombstone has an invalid bound")),
+        })
+    }
+}
