@@ -10,9 +10,9 @@ use helenus_admin::{Backup, BackupAction, BackupOutput, Restore, RestoreOptions}
 use helenus_backup::{BackupSummary, ListedBackup, PruneSummary, RestoreSummary};
 use helenus_platform::clock::{Clock, RealClock};
 
-use super::Topic;
 use super::args::NodeArgs;
 use super::layout::{Out, format_size, header_row, write_columns};
+use super::{Topic, import};
 
 pub(crate) const TOPIC: Topic =
     Topic { has_command: BackupCommand::has_subcommand, nodetool_commands: &[] };
@@ -28,6 +28,9 @@ pub(crate) enum BackupCommand {
     /// Undo a DROP or TRUNCATE from the automatic snapshots
     #[command(after_help = undrop::HELP)]
     Undrop(Box<undrop::UndropArgs>),
+    /// Load the SSTables of Cassandra 3.11 to 5.0 into the running cluster
+    #[command(after_help = import::HELP)]
+    Import(Box<import::ImportArgs>),
 }
 
 impl BackupCommand {
@@ -36,6 +39,7 @@ impl BackupCommand {
             Self::Backup(args) => backup(*args),
             Self::Restore(args) => restore(*args),
             Self::Undrop(args) => undrop::run(*args),
+            Self::Import(args) => import::run(*args),
         }
     }
 }
@@ -207,7 +211,7 @@ fn restore(args: RestoreArgs) -> Result<(), String> {
     args.node.execute_and_print(Restore(options), write_restore)
 }
 
-fn counted(count: usize, noun: &str) -> String {
+pub(super) fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

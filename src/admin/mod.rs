@@ -6,6 +6,7 @@
 
 mod args;
 mod client;
+mod import;
 mod layout;
 mod nodetool;
 mod tasks;

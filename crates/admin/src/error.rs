@@ -83,6 +83,8 @@ pub enum AdminError {
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
+    Import(#[from] helenus_import::ImportError),
+    #[error(transparent)]
     Engine(#[from] helenus_storage::Error),
     #[error(transparent)]
     Identity(#[from] IdentityError),

@@ -6,6 +6,7 @@ pub(crate) mod compactions;
 pub(crate) mod endpoints;
 pub(crate) mod handoff;
 pub(crate) mod histograms;
+pub(crate) mod import;
 pub(crate) mod indexes;
 pub(crate) mod lifecycle;
 pub(crate) mod members;
@@ -26,6 +27,7 @@ pub use compactions::*;
 pub use endpoints::*;
 pub use handoff::*;
 pub use histograms::*;
+pub use import::*;
 pub use indexes::*;
 pub use lifecycle::*;
 pub use members::*;
@@ -50,6 +52,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
         endpoints::COMMANDS,
         handoff::COMMANDS,
         histograms::COMMANDS,
+        import::COMMANDS,
         indexes::COMMANDS,
         lifecycle::COMMANDS,
         members::COMMANDS,

@@ -143,7 +143,7 @@ impl Command for CancelTask {
 
 /// Returns whether only a superuser may see or cancel a task of this kind.
 fn is_backup_task(kind: &str) -> bool {
-    kind.starts_with("backup") || kind.starts_with("restore") || kind.starts_with("undrop")
+    ["backup", "restore", "undrop", "import"].iter().any(|prefix| kind.starts_with(prefix))
 }
 
 fn authorize_task(
