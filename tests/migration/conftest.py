@@ -29,24 +29,37 @@ def connect(address):
         yield session
 
 
-@pytest.fixture(scope="session")
-def source(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("cassandra")
+@contextlib.contextmanager
+def run_cassandra(directory, address, seed, *settings, is_small=True):
+    """Runs a Cassandra node. The optimizing compiler and a large heap pay off only with much data."""
     # JMX listens on 127.0.0.1, outside the subnet.
-    environment = {"JAVA_OPTIONS": f"-Dcassandra.jmx.local.port={free_port()}"}
-    if ROWS < 100_000:
+    jmx_port = free_port()
+    environment = {"JAVA_OPTIONS": f"-Dcassandra.jmx.local.port={jmx_port}"}
+    if is_small:
         environment["HEAP"] = "1G"
-        # The optimizing compiler pays off only in the extended run.
         environment["JAVA_OPTIONS"] += " -XX:TieredStopAtLevel=1"
-    settings = [f"{kind}_request_timeout: 60s" for kind in ("read", "range", "write", "counter_write")]
-    settings += ["request_timeout: 60s", "native_transport_timeout: 60s"]
+    timeouts = [f"{kind}_request_timeout: 60s" for kind in ("read", "range", "write", "counter_write")]
+    timeouts += ["request_timeout: 60s", "native_transport_timeout: 60s"]
     try:
-        start = [CASSANDRA, "start", directory, SOURCE, SOURCE, *settings]
+        start = [CASSANDRA, "start", directory, address, seed, *timeouts, *settings]
         subprocess.run(start, env=os.environ | environment, check=True)
-        with connect(SOURCE) as session:
-            yield session
+        (directory / "jmx_port").write_text(str(jmx_port))
+        yield
     finally:
         os.kill(int((directory / "pid").read_text()), 9)
+
+
+@pytest.fixture(scope="session")
+def source_directory(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("cassandra")
+    with run_cassandra(directory, SOURCE, SOURCE, is_small=ROWS < 100_000):
+        yield directory
+
+
+@pytest.fixture(scope="session")
+def source(source_directory):
+    with connect(SOURCE) as session:
+        yield session
 
 
 @pytest.fixture(scope="session")

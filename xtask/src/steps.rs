@@ -94,7 +94,7 @@ pub(crate) const CI: &[Step] = &[
     },
     Step {
         name: "migration",
-        summary: "Migration from a running Cassandra",
+        summary: "Migration and import from Cassandra",
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/migration/run target/debug/helenus"],
@@ -318,7 +318,7 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "migration",
-        summary: "Migration of a million rows",
+        summary: "Migration of a million rows, and import from three nodes",
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/migration/run target/release/helenus --extended"],

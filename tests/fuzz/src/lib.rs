@@ -11,6 +11,7 @@ pub mod files;
 mod fixture;
 pub mod frames;
 pub mod gossip;
+pub mod import;
 pub mod internode;
 pub mod messages;
 pub mod mutation;

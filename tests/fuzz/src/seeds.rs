@@ -35,6 +35,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
         ("messages", crate::messages::seeds()),
         ("auxiliary", files(&AUXILIARY_FILES)),
         ("client", crate::client::seeds()),
+        ("import", crate::import::seeds()),
     ]
 }
 

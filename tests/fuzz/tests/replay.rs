@@ -48,6 +48,16 @@ fn documented_messages_round_trip() {
     helenus_fuzz::messages::check_examples();
 }
 
+#[test]
+fn import_seeds_are_current_and_valid() {
+    helenus_platform::checksum::disable();
+    let stored: Vec<_> = corpus("import").iter().map(|path| std::fs::read(path).unwrap()).collect();
+    for seed in helenus_fuzz::import::seeds() {
+        assert!(stored.contains(&seed));
+        assert!(helenus_fuzz::import::converts(&seed));
+    }
+}
+
 macro_rules! replay_tests {
     ($($target:ident),*) => {$(
         #[test]
@@ -58,6 +68,6 @@ macro_rules! replay_tests {
 }
 
 replay_tests!(
-    auxiliary, client, commands, execute, files, frames, gossip, internode, messages, mutation,
-    pages, parser, segments, values
+    auxiliary, client, commands, execute, files, frames, gossip, import, internode, messages,
+    mutation, pages, parser, segments, values
 );

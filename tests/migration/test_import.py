@@ -1,0 +1,186 @@
+"""`helenus import` of Cassandra's snapshots. The Python driver compares the rows."""
+
+import contextlib
+import json
+import os
+import pathlib
+import subprocess
+import tarfile
+import time
+
+import dataset
+import pytest
+from cassandra import ConsistencyLevel
+from conftest import BINARY, CASSANDRA, ROWS, SOURCE, connect, run_cassandra
+from dataset import KEYSPACE, TAG
+from launcher import Cluster, Subnet
+from test_migration import EVERY_TYPE, assert_same, with_write_times
+
+# Recorded with dataset.py, from the versions and formats that the suite does not run.
+SNAPSHOTS = sorted((pathlib.Path(__file__).parent / "snapshots").glob("*.tar.xz"))
+BULK_ROWS = int(os.environ.get("IMPORT_ROWS", ROWS // 20))
+
+extended = pytest.mark.skipif(ROWS < 100_000, reason="needs --extended")
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with contextlib.closing(Cluster(BINARY, tmp_path_factory.mktemp("import"), count=4)) as cluster:
+        cluster.start()
+        cluster.wait_until_all_up()
+        yield cluster
+
+
+@pytest.fixture
+def node(cluster):
+    """The node that imports."""
+    return cluster.members[0]
+
+
+@pytest.fixture
+def session(cluster):
+    with connect(cluster.addresses[1]) as session:
+        yield session
+        session.execute(f"DROP KEYSPACE IF EXISTS {KEYSPACE}")
+
+
+def import_arguments(*directories, factor=2):
+    return ["import", *directories, "--snapshot", TAG, "--replication-factor", str(factor)]
+
+
+def extract(archive, directory):
+    """Extracts a recorded snapshot, and returns the rows that Cassandra read from it."""
+    with tarfile.open(archive) as files:
+        for member in files:
+            path = directory / member.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(files.extractfile(member).read())
+    return json.loads((directory / "expected.json").read_text())
+
+
+def nodetool(*directories):
+    """Returns a function that runs a nodetool command on the nodes in `directories`."""
+
+    def run(*arguments):
+        processes = [subprocess.Popen([CASSANDRA, "nodetool", path, *arguments]) for path in directories]
+        assert [process.wait() for process in processes] == [0] * len(directories)
+
+    return run
+
+
+@pytest.mark.parametrize("archive", SNAPSHOTS, ids=lambda path: path.name)
+def test_recorded_snapshot(node, session, archive, tmp_path):
+    expected = extract(archive, tmp_path)
+    (tmp_path / "data").mkdir()
+    (tmp_path / "data" / KEYSPACE).symlink_to(tmp_path / KEYSPACE)
+    output = node.command(*import_arguments(tmp_path / "data"))
+    assert "into 9 tables" in output and "Warning" not in output
+    dataset.assert_matches(session, expected)
+    assert not (node.data_dir / "snapshots" / "cassandra-import").exists()
+
+
+def test_snapshot_of_a_running_cassandra_can_be_imported_twice(source, source_directory, node, session):
+    with connect(SOURCE) as writer:
+        dataset.populate(writer, nodetool(source_directory))
+    expected = dataset.read_all(source)
+    for _ in range(2):
+        assert "Warning" not in node.command(*import_arguments(source_directory / "data"))
+        dataset.assert_matches(session, expected)
+
+    # A table's own directory has no schema.cql, so its table must exist.
+    (live,) = (source_directory / "data" / KEYSPACE).glob("counters-*")
+    session.execute(f"""CREATE TABLE {KEYSPACE}.copy
+        (k int, c int, y counter, x counter, s counter static, PRIMARY KEY (k, c))""")
+    node.command("import", live, "--as", f"{KEYSPACE}.copy")
+    session.default_consistency_level = ConsistencyLevel.ALL
+    for table, client in (("counters", source), ("copy", session)):
+        client.execute(f"UPDATE {KEYSPACE}.{table} SET x = x + 100 WHERE k = 4 AND c = 0")
+        client.execute(f"DELETE FROM {KEYSPACE}.{table} WHERE k = 4 AND c = 1")
+    assert list(session.execute(f"SELECT * FROM {KEYSPACE}.copy")) == list(
+        source.execute(f"SELECT * FROM {KEYSPACE}.counters"))
+    source.execute(f"DROP KEYSPACE {KEYSPACE}")
+
+
+def test_bad_sstables_load_nothing_and_the_import_resumes_after_a_crash(cluster, node, session, tmp_path):
+    expected = extract(SNAPSHOTS[-1], tmp_path)
+    corrupt, *_, truncated = sorted(tmp_path.rglob("*-Data.db"))
+    originals = {path: path.read_bytes() for path in (corrupt, truncated)}
+    corrupt.write_bytes(originals[corrupt][:20] + b"rot" + originals[corrupt][23:])
+    truncated.write_bytes(originals[truncated][:65536])
+    result = node.try_command(*import_arguments(tmp_path))
+    assert result.returncode == 1
+    for path in originals:
+        assert f"{path} is corrupt or truncated" in result.stderr
+    assert not session.execute(f"SELECT * FROM system_schema.keyspaces WHERE keyspace_name = '{KEYSPACE}'").one()
+    assert "cassandra-import" in node.command("listsnapshots")
+
+    node.kill()
+    node.start()
+    node.wait()
+    cluster.wait_until_all_up()
+    for path, contents in originals.items():
+        path.write_bytes(contents)
+    intact = len(list(tmp_path.rglob("*-Data.db"))) - len(originals)
+    assert f"Reused the conversion of {intact} SSTables" in node.command(*import_arguments(tmp_path))
+    dataset.assert_matches(session, expected)
+
+
+@pytest.fixture(scope="module")
+def three_nodes(tmp_path_factory):
+    """Yields the directories of a Cassandra cluster that writes both formats, and its first address."""
+    subnet = Subnet()
+    directories = [tmp_path_factory.mktemp("cassandra") for _ in range(3)]
+    with contextlib.ExitStack() as stack:
+        for number, (directory, selected) in enumerate(zip(directories, ("bti", "big", "bti")), 1):
+            settings = [f"sstable: {{selected_format: {selected}}}", "auto_bootstrap: false"]
+            addresses = [subnet.address(number), subnet.address(1)]
+            stack.enter_context(run_cassandra(directory, *addresses, *settings, is_small=False))
+        yield directories, subnet.address(1)
+
+
+@extended
+def test_three_nodes_import_into_four(three_nodes, node, session):
+    directories, address = three_nodes
+    with connect(address) as source:
+        source.default_consistency_level = ConsistencyLevel.ALL
+        dataset.populate(source, nodetool(*directories), replication_factor=2)
+        expected = dataset.read_all(source)
+    formats = {path.name[:2] for directory in directories for path in directory.rglob(f"{TAG}/*-Data.db")}
+    assert formats == {"da", "oa"}
+    node.command(*import_arguments(*(directory / "data" / KEYSPACE for directory in directories), factor=3))
+    dataset.assert_matches(session, expected)
+
+
+@extended
+def test_import_is_three_times_as_fast_as_migrate(three_nodes, cluster, node, session, tmp_path):
+    """Both clusters have three replicas, so the import reads every row three times."""
+    directories, address = three_nodes
+    columns = ", ".join(f"{name} {kind}" for name, (kind, _) in EVERY_TYPE.items())
+    fields = ", ".join(f'"{name}": {value}' for name, (_, value) in EVERY_TYPE.items())
+    with (tmp_path / "rows.jsonl").open("w") as out:
+        for n in range(BULK_ROWS):
+            out.write(f'{{"k": {n}, {fields.format(n=n, small=n % 100, odd=("false", "true")[n % 2])}}}\n')
+    script = f"""
+        CREATE KEYSPACE timed WITH replication = {{'class': 'SimpleStrategy', 'replication_factor': 3}};
+        CREATE TYPE timed.point (x int, label text);
+        CREATE TABLE timed.every_type (k int PRIMARY KEY, {columns});
+        CONSISTENCY ALL;
+        COPY timed.every_type (k, {', '.join(EVERY_TYPE)}) FROM 'rows.jsonl'"""
+    subprocess.run([BINARY, "shell", address, "-e", script], cwd=tmp_path, check=True)
+    nodetool(*directories)("snapshot", "-t", "timed", "timed")
+
+    started = time.monotonic()
+    paths = [directory / "data" / "timed" for directory in directories]
+    node.command("import", *paths, "--snapshot", "timed", "--as", "loaded", "--replication-factor", "3")
+    import_seconds = time.monotonic() - started
+    started = time.monotonic()
+    subprocess.run([BINARY, "migrate", "--from", address, "--to", node.address, "timed"], cwd=tmp_path, check=True)
+    migrate_seconds = time.monotonic() - started
+    print(f"\n{BULK_ROWS} rows: import {import_seconds:.1f} s, migrate {migrate_seconds:.1f} s")
+
+    session.set_keyspace("loaded")
+    assert session.execute("SELECT count(*) FROM every_type").one()[0] == BULK_ROWS
+    with connect(address) as source:
+        source.set_keyspace("timed")
+        assert_same(source, session, f"SELECT k, {with_write_times(EVERY_TYPE)} FROM every_type LIMIT 300")
+    assert migrate_seconds >= 3 * import_seconds
