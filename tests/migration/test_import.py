@@ -92,6 +92,8 @@ def test_snapshot_of_a_running_cassandra_can_be_imported_twice(source, source_di
     session.execute(f"""CREATE TABLE {KEYSPACE}.copy
         (k int, c int, y counter, x counter, s counter static, PRIMARY KEY (k, c))""")
     node.command("import", live, "--as", f"{KEYSPACE}.copy")
+    mismatch = node.try_command("import", live / "snapshots" / TAG, "--as", f"{KEYSPACE}.wide")
+    assert "does not match its schema.cql: it has no column s" in mismatch.stderr
     session.default_consistency_level = ConsistencyLevel.ALL
     for table, client in (("counters", source), ("copy", session)):
         client.execute(f"UPDATE {KEYSPACE}.{table} SET x = x + 100 WHERE k = 4 AND c = 0")

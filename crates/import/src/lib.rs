@@ -119,8 +119,7 @@ pub async fn run(
     let sstables = plan.sstables().count();
     let bytes = plan.sstables().map(|sstable| sstable.data_bytes).sum();
     let mut warnings = plan.warnings;
-    // Merging is the purpose of an import, which has no such flag.
-    warnings.extend(restored.warnings.into_iter().filter(|text| !text.starts_with("--force")));
+    warnings.extend(restored.warnings);
     tracing::info!(sstables, bytes, "import complete");
     Ok(ImportSummary { tables: restored.tables, sstables, resumed_sstables, bytes, warnings })
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_backup::check_columns;
 use helenus_backup::manifest::Manifest;
 use helenus_cluster::state::ClusterState;
 use helenus_platform::disk::Disk;
@@ -82,8 +83,8 @@ impl ImportPlan {
                      replication: create it, or pass --replication-factor"
                 ));
             }
-            if table.is_cdc_table() {
-                return rejected(format!("cannot import into the CDC table {keyspace}.{name}"));
+            if let Some(existing) = existing {
+                check_target(&table, existing)?;
             }
             let table = Arc::new(Table { id: TableId(id), keyspace, name, ..table });
             plan.tables.push(TablePlan { table, sstables: group.sstables });
@@ -209,6 +210,20 @@ impl ImportPlan {
             manifest.add_keyspace(state, &keyspace, &tables);
         }
     }
+}
+
+/// Rejects a table that the restore would reject, before any time is spent on the conversion.
+fn check_target(source: &Table, target: &Table) -> Result<()> {
+    let Table { keyspace, name, .. } = target;
+    if target.is_cdc_table() {
+        return rejected(format!("cannot import into the CDC table {keyspace}.{name}"));
+    }
+    check_columns(source, target).or_else(|reason| {
+        rejected(format!(
+            "table {keyspace}.{name} does not match its schema.cql: {reason}; alter or drop it, or \
+             import under another name with --as"
+        ))
+    })
 }
 
 fn invalid_script(dir: &Path, reason: &str) -> ImportError {
