@@ -34,7 +34,7 @@ use crate::{DeserializeRow, SerializeRow};
 /// A blocking wrapper around [`Session`](crate::Session). Clones share the same session.
 #[derive(Clone, Debug)]
 pub struct Session {
-    session: crate::Session,
+    pub(crate) session: crate::Session,
 }
 
 /// The conversions in both directions allow a gradual migration to async.

@@ -42,7 +42,7 @@
 //!
 //! | feature | enables |
 //! | --- | --- |
-//! | `embedded` (default) | [`Session::open`] and [`Session::memory`]: the embedded database, without the CLI |
+//! | `embedded` (default) | [`Session::open`] and [`Session::memory`]: the embedded database with its [`backup`]s, without the CLI |
 //! | `cluster` (default) | [`Session::connect`]: the network driver (the `scylla` crate) |
 //! | `tls` | `SessionBuilder::tls` and `SessionBuilder::client_certificate`: TLS for a cluster, with rustls |
 //!
@@ -74,6 +74,8 @@
 #[cfg(not(any(feature = "embedded", feature = "cluster")))]
 compile_error!("helenus-driver requires at least one of the features `embedded` and `cluster`");
 
+#[cfg(feature = "embedded")]
+pub mod backup;
 mod batch;
 pub mod blocking;
 mod bound;

@@ -108,8 +108,12 @@ impl Session {
     #[doc(hidden)]
     #[must_use]
     pub fn node(&self) -> Option<&helenus_node::Node> {
+        self.as_embedded()?.node()
+    }
+
+    pub(crate) fn as_embedded(&self) -> Option<&Embedded> {
         match &self.backend {
-            Backend::Embedded(embedded) => embedded.node(),
+            Backend::Embedded(embedded) => Some(embedded),
             #[cfg(feature = "cluster")]
             Backend::Cluster(_) => None,
         }

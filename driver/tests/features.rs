@@ -38,6 +38,8 @@ fn features_do_not_pull_in_unrelated_dependencies() {
     }
     assert!(has(&embedded, "helenus-driver/embedded"), "features are missing from the listing");
     for excluded in [
+        "helenus-admin",
+        "helenus-backup/s3",
         "helenus-platform/simulation",
         "helenus-telemetry/exporter",
         "httparse",

@@ -116,6 +116,18 @@ impl Embedded {
         self.owned_node.as_ref().map(|owned| &owned.node)
     }
 
+    /// Returns the node, if the session has opened it on a data directory and it is still running.
+    pub(crate) fn persistent_node(&self) -> Result<&Node> {
+        self.check_open()?;
+        match &self.owned_node {
+            Some(OwnedNode { node, dir: Some(_), .. }) => Ok(node),
+            _ => {
+                let message = "backups and snapshots need a data directory: use `Session::open`";
+                Err(Error::new(ErrorKind::Invalid, message))
+            }
+        }
+    }
+
     pub(crate) fn timer(&self) -> Result<&dyn Runtime> {
         let error = || Error::new(ErrorKind::Invalid, "a session on a borrowed node has no timer");
         self.timer.as_deref().ok_or_else(error)

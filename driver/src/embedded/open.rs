@@ -70,7 +70,11 @@ pub(crate) fn open_memory() -> Result<Embedded> {
     // An in-memory snapshot could never be restored, and taking one would block a shared thread
     // on a flush.
     config.snapshot.auto_snapshot = false;
-    open_blocking(MemoryDisk::new(), config, node_runtime, runtime)
+    let mut embedded = open_blocking(MemoryDisk::new(), config, node_runtime, runtime)?;
+    if let Some(owned) = &mut embedded.owned_node {
+        owned.dir = None;
+    }
+    Ok(embedded)
 }
 
 /// Large enough for an 8 MiB mutation.

@@ -61,6 +61,20 @@ enum Dispatch {
 }
 
 impl Embedded {
+    /// Fails if the session has been closed, or its node has failed.
+    #[inline]
+    pub(super) fn check_open(&self) -> Result<()> {
+        if self.closed.load(Ordering::Relaxed) {
+            return Err(Error::new(ErrorKind::Closed, "the session has been closed"));
+        }
+        if let Some(owned) = &self.owned_node
+            && let Some(panic) = owned.supervisor.failure()
+        {
+            return Err(panic_error(panic.clone()));
+        }
+        Ok(())
+    }
+
     /// Runs `call` on this thread, then waits for the response and for any write to be acknowledged
     /// by the commit log.
     ///
@@ -70,14 +84,7 @@ impl Embedded {
         timeout: Option<Duration>,
         call: impl HandlerCall,
     ) -> Result<Reply> {
-        if self.closed.load(Ordering::Relaxed) {
-            return Err(Error::new(ErrorKind::Closed, "the session has been closed"));
-        }
-        if let Some(owned) = &self.owned_node
-            && let Some(panic) = owned.supervisor.failure()
-        {
-            return Err(panic_error(panic.clone()));
-        }
+        self.check_open()?;
         let handler = self.handler.as_ref();
         if let Some(delay) = handler.admission_delay() {
             self.wait(timeout, delay).await?;

@@ -195,3 +195,35 @@ fn statement_from_the_other_backend_is_rejected() {
         assert_eq!(other.execute(&statement, ()).await.unwrap().len(), 1);
     });
 }
+
+#[test]
+fn backups_are_listed_chosen_and_pruned() {
+    use helenus_driver::backup::{Restore, Undrop};
+
+    let dir = TempDir::new("backup");
+    let repository = dir.0.join("backups");
+    let session = Blocking::open(dir.0.join("data")).unwrap();
+    let count = |table: &str| session.query(format!("SELECT k FROM {table}"), ()).unwrap().len();
+    create_schema(&session).unwrap();
+    for key in 0..2 {
+        session.query("INSERT INTO app.t (k) VALUES (?)", (key,)).unwrap();
+        session.backup(&repository).unwrap();
+    }
+    let first = session.list_backups(&repository).unwrap().remove(0).name;
+    let restore = Restore::new(&repository).backup(&first).only("app.t").rename("app.first");
+    session.restore(restore.clone()).unwrap();
+    assert_eq!(count("app.first"), 1);
+    assert_eq!(session.prune_backups(&repository, 1).unwrap().deleted_backups, [first]);
+    assert_eq!(session.restore(restore).unwrap_err().kind(), ErrorKind::Invalid);
+
+    session.query("TRUNCATE app.t", ()).unwrap();
+    let tag = session.list_removals().unwrap().remove(0).snapshot;
+    session.undrop(Undrop::from("app.t").snapshot(tag).rename("app.second")).unwrap();
+    assert_eq!((count("app.t"), count("app.second")), (0, 2));
+
+    assert_eq!(session.backup("s3://bucket").unwrap_err().kind(), ErrorKind::Invalid);
+    let in_memory = Blocking::memory().unwrap().backup(&repository);
+    assert_eq!(in_memory.unwrap_err().kind(), ErrorKind::Invalid);
+    session.clone().close().unwrap();
+    assert_eq!(session.backup(&repository).unwrap_err().kind(), ErrorKind::Closed);
+}
