@@ -50,17 +50,17 @@ services:
   node1:
     extends: { file: docker-compose.yml, service: node1 }
     environment: *environment
-    volumes: ["secure1:/var/lib/cassandra"]
+    volumes: ["secure1:/var/lib/cassandra", "secure-backups:/backups"]
     depends_on: { certificate1: { condition: service_completed_successfully } }
   node2:
     extends: { file: docker-compose.yml, service: node2 }
     environment: *environment
-    volumes: ["secure2:/var/lib/cassandra"]
+    volumes: ["secure2:/var/lib/cassandra", "secure-backups:/backups"]
     depends_on: { certificate2: { condition: service_completed_successfully } }
   node3:
     extends: { file: docker-compose.yml, service: node3 }
     environment: *environment
-    volumes: ["secure3:/var/lib/cassandra"]
+    volumes: ["secure3:/var/lib/cassandra", "secure-backups:/backups"]
     depends_on: { certificate3: { condition: service_completed_successfully } }
 
 networks:
@@ -76,3 +76,4 @@ volumes:
   secure1:
   secure2:
   secure3:
+  secure-backups:

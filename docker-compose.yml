@@ -2,7 +2,7 @@
 # Clients on the host connect to 127.0.0.1:9042, :9043 and :9044, and containers on the network to
 # node1, node2 and node3. The console and metrics are at http://127.0.0.1:9180, :9181 and :9182.
 # All three nodes are seeds and have fixed addresses, so a node whose volume is lost replaces its
-# former self (docs/recovery.md).
+# former self (docs/recovery.md). The nodes back up to a volume that they share (docs/deployment.md).
 x-node: &node
   image: ${HELENUS_IMAGE:-helenus:latest}
   # The image is built locally once and shared by all nodes.
@@ -13,7 +13,7 @@ x-node: &node
     interval: 5s
     timeout: 5s
     start_period: 60s
-  # A node writes only to its volume.
+  # A node writes only to its volumes.
   read_only: true
   user: cassandra
   # Allow time to announce the shutdown and flush memtables.
@@ -24,6 +24,7 @@ x-environment: &environment
   HELENUS_CLUSTER_SEEDS: 172.30.77.11,172.30.77.12,172.30.77.13
   # Drivers in containers discover the nodes' own addresses, and all others the published ports.
   HELENUS_CLUSTER_INTERNAL_CLIENT_NETWORKS: 172.30.77.8/29,172.30.77.128/25
+  HELENUS_BACKUP_URL: /backups
 
 services:
   node1:
@@ -37,7 +38,7 @@ services:
     ports:
       - 127.0.0.1:${HELENUS_PORT1:-9042}:9042
       - 127.0.0.1:${HELENUS_HTTP_PORT1:-9180}:9180
-    volumes: ["node1:/var/lib/cassandra"]
+    volumes: ["node1:/var/lib/cassandra", "backups:/backups"]
     networks:
       helenus:
         ipv4_address: 172.30.77.11
@@ -51,7 +52,7 @@ services:
     ports:
       - 127.0.0.1:${HELENUS_PORT2:-9043}:9042
       - 127.0.0.1:${HELENUS_HTTP_PORT2:-9181}:9180
-    volumes: ["node2:/var/lib/cassandra"]
+    volumes: ["node2:/var/lib/cassandra", "backups:/backups"]
     networks:
       helenus:
         ipv4_address: 172.30.77.12
@@ -65,7 +66,7 @@ services:
     ports:
       - 127.0.0.1:${HELENUS_PORT3:-9044}:9042
       - 127.0.0.1:${HELENUS_HTTP_PORT3:-9182}:9180
-    volumes: ["node3:/var/lib/cassandra"]
+    volumes: ["node3:/var/lib/cassandra", "backups:/backups"]
     networks:
       helenus:
         ipv4_address: 172.30.77.13
@@ -82,3 +83,4 @@ volumes:
   node1:
   node2:
   node3:
+  backups:

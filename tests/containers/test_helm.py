@@ -19,6 +19,7 @@ def render(tmp_path):
         "tls": {"existingSecret": "certificate"},
         "settings": {"cluster.num_tokens": "8"},
         "initScripts": {script.name: script.read_text() for script in SCRIPTS.iterdir()},
+        "backup": {"volume": {"storageClass": "nfs"}},
         "serviceMonitor": {"enabled": True},
     }))
     values = ["--values", tmp_path / "values.yaml"]
@@ -32,7 +33,7 @@ def decode(secret):
 
 
 def write_volumes(tmp_path, objects):
-    """Creates a directory for each Secret and ConfigMap volume."""
+    """Creates a directory for each volume that the pods share."""
     tool = ["docker", "run", "--rm", f"--user={os.getuid()}", f"--volume={tmp_path}:/out", IMAGE, "cert"]
     run(*tool, "ca", "--dir", "/out/ca")
     run(*tool, "node", "node", "--dir", "/out/ca", "--host", "127.0.0.1")
@@ -46,6 +47,8 @@ def write_volumes(tmp_path, objects):
         (tmp_path / volume).mkdir()
         for name, text in files.items():
             (tmp_path / volume / name).write_text(text)
+    (tmp_path / "backups").mkdir()
+    (tmp_path / "backups").chmod(0o777)
 
 
 @extended

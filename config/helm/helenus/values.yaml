@@ -14,7 +14,7 @@ dataCenter: datacenter1
 
 # Other keys of `helenus config`, with quoted values: {"cluster.num_tokens": "8"}
 settings: {}
-# Additional variables, such as AWS_* for backups, in the format of a container's `env`.
+# Additional variables, in the format of a container's `env`.
 env: []
 # CQL scripts by file name, which must end in .cql. They run once, when the cluster is created.
 initScripts: {}
@@ -41,6 +41,20 @@ tls:
 persistence:
   size: 20Gi
   storageClass: ""
+
+# The repository for scheduled backups and point-in-time restores. Set one of url,
+# volume.storageClass and volume.existingClaim; without any, nothing is backed up.
+backup:
+  # s3://BUCKET/PREFIX
+  url: ""
+  # A Secret whose keys become variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  existingSecret: ""
+  # A ReadWriteMany volume, which all pods mount at /backups. User 999 must be able to write it.
+  volume:
+    # Creates a claim of this class, which remains after `helm uninstall`.
+    storageClass: ""
+    size: 100Gi
+    existingClaim: ""
 
 # The node sizes its caches from the memory limit.
 resources:

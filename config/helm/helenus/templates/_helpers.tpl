@@ -25,3 +25,20 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- define "helenus.clusterSecret" -}}
 {{- .Values.auth.existingClusterSecret | default (printf "%s-cluster" (include "helenus.name" .)) -}}
 {{- end }}
+
+{{/* The name of the claim for backups, or nothing. */}}
+{{- define "helenus.backupClaim" -}}
+{{- $backup := .Values.backup -}}
+{{- if gt (list $backup.url $backup.volume.storageClass $backup.volume.existingClaim | compact | len) 1 -}}
+{{- fail "set only one of backup.url, backup.volume.storageClass and backup.volume.existingClaim" -}}
+{{- end -}}
+{{- if $backup.volume.storageClass -}}
+{{- include "helenus.name" . }}-backups
+{{- else -}}
+{{- $backup.volume.existingClaim -}}
+{{- end -}}
+{{- end }}
+
+{{- define "helenus.backupUrl" -}}
+{{- if include "helenus.backupClaim" . }}/backups{{ else }}{{ .Values.backup.url }}{{ end -}}
+{{- end }}

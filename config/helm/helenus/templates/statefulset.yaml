@@ -1,4 +1,5 @@
 {{- $name := include "helenus.name" . }}
+{{- $backupClaim := include "helenus.backupClaim" . }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -100,9 +101,16 @@ spec:
             - { name: HELENUS_TLS_NODE_IDENTITIES, value: {{ join "," . | quote }} }
             {{- end }}
             {{- end }}
+            {{- with include "helenus.backupUrl" . }}
+            - { name: HELENUS_BACKUP_URL, value: {{ . | quote }} }
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.backup.existingSecret }}
+          envFrom:
+            - secretRef: { name: {{ . | quote }} }
+          {{- end }}
           ports:
             - { name: cql, containerPort: 9042 }
             - { name: internode, containerPort: 7000 }
@@ -125,6 +133,9 @@ spec:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/cassandra }
+            {{- if $backupClaim }}
+            - { name: backups, mountPath: /backups }
+            {{- end }}
             {{- if .Values.auth.enabled }}
             - { name: superuser, mountPath: /etc/helenus/superuser, readOnly: true }
             - { name: cluster, mountPath: /etc/helenus/cluster, readOnly: true }
@@ -135,8 +146,12 @@ spec:
             {{- if .Values.initScripts }}
             - { name: init, mountPath: /docker-entrypoint-initdb.d, readOnly: true }
             {{- end }}
-      {{- if or .Values.auth.enabled .Values.tls.existingSecret .Values.initScripts }}
+      {{- if or .Values.auth.enabled .Values.tls.existingSecret .Values.initScripts $backupClaim }}
       volumes:
+        {{- with $backupClaim }}
+        - name: backups
+          persistentVolumeClaim: { claimName: {{ . | quote }} }
+        {{- end }}
         {{- if .Values.auth.enabled }}
         - name: superuser
           secret:
