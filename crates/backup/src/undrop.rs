@@ -33,6 +33,9 @@ pub struct UndropOptions {
     pub rename: Option<String>,
     /// Merges into another table that has the name and is not empty.
     pub force: bool,
+    /// Discards the rows that a table of that name has now.
+    #[serde(default)]
+    pub replace: bool,
     /// Accepts snapshots that do not intersect every write quorum.
     pub partial: bool,
 }
@@ -171,6 +174,7 @@ pub(crate) async fn run(
         only: Some(name.to_owned()),
         rename: options.rename.clone(),
         force: options.force || is_same_table,
+        replace: options.replace,
         partial: options.partial,
         ..RestoreOptions::default()
     };

@@ -24,7 +24,7 @@ pub(crate) struct UndropArgs {
     #[arg(value_name = "KEYSPACE[.TABLE]", required_unless_present = "list")]
     name: Option<String>,
     /// List the statements that can be undone, oldest first, and change nothing
-    #[arg(long, conflicts_with_all = ["snapshot", "rename", "force", "partial"])]
+    #[arg(long, conflicts_with_all = ["snapshot", "rename", "force", "replace", "partial"])]
     list: bool,
     /// Undo the statement with this snapshot in --list [default: the latest]
     #[arg(long, value_name = "TAG")]
@@ -35,18 +35,21 @@ pub(crate) struct UndropArgs {
     /// Merge into a table that was created again and is not empty; its newer writes remain
     #[arg(short, long)]
     force: bool,
+    /// Discard the rows written since, after the usual automatic snapshot
+    #[arg(long, conflicts_with = "force")]
+    replace: bool,
     /// Accept the snapshots of too few replicas; writes may be missing
     #[arg(long)]
     partial: bool,
 }
 
 pub(super) fn run(args: UndropArgs) -> Result<(), String> {
-    let UndropArgs { node, name, list, snapshot, rename, force, partial } = args;
+    let UndropArgs { node, name, list, snapshot, rename, force, replace, partial } = args;
     if list {
         return node.execute_and_print(ListRemovals { name }, write_list);
     }
     let name = name.unwrap_or_default();
-    let options = UndropOptions { name, snapshot, rename, force, partial };
+    let options = UndropOptions { name, snapshot, rename, force, replace, partial };
     node.execute_and_print(Undrop(options), write_summary)
 }
 

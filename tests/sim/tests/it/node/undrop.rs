@@ -160,6 +160,10 @@ fn recreated_table_is_merged_only_on_request() {
     assert_eq!(count(&cluster, "k.t"), 10);
     undrop(&cluster, UndropOptions { force: true, ..named("k.t") }).unwrap();
     assert_eq!(count(&cluster, "k.t"), 15);
+    flush(&cluster, 0);
+    undrop(&cluster, UndropOptions { replace: true, ..named("k.t") }).unwrap();
+    assert_eq!(count(&cluster, "k.t WHERE v = 1 ALLOW FILTERING"), 10);
+    assert_eq!(count(&cluster, "k.t"), 10);
 }
 
 #[test]
