@@ -36,6 +36,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use helenus_backup::{BackupError, BackupService, RestoreOptions, UndropOptions};
 pub use helenus_backup::{
@@ -69,6 +70,44 @@ impl Restore {
         self
     }
 
+    /// Restores to this moment, with the commit log archive.
+    ///
+    /// The database must have been archiving to the repository: set `backup.url` in its
+    /// [`Config`](crate::Config). The window opens with the first backup.
+    ///
+    /// ```
+    /// use std::time::{Duration, SystemTime};
+    ///
+    /// use helenus_driver::backup::Restore;
+    /// use helenus_driver::{Config, Session};
+    ///
+    /// # let dir = std::env::temp_dir().join(format!("helenus-doc-at-{}", std::process::id()));
+    /// # helenus_driver::wait(async {
+    /// let repository = dir.join("backups");
+    /// let mut config = Config::default();
+    /// config.backup.url = repository.display().to_string();
+    /// let session = Session::builder().config(config).open(dir.join("data")).await?;
+    /// # session.query("CREATE KEYSPACE app WITH replication = \
+    /// #     {'class': 'SimpleStrategy', 'replication_factor': 1}", ()).await?;
+    /// # session.query("CREATE TABLE app.todo (id int PRIMARY KEY, what text)", ()).await?;
+    /// session.backup(&repository).await?;
+    /// session.query("INSERT INTO app.todo (id, what) VALUES (1, 'buy milk')", ()).await?;
+    /// let before = SystemTime::now();
+    /// std::thread::sleep(Duration::from_millis(10));
+    /// session.query("DELETE FROM app.todo WHERE id = 1", ()).await?;
+    ///
+    /// session.restore(Restore::new(&repository).at(before).only("app.todo").replace()).await?;
+    /// assert_eq!(session.query("SELECT what FROM app.todo", ()).await?.len(), 1);
+    /// # session.close().await }).unwrap();
+    /// # drop(std::fs::remove_dir_all(&dir));
+    /// ```
+    pub fn at(mut self, moment: SystemTime) -> Self {
+        // A moment that saturates is outside every window, and is rejected as such.
+        let micros = moment.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+        self.options.at_micros = Some(i64::try_from(micros).unwrap_or(i64::MAX));
+        self
+    }
+
     /// Restores only this keyspace or `keyspace.table`.
     pub fn only(mut self, name: impl Into<String>) -> Self {
         self.options.only = Some(name.into());
@@ -90,6 +129,12 @@ impl Restore {
     /// Merges into tables that are not empty. Their newer writes and deletes remain.
     pub fn force(mut self) -> Self {
         self.options.force = true;
+        self
+    }
+
+    /// Replaces the rows and definitions of existing tables, after the usual automatic snapshot.
+    pub fn replace(mut self) -> Self {
+        self.options.replace = true;
         self
     }
 }
@@ -123,6 +168,12 @@ impl Undrop {
     /// Merges into a table that was created again and is not empty.
     pub fn force(mut self) -> Self {
         self.0.force = true;
+        self
+    }
+
+    /// Discards the rows that were written since, after the usual automatic snapshot.
+    pub fn replace(mut self) -> Self {
+        self.0.replace = true;
         self
     }
 }
