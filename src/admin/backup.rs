@@ -7,7 +7,9 @@ use std::num::NonZeroUsize;
 
 use clap::{Args, Subcommand};
 use helenus_admin::{Backup, BackupAction, BackupOutput, Restore, RestoreOptions};
-use helenus_backup::{BackupSummary, ListedBackup, PruneSummary, RestoreSummary};
+use helenus_backup::{
+    BackupSummary, ListedBackup, PruneSummary, RestoreSummary, restorable_windows,
+};
 use helenus_platform::clock::{Clock, RealClock};
 
 use super::args::NodeArgs;
@@ -249,23 +251,6 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
     }
     let mut errors = backups.iter().filter_map(|backup| backup.error.as_ref());
     errors.try_for_each(|error| writeln!(out, "Warning: {error}"))
-}
-
-/// Merges the backups' windows where they overlap. Their times sort as text.
-fn restorable_windows(backups: &[ListedBackup]) -> Vec<(&str, &str)> {
-    let mut windows: Vec<(&str, &str)> = Vec::new();
-    for backup in backups {
-        let Some(from) = backup.restorable_from.as_deref() else { continue };
-        let Some(until) = backup.restorable_until.as_deref() else { continue };
-        match windows.last_mut() {
-            Some((start, end)) if from <= *end => {
-                *start = from.min(start);
-                *end = until.max(end);
-            }
-            _ => windows.push((from, until)),
-        }
-    }
-    windows
 }
 
 fn write_backup_verify(out: Out<'_>, backup: ListedBackup) -> io::Result<()> {

@@ -52,6 +52,7 @@ def test_overview_shows_nodes_ring_and_load(page, nodes, session):
     for chart in ["Throughput", "Latency"]:
         reads = section(page, chart).locator(".u-series", has_text="Reads").locator(".u-value")
         repeat_until(lambda: read_products(session), reads.filter(has_text=re.compile("[1-9]")))
+    expect(section(page, "Backups")).to_contain_text("No backups are scheduled")
     screenshot(page, "overview")
     page.get_by_role("button", name="Switch between light and dark").click()
     expect(page.locator("html")).to_have_css("color-scheme", "dark")

@@ -15,6 +15,7 @@
 //! | `undrop` | Finds and restores the automatic snapshots of a DROP or TRUNCATE |
 //! | `repository`, `lease` | Lists and prunes backups, excluding concurrent operations |
 //! | `schedule` | Periodic backups with retention |
+//! | `status` | A cached summary of the repository, for the console |
 //! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
 //! | `steps`, `message` | Starts and polls the steps on each node |
 //! | `context` | The node's services, and cancellation |
@@ -37,6 +38,7 @@ mod restore_roles;
 mod schedule;
 mod service;
 mod source;
+mod status;
 mod steps;
 mod store;
 mod undrop;
@@ -45,9 +47,10 @@ pub use backup::BackupSummary;
 pub use context::{BackupContext, BackupHost};
 pub use error::BackupError;
 pub use member_source::MemberSnapshot;
-pub use repository::{ListedBackup, PruneSummary};
+pub use repository::{ListedBackup, PruneSummary, restorable_windows};
 pub use restore::RestoreSummary;
 pub use restore_plan::{RestoreOptions, check_columns};
 pub use service::BackupService;
+pub use status::RepositoryStatus;
 pub use undrop::removal::{Removal, RemovalKind};
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};

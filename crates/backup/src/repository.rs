@@ -83,6 +83,23 @@ impl From<&Manifest> for ListedBackup {
     }
 }
 
+/// Merges the backups' windows where they overlap. Their times sort as text.
+pub fn restorable_windows(backups: &[ListedBackup]) -> Vec<(&str, &str)> {
+    let mut windows: Vec<(&str, &str)> = Vec::new();
+    for backup in backups {
+        let Some(from) = backup.restorable_from.as_deref() else { continue };
+        let Some(until) = backup.restorable_until.as_deref() else { continue };
+        match windows.last_mut() {
+            Some((start, end)) if from <= *end => {
+                *start = from.min(start);
+                *end = until.max(end);
+            }
+            _ => windows.push((from, until)),
+        }
+    }
+    windows
+}
+
 /// The outcome of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PruneSummary {

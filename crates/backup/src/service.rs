@@ -19,6 +19,7 @@ use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
 use crate::schedule::{self, ScheduleMetrics};
 use crate::source;
+use crate::status::{RepositoryStatus, StatusCache};
 use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
 use crate::undrop::{self, RemovalList, UndropOptions, UndropSummary};
@@ -35,6 +36,7 @@ pub struct BackupService {
     runner: Arc<StepRunner>,
     archiver: Arc<Archiver>,
     metrics: ScheduleMetrics,
+    status: Arc<StatusCache>,
 }
 
 impl BackupService {
@@ -44,7 +46,12 @@ impl BackupService {
         let executor =
             LocalExecutor { throttle: UploadThrottle::default(), archiver: archiver.clone() };
         let runner = Arc::new(StepRunner::new(context, Box::new(executor)));
-        Arc::new(BackupService { runner, archiver, metrics: ScheduleMetrics::new(registry) })
+        Arc::new(BackupService {
+            runner,
+            archiver,
+            metrics: ScheduleMetrics::new(registry),
+            status: Arc::default(),
+        })
     }
 
     /// Returns the node's services, with which an import prepares a snapshot to restore.
@@ -148,6 +155,12 @@ impl BackupService {
     pub async fn list_removals(&self, name: Option<&str>, task: &Task) -> Result<RemovalList> {
         let list = Box::pin(undrop::list(&self.runner.context, name));
         self.runner.context.with_cancellation(task, list).await
+    }
+
+    /// Returns the last known state of the repository at `backup.url`, without blocking. A call
+    /// starts a refresh in the background, at most every ten seconds.
+    pub fn status(&self) -> RepositoryStatus {
+        self.status.get(&self.runner)
     }
 
     /// Lists the backups at `url`, oldest first.

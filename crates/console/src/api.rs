@@ -36,7 +36,8 @@ use crate::session::Session;
 use crate::{ServerState, guard};
 
 /// The admin commands that change nothing and return no keys or values.
-const STATUS_COMMANDS: [&str; 11] = [
+const STATUS_COMMANDS: [&str; 12] = [
+    "backupstatus",
     "compactionstats",
     "info",
     "listpendinghints",

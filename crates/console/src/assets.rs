@@ -24,6 +24,7 @@ const ASSETS: &[(&str, &str, &[u8])] = &[
     asset!("console.css", CSS),
     asset!("api.js", JAVASCRIPT),
     asset!("app.js", JAVASCRIPT),
+    asset!("backups.js", JAVASCRIPT),
     asset!("charts.js", JAVASCRIPT),
     asset!("format.js", JAVASCRIPT),
     asset!("problems.js", JAVASCRIPT),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use helenus_auth::audit::Category;
 use helenus_backup::config::BackupUrl;
 use helenus_backup::{
-    BackupError, BackupSummary, ListedBackup, PruneSummary, RemovalList, RestoreOptions,
-    RestoreSummary, UndropOptions, UndropSummary,
+    BackupError, BackupSummary, ListedBackup, PruneSummary, RemovalList, RepositoryStatus,
+    RestoreOptions, RestoreSummary, UndropOptions, UndropSummary,
 };
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
@@ -19,6 +19,7 @@ use crate::error::Result;
 
 pub(super) static COMMANDS: &[Registration] = &[
     register::<Backup>(),
+    register::<BackupStatus>(),
     register::<Restore>(),
     register::<Undrop>(),
     register::<ListRemovals>(),
@@ -99,6 +100,21 @@ impl Command for Backup {
                 }
             })
         })
+    }
+}
+
+/// Returns the last backup and the restorable windows at `backup.url`, from a cache.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct BackupStatus;
+
+impl Command for BackupStatus {
+    const NAME: &str = "backupstatus";
+    const ACCESS: Access = Access::Read;
+    const IS_POLLED: bool = true;
+    type Output = RepositoryStatus;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        Ok(Reply::Done(node.backups.status()))
     }
 }
 

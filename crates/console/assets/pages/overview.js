@@ -1,6 +1,7 @@
 // The state of the cluster: its problems, load and members.
 
 import * as api from '../api.js';
+import { backupCard } from '../backups.js';
 import { ERROR_COLOR, color, ringChart, timeChart } from '../charts.js';
 import * as format from '../format.js';
 import { errorProblems, findProblems } from '../problems.js';
@@ -202,6 +203,7 @@ export function overviewPage({ signal }) {
       h('div.columns',
         card('Throughput', ['per second', scope, range], throughput.element),
         card('Latency', ['slowest node', quantile], latencies.element)),
-      card('Nodes', '', nodes.element)),
+      card('Nodes', '', nodes.element),
+      backupCard(signal)),
   ];
 }
