@@ -25,6 +25,7 @@ x-environment: &environment
   # Drivers in containers discover the nodes' own addresses, and all others the published ports.
   HELENUS_CLUSTER_INTERNAL_CLIENT_NETWORKS: 172.30.77.8/29,172.30.77.128/25
   HELENUS_BACKUP_URL: /backups
+  HELENUS_BACKUP_ARCHIVE_INTERVAL: 10s
 
 services:
   node1:

@@ -4,10 +4,12 @@ CLUSTER_FAILURES (default 3) sets the number of injected failures, and CLUSTER_S
 Setting CLUSTER_FAILURES also limits the errors after each failure to two seconds.
 """
 
+import datetime
 import itertools
 import json
 import os
 import random
+import re
 import socket
 import subprocess
 import sys
@@ -19,7 +21,7 @@ from cassandra import ConsistencyLevel
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile
 from cassandra.policies import ConstantSpeculativeExecutionPolicy, HostFilterPolicy, RoundRobinPolicy
 from cassandra.query import SimpleStatement
-from engine import COMPOSE, HERE, IMAGE, run, wait_ready
+from engine import COMPOSE, HERE, IMAGE, ROOT, live_addresses, run, select, wait_ready, wait_until
 from launcher import DEADLINE_SECONDS
 
 ADDRESSES = {f"node{number}": f"172.30.77.1{number}" for number in (1, 2, 3)}
@@ -173,6 +175,9 @@ def test_secure_cluster_requires_tls_and_a_password(monkeypatch):
                  ADDRESSES["node3"], "-e", "SELECT rack FROM system.peers"]
         tls = ["--ca-file", "/var/lib/cassandra/tls/ca.pem"]
         login = ["--username", "cassandra", "--password", "test-password"]
+        for name in containers:
+            run("docker", "exec", name, "sh", "-c", "touch $HELENUS_BACKUP_URL/$HELENUS_RACK")
+        assert run("docker", "exec", containers[0], "ls", "/backups").count("rack") == 3
         peers = run(*shell, *tls, *login)
         assert "rack1" in peers and "rack2" in peers
         with pytest.raises(AssertionError, match="This port requires TLS"):
@@ -181,6 +186,42 @@ def test_secure_cluster_requires_tls_and_a_password(monkeypatch):
             run(*shell, *tls)
     finally:
         compose(*secure, "down", "-v", "--timeout", "5")
+
+
+def test_guide_undoes_a_delete_and_a_drop_with_one_command_each(clean_project):
+    guide = (ROOT / "docs/deployment.md").read_text().split("## Undo a mistake")[1].split("\n## ")[0]
+    list_backups, restore, undrop = re.findall(r"^docker compose exec (.*)$", guide, re.MULTILINE)
+    compose("up", "-d", "--no-build")
+    nodes = [container(node) for node in ADDRESSES]
+    wait_ready(*nodes)
+    wait_until(lambda: all(len(live_addresses(node)) == 3 for node in nodes), *nodes)
+
+    def cql(script):
+        run("docker", "exec", nodes[1], "cqlsh", "--consistency-level", "QUORUM", "-e", script)
+
+    def follow(command):
+        started = time.monotonic()
+        output = compose("exec", "-T", *command.split())
+        print(f"{command}: {time.monotonic() - started:.1f} s\n{output}")
+        return output
+
+    def orders():
+        return sorted(select(nodes[2], "SELECT id FROM shop.orders", "--consistency-level", "ALL"))
+
+    cql("CREATE KEYSPACE shop WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 3};"
+        "CREATE TABLE shop.orders (id int PRIMARY KEY); INSERT INTO shop.orders (id) VALUES (1)")
+    wait_until(lambda: "Creation time" in compose("exec", "-T", *list_backups.split()), *nodes)
+    # Only the archive has this row.
+    cql("INSERT INTO shop.orders (id) VALUES (2)")
+    moment = datetime.datetime.now(datetime.timezone.utc).isoformat()
+    cql("DELETE FROM shop.orders WHERE id IN (1, 2)")
+    assert orders() == []
+    follow(re.sub(r"--at \S+", f"--at {moment}", restore))
+    assert orders() == ["1", "2"]
+
+    cql("INSERT INTO shop.orders (id) VALUES (3); DROP TABLE shop.orders")
+    follow(undrop)
+    assert orders() == ["1", "2", "3"]
 
 
 def test_no_row_is_lost_and_replicas_converge_after_failures(clean_project):

@@ -93,6 +93,8 @@ def test_helm_pods_survive_new_addresses_and_outdated_dns(containers, tmp_path):
     publish_names(addresses)
     pods = [start(ordinal, address) for ordinal, address in enumerate(addresses)]
     check(pods, addresses)
+    assert objects["PersistentVolumeClaim"]["spec"]["accessModes"] == ["ReadWriteMany"]
+    wait_until(lambda: "Creation time" in run("docker", "exec", pods[0], "helenus", "backup", "list", "/backups"), *pods)
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     socket.create_connection((addresses[0], ports[container["livenessProbe"]["tcpSocket"]["port"]])).close()
     wait_ready(pods[0])
