@@ -13,6 +13,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::encryption::Keyring;
+
 #[cfg(feature = "simulation")]
 pub mod faulty;
 mod inline_io;
@@ -89,6 +91,13 @@ pub trait Disk: Send + Sync {
     /// no fixed size.
     fn total_bytes(&self, _path: &Path) -> io::Result<u64> {
         Ok(u64::MAX)
+    }
+
+    /// Returns the keys with which formats encrypt their files on this disk, if a master key is
+    /// configured. A disk that wraps a [`KeyringDisk`](crate::encryption::KeyringDisk) must forward
+    /// this.
+    fn keyring(&self) -> Option<&Keyring> {
+        None
     }
 }
 

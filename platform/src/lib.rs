@@ -1,6 +1,6 @@
 //! Platform abstractions: traits for clock, randomness, tasks, disk and network, each with a real
 //! and a simulated implementation. Also the primitives that all layers share: channels, signals,
-//! memory permits, work budgets, bounds-checked byte codecs and histograms.
+//! memory permits, work budgets, bounds-checked byte codecs, histograms and encryption at rest.
 //!
 //! The simulated runtime, the simulated network and the faulty disk require the `simulation`
 //! feature. The in-memory disk and network are always available.
@@ -14,6 +14,7 @@ pub mod codec;
 pub mod counter;
 pub mod cpu;
 pub mod disk;
+pub mod encryption;
 pub mod fork_join;
 pub mod held_responses;
 pub mod histogram;
