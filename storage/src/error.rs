@@ -12,6 +12,7 @@
 //! | `TooLarge` | a value exceeds a named limit | no |
 //! | `NotFound` | no such table, file or section | no |
 //! | `NewerFormat` | written in a newer format version | with a newer binary |
+//! | `MissingKey` | encrypted with a key that is not available | with that key |
 //! | `Locked` | another process holds the directory lock | after it exits |
 //! | `Overloaded` | too much work is already queued | yes, later |
 //!
@@ -25,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
+use helenus_platform::encryption::KeyError;
 
 /// `Result` with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -53,6 +55,8 @@ pub enum ErrorKind {
     NotFound,
     /// The bytes were written by a newer version of the format.
     NewerFormat,
+    /// The file is encrypted with a key that is not available. It may well be intact.
+    MissingKey,
     /// The directory is in use by another process.
     Locked,
     /// Too much work is already queued.
@@ -118,6 +122,12 @@ impl Error {
             _ => ErrorKind::Io,
         };
         Error::new(kind, message).at_file(path, None).caused_by(source)
+    }
+
+    /// Creates an [`ErrorKind::MissingKey`] error for the file at `path`.
+    pub fn missing_key(path: &Path, source: KeyError) -> Error {
+        let error = Error::new(ErrorKind::MissingKey, "cannot decrypt the data");
+        error.at_file(path, None).caused_by(source)
     }
 
     /// Sets the location.

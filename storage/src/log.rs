@@ -39,6 +39,7 @@ mod segment;
 mod tail;
 mod worker;
 
+pub use format::is_unencrypted;
 pub use inspect::inspect;
 pub use options::{
     Durability, GROUP_INTERVAL_DEFAULT, GROUP_INTERVAL_MAX, LogOptions, PERIODIC_SYNC_DEFAULT,
@@ -156,6 +157,7 @@ impl CommitLog {
         let store = SegmentStore::new(disk, dir, random, clock.clone(), options.spares_max);
         let sealed_segments = Arc::new(SealedSegments::default());
         let recovered = recovery::recover(&store, options)?;
+        store.remove_unencrypted_spares()?;
         let position = recovered.active.data_start();
         let tail = Tail::new(recovered.active, options.buffer_bytes_max);
         let replay =

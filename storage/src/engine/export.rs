@@ -4,6 +4,7 @@
 //! for the remaining spans.
 
 use helenus_platform::cpu::yield_cpu;
+use helenus_platform::disk::Disk;
 
 use super::scan::{STEP_UNITS, SpanScanner, SpanSink};
 use crate::error::Result;
@@ -30,14 +31,15 @@ pub(super) struct SsTableExport {
 
 impl SsTableExport {
     /// The file ends at the first partition after `file_bytes_max`, or inside a wide partition
-    /// after a quarter more.
+    /// after a quarter more. It is encrypted like a file on `disk`.
     pub(super) fn new(
+        disk: &dyn Disk,
         scanner: SpanScanner,
         id: SsTableId,
         options: WriterOptions,
         file_bytes_max: u64,
     ) -> Result<SsTableExport> {
-        let writer = SpanWriter::new(SsTableWriter::buffered(id, options)?, file_bytes_max);
+        let writer = SpanWriter::new(SsTableWriter::buffered(disk, id, options)?, file_bytes_max);
         let buffer = Vec::new();
         let writer = Some(writer);
         Ok(SsTableExport { scanner, writer, buffer, consumed: 0, resume_from: None })

@@ -85,6 +85,9 @@ mod enabled {
     }
 
     impl Disk for NoSyncDisk {
+        fn keyring(&self) -> Option<&helenus_platform::encryption::Keyring> {
+            self.0.keyring()
+        }
         fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
             self.0.create(path).map(without_sync)
         }

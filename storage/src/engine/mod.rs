@@ -29,6 +29,7 @@ mod corruption;
 mod ddl;
 mod digest;
 mod disk_status;
+mod encryption;
 mod export;
 mod fault_injection;
 mod flush;
@@ -194,6 +195,10 @@ impl EngineInner {
             return Ok(());
         }
         self.commit(vec![Edit::LogGaps { positions }])
+    }
+
+    pub(crate) fn disk(&self) -> &dyn Disk {
+        self.manifest.directory().disk.as_ref()
     }
 
     pub(crate) fn writer_options(&self, table: &Table) -> WriterOptions {

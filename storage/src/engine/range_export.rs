@@ -10,6 +10,8 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 
 use super::cleanup::memtable_overlaps;
+use helenus_platform::encryption::active_key;
+
 use super::export::SsTableExport;
 use super::registry::table_not_found;
 use super::scan::{PinnedSources, SpanScanner};
@@ -113,10 +115,12 @@ impl Engine {
             }
         }
         let small_bytes = self.inner.options.cut_bytes_min / SMALL_FILE_DIVISOR;
+        let is_encrypting = active_key(self.inner.disk()).is_some();
         let is_whole = |file: &SsTable, spans: &[TableSpan]| {
             let is_small = file.file_bytes() < small_bytes && file.header().shards <= 1;
             mode == ExportMode::RangeMovement
                 && !is_small
+                && (file.data_key().is_some() || !is_encrypting)
                 && lies_inside(file, spans)
                 && !table.corruption.contains(file.id())
         };
@@ -154,7 +158,8 @@ impl Engine {
         {
             let scanner = SpanScanner::for_pinned(&self.inner, &table, sources, &spans)?;
             let options = self.inner.writer_options(&table);
-            let trial = SsTableExport::new(scanner, salt, options, bytes_target)?;
+            let trial =
+                SsTableExport::new(self.inner.disk(), scanner, salt, options, bytes_target)?;
             parts.push_back(Part::Trial(Box::new(trial)));
         }
         parts.extend(windows.into_values().map(Part::Unencoded));
@@ -260,7 +265,7 @@ impl RangeExport {
         self.salt = SsTableId(u128::from_le_bytes(self.salt.0).wrapping_add(1).to_le_bytes());
         let scanner = SpanScanner::for_pinned(&self.inner, &self.table, sources, &self.spans)?;
         let options = self.inner.writer_options(&self.table);
-        SsTableExport::new(scanner, self.salt, options, self.encoded_bytes_max)
+        SsTableExport::new(self.inner.disk(), scanner, self.salt, options, self.encoded_bytes_max)
     }
 
     /// Returns whether all files have been returned.

@@ -5,10 +5,11 @@
 use std::sync::Arc;
 
 use helenus_platform::codec::Reader;
+use helenus_platform::encryption::{FileCipher, existing_cipher};
 
 use super::format::{
-    GROUP_HEADER_BYTES, GroupHeader, HeaderError, RecordRef, SEGMENT_HEADER_BYTES, SegmentHeader,
-    VERSION,
+    GROUP_HEADER_BYTES, GroupHeader, HeaderError, RecordRef, SEGMENT_HEADER_BYTES_MAX,
+    SegmentHeader, VERSION, decrypt_group,
 };
 use super::options::SEGMENT_BYTES_MAX;
 use super::segment::{Segment, SegmentStore, segment_name};
@@ -19,18 +20,17 @@ pub(crate) fn open_segment(store: &SegmentStore, base: u64) -> Result<Arc<Segmen
     let path = store.dir.join(segment_name(base));
     let io_error = |error| Error::io("opening a commit log segment", &path, error);
     let file = store.disk.open_write(&path).map_err(io_error)?;
-    let mut header_bytes = [0; SEGMENT_HEADER_BYTES];
-    let is_truncated = file.len().map_err(io_error)? < SEGMENT_HEADER_BYTES as u64;
-    if !is_truncated {
-        file.read_exact_at(0, &mut header_bytes).map_err(io_error)?;
-    }
-    let header = parse_header(if is_truncated { &[] } else { &header_bytes })
-        .map_err(|error| error.at_file(&path, Some(0)))?;
+    let length = file.len().map_err(io_error)?.min(SEGMENT_HEADER_BYTES_MAX as u64);
+    let mut header_bytes = vec![0; length as usize];
+    file.read_exact_at(0, &mut header_bytes).map_err(io_error)?;
+    let header = parse_header(&header_bytes).map_err(|error| error.at_file(&path, Some(0)))?;
     if header.base != base {
         let reason = "segment header belongs to a different segment";
         return Err(Error::corrupt(reason).at_file(&path, Some(0)));
     }
-    Ok(Arc::new(Segment::new(header, path, file)))
+    let cipher = existing_cipher(store.disk.as_ref(), header.encryption.as_ref())
+        .map_err(|error| Error::missing_key(&path, error))?;
+    Ok(Arc::new(Segment::new(header, cipher, path, file)))
 }
 
 /// Decodes and checks a segment's header.
@@ -46,7 +46,7 @@ pub(crate) fn parse_header(bytes: &[u8]) -> Result<SegmentHeader> {
         HeaderError::Corrupt(reason) => Error::corrupt(reason),
     })?;
     let is_valid = header.capacity <= SEGMENT_BYTES_MAX
-        && header.capacity > (SEGMENT_HEADER_BYTES + GROUP_HEADER_BYTES) as u64
+        && header.capacity > (header.size() + GROUP_HEADER_BYTES) as u64
         && header.base.checked_add(header.capacity).is_some()
         && header.previous <= header.base;
     if is_valid { Ok(header) } else { Err(Error::corrupt("inconsistent segment header")) }
@@ -65,7 +65,7 @@ pub(crate) fn read_segment(segment: &Segment, bytes: &mut Vec<u8>) -> Result<()>
 /// The entry at an offset in a segment.
 pub(crate) enum ChainEntry {
     /// A group with an intact header whose records lie within the file.
-    Group { header: GroupHeader, records_offset: usize, end: usize },
+    Group { header: GroupHeader, end: usize },
     /// The seal of a segment. `end` is the offset just past it.
     Seal { header: GroupHeader, end: usize },
     /// The end of an unsealed segment, or corruption.
@@ -89,7 +89,7 @@ pub(crate) fn read_entry(
         return ChainEntry::Seal { header, end: records_offset };
     }
     match records_offset.checked_add(header.length as usize) {
-        Some(end) if end <= bytes.len() => ChainEntry::Group { header, records_offset, end },
+        Some(end) if end <= bytes.len() => ChainEntry::Group { header, end },
         _ => ChainEntry::Invalid("group extends past the end of the segment"),
     }
 }
@@ -133,12 +133,12 @@ pub(crate) struct GroupScan {
 
 /// Follows the groups of a segment by their headers.
 pub(crate) fn scan_groups(segment: &SegmentHeader, salt: u32, bytes: &[u8]) -> GroupScan {
-    let mut offset = SEGMENT_HEADER_BYTES;
+    let mut offset = segment.size();
     let mut durable = 0;
     let is_truncated = (bytes.len() as u64) < segment.capacity;
     let reason = loop {
         match read_entry(segment, salt, bytes, offset) {
-            ChainEntry::Group { header, end, .. } => {
+            ChainEntry::Group { header, end } => {
                 durable = durable.max(header.durable);
                 offset = end;
             }
@@ -192,13 +192,9 @@ const SECTOR_BYTES: usize = 512;
 /// unwritten part may happen to differ from the intended bytes by a single bit. To prove that the
 /// bit was actually written, its sector must also contain a valid checksum of this group, and a
 /// non-zero byte must follow the bit.
-pub(crate) fn find_bit_flip(
-    segment: &SegmentHeader,
-    salt: u32,
-    bytes: &[u8],
-    offset: usize,
-) -> Option<u64> {
-    let position = |file_offset: usize| segment.base + file_offset as u64;
+pub(crate) fn find_bit_flip(segment: &Segment, bytes: &[u8], offset: usize) -> Option<u64> {
+    let salt = segment.salt;
+    let position = |file_offset: usize| segment.base() + file_offset as u64;
     let rest = bytes.get(offset..)?;
     let Ok(header) = GroupHeader::decode(rest, salt, position(offset)) else {
         let mut header_bytes = rest.get(..GROUP_HEADER_BYTES)?.to_vec();
@@ -213,9 +209,13 @@ pub(crate) fn find_bit_flip(
     };
     let records_offset = offset + GROUP_HEADER_BYTES;
     let group = bytes.get(..records_offset.checked_add(header.length as usize)?)?;
+    if let Some(cipher) = &segment.cipher {
+        let has_flip = has_sealed_bit_flip(cipher, offset, group.get(offset..)?);
+        return has_flip.then_some(position(offset));
+    }
     let check_result =
         check_records(salt, position(records_offset), group.get(records_offset..)?, header.records);
-    let start = usize::try_from(check_result.err()?.0 - segment.base).ok()?;
+    let start = usize::try_from(check_result.err()?.0 - segment.base()).ok()?;
     let record = group.get(start..)?;
     let mut prefix = record.get(..BIT_FLIP_SEARCH_BYTES).unwrap_or(record).to_vec();
     let mut size = 0;
@@ -232,6 +232,21 @@ pub(crate) fn find_bit_flip(
     let is_written = checksum_offsets.any(|checksum| shares_sector(start + flip_offset, checksum))
         && has_nonzero(group.get(start + flip_offset + 1..)?);
     is_written.then_some(position(start))
+}
+
+/// Like [`find_bit_flip`], for an encrypted group at `offset` whose header is intact. The checksums
+/// of its records are hidden, so only the sector of its header is known to have been written.
+fn has_sealed_bit_flip(cipher: &FileCipher, offset: usize, group: &[u8]) -> bool {
+    let is_valid =
+        |mut group: Vec<u8>| decrypt_group(Some(cipher), offset as u64, &mut group).is_ok();
+    if group.len() > BIT_FLIP_SEARCH_BYTES {
+        return false;
+    }
+    let sector_bytes = group.len().min(SECTOR_BYTES - offset % SECTOR_BYTES);
+    let (sector, rest) = group.split_at(sector_bytes);
+    let flip_offset =
+        find_correcting_flip(&mut sector.to_vec(), |sector| is_valid([sector, rest].concat()));
+    flip_offset.and_then(|flip_offset| group.get(flip_offset + 1..)).is_some_and(has_nonzero)
 }
 
 /// Returns the offset of the first byte in which flipping one bit makes `validate` pass.
@@ -264,22 +279,21 @@ fn shares_sector(offset: usize, checksum_offset: usize) -> bool {
 }
 
 /// Returns the log position of the first group after `from` with invalid records. The group headers
-/// are known to be intact.
-pub(crate) fn first_torn_group(
-    segment: &SegmentHeader,
-    salt: u32,
-    bytes: &[u8],
-    from: u64,
-) -> Option<u64> {
-    let mut offset = SEGMENT_HEADER_BYTES;
-    while let ChainEntry::Group { header, records_offset: records, end } =
-        read_entry(segment, salt, bytes, offset)
+/// are known to be intact. Decrypts `bytes` in place.
+pub(crate) fn first_torn_group(segment: &Segment, bytes: &mut [u8], from: u64) -> Option<u64> {
+    let mut offset = segment.header.size();
+    while let ChainEntry::Group { header, end } =
+        read_entry(&segment.header, segment.salt, bytes, offset)
     {
-        if segment.base + end as u64 > from {
-            let position = segment.base + records as u64;
-            let body = bytes.get(records..end).unwrap_or_default();
-            if check_records(salt, position, body, header.records).is_err() {
-                return Some(segment.base + offset as u64);
+        if segment.base() + end as u64 > from {
+            let group = bytes.get_mut(offset..end).unwrap_or_default();
+            let Ok(start) = decrypt_group(segment.cipher.as_ref(), offset as u64, group) else {
+                return Some(header.position);
+            };
+            let records = group.get(start..).unwrap_or_default();
+            let position = header.position + start as u64;
+            if check_records(segment.salt, position, records, header.records).is_err() {
+                return Some(header.position);
             }
         }
         offset = end;

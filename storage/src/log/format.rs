@@ -6,7 +6,7 @@
 //! ```text
 //! segment header, 64 bytes, at offset 0
 //!    0   8  magic "HELENLOG"
-//!    8   4  u32 format version, 1
+//!    8   4  u32 format version, 1; plus 0x10000 if the segment is encrypted
 //!   12  16  unique random id of this segment
 //!   28   8  u64 base: log position of offset 0
 //!   36   8  u64 capacity: bytes of log that the segment may hold, this header included
@@ -31,10 +31,15 @@
 //!
 //! The salt is the CRC-32 of the segment id, so stale bytes in a recycled file never validate.
 //! Bytes after the last group are not part of the log.
+//!
+//! In an encrypted segment, the encryption header (40 bytes) and its CRC-32, salted with the one
+//! before it, follow the segment header. Each group that has records then seals them as one unit, and stores the
+//! 16-byte tag between its header and its records. The group's length includes the tag.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use helenus_platform::checksum::{Crc32, crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader, varint_len};
+use helenus_platform::encryption::{EncryptionHeader, FileCipher, TAG_BYTES};
 use smallvec::SmallVec;
 
 use crate::model::TableId;
@@ -43,7 +48,12 @@ use crate::model::TableId;
 pub(crate) const MAGIC: [u8; 8] = *b"HELENLOG";
 /// The current and only format version.
 pub(crate) const VERSION: u32 = 1;
-pub(crate) const SEGMENT_HEADER_BYTES: usize = 64;
+/// Added to the version of an encrypted segment.
+const ENCRYPTED: u32 = 1 << 16;
+/// Size of the header of a segment that is not encrypted.
+const SEGMENT_HEADER_BYTES: usize = 64;
+pub(crate) const SEGMENT_HEADER_BYTES_MAX: usize =
+    SEGMENT_HEADER_BYTES + EncryptionHeader::BYTES + 4;
 pub(crate) const GROUP_HEADER_BYTES: usize = 32;
 /// Size of a record's checksum and length fields.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
@@ -59,6 +69,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) created_micros: i64,
     /// Base of the previous segment, or `base` if there is none.
     pub(crate) previous: u64,
+    pub(crate) encryption: Option<EncryptionHeader>,
 }
 
 /// The reason a segment header could not be decoded.
@@ -70,11 +81,21 @@ pub(crate) enum HeaderError {
     Corrupt(&'static str),
 }
 
+/// Returns whether `start` is the beginning of a segment that is not encrypted.
+pub fn is_unencrypted(start: &[u8]) -> bool {
+    start.strip_prefix(&MAGIC).is_some_and(|rest| rest.starts_with(&VERSION.to_le_bytes()))
+}
+
 impl SegmentHeader {
+    /// Returns the encoded size, which is the offset of the first group.
+    pub(crate) fn size(&self) -> usize {
+        if self.encryption.is_some() { SEGMENT_HEADER_BYTES_MAX } else { SEGMENT_HEADER_BYTES }
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(SEGMENT_HEADER_BYTES);
+        let mut out = Vec::with_capacity(self.size());
         out.put_bytes(&MAGIC);
-        out.put_u32_le(VERSION);
+        out.put_u32_le(if self.encryption.is_some() { VERSION | ENCRYPTED } else { VERSION });
         out.put_bytes(&self.id);
         out.put_u64_le(self.base);
         out.put_u64_le(self.capacity);
@@ -82,7 +103,13 @@ impl SegmentHeader {
         out.put_u64_le(self.previous);
         let crc = crc32(&out);
         out.put_u32_le(crc);
-        debug_assert_eq!(out.len(), SEGMENT_HEADER_BYTES);
+        if let Some(encryption) = &self.encryption {
+            let start = out.len();
+            encryption.encode(&mut out);
+            let crc = crc32_salted(crc, out.split_at(start).1);
+            out.put_u32_le(crc);
+        }
+        debug_assert_eq!(out.len(), self.size());
         out
     }
 
@@ -98,12 +125,23 @@ impl SegmentHeader {
             return Err(HeaderError::Corrupt("invalid segment magic"));
         }
         // Read the version first, since a newer format may store its checksum elsewhere.
-        let version = reader.u32_le().map_err(truncated)?;
+        let flagged_version = reader.u32_le().map_err(truncated)?;
+        let version = flagged_version & !ENCRYPTED;
         if crc32(checksummed) != crc && version <= VERSION {
             return Err(HeaderError::Corrupt("segment header checksum mismatch"));
         }
         if version != VERSION {
             return Err(HeaderError::NewerFormat(version));
+        }
+        let mut encryption = None;
+        if flagged_version & ENCRYPTED != 0 {
+            let mut rest = Reader::new(bytes.get(SEGMENT_HEADER_BYTES..).unwrap_or_default());
+            let encoded = rest.bytes(EncryptionHeader::BYTES).map_err(truncated)?;
+            if rest.u32_le().map_err(truncated)? != crc32_salted(crc, encoded) {
+                return Err(HeaderError::Corrupt("encryption header checksum mismatch"));
+            }
+            let decoded = EncryptionHeader::decode(&mut Reader::new(encoded));
+            encryption = Some(decoded.map_err(truncated)?);
         }
         let mut id = [0; 16];
         id.copy_from_slice(reader.bytes(16).map_err(truncated)?);
@@ -113,6 +151,7 @@ impl SegmentHeader {
             capacity: reader.u64_le().map_err(truncated)?,
             created_micros: reader.i64_le().map_err(truncated)?,
             previous: reader.u64_le().map_err(truncated)?,
+            encryption,
         })
     }
 
@@ -196,6 +235,44 @@ impl GroupHeader {
         }
         Ok(Ok(GroupHeader { length, position, durable, records, is_seal }))
     }
+}
+
+/// Returns the size of what precedes the first record of a group.
+pub(crate) fn group_prefix_bytes(cipher: Option<&FileCipher>) -> usize {
+    if cipher.is_some() { GROUP_HEADER_BYTES + TAG_BYTES } else { GROUP_HEADER_BYTES }
+}
+
+type GroupParts<'a> = (&'a [u8], &'a mut [u8; TAG_BYTES], &'a mut [u8]);
+
+/// Splits a group of an encrypted segment into its header, tag and records.
+fn split_group(group: &mut [u8]) -> Option<GroupParts<'_>> {
+    let (header, body) = group.split_at_mut_checked(GROUP_HEADER_BYTES)?;
+    let (tag, records) = body.split_first_chunk_mut()?;
+    Some((header, tag, records))
+}
+
+/// Encrypts the records of the group at file offset `offset`. Its header must be complete.
+pub(crate) fn encrypt_group(cipher: &FileCipher, offset: u64, group: &mut [u8]) {
+    let is_empty = group.len() == GROUP_HEADER_BYTES;
+    match split_group(group) {
+        Some((header, tag, records)) => *tag = cipher.seal(offset, header, records),
+        None => assert!(is_empty, "a group with records has space for the tag"),
+    }
+}
+
+/// Decrypts the group at file offset `offset` in place, if its segment is encrypted, and returns
+/// the offset of its first record within `group`.
+pub(crate) fn decrypt_group(
+    cipher: Option<&FileCipher>,
+    offset: u64,
+    group: &mut [u8],
+) -> Result<usize, &'static str> {
+    let Some(cipher) = cipher.filter(|_| group.len() != GROUP_HEADER_BYTES) else {
+        return Ok(GROUP_HEADER_BYTES);
+    };
+    let (header, tag, records) = split_group(group).ok_or("truncated group")?;
+    cipher.open(offset, header, *tag, records).map_err(|_| "group authentication failed")?;
+    Ok(GROUP_HEADER_BYTES + TAG_BYTES)
 }
 
 /// The position-independent prefix of a record, up to its first mutation.
@@ -300,18 +377,34 @@ impl<'a> RecordRef<'a> {
 
 #[cfg(test)]
 mod tests {
+    use helenus_platform::encryption::KeyId;
+
     use super::*;
 
     fn header() -> SegmentHeader {
         let base = 1 << 40;
         let previous = 1 << 39;
-        SegmentHeader { id: [7; 16], base, capacity: 4096, created_micros: -3, previous }
+        SegmentHeader {
+            id: [7; 16],
+            base,
+            capacity: 4096,
+            created_micros: -3,
+            previous,
+            encryption: None,
+        }
     }
 
     #[test]
     fn segment_header_round_trips_and_detects_bit_flips() {
-        let bytes = header().encode();
-        assert_eq!(SegmentHeader::decode(&bytes), Ok(header()));
+        let encryption = Some(EncryptionHeader { key: KeyId(3), salt: [4; 32] });
+        check_segment_header(header());
+        check_segment_header(SegmentHeader { encryption, ..header() });
+    }
+
+    fn check_segment_header(header: SegmentHeader) {
+        let bytes = header.encode();
+        assert_eq!(SegmentHeader::decode(&bytes), Ok(header));
+        assert_eq!(is_unencrypted(&bytes), header.encryption.is_none());
         for bit in 0..bytes.len() * 8 {
             let mut corrupted = bytes.clone();
             corrupted[bit / 8] ^= 1 << (bit % 8);

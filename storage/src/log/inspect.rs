@@ -4,9 +4,10 @@
 use std::path::Path;
 
 use helenus_platform::disk::Disk;
+use helenus_platform::encryption::{FileCipher, existing_cipher};
 
 use super::chain::{ChainEntry, find_header, parse_header, read_entry};
-use super::format::{RecordRef, SEGMENT_HEADER_BYTES, SegmentHeader};
+use super::format::{RecordRef, SegmentHeader, decrypt_group};
 use super::options::SEGMENT_BYTES_MAX;
 use crate::error::{Error, Result};
 
@@ -31,22 +32,39 @@ pub fn inspect(disk: &dyn Disk, path: &Path, print_line: &mut dyn FnMut(&str)) -
         header.created_micros,
         header.previous
     ));
+    if let Some(encryption) = &header.encryption {
+        print_line(&format!("encrypted with data key {}", encryption.key));
+    }
+    let cipher = existing_cipher(disk, header.encryption.as_ref())
+        .map_err(|error| Error::missing_key(path, error))?;
     bytes.truncate(usize::try_from(header.capacity).unwrap_or(0));
-    print_groups(&header, salt, &bytes, print_line);
+    print_groups(&header, cipher.as_ref(), &mut bytes, print_line);
     Ok(())
 }
 
-fn print_groups(header: &SegmentHeader, salt: u32, bytes: &[u8], print_line: &mut dyn FnMut(&str)) {
-    let mut offset = SEGMENT_HEADER_BYTES;
+fn print_groups(
+    header: &SegmentHeader,
+    cipher: Option<&FileCipher>,
+    bytes: &mut [u8],
+    print_line: &mut dyn FnMut(&str),
+) {
+    let salt = header.salt();
+    let mut offset = header.size();
     loop {
         match read_entry(header, salt, bytes, offset) {
-            ChainEntry::Group { header: group, records_offset: records, end } => {
+            ChainEntry::Group { header: group, end } => {
                 print_line(&format!(
                     "{offset:>10} group at {}: records {}, bytes {}, durable {}",
                     group.position, group.records, group.length, group.durable
                 ));
-                let body = bytes.get(records..end).unwrap_or_default();
-                print_records(header.base, salt, records, body, print_line);
+                let contents = bytes.get_mut(offset..end).unwrap_or_default();
+                match decrypt_group(cipher, offset as u64, contents) {
+                    Ok(start) => {
+                        let body = contents.get(start..).unwrap_or_default();
+                        print_records(header.base, salt, offset + start, body, print_line);
+                    }
+                    Err(reason) => print_line(&format!("{offset:>10}   CORRUPT: {reason}")),
+                }
                 offset = end;
             }
             ChainEntry::Seal { header: seal, end } => {

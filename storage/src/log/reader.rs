@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::chain::open_segment;
-use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordRef};
+use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordRef, decrypt_group};
 use super::replay::RecordView;
 use super::retention::SealedSegment;
 use super::segment::Segment;
@@ -20,11 +20,12 @@ const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
 impl CommitLog {
     /// Syncs the log, and returns a position at which all earlier records have ended.
     pub(crate) fn sync_to_tail(&self) -> Result<LogPosition> {
-        let mut position = self.with_lock(|tail| tail);
+        let (mut position, is_segment_empty) = {
+            let tail = self.tail.lock();
+            (LogPosition(tail.position()), tail.position() == tail.active().data_start())
+        };
         // Recovery deletes an empty segment, so a reader must not stop in one.
-        if position == self.run_start
-            && let AppendOutcome::Done(record) = self.append(&[], &[], |_| ())?
-        {
+        if is_segment_empty && let AppendOutcome::Done(record) = self.append(&[], &[], |_| ())? {
             position = record.end;
         }
         if self.durable() < position {
@@ -49,24 +50,25 @@ impl CommitLog {
         }
         let wanted_bytes = end.0.saturating_sub(start).min(BATCH_BYTES);
         let length = wanted_bytes.max(GROUP_HEADER_LEN + u64::from(first.length));
-        let bytes = read_range(&segment, start, length)?;
+        let mut bytes = read_range(&segment, start, length)?;
         if self.acknowledges_after_sync() {
             // Each direct write would otherwise have to evict the pages that were read ahead.
             segment.file.drop_cache(0, segment.header.capacity);
         }
         let mut position = start;
-        let mut rest = bytes.as_slice();
-        while let Some((header, after_header)) = rest.split_at_checked(GROUP_HEADER_BYTES) {
-            let header = decode_header(&segment, header, position)?;
+        let mut rest = bytes.as_mut_slice();
+        while rest.len() >= GROUP_HEADER_BYTES {
+            let header = decode_header(&segment, rest, position)?;
             if header.is_seal {
                 break;
             }
-            let Some((records, after_group)) =
-                after_header.split_at_checked(header.length as usize)
-            else {
-                break;
-            };
-            visit_records(&segment, records, position + GROUP_HEADER_LEN, visit)?;
+            let group_bytes = GROUP_HEADER_BYTES + header.length as usize;
+            let Some((group, after_group)) = rest.split_at_mut_checked(group_bytes) else { break };
+            let offset = position - segment.base();
+            let records_start = decrypt_group(segment.cipher.as_ref(), offset, group)
+                .map_err(|reason| segment.corruption_error(reason, position))?;
+            let records = group.get(records_start..).unwrap_or_default();
+            visit_records(&segment, records, position + records_start as u64, visit)?;
             position += GROUP_HEADER_LEN + u64::from(header.length);
             rest = after_group;
         }

@@ -19,7 +19,8 @@
 //! Segments are preallocated before they are renamed into place, so a short unsealed segment was
 //! truncated externally. That is corruption regardless of D.
 //!
-//! Recovery never changes existing records or appends records to an old segment.
+//! Recovery never changes existing records or appends records to an old segment. It therefore
+//! encrypts nothing: step 3 writes the same ciphertext again, and a seal has no records.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeSet;
@@ -193,7 +194,7 @@ fn plan_recovery(
         let mut end = chain.end;
         if end > durable {
             read_segment(&segment, &mut bytes)?;
-            let torn_position = first_torn_group(&segment.header, segment.salt, &bytes, durable);
+            let torn_position = first_torn_group(&segment, &mut bytes, durable);
             if let Some(torn_position) = torn_position {
                 found_end = true;
                 end = torn_position;
@@ -204,9 +205,7 @@ fn plan_recovery(
             found_end = true;
             read_segment(&segment, &mut bytes)?;
             let offset = usize::try_from(end - segment.base()).unwrap_or(usize::MAX);
-            if let Some(flip_position) =
-                find_bit_flip(&segment.header, segment.salt, &bytes, offset)
-            {
+            if let Some(flip_position) = find_bit_flip(&segment, &bytes, offset) {
                 let message = "bit flip in the last written group; subsequent records are lost";
                 let error = segment.corruption_error(message, flip_position);
                 if !skip_corrupt {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::chain::{ChainEntry, RECORD_COUNT_MISMATCH, find_header, read_entry, read_segment};
-use super::format::{RecordRef, SEGMENT_HEADER_BYTES};
+use super::format::{RecordRef, decrypt_group};
 use super::options::LogOptions;
 use super::recovery::RetainedSegment;
 use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
@@ -142,7 +142,7 @@ impl ReplaySegment {
     pub(crate) fn read(self, buffer: Vec<u8>) -> Result<Records> {
         let mut contents = buffer;
         read_segment(&self.segment, &mut contents)?;
-        let offset = SEGMENT_HEADER_BYTES;
+        let offset = self.segment.header.size();
         Ok(Records {
             segment: self.segment,
             end: self.end,
@@ -241,10 +241,19 @@ impl Records {
             return Ok(());
         }
         match read_entry(&self.segment.header, self.segment.salt, &self.contents, self.offset) {
-            ChainEntry::Group { header, records_offset: records, end } => {
-                self.offset = records;
+            ChainEntry::Group { header, end } => {
+                let group = self.contents.get_mut(self.offset..end).unwrap_or_default();
+                match decrypt_group(self.segment.cipher.as_ref(), self.offset as u64, group) {
+                    Ok(records_start) => {
+                        self.offset += records_start;
+                        self.group_remaining = header.records;
+                    }
+                    Err(reason) => {
+                        self.handle_corruption(reason)?;
+                        self.offset = end;
+                    }
+                }
                 self.group_end = end;
-                self.group_remaining = header.records;
             }
             ChainEntry::Seal { .. } => self.finish(),
             ChainEntry::Invalid(reason) => {

@@ -6,6 +6,9 @@
 //! A segment starts as a spare. Its header is written and synced before the file is renamed and the
 //! directory synced, so a segment name never refers to another segment's header. Recycling reverses
 //! this: the file is renamed to a spare and the directory synced before anything is overwritten.
+//!
+//! Every use of a file gets a new key, so overwriting it repeats no nonce. Once encryption is on, a
+//! file that may hold plaintext is deleted instead of being reused.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeSet;
@@ -15,10 +18,11 @@ use std::sync::Arc;
 
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, File};
+use helenus_platform::encryption::{FileCipher, KeyId, active_key, new_cipher};
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::format::{SEGMENT_HEADER_BYTES, SegmentHeader};
+use super::format::{SEGMENT_HEADER_BYTES_MAX, SegmentHeader};
 use crate::error::{Error, Result};
 
 const SEGMENT_PREFIX: &str = "segment-";
@@ -46,6 +50,7 @@ pub(crate) fn parse_segment_name(name: &str) -> Option<u64> {
 pub(crate) struct Segment {
     pub(crate) header: SegmentHeader,
     pub(crate) salt: u32,
+    pub(crate) cipher: Option<FileCipher>,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn File>,
     /// Whether the file was just allocated, as opposed to recycled or recovered.
@@ -53,8 +58,17 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    pub(crate) fn new(header: SegmentHeader, path: PathBuf, file: Arc<dyn File>) -> Self {
-        Segment { salt: header.salt(), header, path, file, is_new: false }
+    pub(crate) fn new(
+        header: SegmentHeader,
+        cipher: Option<FileCipher>,
+        path: PathBuf,
+        file: Arc<dyn File>,
+    ) -> Self {
+        Segment { salt: header.salt(), cipher, header, path, file, is_new: false }
+    }
+
+    pub(crate) fn data_key(&self) -> Option<KeyId> {
+        self.header.encryption.map(|encryption| encryption.key)
     }
 
     pub(crate) fn base(&self) -> u64 {
@@ -68,7 +82,7 @@ impl Segment {
 
     /// Returns the log position of the first group.
     pub(crate) fn data_start(&self) -> u64 {
-        self.header.base + SEGMENT_HEADER_BYTES as u64
+        self.header.base + self.header.size() as u64
     }
 
     /// Returns the base of the previous segment, if any.
@@ -152,15 +166,17 @@ impl SegmentStore {
         capacity: u64,
         previous: Option<u64>,
     ) -> Result<Arc<Segment>> {
-        let reused_name = self.spares().pop_first();
+        let cipher = new_cipher(self.disk.as_ref());
+        let reused_name = self.take_spare()?;
         let is_new = reused_name.is_none();
         let name = reused_name.unwrap_or_else(|| spare_name(base));
         let mut id = [0; 16];
         self.random.fill(&mut id);
         let created_micros = self.clock.wall_micros();
         let previous = previous.unwrap_or(base);
-        let header = SegmentHeader { id, base, capacity, created_micros, previous };
-        let result = self.initialize(&name, is_new, header);
+        let encryption = cipher.as_ref().map(FileCipher::header);
+        let header = SegmentHeader { id, base, capacity, created_micros, previous, encryption };
+        let result = self.initialize(&name, is_new, header, cipher);
         if result.is_err() {
             // The file may be partially initialized. Keep it as a spare for the next attempt or the
             // next start.
@@ -172,7 +188,48 @@ impl SegmentStore {
         result
     }
 
-    fn initialize(&self, name: &str, is_new: bool, header: SegmentHeader) -> Result<Arc<Segment>> {
+    /// Takes a spare that may be reused, and deletes the others that it meets.
+    fn take_spare(&self) -> Result<Option<String>> {
+        loop {
+            let Some(name) = self.spares().pop_first() else { return Ok(None) };
+            let path = self.dir.join(&name);
+            if self.is_reusable(&path) {
+                return Ok(Some(name));
+            }
+            let io_error = self.io_error("removing an unencrypted commit log file", &path);
+            self.disk.remove(&path).map_err(io_error)?;
+        }
+    }
+
+    /// Deletes the spares that may hold plaintext, if encryption is on. No segment may be created
+    /// concurrently.
+    pub(crate) fn remove_unencrypted_spares(&self) -> Result<()> {
+        let mut reusable = Vec::new();
+        while let Some(name) = self.take_spare()? {
+            reusable.push(name);
+        }
+        self.spares().extend(reusable);
+        Ok(())
+    }
+
+    /// Returns whether encryption is off, or the file has only ever held encrypted records.
+    fn is_reusable(&self, path: &Path) -> bool {
+        if active_key(self.disk.as_ref()).is_none() {
+            return true;
+        }
+        let mut start = [0; SEGMENT_HEADER_BYTES_MAX];
+        let read = self.disk.open(path).and_then(|file| file.read_exact_at(0, &mut start));
+        read.is_ok()
+            && SegmentHeader::decode(&start).is_ok_and(|header| header.encryption.is_some())
+    }
+
+    fn initialize(
+        &self,
+        name: &str,
+        is_new: bool,
+        header: SegmentHeader,
+        cipher: Option<FileCipher>,
+    ) -> Result<Arc<Segment>> {
         let SegmentHeader { base, capacity, .. } = header;
         let spare = self.dir.join(name);
         let path = self.dir.join(segment_name(base));
@@ -190,14 +247,15 @@ impl SegmentStore {
             .rename(&spare, &path)
             .and_then(|()| self.disk.sync_dir(&self.dir))
             .map_err(self.io_error("renaming a commit log segment", &path))?;
-        Ok(Arc::new(Segment { is_new, ..Segment::new(header, path, file) }))
+        Ok(Arc::new(Segment { is_new, ..Segment::new(header, cipher, path, file) }))
     }
 
     /// Permanently removes a segment from the log by turning it into a spare or deleting it. With
     /// `preserve`, the file is kept under a name that scans ignore.
     pub(crate) fn retire(&self, path: &Path, base: u64, preserve: bool) -> Result<()> {
         let spare_count = self.spares().len();
-        let spare = (!preserve && spare_count < self.spares_max).then(|| spare_name(base));
+        let is_recycled = !preserve && spare_count < self.spares_max && self.is_reusable(path);
+        let spare = is_recycled.then(|| spare_name(base));
         let result = match &spare {
             Some(name) => self.disk.rename(path, &self.dir.join(name)),
             None if preserve => {

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordPrefix};
+use super::format::{
+    GROUP_HEADER_BYTES, GroupHeader, RecordPrefix, encrypt_group, group_prefix_bytes,
+};
 use super::retention::{DirtyIntervals, SealedSegment, SealedSegments, mark_dirty};
 use super::segment::Segment;
 use crate::error::Error;
@@ -37,7 +39,8 @@ impl Group {
         self.start - self.segment.base()
     }
 
-    /// Fills in the headers. `durable` is the current durable watermark.
+    /// Fills in the headers and encrypts the records. `durable` is the current durable watermark.
+    /// Call it only once.
     pub(crate) fn finish(&mut self, durable: u64) {
         let records_end = self.seal_offset.unwrap_or(self.bytes.len());
         if let Some(length) = records_end.checked_sub(GROUP_HEADER_BYTES) {
@@ -50,6 +53,9 @@ impl Group {
                 is_seal: false,
             };
             self.put_header(0, &header);
+            if let Some(cipher) = &self.segment.cipher {
+                encrypt_group(cipher, self.offset(), &mut self.bytes[..records_end]);
+            }
         }
         if let Some(offset) = self.seal_offset {
             let position = self.start + offset as u64;
@@ -190,14 +196,16 @@ impl Tail {
             return Err(AppendRejection::Full);
         }
         // Leave space for the seal after the record.
-        let header_bytes = if self.open_group.bytes.is_empty() { GROUP_HEADER_LEN } else { 0 };
-        let required_bytes = header_bytes + size as u64 + GROUP_HEADER_LEN;
+        let header_bytes =
+            if self.open_group.bytes.is_empty() { self.group_prefix_bytes() } else { 0 };
+        let required_bytes = (header_bytes + size) as u64 + GROUP_HEADER_LEN;
         if self.position + required_bytes > self.active.limit() {
             self.switch_segment(sealed_segments)?;
         }
         if self.open_group.bytes.is_empty() {
-            self.open_group.bytes.resize(GROUP_HEADER_BYTES, 0);
-            self.advance(GROUP_HEADER_BYTES);
+            let header_bytes = self.group_prefix_bytes();
+            self.open_group.bytes.resize(header_bytes, 0);
+            self.advance(header_bytes);
         }
         let start = self.position;
         prefix.write(mutations, self.active.salt, start, &mut self.open_group.bytes);
@@ -239,13 +247,20 @@ impl Tail {
         self.batch_target = usize::MAX;
     }
 
+    fn group_prefix_bytes(&self) -> usize {
+        group_prefix_bytes(self.active.cipher.as_ref())
+    }
+
     fn advance(&mut self, bytes: usize) {
         self.position += bytes as u64;
         self.unwritten_bytes += bytes;
     }
 
     /// Seals the active segment and switches to the next.
-    fn switch_segment(&mut self, sealed_segments: &SealedSegments) -> Result<(), AppendRejection> {
+    pub(crate) fn switch_segment(
+        &mut self,
+        sealed_segments: &SealedSegments,
+    ) -> Result<(), AppendRejection> {
         let Some(next) = self.next_segment.take() else {
             return Err(self
                 .next_segment_error

@@ -12,12 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use helenus_platform::encryption::active_key;
 use parking_lot::MutexGuard;
 
 use super::options::Durability;
 use super::segment::Segment;
 use super::tail::Group;
-use super::{CommitLog, LogState};
+use super::{CommitLog, LogState, map_rejection};
 use crate::error::{Error, ErrorKind, Result};
 
 /// The next action after [`CommitLog::sync_step`].
@@ -236,6 +237,42 @@ impl CommitLog {
         let result = self.write(&mut worker).and_then(|()| self.sync_written(&mut worker));
         self.unlock_and_wake_worker(worker);
         result.map_err(|error| self.fail(error))
+    }
+
+    /// Leaves the segments that do not have the keyring's active data key, and deletes the spares that
+    /// may hold plaintext.
+    ///
+    /// # Errors
+    ///
+    /// `ErrorKind::DiskFull` if there is no space for a segment. Other errors fail the log.
+    pub fn switch_data_key(&self) -> Result<()> {
+        let mut worker = self.worker.lock();
+        let result = self
+            .leave_outdated_segments(&mut worker)
+            .and_then(|()| self.store.remove_unencrypted_spares());
+        self.unlock_and_wake_worker(worker);
+        // The worker prepares the next segment.
+        self.work_signal.notify_all();
+        result
+    }
+
+    /// The next segment may be outdated too, so this can take two rounds.
+    fn leave_outdated_segments(&self, worker: &mut Worker) -> Result<()> {
+        let key = active_key(self.store.disk.as_ref());
+        while self.tail.lock().active().data_key() != key {
+            self.check_open()?;
+            worker.retry_at = Duration::ZERO;
+            let prepared = self.prepare_next_segment(worker, self.clock.monotonic());
+            prepared.map_err(|error| self.fail(error))?;
+            let switched = self.tail.lock().switch_segment(&self.sealed_segments);
+            if let Err(rejection) = switched {
+                // This succeeds if an append has just taken the next segment.
+                map_rejection::<()>(rejection)?;
+            }
+            let written = self.write(worker).and_then(|()| self.sync_written(worker));
+            written.map_err(|error| self.fail(error))?;
+        }
+        Ok(())
     }
 
     /// Blocks until the write or sync that holds up new records, if there is one, has ended.

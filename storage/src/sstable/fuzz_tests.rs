@@ -180,6 +180,7 @@ fn fuzz_headers_with_valid_checksum() {
         written_at: 0,
         repaired_at: 0,
         pending_session: None,
+        encryption: None,
         log_intervals: vec![(crate::model::LogPosition(1), crate::model::LogPosition(2))],
     };
     let bytes = header.encode();

@@ -96,6 +96,9 @@ fn describe_header(header: &Header, emit_line: &mut dyn FnMut(&str)) {
     let shards = header.shards;
     emit_line(&format!("  table {table}, shards {shards}, written at {}", header.written_at));
     emit_line(&format!("  compression {:?}", header.compression));
+    if let Some(encryption) = &header.encryption {
+        emit_line(&format!("  encrypted with data key {}", encryption.key));
+    }
     emit_line(&format!("  origin {}", hex(&header.origin)));
     for (start, end) in &header.log_intervals {
         emit_line(&format!("  log interval {}..{}", start.0, end.0));

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helenus_platform::disk::{Disk, File};
+use helenus_platform::encryption::{FileCipher, new_cipher};
 
 use super::format::codec::Compressor;
 use super::format::frame::{self, BlockKind};
@@ -18,6 +19,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(super) struct FileWriter {
     file: Option<(Arc<dyn File>, PathBuf)>,
     id: SsTableId,
+    pub(super) cipher: Option<FileCipher>,
     compressor: Compressor,
     buffer: Vec<u8>,
     /// Bytes written to the file or drained, excluding the buffer.
@@ -27,12 +29,17 @@ pub(super) struct FileWriter {
 }
 
 impl FileWriter {
-    /// Creates a writer without a file; see [`FileWriter::take_buffered`].
-    pub(super) fn buffered(id: SsTableId, options: &WriterOptions) -> Result<FileWriter> {
+    /// Creates a writer without a file; see [`FileWriter::take_buffered`]. `disk` supplies its key.
+    pub(super) fn buffered(
+        disk: &dyn Disk,
+        id: SsTableId,
+        options: &WriterOptions,
+    ) -> Result<FileWriter> {
         let level = options.compression_level;
         Ok(FileWriter {
             file: None,
             id,
+            cipher: new_cipher(disk),
             compressor: Compressor::new(options.compression, level, options.compress_ratio_min)?,
             buffer: Vec::new(),
             bytes_written: 0,
@@ -47,7 +54,7 @@ impl FileWriter {
         id: SsTableId,
         options: &WriterOptions,
     ) -> Result<FileWriter> {
-        let writer = FileWriter::buffered(id, options)?;
+        let writer = FileWriter::buffered(disk, id, options)?;
         let file = disk.create(&path).map_err(|e| Error::io("creating an SSTable", &path, e))?;
         let buffer = Vec::with_capacity(BUFFER_BYTES);
         Ok(FileWriter { file: Some((file, path)), buffer, ..writer })
@@ -75,7 +82,8 @@ impl FileWriter {
     /// Appends a block and returns its file offset and on-disk length.
     pub(super) fn append_block(&mut self, kind: BlockKind, content: &[u8]) -> Result<(u64, u32)> {
         let offset = self.offset();
-        frame::encode(&mut self.buffer, &self.id, offset, kind, &mut self.compressor, content);
+        let FileWriter { buffer, id, cipher, compressor, .. } = self;
+        frame::encode(buffer, id, cipher.as_ref(), offset, kind, compressor, content);
         let stored_len = (self.offset() - offset) as u32;
         self.flush_if_at_least(BUFFER_BYTES)?;
         Ok((offset, stored_len))

@@ -11,6 +11,7 @@ use arc_swap::ArcSwapOption;
 use helenus_platform::checksum::crc32_salted;
 use helenus_platform::codec::CodecError;
 use helenus_platform::disk::{Disk, File};
+use helenus_platform::encryption::{FileCipher, KeyId, existing_cipher};
 
 use super::block::{Block, BlockRef};
 use super::cache::BlockCache;
@@ -20,7 +21,7 @@ use super::format::filter::Filter;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
 };
-use super::format::frame::{FRAME_BYTES, Frame, UNCOMPRESSED_BYTES_MAX, salt};
+use super::format::frame::{FRAME_BYTES, Frame, SEALED_FRAME_BYTES, UNCOMPRESSED_BYTES_MAX, salt};
 use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
 use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
@@ -48,6 +49,7 @@ pub struct SsTable {
     header: Header,
     /// The id with which the file was written, and which salts its checksums.
     pub(super) salt_id: SsTableId,
+    cipher: Option<FileCipher>,
     sections: Vec<Section>,
     /// File range of the blocks section.
     blocks: Range<u64>,
@@ -176,12 +178,26 @@ impl SectionReader<'_> {
         decode_directory(&bytes, header_length, offset).map_err(corrupt)
     }
 
-    /// Reads a whole section and verifies its checksum.
-    pub(super) fn section(&self, id: &SsTableId, section: &Section) -> Result<Vec<u8>> {
-        let bytes = self.read(&section.name, section.offset, section.length as usize)?;
+    /// Reads a whole section, verifies its checksum and decrypts it.
+    fn section(
+        &self,
+        id: &SsTableId,
+        cipher: Option<&FileCipher>,
+        section: &Section,
+    ) -> Result<Vec<u8>> {
+        let mut bytes = self.read(&section.name, section.offset, section.length as usize)?;
         if crc32_salted(salt(id, section.offset), &bytes) != section.crc {
             let error = CodecError { offset: 0, expected: "checksum mismatch" };
             return Err(self.corrupt(&section.name, section.offset, error));
+        }
+        if let Some(cipher) = cipher {
+            let name = section.name.as_bytes();
+            let Ok(plaintext) = cipher.open_tagged(section.offset, name, &mut bytes) else {
+                let error = CodecError { offset: 0, expected: "authentication failed" };
+                return Err(self.corrupt(&section.name, section.offset, error));
+            };
+            let length = plaintext.len();
+            bytes.truncate(length);
         }
         Ok(bytes)
     }
@@ -201,6 +217,8 @@ impl SsTable {
         let reader = SectionReader { path, file: &*file };
         let (footer, file_bytes) = reader.footer()?;
         let (header, header_length) = reader.header(footer.directory_offset)?;
+        let cipher = existing_cipher(disk, header.encryption.as_ref())
+            .map_err(|error| Error::missing_key(path, error))?;
         let sections = reader.directory(&footer, header_length)?;
         for section in &sections {
             let is_known = [BLOCKS, FILTER, INDEX, STATS, SIZES, LARGEST, COLUMNS]
@@ -220,7 +238,10 @@ impl SsTable {
         };
         let read_section = |name: &str| {
             let section = find_section(name)?;
-            Ok::<_, Error>((section.offset, reader.section(&footer.salt_id, section)?))
+            Ok::<_, Error>((
+                section.offset,
+                reader.section(&footer.salt_id, cipher.as_ref(), section)?,
+            ))
         };
         let (offset, bytes) = read_section(STATS)?;
         let stats = SsTableStats::decode(&bytes).map_err(|e| reader.corrupt(STATS, offset, e))?;
@@ -253,6 +274,7 @@ impl SsTable {
             handle,
             header,
             salt_id: footer.salt_id,
+            cipher,
             sections,
             blocks,
             file_bytes,
@@ -284,6 +306,11 @@ impl SsTable {
     /// Returns the header.
     pub fn header(&self) -> &Header {
         &self.header
+    }
+
+    /// Returns the data key of the file, or `None` if it is not encrypted.
+    pub fn data_key(&self) -> Option<KeyId> {
+        self.header.encryption.map(|encryption| encryption.key)
     }
 
     /// Returns the summary statistics.
@@ -384,8 +411,8 @@ impl SsTable {
         if length >= LARGE_ROW_BYTES {
             reserve(length)?;
         }
-        let stored = self.reader().read(BLOCKS, block.offset, length)?;
-        let frame = self.parse_frame(&stored, block)?;
+        let mut stored = self.reader().read(BLOCKS, block.offset, length)?;
+        let frame = self.parse_frame(&mut stored, block)?;
         if frame.content_bytes >= LARGE_ROW_BYTES {
             reserve(frame.content_bytes)?;
         }
@@ -397,16 +424,24 @@ impl SsTable {
     pub fn read_blocks(&self, blocks: &[BlockRef]) -> Result<Vec<(BlockRef, Arc<Block>)>> {
         let end = |block: &BlockRef| block.offset.saturating_add(u64::from(block.stored_len));
         let is_adjacent = |a: &BlockRef, b: &BlockRef| end(a) == b.offset || end(b) == a.offset;
-        let mut decoded_blocks = Vec::with_capacity(blocks.len());
+        let mut decoded_blocks: Vec<(BlockRef, Arc<Block>)> = Vec::with_capacity(blocks.len());
         for group in blocks.chunk_by(is_adjacent) {
             group.iter().try_for_each(|block| self.checked_length(*block).map(|_| ()))?;
             let start = group.iter().map(|block| block.offset).min().unwrap_or(0);
             let length = group.iter().map(end).max().unwrap_or(0).saturating_sub(start);
-            let bytes = self.reader().read(BLOCKS, start, length as usize)?;
+            let mut bytes = self.reader().read(BLOCKS, start, length as usize)?;
             for block in group {
+                // Decryption overwrites the stored bytes, so a repeated block is decoded only once.
+                if self.cipher.is_some()
+                    && let Some(decoded) = decoded_blocks.iter().find(|(other, _)| other == block)
+                {
+                    decoded_blocks.push(decoded.clone());
+                    continue;
+                }
                 let offset = usize::try_from(block.offset - start).unwrap_or(usize::MAX);
-                let stored =
-                    bytes.get(offset..).and_then(|rest| rest.get(..block.stored_len as usize));
+                let stored = bytes
+                    .get_mut(offset..)
+                    .and_then(|rest| rest.get_mut(..block.stored_len as usize));
                 let frame = self.parse_frame(stored.unwrap_or_default(), *block)?;
                 decoded_blocks.push((*block, self.decode_block(&frame, *block)?));
             }
@@ -449,8 +484,12 @@ impl SsTable {
         }
     }
 
-    pub(super) fn parse_frame<'a>(&self, stored: &'a [u8], block: BlockRef) -> Result<Frame<'a>> {
-        Frame::parse(stored, &self.salt_id, block.offset)
+    pub(super) fn parse_frame<'a>(
+        &self,
+        stored: &'a mut [u8],
+        block: BlockRef,
+    ) -> Result<Frame<'a>> {
+        Frame::parse(stored, &self.salt_id, self.cipher.as_ref(), block.offset)
             .map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
     }
 
@@ -464,7 +503,7 @@ impl SsTable {
         let length = block.stored_len as usize;
         let end = block.offset.checked_add(u64::from(block.stored_len));
         let is_in_bounds = block.offset >= self.blocks.start && end <= Some(self.blocks.end);
-        let valid_lengths = FRAME_BYTES..=UNCOMPRESSED_BYTES_MAX + FRAME_BYTES;
+        let valid_lengths = FRAME_BYTES..=UNCOMPRESSED_BYTES_MAX + SEALED_FRAME_BYTES;
         if block.table == self.handle
             && is_in_bounds
             && end.is_some()

@@ -91,7 +91,8 @@ impl SsTable {
                     buffered = block.offset..block.offset + buffer.len() as u64;
                 }
                 let start = (block.offset - buffered.start) as usize;
-                self.parse_frame(buffer.get(start..start + length).unwrap_or_default(), block)?;
+                let stored = buffer.get_mut(start..start + length).unwrap_or_default();
+                self.parse_frame(stored, block)?;
             }
         }
         Ok(())

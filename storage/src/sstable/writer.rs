@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use helenus_platform::checksum::crc32_salted;
 use helenus_platform::disk::Disk;
+use helenus_platform::encryption::FileCipher;
 
 use super::cache::BlockCache;
 use super::collector::StatsCollector;
@@ -98,7 +99,8 @@ fn order_error(message: &'static str) -> Error {
 }
 
 impl SsTableWriter {
-    /// Creates the file of SSTable `id` in `dir`, under a temporary name.
+    /// Creates the file of SSTable `id` in `dir`, under a temporary name. It is encrypted if the
+    /// [keyring](Disk::keyring) of `disk` has a data key.
     pub fn create(
         disk: &Arc<dyn Disk>,
         dir: &Path,
@@ -118,8 +120,12 @@ impl SsTableWriter {
 
     /// Creates a writer without a file, whose output the caller collects with
     /// [`SsTableWriter::take_buffered`] and completes with [`SsTableWriter::write_trailer`].
-    pub(crate) fn buffered(id: SsTableId, options: WriterOptions) -> Result<SsTableWriter> {
-        SsTableWriter::new(None, FileWriter::buffered(id, &options)?, id, options)
+    pub(crate) fn buffered(
+        disk: &dyn Disk,
+        id: SsTableId,
+        options: WriterOptions,
+    ) -> Result<SsTableWriter> {
+        SsTableWriter::new(None, FileWriter::buffered(disk, id, &options)?, id, options)
     }
 
     fn new(
@@ -138,6 +144,7 @@ impl SsTableWriter {
             repaired_at: options.repaired_at,
             pending_session: options.pending_session,
             log_intervals: options.log_intervals.clone(),
+            encryption: output.cipher.as_ref().map(FileCipher::header),
         };
         output.append(&header.encode())?;
         Ok(SsTableWriter {
@@ -406,9 +413,12 @@ impl SsTableWriter {
         Ok(())
     }
 
-    fn append_section(&mut self, name: &str, bytes: &[u8]) -> Result<Section> {
-        let offset = self.output.append(bytes)?;
-        let crc = crc32_salted(salt(&self.id, offset), bytes);
+    fn append_section(&mut self, name: &str, mut bytes: Vec<u8>) -> Result<Section> {
+        if let Some(cipher) = &self.output.cipher {
+            cipher.seal_suffix(self.output.offset(), name.as_bytes(), &mut bytes, 0);
+        }
+        let offset = self.output.append(&bytes)?;
+        let crc = crc32_salted(salt(&self.id, offset), &bytes);
         let length = bytes.len() as u64;
         let required = ![SIZES, LARGEST, COLUMNS].contains(&name);
         let name = name.to_owned();
@@ -473,7 +483,7 @@ impl SsTableWriter {
                 (_, Some(columns)) => columns.encode(&mut bytes),
                 (_, None) => continue,
             }
-            sections.push(self.append_section(name, &bytes)?);
+            sections.push(self.append_section(name, bytes)?);
         }
         let directory = encode_directory(&sections);
         let directory_offset = self.output.append(&directory)?;

@@ -323,6 +323,7 @@ impl Script {
         let options = Options { dir: "/restored".into(), ..self.db.options.clone() };
         let mut restored =
             TestDb::with_disk(self.db.disk.clone(), 99, options, &[]).with_tables_of(&self.db);
+        restored.keyring.clone_from(&self.db.keyring);
         restored.open()?;
         crate::snapshot::import_snapshot(&restored, files)?;
         let rows = (row_numbers(&restored, FIRST_TABLE)?, row_numbers(&restored, SECOND_TABLE)?);

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::clock::{Clock, ManualClock};
-use helenus_platform::disk::FaultyDisk;
+use helenus_platform::disk::{Disk, FaultyDisk};
+use helenus_platform::encryption::{Keyring, KeyringDisk};
 use helenus_platform::fork_join::InterleavedExecutor;
 use helenus_platform::random::SeededRandom;
 use helenus_storage::compaction::RingBoundaries;
@@ -28,6 +29,8 @@ pub(crate) struct TestDb {
     pub(crate) tables: Vec<(TableId, KeyspaceId, TableOptions)>,
     /// Applied by `open`.
     pub(crate) ring: Option<RingBoundaries>,
+    /// Applied by `open`.
+    pub(crate) keyring: Option<Arc<Keyring>>,
     pub(crate) engine: Option<Engine>,
 }
 
@@ -72,6 +75,7 @@ impl TestDb {
             options,
             tables,
             ring: None,
+            keyring: None,
             engine: None,
         }
     }
@@ -79,7 +83,10 @@ impl TestDb {
     /// Opens the engine.
     pub(crate) fn open(&mut self) -> Result<()> {
         assert!(self.engine.is_none());
-        let disk = Arc::new(self.disk.for_process());
+        let mut disk: Arc<dyn Disk> = Arc::new(self.disk.for_process());
+        if let Some(keyring) = self.keyring.clone() {
+            disk = Arc::new(KeyringDisk { disk, keyring });
+        }
         let (clock, random) = (self.clock.clone(), self.random.clone());
         let options = self.options.clone();
         self.engine = Some(Engine::open(options, disk, clock, random, &self.tables)?);
@@ -202,7 +209,6 @@ impl TestDb {
 }
 
 fn collect_files(disk: &FaultyDisk, dir: &Path, files: &mut Vec<(PathBuf, u64)>) {
-    use helenus_platform::disk::Disk;
     for entry in disk.list(dir).unwrap() {
         let path = dir.join(&entry.name);
         if entry.is_dir {

@@ -13,6 +13,7 @@ mod crash_script;
 mod disk_space;
 mod dropped_columns;
 mod encode;
+mod encryption;
 mod filter;
 mod format_docs;
 mod harness;

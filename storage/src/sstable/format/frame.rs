@@ -11,12 +11,15 @@
 //! big-endian), which `crc32_salted` prepends to the data. A block that is misplaced or left over
 //! from another file therefore fails verification. The on-disk length is stored in the index. A
 //! block is compressed only if that saves at least 1/16 of its size.
+//!
+//! In an encrypted file, the first `5 + n` bytes are sealed, and a 16-byte tag replaces the CRC.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::sync::Arc;
 
 use helenus_platform::checksum::{crc32, crc32_salted};
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::encryption::{FileCipher, TAG_BYTES};
 
 use super::codec::{
     Compressor, compression_from_tag, compression_tag, decompress, max_decompressed_len,
@@ -26,6 +29,8 @@ use crate::options::Compression;
 
 /// Framing overhead per block.
 pub(crate) const FRAME_BYTES: usize = 9;
+/// Framing overhead per block of an encrypted file.
+pub(crate) const SEALED_FRAME_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 const HEADER_BYTES: usize = 5;
 /// Maximum uncompressed block size: enough for the largest row with its key and position.
 pub(crate) const UNCOMPRESSED_BYTES_MAX: usize = (1 << 30) + (16 << 20);
@@ -54,6 +59,7 @@ pub(crate) fn salt(id: &SsTableId, offset: u64) -> u32 {
 pub(crate) fn encode(
     out: &mut Vec<u8>,
     id: &SsTableId,
+    cipher: Option<&FileCipher>,
     offset: u64,
     kind: BlockKind,
     compressor: &mut Compressor,
@@ -70,6 +76,10 @@ pub(crate) fn encode(
     if let Some(tag) = out.get_mut(start) {
         *tag = (kind as u8) << 4 | compression_tag(compression);
     }
+    if let Some(cipher) = cipher {
+        cipher.seal_suffix(offset, &[], out, start);
+        return;
+    }
     let crc = crc32_salted(salt(id, offset), out.get(start..).unwrap_or_default());
     out.put_u32_le(crc);
 }
@@ -84,16 +94,20 @@ pub(crate) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// Verifies a block read from `offset` in SSTable `id`.
+    /// Verifies a block read from `offset` in SSTable `id`, and decrypts it in place.
     pub(crate) fn parse(
-        stored: &'a [u8],
+        stored: &'a mut [u8],
         id: &SsTableId,
+        cipher: Option<&FileCipher>,
         offset: u64,
     ) -> Result<Frame<'a>, CodecError> {
-        let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("truncated block frame"))?;
-        if Reader::new(crc).u32_le()? != crc32_salted(salt(id, offset), framed) {
-            return Err(error("block: checksum mismatch"));
-        }
+        let framed = match cipher {
+            Some(cipher) => {
+                let opened = cipher.open_tagged(offset, &[], stored);
+                opened.map_err(|_| error("block: authentication failed"))?
+            }
+            None => verify_checksum(stored, id, offset)?,
+        };
         let mut reader = Reader::new(framed);
         let tag = reader.u8()?;
         let kind = match tag >> 4 {
@@ -132,6 +146,18 @@ impl<'a> Frame<'a> {
     }
 }
 
+fn verify_checksum<'a>(
+    stored: &'a [u8],
+    id: &SsTableId,
+    offset: u64,
+) -> Result<&'a [u8], CodecError> {
+    let (framed, crc) = stored.split_last_chunk::<4>().ok_or(error("truncated block frame"))?;
+    if Reader::new(crc).u32_le()? != crc32_salted(salt(id, offset), framed) {
+        return Err(error("block: checksum mismatch"));
+    }
+    Ok(framed)
+}
+
 fn error(expected: &'static str) -> CodecError {
     CodecError { offset: 0, expected }
 }
@@ -145,13 +171,13 @@ mod tests {
     const ID: SsTableId = SsTableId([7; 16]);
 
     fn decode(stored: &[u8], id: &SsTableId, offset: u64) -> Result<Arc<[u8]>, CodecError> {
-        Frame::parse(stored, id, offset)?.decompress()
+        Frame::parse(&mut stored.to_vec(), id, None, offset)?.decompress()
     }
 
     fn framed(compression: Compression, content: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         let mut compressor = Compressor::new(compression, 3, 0.0).unwrap();
-        encode(&mut out, &ID, 4096, BlockKind::Data, &mut compressor, content);
+        encode(&mut out, &ID, None, 4096, BlockKind::Data, &mut compressor, content);
         out
     }
 
@@ -164,9 +190,9 @@ mod tests {
             for (content, tag) in
                 [(vec![5; 1000], compressed_tag), (random.clone(), 0x10), (vec![], 0x10)]
             {
-                let out = framed(compression, &content);
+                let mut out = framed(compression, &content);
                 assert_eq!(out[0], tag);
-                let frame = Frame::parse(&out, &ID, 4096).unwrap();
+                let frame = Frame::parse(&mut out, &ID, None, 4096).unwrap();
                 assert_eq!(frame.kind, BlockKind::Data);
                 assert_eq!(frame.decompress().unwrap()[..], content[..]);
             }

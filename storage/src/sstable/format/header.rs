@@ -12,9 +12,10 @@
 //! 56   4  creation time, u32 LE: seconds since the epoch; 0 if unknown
 //! 60   8  repaired at, u64 LE: milliseconds since the epoch; 0 = not repaired
 //! 68  16  pending repair session; zero = none
-//! 84   4  length of the encryption header, u32 LE: must be 0 in version 1
+//! 84   4  length of the encryption header, u32 LE: 40, or 0 if the file is not encrypted
 //! 88   4  number of log intervals, u32 LE
-//! 92  16  per interval: start and end position in the originating host's log, u64 LE each
+//! 92  40  the encryption header, if any: see docs/format/encryption.md
+//! ..  16  per interval: start and end position in the originating host's log, u64 LE each
 //! ..   4  CRC-32 LE of everything before it
 //! ```
 //!
@@ -25,6 +26,7 @@
 
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_platform::encryption::EncryptionHeader;
 
 use super::codec::{compression_from_tag, compression_tag};
 use crate::model::{LogPosition, SsTableId, TableId};
@@ -34,8 +36,9 @@ use crate::options::Compression;
 pub(crate) const MAGIC: &[u8; 8] = b"HelenusT";
 /// The only format version that this build reads and writes.
 pub(crate) const VERSION: u32 = 1;
-/// Size of the fixed part, before the log intervals.
+/// Size of the fixed part, before the encryption header and the log intervals.
 pub(crate) const FIXED_BYTES: usize = 92;
+const ENCRYPTION_LENGTH_OFFSET: usize = 84;
 /// Maximum commit log intervals per SSTable.
 pub(crate) const LOG_INTERVALS_MAX: usize = 1 << 16;
 /// Maximum shard count; the field has 24 bits.
@@ -64,12 +67,15 @@ pub struct Header {
     pub pending_session: Option<[u8; 16]>,
     /// Half-open intervals of the originating host's commit log that the SSTable covers.
     pub log_intervals: Vec<(LogPosition, LogPosition)>,
+    /// The source of the file's key, if it is encrypted.
+    pub encryption: Option<EncryptionHeader>,
 }
 
 impl Header {
     /// Encodes the header.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let length = FIXED_BYTES + self.log_intervals.len() * 16 + 4;
+        let encryption_length = self.encryption.map_or(0, |_| EncryptionHeader::BYTES);
+        let length = FIXED_BYTES + encryption_length + self.log_intervals.len() * 16 + 4;
         let mut out = Vec::with_capacity(length);
         out.put_bytes(MAGIC);
         out.put_u32_le(VERSION);
@@ -83,8 +89,11 @@ impl Header {
         out.put_u32_le(self.written_at);
         out.put_u64_le(self.repaired_at);
         out.put_bytes(&self.pending_session.unwrap_or_default());
-        out.put_u32_le(0);
+        out.put_u32_le(encryption_length as u32);
         out.put_u32_le(self.log_intervals.len() as u32);
+        if let Some(encryption) = &self.encryption {
+            encryption.encode(&mut out);
+        }
         for (start, end) in &self.log_intervals {
             out.put_u64_le(start.0);
             out.put_u64_le(end.0);
@@ -99,7 +108,8 @@ impl Header {
         let mut reader = Reader::new(start);
         reader.skip(12)?;
         let length = reader.clone().u32_le()? as usize;
-        let range = FIXED_BYTES + 4..=FIXED_BYTES + 4 + LOG_INTERVALS_MAX * 16;
+        let variable_max = EncryptionHeader::BYTES + LOG_INTERVALS_MAX * 16;
+        let range = FIXED_BYTES + 4..=FIXED_BYTES + 4 + variable_max;
         if range.contains(&length) {
             Ok(length)
         } else {
@@ -131,10 +141,13 @@ impl Header {
         let written_at = reader.u32_le()?;
         let repaired_at = reader.u64_le()?;
         let session = read_id(&mut reader)?;
-        if reader.u32_le()? != 0 {
-            return Err(error(84, "encryption header: not supported in this version"));
-        }
+        let encryption_length = reader.u32_le()? as usize;
         let count = reader.u32_le()? as usize;
+        let encryption = match encryption_length {
+            0 => None,
+            EncryptionHeader::BYTES => Some(EncryptionHeader::decode(&mut reader)?),
+            _ => return Err(error(ENCRYPTION_LENGTH_OFFSET, "invalid encryption header length")),
+        };
         if count > LOG_INTERVALS_MAX || reader.remaining() != count * 16 {
             return Err(error(88, "invalid log interval count"));
         }
@@ -152,7 +165,21 @@ impl Header {
             repaired_at,
             pending_session: (session != [0; 16]).then_some(session),
             log_intervals,
+            encryption,
         })
+    }
+
+    /// Decodes the header at the start of a file, or returns `None` if `start` does not contain a
+    /// whole and intact one.
+    pub fn from_file_start(start: &[u8]) -> Option<Header> {
+        let length = Header::length(start).ok()?;
+        Header::decode(start.get(..length)?).ok()
+    }
+
+    /// Returns whether `start` is the beginning of an SSTable that is not encrypted.
+    pub fn is_unencrypted(start: &[u8]) -> bool {
+        let length = start.get(ENCRYPTION_LENGTH_OFFSET..).and_then(<[u8]>::first_chunk);
+        start.starts_with(MAGIC) && length == Some(&[0; 4])
     }
 }
 
@@ -164,6 +191,8 @@ pub(crate) fn read_id(reader: &mut Reader<'_>) -> Result<[u8; 16], CodecError> {
 
 #[cfg(test)]
 mod tests {
+    use helenus_platform::encryption::KeyId;
+
     use super::*;
 
     #[test]
@@ -181,6 +210,7 @@ mod tests {
                 (LogPosition(5), LogPosition(500)),
                 (LogPosition(900), LogPosition(u64::MAX)),
             ],
+            encryption: Some(EncryptionHeader { key: KeyId(3), salt: [4; 32] }),
         };
         let bytes = header.encode();
         assert_eq!(Header::length(&bytes), Ok(bytes.len()));
