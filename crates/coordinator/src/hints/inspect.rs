@@ -5,7 +5,7 @@ use std::path::Path;
 use helenus_platform::disk::Disk;
 use helenus_storage::model::MutationRef;
 
-use super::format::{HEADER_BYTES, Header, HintFileError, HintHeader, HintRecord, read_record};
+use super::format::{Header, HintFileError, HintHeader, HintRecord, read_record};
 
 /// Larger files cannot be valid hint files and are not read.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -42,14 +42,18 @@ pub fn inspect(
     };
     let target = header.target;
     write_line(&format!("hints for host {target}, file {}, {length} bytes", header.sequence));
+    if let Some(encryption) = &header.encryption {
+        write_line(&format!("  encrypted with data key {}", encryption.key));
+    }
+    let cipher = header.cipher(disk, path)?;
     let mut count = 0_u64;
-    let mut offset = HEADER_BYTES;
+    let mut offset = header.size();
     loop {
-        match read_record(&bytes, offset, salt) {
+        match read_record(&bytes, offset, salt, cipher.as_ref()) {
             HintRecord::Hint { header, mutation, end } => {
                 count += 1;
                 if verbose {
-                    write_line(&format!("  at {offset}: {}", describe(&header, mutation)));
+                    write_line(&format!("  at {offset}: {}", describe(&header, &mutation)));
                 }
                 offset = end;
             }

@@ -22,7 +22,7 @@ mod tests;
 mod transfer;
 
 pub use dispatch::{DispatchOptions, HintDispatch, ScheduledBatch};
-pub use format::HintFileError;
+pub use format::{HintFileError, is_unencrypted};
 pub use hint_window::{DowntimeTracker, describe_downtime_marker};
 pub use inspect::inspect;
 pub(super) use service::SchemaGcGrace;

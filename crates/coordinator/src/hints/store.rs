@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_platform::disk::{Disk, File};
+use helenus_platform::encryption::{FileCipher, active_key, new_cipher};
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::format::{
-    HEADER_BYTES, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError, HintHeader,
-    HintRecord, MUTATION_BYTES_MAX, put_hint, read_record,
+    HEADER_BYTES, HEADER_BYTES_MAX, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError,
+    HintHeader, HintRecord, MUTATION_BYTES_MAX, put_hint, read_record, seal_mutation,
 };
 use crate::config::HintConfig;
 
@@ -207,6 +208,7 @@ struct HintFile {
 struct OpenFile {
     file: Arc<dyn File>,
     salt: u32,
+    cipher: Option<FileCipher>,
     end: u64,
 }
 
@@ -215,6 +217,7 @@ struct LoadedFile {
     bytes: Vec<u8>,
     /// `None` if the header is missing or corrupt.
     salt: Option<u32>,
+    cipher: Option<FileCipher>,
 }
 
 fn io_error<'p>(
@@ -233,7 +236,7 @@ impl HintStore {
     ///
     /// # Errors
     ///
-    /// Fails on I/O errors or if a file has a newer format version.
+    /// Fails on I/O errors or if a file has a newer format version or an unavailable key.
     pub fn open(
         disk: Arc<dyn Disk>,
         random: Arc<dyn Random>,
@@ -250,14 +253,15 @@ impl HintStore {
             let Some((target, sequence)) = parse_name(&entry.name) else { continue };
             let path = dir.join(&entry.name);
             let file = disk.open(&path).map_err(io_error("opening", &path))?;
-            let mut head = vec![0; (HEADER_BYTES + HINT_HEADER_BYTES).min(entry.len as usize)];
+            let mut head = vec![0; (HEADER_BYTES_MAX + HINT_HEADER_BYTES).min(entry.len as usize)];
             file.read_exact_at(0, &mut head).map_err(io_error("reading", &path))?;
             let first_hint_micros = match Header::decode(&path, &head) {
                 Err(error @ HintFileError::UnsupportedVersion { .. }) => return Err(error),
                 // Corruption is reported when the file is read.
                 Err(_) | Ok(None) => None,
-                Ok(Some((_, salt))) => {
-                    let first = head.get(HEADER_BYTES..).unwrap_or_default();
+                Ok(Some((header, salt))) => {
+                    header.cipher(disk.as_ref(), &path)?;
+                    let first = head.get(header.size()..).unwrap_or_default();
                     HintHeader::decode(first, salt).map(|first| first.created_micros)
                 }
             };
@@ -382,8 +386,10 @@ impl HintStore {
             if count > 0 && open.end + out.len() as u64 >= self.options.file_bytes_max {
                 break;
             }
+            let hint = hint.as_new();
+            let mutation = seal_mutation(open.cipher.as_ref(), open.end + out.len() as u64, &hint);
             // Everything already in the file has been synced.
-            put_hint(&mut out, open.salt, open.end, &hint.as_new());
+            put_hint(&mut out, open.salt, open.end, &NewHint { mutation: &mutation, ..hint });
             count += 1;
         }
         open.file.write_all_at(open.end, &out).map_err(io_error("writing", &last_file.path))?;
@@ -403,12 +409,16 @@ impl HintStore {
     /// Ensures that the target has an open file. Returns whether one was created.
     fn open_file(&self, files: &mut HintFiles, target: HostId) -> Result<bool> {
         let target_files = files.targets.entry(target).or_default();
-        if target_files.open_file.is_some() {
+        if let Some(open) = &target_files.open_file
+            && open.cipher.as_ref().map(|cipher| cipher.header().key) == active_key(&*self.disk)
+        {
             return Ok(false);
         }
         let sequence = files.next_sequence;
         files.next_sequence = sequence.saturating_add(1);
-        let header = Header { target, sequence, nonce: self.random.next_u64() as u32 };
+        let cipher = new_cipher(&*self.disk);
+        let encryption = cipher.as_ref().map(FileCipher::header);
+        let header = Header { target, sequence, nonce: self.random.next_u64() as u32, encryption };
         let path = self.options.dir.join(file_name(target, sequence));
         let file = self.disk.create(&path).map_err(io_error("creating", &path))?;
         let (bytes, salt) = header.encode();
@@ -420,7 +430,7 @@ impl HintStore {
             first_hint_micros: None,
         });
         file.write_all_at(0, &bytes).map_err(io_error("writing", &path))?;
-        target_files.open_file = Some(OpenFile { file, salt, end });
+        target_files.open_file = Some(OpenFile { file, salt, cipher, end });
         Ok(true)
     }
 
@@ -458,7 +468,7 @@ impl HintStore {
             let path = path.map(|file| file.path.clone()).unwrap_or_default();
             let offset = read.offset as usize;
             let record = match loaded.salt {
-                Some(salt) => read_record(&loaded.bytes, offset, salt),
+                Some(salt) => read_record(&loaded.bytes, offset, salt, loaded.cipher.as_ref()),
                 None => {
                     HintRecord::Unreadable { is_corruption: loaded.bytes.len() >= HEADER_BYTES }
                 }
@@ -471,13 +481,13 @@ impl HintStore {
             match record {
                 HintRecord::Hint { header, mutation, end } => {
                     read.offset = end as u64;
-                    if is_expired(header.created_micros, mutation, now_micros, grace) {
+                    if is_expired(header.created_micros, &mutation, now_micros, grace) {
                         batch.expired += 1;
                         continue;
                     }
-                    bytes += hint_bytes(mutation);
+                    bytes += hint_bytes(&mutation);
                     let HintHeader { created_micros, write_epoch, .. } = header;
-                    let mutation = mutation.to_owned();
+                    let mutation = mutation.into_owned();
                     batch.hints.push(Hint { created_micros, write_epoch, mutation });
                 }
                 HintRecord::Corrupt { end } => {
@@ -521,17 +531,21 @@ impl HintStore {
         let length_max = self.options.file_bytes_max + (2 * MUTATION_BYTES_MAX) as u64;
         let mut bytes = vec![0; length.min(length_max) as usize];
         handle.read_exact_at(0, &mut bytes).map_err(io_error("reading", path))?;
-        let salt = match Header::decode(path, &bytes) {
-            Ok(header) => header.map(|(_, salt)| salt),
-            Err(HintFileError::Corrupt { .. }) => None,
+        let (header, salt) = match Header::decode(path, &bytes) {
+            Ok(decoded) => decoded.unzip(),
+            Err(HintFileError::Corrupt { .. }) => (None, None),
             Err(error) => return Err(error),
+        };
+        let cipher = match header {
+            Some(header) => header.cipher(&*self.disk, path)?,
+            None => None,
         };
         let sequence = file.sequence;
         if target.read_cursor.sequence != sequence || target.read_cursor.offset == 0 {
-            let offset = if salt.is_some() { HEADER_BYTES as u64 } else { 0 };
+            let offset = header.map_or(0, |header| header.size() as u64);
             target.read_cursor = HintCursor { sequence, offset };
         }
-        target.loaded_file = Some(LoadedFile { sequence, bytes, salt });
+        target.loaded_file = Some(LoadedFile { sequence, bytes, salt, cipher });
         Ok(true)
     }
 

@@ -318,7 +318,7 @@ fn file_matches_format_document() {
         let hex = line.split('|').next().unwrap().split_whitespace();
         bytes.extend(hex.map(|byte| u8::from_str_radix(byte, 16).unwrap()));
     }
-    let header = format::Header { target: A, sequence: 7, nonce: 0x0102_0304 };
+    let header = format::Header { target: A, sequence: 7, nonce: 0x0102_0304, encryption: None };
     let (mut expected, salt) = header.encode();
     format::put_hint(&mut expected, salt, 44, &new_hint(b"k1", NOW));
     assert_eq!(bytes, expected, "{}", hex(&expected));
