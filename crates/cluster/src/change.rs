@@ -12,6 +12,7 @@ use helenus_storage::model::{KeyspaceId, TableId, Token};
 use minicbor::{Decode, Encode};
 
 use super::checkpoint::StreamingCheckpoint;
+use super::encryption::DataKeys;
 use super::error::StateError;
 use super::members::Member;
 use super::operation::TopologyOperation;
@@ -169,6 +170,19 @@ pub enum Change {
     /// The member has repaired the ranges of an earlier [`Change::RangesSkipped`].
     #[n(48)]
     SkippedRangesRepaired(#[n(0)] SkippedRanges),
+    /// Records the master key that a member is configured with.
+    #[n(60)]
+    MasterKey {
+        /// The member.
+        #[n(0)]
+        host: HostId,
+        /// The key's id, or `None` if the member has no key.
+        #[n(1)]
+        key: Option<u64>,
+    },
+    /// Replaces the wrapped data keys. The new list includes every earlier key.
+    #[n(61)]
+    DataKeys(#[n(0)] DataKeys),
 }
 
 impl From<helenus_schema::Change> for Change {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use helenus_gossip::HostId;
 use helenus_platform::disk::Disk;
+use helenus_platform::encryption::{KeyId, WrappedKey};
 
 use super::change::{Change, decode_payload};
 use super::error::StateError;
@@ -79,6 +80,29 @@ pub fn metadata(
     Ok(())
 }
 
+/// Returns the wrapped data keys in one metadata log or snapshot file.
+///
+/// # Errors
+///
+/// Fails if the file is corrupt or has an unsupported version.
+pub fn data_keys(disk: &dyn Disk, path: &Path) -> Result<Vec<WrappedKey>, MetadataLogError> {
+    let contents = metadata_log::read(disk, path)?;
+    let mut changes = Vec::new();
+    if let Some(snapshot) = &contents.snapshot {
+        changes = snapshot_changes(&snapshot.state).unwrap_or_default();
+    }
+    for entry in &contents.entries {
+        changes.extend(decode_payload(&entry.payload).unwrap_or_default().1);
+    }
+    let mut keys = Vec::new();
+    for change in changes {
+        if let Change::DataKeys(data_keys) = change {
+            keys.extend(data_keys.0);
+        }
+    }
+    Ok(keys)
+}
+
 fn describe_config(config: &Config, emit: &mut dyn FnMut(&str)) {
     for (role, hosts) in [("voters", &config.voters), ("learners", &config.learners)] {
         if !hosts.is_empty() {
@@ -100,6 +124,15 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::Schema(change) => describe_schema_change(change, emit),
         Change::Role(change) => emit(&format!("    {change}")),
         Change::MemberLost { host } => emit(&format!("    member {host} declared lost")),
+        Change::MasterKey { host, key } => {
+            let key = key.map_or("none".to_owned(), |key| KeyId(key).to_string());
+            emit(&format!("    master key of {host}: {key}"));
+        }
+        Change::DataKeys(keys) => {
+            for key in &keys.0 {
+                emit(&format!("    data key {}, wrapped by master key {}", key.id(), key.master()));
+            }
+        }
         Change::FeatureLevel(level) => emit(&format!("    feature level {level}")),
         Change::StreamingComplete { host, ring_epoch } => {
             emit(&format!("    member {host} finished streaming for ring epoch {ring_epoch}"));

@@ -6,6 +6,7 @@ pub mod checkpoint;
 pub mod cluster_init;
 pub mod config;
 pub mod consistency_level;
+pub mod encryption;
 pub mod error;
 pub mod fence;
 #[cfg(any(test, feature = "fixtures"))]

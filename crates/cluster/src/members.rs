@@ -17,6 +17,8 @@ pub const FEATURE_LEVEL: u32 = 2;
 pub const PARTIAL_AGGREGATES_LEVEL: u32 = 2;
 /// The feature level from which tables can have a change log.
 pub const CDC_LEVEL: u32 = 2;
+/// The feature level from which files can be encrypted.
+pub const ENCRYPTION_LEVEL: u32 = 2;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 

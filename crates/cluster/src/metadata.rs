@@ -92,7 +92,8 @@ impl std::fmt::Debug for Metadata {
 }
 
 impl Metadata {
-    /// Initializes a cluster whose only member is `initial_member`. `dir` must exist.
+    /// Initializes a cluster whose only member is `initial_member`. `dir` must exist. If `disk` has
+    /// a keyring, the cluster starts with a data key.
     ///
     /// # Errors
     ///
@@ -107,7 +108,11 @@ impl Metadata {
         let host_id = initial_member.host_id;
         let initial_member = Member { voter: true, ..initial_member };
         let config = Members::default().with_member(initial_member.clone()).raft_config();
-        let changes = [Change::PutMember(initial_member), Change::FeatureLevel(FEATURE_LEVEL)];
+        let mut changes =
+            vec![Change::PutMember(initial_member), Change::FeatureLevel(FEATURE_LEVEL)];
+        if let Some(keyring) = disk.keyring() {
+            changes.extend(crate::encryption::initial_changes(host_id, keyring));
+        }
         let entry = Entry {
             index: 1,
             term: 1,

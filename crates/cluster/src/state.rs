@@ -15,6 +15,7 @@ use minicbor::{Decode, Encode};
 
 use super::change::{Change, ProposalId, decode_payload, strip_version};
 use super::checkpoint::Checkpoints;
+use super::encryption::EncryptionState;
 use super::error::StateError;
 use super::history::{HistoryEvent, is_historic};
 use super::members::{CDC_LEVEL, Member, Members};
@@ -84,6 +85,8 @@ pub struct ClusterState {
     pub history_epoch: u64,
     /// The members that need repair, and the last repair that each took part in.
     pub replica_repairs: Arc<ReplicaRepairs>,
+    /// The keys of encryption at rest.
+    pub encryption: Arc<EncryptionState>,
     /// The bound of each keyspace's last Paxos repair.
     paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
     /// The epoch of each table's last truncation.
@@ -123,6 +126,7 @@ impl ClusterState {
             repair_reset_epoch: 0,
             history_epoch: 0,
             replica_repairs: Arc::default(),
+            encryption: Arc::default(),
             paxos_repairs: Arc::default(),
             truncation_epochs: Arc::default(),
             recent_proposals: Arc::default(),
@@ -311,6 +315,7 @@ impl ClusterState {
             new_state.schema = Arc::new(self.schema.apply_all(&schema_delta, epoch)?);
         }
         new_state.roles = self.next_roles(changes)?;
+        EncryptionState::apply(&mut new_state.encryption, changes, epoch);
         for change in &schema_delta {
             if let helenus_schema::Change::Truncate { table } = change
                 && new_state.schema.table_by_id(*table).is_some()
@@ -386,6 +391,7 @@ impl ClusterState {
                     let bound = new_state.paxos_repaired(*keyspace).max(*ballot);
                     Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
                 }
+                Change::MasterKey { .. } | Change::DataKeys(_) => {}
                 Change::Schema(_) | Change::Role(_) => {}
             }
         }
@@ -554,6 +560,12 @@ impl ClusterState {
         Ok(state)
     }
 
+    /// Returns a copy without the data keys, for storage that a key rotation does not reach.
+    #[must_use]
+    pub fn without_keys(&self) -> ClusterState {
+        ClusterState { encryption: Arc::default(), ..self.clone() }
+    }
+
     /// Returns the net table changes from `old_state` to this state, for a node that skipped the
     /// entries in between.
     pub fn schema_changes_since(&self, old_state: &ClusterState) -> Vec<helenus_schema::Change> {
@@ -592,6 +604,7 @@ impl ClusterState {
         changes.extend(self.checkpoints.iter().map(Change::RangesStreamed));
         changes.extend(self.repairs.as_changes());
         changes.extend(self.replica_repairs.as_changes());
+        changes.extend(self.encryption.as_changes());
         let paxos_repairs = self.paxos_repairs.iter();
         changes.extend(
             paxos_repairs.map(|(&keyspace, &ballot)| Change::PaxosRepaired { keyspace, ballot }),

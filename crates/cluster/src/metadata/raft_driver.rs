@@ -311,7 +311,9 @@ impl RaftDriver {
 
     fn start_compaction(&self, now: Duration) -> Compaction {
         let index = self.last_dispatched;
-        if self.log.needs_compaction(self.context.config.log_size)
+        let rotation_epoch = self.inner.state.load().encryption.rotation_epoch;
+        let has_retired_keys = rotation_epoch > self.raft.snapshot_index();
+        if (has_retired_keys || self.log.needs_compaction(self.context.config.log_size))
             && index > self.raft.snapshot_index()
             && let Some(term) = self.raft.log().term_at(index)
         {
