@@ -283,6 +283,7 @@ pub(crate) async fn upload(
     let Some((mut node, files)) = snapshot(context, epoch, &dir.path, task).await? else {
         return Ok(StepOutput::Outdated { epoch: context.metadata.epoch() });
     };
+    crate::keys::publish(&*context.disk, &*store).await?;
     task.set_total(files.iter().map(|file| file.bytes).sum(), "bytes");
     let prefix = format!("{SSTABLES}/{}", node.host_id);
     let existing = store.list(&prefix).await?;

@@ -17,6 +17,7 @@
 //! | `schedule` | Periodic backups with retention |
 //! | `status` | A cached summary of the repository, for the console |
 //! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
+//! | [`keys`] | The wrapped data keys of encrypted backups and snapshots |
 //! | `steps`, `message` | Starts and polls the steps on each node |
 //! | `context` | The node's services, and cancellation |
 //! | `store` | Object storage: a directory, S3, or the snapshots of members |
@@ -26,6 +27,7 @@ mod backup;
 pub mod config;
 mod context;
 mod error;
+pub mod keys;
 mod lease;
 pub mod manifest;
 mod member_source;

@@ -58,7 +58,7 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
         members: Some(parts.to_vec()),
         point: None,
     };
-    Ok(Source { id, store, manifest, log: None })
+    Ok(Source { id, disk: context.disk.clone(), store, manifest, log: None })
 }
 
 /// Opens the source that the coordinator has opened.

@@ -189,6 +189,18 @@ impl BackupService {
         self.runner.context.with_cancellation(task, verify).await
     }
 
+    /// Wraps this cluster's data keys at `url` with its current master key. Returns `false` if there
+    /// are none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository is unreachable.
+    pub async fn rewrap(&self, url: &str, task: &Task) -> Result<bool> {
+        let context = &self.runner.context;
+        let store = store::open(context, url)?;
+        context.with_cancellation(task, crate::keys::rewrap(&*context.disk, &*store)).await
+    }
+
     /// Deletes all but the newest `keep` backups of each cluster, and the files that are then unused.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use helenus_common::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
+use helenus_platform::disk::Disk;
 use helenus_storage::model::{LogPosition, TableId};
 
 use crate::archive::replay;
@@ -13,6 +14,7 @@ use crate::backup::catch_up;
 use crate::config::BackupUrl;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
+use crate::keys::{self, DirectoryKeys};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, SNAPSHOT_FILE_NAME};
 use crate::member_source;
@@ -25,6 +27,8 @@ const CHUNK_BYTES: u64 = 8 << 20;
 
 pub(crate) struct Source {
     pub(crate) id: SourceId,
+    /// Carries the keys of encrypted objects.
+    pub(crate) disk: Arc<dyn Disk>,
     pub(crate) store: Box<dyn Store>,
     pub(crate) manifest: Manifest,
     /// Set for a restore to a moment.
@@ -55,6 +59,7 @@ impl Source {
                     None => BackupError::NoBackup(url.clone()),
                 })?;
                 let manifest = repository::load(&*store, &name).await?;
+                keys::import(&*context.disk, &*store).await?;
                 (store, manifest, Some(name))
             }
             _ if name.is_some() => {
@@ -70,7 +75,7 @@ impl Source {
         };
         let fingerprint = crc32(&manifest.encode()?);
         let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None, point: None };
-        Ok(Source { id, store, manifest, log: None })
+        Ok(Source { id, disk: context.disk.clone(), store, manifest, log: None })
     }
 
     /// Opens the source that the coordinator has opened.
@@ -138,7 +143,14 @@ impl Source {
         }
         match self.store.local_path(&file.path).filter(|_| file.crc32.is_none()) {
             Some(path) => Ok(helenus_storage::sstable::verify(&*context.disk, &path)?),
-            None => self.read(file, task, |_, _| Ok(())).await,
+            None => {
+                let location = self.store.location(&file.path);
+                let check_key = |offset: u64, chunk: &[u8]| match offset {
+                    0 => keys::check_readable(&*context.disk, chunk, &location),
+                    _ => Ok(()),
+                };
+                self.read(file, task, check_key).await
+            }
         }
     }
 }
@@ -156,6 +168,7 @@ fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<Manifest>
     for url in urls {
         let dir = snapshot_dir(url)?;
         let mut manifest = Manifest::load_snapshot(&*context.disk, &dir)?;
+        DirectoryKeys::new(context.disk.clone(), context.random.clone(), &dir).import()?;
         let tables = manifest.nodes.iter_mut().flat_map(|node| &mut node.tables);
         for file in tables.flat_map(|table| &mut table.files) {
             file.path = Path::join(&dir, &file.path).display().to_string();
@@ -267,5 +280,9 @@ pub(crate) async fn verify_backup(
         lease.release().await;
     }
     results?.require_all()?;
+    if source.id.name.is_some() {
+        let files = source.manifest.files().collect();
+        keys::check_stored(&*context.disk, &*source.store, files).await?;
+    }
     Ok(ListedBackup::from(&source.manifest))
 }

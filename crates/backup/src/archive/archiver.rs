@@ -15,6 +15,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::encoding;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::codec::Put;
+use helenus_platform::encryption::{KeyId, active_key};
 use helenus_platform::signal::Signal;
 use helenus_replica::{batchlog, local_tables};
 use helenus_schema::Schema;
@@ -166,6 +167,7 @@ impl Archiver {
             cluster: cluster_tag(context.metadata.cluster_id()),
             host: context.metadata.host_id().to_string(),
             store: None,
+            published_key: None,
             point,
             has_reported_loss: false,
         };
@@ -192,6 +194,8 @@ struct Worker<'a> {
     cluster: String,
     host: String,
     store: Option<Box<dyn Store>>,
+    /// The newest data key that the repository is known to have.
+    published_key: Option<KeyId>,
     point: ArchivedPoint,
     has_reported_loss: bool,
 }
@@ -231,7 +235,7 @@ impl Worker<'_> {
         while next.position != tail.0 {
             if chunk.body.len() >= CHUNK_BYTES {
                 let name = ChunkName { until, part, oldest: chunk.oldest.take(), end: None };
-                self.upload(&name.key(&self.cluster, &self.host), &chunk.body).await;
+                self.upload_chunk(&name, &chunk.body).await;
                 chunk.body.clear();
                 part += 1;
             }
@@ -259,7 +263,7 @@ impl Worker<'_> {
             end.from = until;
         }
         let name = ChunkName { until, part, oldest: chunk.oldest, end: Some(end) };
-        self.upload(&name.key(&self.cluster, &self.host), &chunk.body).await;
+        self.upload_chunk(&name, &chunk.body).await;
 
         self.point = next;
         if let Err(error) = store_point(context, &next).await {
@@ -279,15 +283,20 @@ impl Worker<'_> {
         for sequence in events.chunk_by(follows) {
             let (Some(first), Some(last)) = (sequence.first(), sequence.last()) else { continue };
             let key = history_key(&self.cluster, first.previous_epoch, last.epoch);
-            self.upload(&key, &encoding::encode(sequence)).await;
+            self.upload(&key, object::encode(&key, &encoding::encode(sequence)).into()).await;
             self.point.epoch = last.epoch;
             history.discard_through(last.epoch);
         }
     }
 
+    async fn upload_chunk(&mut self, name: &ChunkName, body: &[u8]) {
+        let key = name.key(&self.cluster, &self.host);
+        let bytes = object::encode_chunk(&*self.context.disk, &key, body);
+        self.upload(&key, bytes.into()).await;
+    }
+
     /// Retries until the repository has the object.
-    async fn upload(&mut self, key: &str, body: &[u8]) {
-        let bytes = Bytes::from(object::encode(key, body));
+    async fn upload(&mut self, key: &str, bytes: Bytes) {
         let mut backoff = Backoff::up_to(RETRY_DELAY_MAX.min(self.context.config.archive_interval));
         while let Err(error) = self.try_upload(key, bytes.clone()).await {
             if backoff.failures().is_multiple_of(ATTEMPTS_PER_WARNING) {
@@ -304,6 +313,11 @@ impl Worker<'_> {
             Some(store) => store,
             unopened => unopened.insert(store::open(self.context, &self.context.config.url)?),
         };
+        let data_key = active_key(&*self.context.disk);
+        if data_key != self.published_key {
+            crate::keys::publish(&*self.context.disk, &**store).await?;
+            self.published_key = data_key;
+        }
         store.put(key, bytes.len() as u64, Box::pin(stream::iter([Ok(bytes)]))).await
     }
 

@@ -1,16 +1,27 @@
 //! The envelope of an archive object: `"HMAR" | u8 version (1) | body | u32 LE checksum`.
 //!
 //! The checksum is salted with the object's key, because a chunk's name describes its contents.
+//!
+//! The chunks of an encrypted cluster have version 0x81, and the body
+//! `encryption header | sealed mutations | tag`. Other objects hold no rows and are not encrypted, so
+//! that listing and pruning need no key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
 use bytes::Bytes;
 use helenus_platform::checksum::{crc32, crc32_salted};
+use helenus_platform::codec::Reader;
+use helenus_platform::disk::Disk;
+use helenus_platform::encryption::{
+    EncryptionHeader, KeyError, TAG_BYTES, existing_cipher, new_cipher,
+};
 
 use crate::error::{BackupError, Result};
 use crate::store::Store;
 
 const MAGIC: &[u8] = b"HMAR";
 const VERSION: u8 = 1;
+const ENCRYPTED_VERSION: u8 = 0x80 | VERSION;
+const ENCRYPTED_OVERHEAD_BYTES: usize = MAGIC.len() + 1 + EncryptionHeader::BYTES + TAG_BYTES + 4;
 /// A chunk ends after the commit log group that fills it, and a group fits in a segment.
 const BYTES_MAX: u64 = helenus_storage::log::SEGMENT_BYTES_MAX;
 
@@ -19,21 +30,44 @@ pub(super) fn encode(key: &str, body: &[u8]) -> Vec<u8> {
     bytes.extend_from_slice(MAGIC);
     bytes.push(VERSION);
     bytes.extend_from_slice(body);
+    with_checksum(key, bytes)
+}
+
+/// Like [`encode`], but encrypts the body if the files on `disk` are encrypted.
+pub(super) fn encode_chunk(disk: &dyn Disk, key: &str, body: &[u8]) -> Vec<u8> {
+    let Some(cipher) = new_cipher(disk) else { return encode(key, body) };
+    let mut bytes = Vec::with_capacity(body.len() + ENCRYPTED_OVERHEAD_BYTES);
+    bytes.extend_from_slice(MAGIC);
+    bytes.push(ENCRYPTED_VERSION);
+    cipher.header().encode(&mut bytes);
+    let start = bytes.len();
+    bytes.extend_from_slice(body);
+    cipher.seal_suffix(0, key.as_bytes(), &mut bytes, start);
+    with_checksum(key, bytes)
+}
+
+fn with_checksum(key: &str, mut bytes: Vec<u8>) -> Vec<u8> {
     let checksum = crc32_salted(crc32(key.as_bytes()), &bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
-/// Returns the body of the object that was read from `location`.
-pub(super) fn decode(key: &str, bytes: &Bytes, location: &str) -> Result<Bytes> {
+/// Returns the body of the object that was read from `location`. A chunk needs the keys of `disk`.
+pub(super) fn decode(
+    disk: Option<&dyn Disk>,
+    key: &str,
+    bytes: &Bytes,
+    location: &str,
+) -> Result<Bytes> {
     let corrupt = |detail| BackupError::corrupt(location, detail);
     let (contents, checksum) = bytes.split_last_chunk().ok_or_else(|| corrupt("truncated"))?;
     if u32::from_le_bytes(*checksum) != crc32_salted(crc32(key.as_bytes()), contents) {
         return Err(corrupt("checksum mismatch"));
     }
-    match contents.strip_prefix(MAGIC) {
-        Some([VERSION, body @ ..]) => Ok(bytes.slice_ref(body)),
-        Some([version, ..]) => Err(BackupError::Rejected(format!(
+    match (contents.strip_prefix(MAGIC), disk) {
+        (Some([VERSION, body @ ..]), _) => Ok(bytes.slice_ref(body)),
+        (Some([ENCRYPTED_VERSION, body @ ..]), Some(disk)) => decrypt(disk, key, body, location),
+        (Some([version, ..]), _) => Err(BackupError::Rejected(format!(
             "{location} has format version {version}, but this program reads {VERSION}: use a \
              matching version"
         ))),
@@ -41,26 +75,67 @@ pub(super) fn decode(key: &str, bytes: &Bytes, location: &str) -> Result<Bytes> 
     }
 }
 
-/// Downloads and decodes an object.
+fn decrypt(disk: &dyn Disk, key: &str, body: &[u8], location: &str) -> Result<Bytes> {
+    let corrupt = |detail| BackupError::corrupt(location, detail);
+    let mut reader = Reader::new(body);
+    let header = EncryptionHeader::decode(&mut reader).map_err(|_| corrupt("truncated"))?;
+    let cipher = existing_cipher(disk, Some(&header))
+        .and_then(|cipher| cipher.ok_or(KeyError::NoMasterKey))
+        .map_err(|error| BackupError::store("decrypt", location, error))?;
+    let mut plaintext = reader.rest().to_vec();
+    let opened = cipher.open_tagged(0, key.as_bytes(), &mut plaintext);
+    let length = opened.map_err(|_| corrupt("authentication failed"))?.len();
+    plaintext.truncate(length);
+    Ok(plaintext.into())
+}
+
+/// Downloads and decodes a chunk.
+pub(super) async fn load_chunk(disk: &dyn Disk, store: &dyn Store, key: &str) -> Result<Bytes> {
+    let bytes = store.get_all(key, BYTES_MAX).await?;
+    decode(Some(disk), key, &bytes, &store.location(key))
+}
+
+/// Downloads and decodes any other object.
 pub(super) async fn load(store: &dyn Store, key: &str) -> Result<Bytes> {
     let bytes = store.get_all(key, BYTES_MAX).await?;
-    decode(key, &bytes, &store.location(key))
+    decode(None, key, &bytes, &store.location(key))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use helenus_platform::disk::MemoryDisk;
+    use helenus_platform::encryption::{Keyring, KeyringDisk, MasterKey};
+    use helenus_platform::random::SeededRandom;
+
     use super::*;
+
+    #[test]
+    fn encrypted_chunk_needs_its_key_and_its_name() {
+        let master = MasterKey::parse(&"1".repeat(64)).unwrap();
+        let keyring = Arc::new(Keyring::new(master, None, Arc::new(SeededRandom::new(1))));
+        keyring.install(&[keyring.generate()]).unwrap();
+        let disk = KeyringDisk { disk: Arc::new(MemoryDisk::new()), keyring };
+        let bytes = Bytes::from(encode_chunk(&disk, "a", b"body"));
+        assert_eq!(decode(Some(&disk), "a", &bytes, "").unwrap(), b"body"[..]);
+        assert!(!decode(Some(&MemoryDisk::new()), "a", &bytes, "").unwrap_err().is_lost());
+        // An attacker can correct the checksum.
+        let renamed = with_checksum("b", bytes[..bytes.len() - 4].to_vec());
+        let error = decode(Some(&disk), "b", &renamed.into(), "").unwrap_err();
+        assert!(error.to_string().contains("authentication failed"), "{error}");
+    }
 
     #[test]
     fn altered_truncated_and_renamed_objects_are_rejected() {
         let bytes = Bytes::from(encode("a", b"body"));
-        assert_eq!(decode("a", &bytes, "").unwrap(), b"body"[..]);
-        assert!(decode("b", &bytes, "").is_err());
+        assert_eq!(decode(None, "a", &bytes, "").unwrap(), b"body"[..]);
+        assert!(decode(None, "b", &bytes, "").is_err());
         for offset in 0..bytes.len() {
-            assert!(decode("a", &bytes.slice(..offset), "").is_err());
+            assert!(decode(None, "a", &bytes.slice(..offset), "").is_err());
             let mut altered = bytes.to_vec();
             altered[offset] ^= 1;
-            assert!(decode("a", &altered.into(), "").is_err());
+            assert!(decode(None, "a", &altered.into(), "").is_err());
         }
     }
 }

@@ -134,7 +134,7 @@ async fn read_chunk(
     mut visit: impl FnMut(RequestStamp, MutationRef<'_>) -> helenus_storage::Result<()>,
 ) -> Result<()> {
     check_cancelled(task)?;
-    let body = object::load(&*source.store, &chunk.key).await?;
+    let body = object::load_chunk(&*source.disk, &*source.store, &chunk.key).await?;
     let corrupt = |detail: &dyn std::fmt::Display| {
         BackupError::corrupt(source.store.location(&chunk.key), detail)
     };

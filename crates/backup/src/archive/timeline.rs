@@ -51,7 +51,7 @@ impl ArchiveBase {
     ) -> ArchiveBase {
         ArchiveBase {
             epoch: state.epoch,
-            state: hex(&state.encode()),
+            state: hex(&state.without_keys().encode()),
             started_at_micros,
             finished_at_micros: context.clock.wall_micros(),
             write_timeout_micros: micros(context.write_timeout),
