@@ -1,10 +1,15 @@
 //! `helenus inspect`: decodes the files of a data directory. Read-only.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_backup::keys::DirectoryKeys;
+use helenus_node::config::EncryptionConfig;
 use helenus_platform::disk::{Disk, RealDisk};
+use helenus_platform::encryption::{KeyError, KeyId, WrappedKey};
+use helenus_platform::random::{Random, RealRandom};
 use helenus_storage::sstable::inspect::InspectOptions;
 
 use helenus_cluster::inspect as cluster;
@@ -27,6 +32,15 @@ pub(super) enum InspectError {
     Identity(helenus_cluster::identity::IdentityError),
     #[error(transparent)]
     Metadata(helenus_cluster::metadata_log::MetadataLogError),
+    #[error("{0} is encrypted: pass the master key with --key-file")]
+    KeyRequired(PathBuf),
+    #[error(
+        "{0} is encrypted with data key {1}, which --key-file does not unlock: check the \
+             key, and that the file is in its data directory, snapshot or repository"
+    )]
+    WrongKey(PathBuf, KeyId),
+    #[error("cannot load the keys: {0}")]
+    Keys(Box<dyn std::error::Error>),
     #[error("failed to write output: {0}")]
     Output(io::Error),
 }
@@ -37,8 +51,13 @@ pub(super) enum InspectError {
 /// # Errors
 ///
 /// Fails at the first unrecognized or corrupt file, after printing the part that could be decoded.
-pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), InspectError> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+pub(super) fn run(
+    files: &[PathBuf],
+    rows: bool,
+    json: bool,
+    key_file: Option<PathBuf>,
+) -> Result<(), InspectError> {
+    let disk = open_disk(files, key_file).map_err(InspectError::Keys)?;
     let mut out = std::io::stdout().lock();
     let mut write_result = Ok(());
     for file in files {
@@ -48,7 +67,7 @@ pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), Inspe
                 inspect_file(&disk, file, rows, &mut |line| lines.push(line.to_owned()));
             let object = serde_json::json!({ "file": file.display().to_string(), "lines": lines });
             write_result = write_result.and_then(|()| writeln!(out, "{object}"));
-            inspect_result?;
+            inspect_result.map_err(|error| explain_missing_key(file, error))?;
             continue;
         }
         // Stop writing after the first error, such as a pipe closed by `head`.
@@ -56,9 +75,60 @@ pub(super) fn run(files: &[PathBuf], rows: bool, json: bool) -> Result<(), Inspe
             write_result =
                 std::mem::replace(&mut write_result, Ok(())).and_then(|()| writeln!(out, "{line}"))
         };
-        inspect_file(&disk, file, rows, &mut line)?;
+        inspect_file(&disk, file, rows, &mut line)
+            .map_err(|error| explain_missing_key(file, error))?;
     }
     write_result.map_err(InspectError::Output)
+}
+
+/// Returns the disk, with the data keys that are stored in the directories above `files` if there
+/// is a master key.
+fn open_disk(
+    files: &[PathBuf],
+    key_file: Option<PathBuf>,
+) -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
+    let random: Arc<dyn Random> = Arc::new(RealRandom::new()?);
+    let config = EncryptionConfig { key_file, ..EncryptionConfig::default() };
+    let disk = helenus_node::with_keyring(Arc::new(RealDisk::new()), random.clone(), &config)?;
+    let Some(keyring) = disk.keyring() else { return Ok(disk) };
+    let mut dirs = BTreeSet::new();
+    for file in files {
+        dirs.extend(std::path::absolute(file)?.ancestors().skip(1).map(Path::to_owned));
+    }
+    for dir in dirs {
+        // Most of these directories are unrelated, and may be unreadable. A file whose key is not
+        // found says so.
+        drop(DirectoryKeys::new(disk.clone(), random.clone(), &dir).import());
+        let metadata_dir = dir.join("metadata");
+        for entry in disk.list(&metadata_dir).unwrap_or_default() {
+            let keys = cluster::data_keys(&*disk, &metadata_dir.join(entry.name));
+            for key in keys.unwrap_or_default() {
+                drop(keyring.import(&key));
+            }
+        }
+    }
+    Ok(disk)
+}
+
+/// Replaces the remedy for a node with the one for this command.
+fn explain_missing_key(path: &Path, error: InspectError) -> InspectError {
+    let cause = std::error::Error::source(&error).and_then(|cause| cause.downcast_ref());
+    match cause {
+        Some(KeyError::NoMasterKey) => InspectError::KeyRequired(path.to_owned()),
+        Some(KeyError::UnknownDataKey(key)) => InspectError::WrongKey(path.to_owned(), *key),
+        _ => error,
+    }
+}
+
+fn inspect_keys(disk: &dyn Disk, path: &Path, emit_line: &mut dyn FnMut(&str)) -> io::Result<()> {
+    let file = disk.open(path)?;
+    let mut encoded = [0; WrappedKey::BYTES];
+    for offset in (0..file.len()?).step_by(WrappedKey::BYTES) {
+        file.read_exact_at(offset, &mut encoded)?;
+        let key = WrappedKey::decode(&encoded).map_err(|error| io::Error::other(error.expected))?;
+        emit_line(&format!("data key {}, wrapped by master key {}", key.id(), key.master()));
+    }
+    Ok(())
 }
 
 fn inspect_file(
@@ -83,6 +153,9 @@ fn inspect_file(
         Some("manifest.json") => {
             return helenus_node::inspect_snapshot(disk.as_ref(), path, emit_line)
                 .map_err(InspectError::Snapshot);
+        }
+        Some(name) if name.ends_with(".keys") => {
+            return inspect_keys(disk.as_ref(), path, emit_line).map_err(with_path);
         }
         Some("RESERVE") => {
             emit_line("reserved disk space (its contents are ignored)");

@@ -42,7 +42,8 @@ const BENCH_HELP: &str = "With --rate, latency is measured from each request's s
 
 const INSPECT_HELP: &str = "Detects the file type by magic bytes (SSTables, commit log segments, \
     manifests, the metadata log, IDENTITY) or by name (FORMAT, CURRENT, LOCK, and a snapshot's \
-    manifest.json).\n\n\
+    manifest.json). With a master key, it decrypts a file using the data keys of the data \
+    directory, snapshot or repository that contains it.\n\n\
     Examples:\n  helenus inspect helenus-data/IDENTITY\n  \
     helenus inspect --rows helenus-data/engine/tables/*/*";
 
@@ -95,6 +96,9 @@ enum Command {
         /// Print one JSON object per file, containing the output lines
         #[arg(long)]
         json: bool,
+        /// File with the master key, for encrypted files
+        #[arg(long, value_name = "FILE")]
+        key_file: Option<PathBuf>,
     },
     /// Print the effective configuration as TOML, with descriptions, ranges and defaults
     #[command(after_help = CONFIG_HELP)]
@@ -166,7 +170,9 @@ fn main() -> ExitCode {
         Command::Cert(command) => report(cert::run(command)),
         Command::Man { command } => report(manual::page(Cli::command(), command.as_deref())),
         Command::Completions { shell } => report(manual::completions(Cli::command(), shell)),
-        Command::Inspect { files, rows, json } => report(inspect::run(&files, rows, json)),
+        Command::Inspect { files, rows, json, key_file } => {
+            report(inspect::run(&files, rows, json, key_file))
+        }
         Command::Config(options) => match options.config() {
             Ok((config, warnings)) => {
                 for warning in warnings.iter() {

@@ -154,7 +154,7 @@ fn parse_moment(text: &str) -> Result<i64, String> {
 /// Resolves a relative path, since the node has another working directory.
 ///
 /// A bare relative path is rejected, because it may be a mistyped URL or subcommand.
-fn absolute(node: &NodeArgs, url: String) -> Result<String, String> {
+pub(super) fn absolute(node: &NodeArgs, url: String) -> Result<String, String> {
     if url.starts_with("s3://") || url.starts_with("file://") {
         return Ok(url);
     }

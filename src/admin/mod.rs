@@ -6,6 +6,7 @@
 
 mod args;
 mod client;
+mod encryption;
 mod import;
 mod layout;
 mod nodetool;

@@ -1,4 +1,4 @@
-//! `reloadssl` and `resetpassword`.
+//! `encryption`, `reloadssl` and `resetpassword`.
 
 use std::io::{self, IsTerminal};
 
@@ -7,6 +7,7 @@ use helenus_admin::{Password, ReloadSsl, ResetPassword};
 
 use super::Topic;
 use super::args::NodeArgs;
+use super::encryption::{self, EncryptionCommand};
 
 pub(crate) const TOPIC: Topic = Topic {
     has_command: SecurityCommand::has_subcommand,
@@ -15,6 +16,9 @@ pub(crate) const TOPIC: Topic = Topic {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SecurityCommand {
+    /// Show the state of encryption at rest, or finish a change of its keys
+    #[command(subcommand, after_help = encryption::HELP)]
+    Encryption(EncryptionCommand),
     /// Reload the TLS certificate, key and CA files
     #[command(after_help = "New connections use the new files. If one is invalid, the node keeps \
         the previous certificates. It also checks the files every tls.reload_interval.\n\n\
@@ -40,6 +44,7 @@ pub(crate) enum SecurityCommand {
 impl SecurityCommand {
     pub(super) fn run(self) -> Result<(), String> {
         match self {
+            Self::Encryption(command) => command.run(),
             Self::Reloadssl(node) => node.execute(ReloadSsl),
             Self::Resetpassword { node, role, create } => resetpassword(&node, role, create),
         }

@@ -7,11 +7,15 @@ use cql_lite::wire::Event;
 use helenus_backup::RemovalKind;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
+use helenus_platform::disk::Disk;
+use helenus_platform::encryption::{Keyring, active_key};
 use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, ErrorKind, TableOptions};
 use parking_lot::Mutex;
 
+use super::encryption::unlock;
+use super::failure_policy::FailureState;
 use super::repair_times::RepairTimesApplier;
 use super::rollback::withdraw_tables;
 use super::run_history::RunHistory;
@@ -31,6 +35,9 @@ use helenus_transport::EventHub;
 /// Creates, alters and drops the engine's tables.
 pub(super) struct EngineApplier {
     pub(super) engine: Engine,
+    /// Carries the keyring.
+    pub(super) disk: Arc<dyn Disk>,
+    pub(super) failure_state: Arc<FailureState>,
     /// Snapshots data before it is truncated or dropped, if `snapshot.auto_snapshot` is set.
     pub(super) auto_snapshots: Option<Arc<Snapshots>>,
     pub(super) identity: Arc<IdentityFile>,
@@ -89,6 +96,7 @@ impl Applier for EngineApplier {
         new_state: &ClusterState,
         changes: &[Change],
     ) -> Result<()> {
+        let keyring = self.unlock_new_keys(old_state, new_state)?;
         // Truncate before recording the epoch, so that a node that crashes in between truncates
         // again on restart. Newly created tables have no rows to remove.
         let truncates_existing = |change: &&Change| match change {
@@ -109,6 +117,10 @@ impl Applier for EngineApplier {
         self.disk_full
             .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
         result.map_err(|error| apply_error("recording the metadata epoch", &error))?;
+        // No file may use a key before its epoch is recorded, or the next start could lack the key.
+        if let Some(keyring) = keyring {
+            self.install_keys(keyring, new_state)?;
+        }
         for table in local_tables::at_level(new_state.feature_level) {
             if table.feature_level > 0 && self.engine.table_stats(table.id).is_none() {
                 let (id, keyspace, options) = table.engine_table();
@@ -158,6 +170,36 @@ impl EngineApplier {
     fn engine_error(&self, operation: &str, error: &helenus_storage::Error) -> Error {
         self.disk_full.store(error.kind() == ErrorKind::DiskFull, Ordering::SeqCst);
         apply_error(operation, error)
+    }
+
+    /// Unwraps the data keys if they are not in use yet, and stops the node if it cannot.
+    fn unlock_new_keys(
+        &self,
+        old_state: &ClusterState,
+        new_state: &ClusterState,
+    ) -> Result<Option<&Keyring>> {
+        let keys = &new_state.encryption.data_keys;
+        let newest = keys.0.last().map(|key| key.id());
+        if *keys == old_state.encryption.data_keys && newest == active_key(&*self.disk) {
+            return Ok(None);
+        }
+        unlock(&*self.disk, new_state, self.identity.get().host_id).map_err(|error| {
+            self.disk_full.store(false, Ordering::SeqCst);
+            self.engine.drain();
+            self.failure_state.set_fatal(error.to_string());
+            Error::server(error.to_string())
+        })
+    }
+
+    fn install_keys(&self, keyring: &Keyring, state: &ClusterState) -> Result<()> {
+        let result = keyring.install(&state.encryption.data_keys.0);
+        result.map_err(|error| apply_error("installing the data keys", &error))?;
+        let result = self.engine.switch_data_key();
+        result.map_err(|error| self.engine_error("encrypting the commit log", &error))?;
+        if let Some(key) = state.encryption.data_keys.0.last() {
+            tracing::info!(master_key = %key.master(), data_key = %key.id(), "encrypting new files");
+        }
+        Ok(())
     }
 
     /// Removes stale data from ranges that this node is about to replicate again.

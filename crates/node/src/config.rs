@@ -5,6 +5,7 @@
 
 mod clock;
 mod cluster;
+mod encryption;
 mod listen;
 mod memory;
 mod storage;
@@ -30,6 +31,7 @@ use helenus_transport::config::LimitsConfig;
 
 pub use clock::ClockConfig;
 pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
+pub use encryption::EncryptionConfig;
 pub use listen::{HttpConfig, ListenConfig};
 pub use storage::{
     CacheConfig, CommitFailurePolicy, CommitLogConfig, CompactionConfig, DiskConfig,
@@ -96,6 +98,8 @@ config_section! {
         auth: AuthConfig => Nested,
         /// The `[tls]` section.
         tls: TlsConfig => Nested,
+        /// The `[encryption]` section.
+        encryption: EncryptionConfig => Nested,
         /// The `[audit]` section.
         audit: AuditConfig => Nested,
         /// The `[guardrails]` section.
@@ -128,6 +132,7 @@ impl Config {
         self.cluster.secret.validate()?;
         self.auth.validate()?;
         self.tls.validate()?;
+        self.encryption.validate()?;
         self.audit.validate()?;
         self.clone().keys().check_conflicts()
     }

@@ -24,6 +24,7 @@
 //! | [`RequestHandler`] | CQL requests |
 //! | `Readiness` | The readiness check |
 //! | `BackupService` | Cluster backup and restore |
+//! | `EncryptionService` | Turning on encryption at rest, and rotating its keys |
 //! | [`managed::ManagedServices`] | What admin commands and metrics use of the above |
 //! | `ClientServer`, `MetricsService` | The native protocol listener and the metrics |
 
@@ -36,6 +37,7 @@ mod compaction_boost;
 pub mod config;
 mod corruption;
 mod disk_monitor;
+mod encryption;
 mod failure_policy;
 mod gossip_states;
 mod handler;
@@ -74,6 +76,7 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
 pub use cluster::{MembershipCommandError, ShutdownReason};
+pub use encryption::with_keyring;
 pub use handler::RequestHandler;
 pub use maintenance::MaintenanceError;
 pub use node::Node;

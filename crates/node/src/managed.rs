@@ -31,6 +31,7 @@ use crate::tls::NodeTls;
 
 pub use crate::cluster::{Addresses, ClockSkews, Membership};
 pub use crate::corruption::RecoveryError;
+pub use crate::encryption::{EncryptionReport, EncryptionService};
 pub use crate::handler::RequestState;
 pub use crate::maintenance::StorageMaintenance;
 pub use crate::readiness::Readiness;
@@ -76,6 +77,7 @@ pub struct ManagedServices {
     /// `None` on a standalone node.
     pub replication: Option<Arc<Replication>>,
     pub backups: Arc<BackupService>,
+    pub encryption: Arc<EncryptionService>,
     pub readiness: Arc<Readiness>,
     pub server_metrics: Arc<ServerMetrics>,
     pub request_history: Arc<RequestSamples>,

@@ -25,6 +25,7 @@ use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
 use helenus_internode::Internode;
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
+use helenus_platform::signal::wait_for;
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{LocalReplica, WriteWaitQueue};
 use helenus_request_stats::{PartitionSampler, TableLatencies};
@@ -41,6 +42,7 @@ use crate::cluster::{
     ShutdownReason, fencing, follow_seed_names, open_member,
 };
 use crate::config::{Config, Seed};
+use crate::encryption::{EncryptionService, with_keyring};
 use crate::failure_policy::{DiskFailureWatcher, FailureState};
 use crate::handler::{RequestHandler, RequestState, StatementCache};
 use crate::login::{LoginService, superuser};
@@ -102,6 +104,7 @@ impl Node {
     /// Returns an [`OpenError`] that names the file and the remedy.
     pub fn open(mut platform: Platform, config: Config) -> Result<Node, OpenError> {
         let reserve = Reserve::install(&mut platform, &config);
+        platform.disk = with_keyring(platform.disk, platform.random.clone(), &config.encryption)?;
         let registry = Arc::<Registry>::default();
         let tls = tls::start(&platform, &config, &registry)?;
         let clock = GuardedClock::new(platform.clock.clone(), config.clock.max_offset);
@@ -119,6 +122,7 @@ impl Node {
             .inspect_err(|_| store.close_after_failed_start())?;
         crate::disk_monitor::start(&store, &node.shared.config, reserve, &node.shared.tasks);
         node.start_local_services();
+        node.shared.managed.encryption.start_rewriting();
         if let Some(password) = password {
             superuser::create(node.services(), &node.shared.tasks, password);
         }
@@ -159,6 +163,8 @@ impl Node {
     ) -> BoxFuture<'static, Result<Node, OpenError>> {
         Box::pin(async move {
             let reserve = Reserve::install(&mut platform, &config);
+            platform.disk =
+                with_keyring(platform.disk, platform.random.clone(), &config.encryption)?;
             let dir = config.data_dir.clone();
             let explain_error = |error| explain_write_denied(&dir, error);
             let registry = Arc::<Registry>::default();
@@ -200,13 +206,11 @@ impl Node {
                     replication.rollback.await_catch_up().await;
                     node.clock_monitor().compare_with_peers().await;
                 };
-                let fence = match select(pin!(shared.membership.await_fence()), pin!(join)).await {
-                    Either::Left((reason, _)) => Some(reason),
+                let failure = match select(pin!(node.await_join_failure()), pin!(join)).await {
+                    Either::Left((message, _)) => Some(message),
                     Either::Right(_) => None,
                 };
-                if let Some(reason) = fence {
-                    let disk = shared.platform.disk.as_ref();
-                    let message = fencing::record_fence(disk, &dir, node.internode(), &reason);
+                if let Some(message) = failure {
                     if let Err(error) = node.close().await {
                         tracing::warn!(%error, "clean shutdown failed");
                     }
@@ -220,9 +224,22 @@ impl Node {
                 }
                 return Err(error);
             }
+            shared.managed.encryption.await_activation().await;
             shared.readiness.finish_starting();
             Ok(node)
         })
+    }
+
+    /// Completes with the reason once the node is fenced, or learns that it lacks the master key.
+    async fn await_join_failure(&self) -> String {
+        let NodeServices { membership, failure_state, platform, config, .. } = &*self.shared;
+        let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
+        match select(pin!(membership.await_fence()), pin!(fatal)).await {
+            Either::Left((reason, _)) => {
+                fencing::record_fence(&*platform.disk, &config.data_dir, self.internode(), &reason)
+            }
+            Either::Right((reason, _)) => reason.to_owned(),
+        }
     }
 
     /// Constructs the services. No task runs until they are started.
@@ -406,9 +423,21 @@ impl Node {
             task_registry: store.task_registry.clone(),
             host: Box::new(NodeBackupHost { store: store.clone(), replica }),
         };
+        let backups = BackupService::new(backup_context, &registry);
+        let encryption = Arc::new(EncryptionService {
+            disk: platform.disk.clone(),
+            data_dir: config.data_dir.clone(),
+            store: store.clone(),
+            maintenance: maintenance.clone(),
+            backups: backups.clone(),
+            backup_url: config.backup.url.clone(),
+            tasks: tasks.clone(),
+        });
+        encryption.register_metrics(&registry);
         let managed = Arc::new(ManagedServices {
             settings,
-            backups: BackupService::new(backup_context, &registry),
+            backups,
+            encryption,
             config: config.clone(),
             store: store.clone(),
             maintenance: maintenance.clone(),
@@ -526,6 +555,8 @@ impl Node {
         let applier = Arc::new(EngineApplier {
             runs: store.runs.clone(),
             engine: store.engine.clone(),
+            disk: platform.disk.clone(),
+            failure_state: self.shared.failure_state.clone(),
             auto_snapshots: config.snapshot.auto_snapshot.then(|| store.snapshots.clone()),
             identity: store.identity.clone(),
             events: self.events().clone(),
@@ -549,6 +580,7 @@ impl Node {
         self.clock_monitor().start(&self.shared.tasks);
         self.shared.maintenance.start(config.commit_log.sync);
         self.shared.managed.backups.start();
+        self.shared.managed.encryption.start();
         let tasks = &self.shared.tasks;
         let cdc = Box::pin(self.shared.cdc.clone().run());
         tasks.spawn("change data capture", tasks.cancel_on_stop(cdc));

@@ -94,6 +94,17 @@ pub enum OpenError {
     /// The storage engine's files are corrupt or have a newer format.
     #[error("{0}")]
     Engine(helenus_storage::Error),
+    /// A master key cannot be read or is malformed.
+    #[error("cannot load {setting}: {cause}")]
+    MasterKey {
+        /// The configuration key, and its file if it names one.
+        setting: String,
+        /// The underlying error.
+        cause: std::io::Error,
+    },
+    /// The configured master keys do not unwrap the cluster's data keys.
+    #[error("{0}")]
+    DataKeys(helenus_platform::encryption::KeyError),
     /// The hint store cannot be opened.
     #[error("hints: {0}")]
     Hints(Box<dyn std::error::Error + Send + Sync>),

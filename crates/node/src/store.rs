@@ -28,6 +28,7 @@ use crate::applier::{
 };
 use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
+use crate::encryption::unlock;
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
 use crate::repair_times::RepairTimesApplier;
 use crate::run_history::RunHistory;
@@ -93,6 +94,12 @@ impl LocalStore {
         let disk = platform.disk.clone();
         let dir = config.data_dir.clone();
         let DirectoryState { mut identity, metadata } = directory;
+        // This comes first, so that a start with the wrong key does not count as a crash.
+        let state = metadata.state();
+        let keyring = unlock(&*disk, &state, identity.host_id).map_err(OpenError::DataKeys)?;
+        if let Some(keyring) = keyring {
+            keyring.install(&state.encryption.data_keys.0).map_err(OpenError::DataKeys)?;
+        }
         let runs = Arc::new(RunHistory::load(disk.clone(), config, &identity, &metadata)?);
         let stopped_cleanly = identity.stopped_cleanly;
         let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
@@ -160,6 +167,7 @@ impl LocalStore {
         let snapshots = Arc::new(Snapshots {
             disk: platform.disk.clone(),
             clock: platform.clock.clone(),
+            random: platform.random.clone(),
             engine: engine.clone(),
             cluster_id: metadata.cluster_id(),
             host_id: metadata.host_id(),

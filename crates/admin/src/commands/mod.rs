@@ -3,6 +3,7 @@
 pub(crate) mod all_nodes;
 pub(crate) mod backups;
 pub(crate) mod compactions;
+pub(crate) mod encryption;
 pub(crate) mod endpoints;
 pub(crate) mod handoff;
 pub(crate) mod histograms;
@@ -24,6 +25,7 @@ pub(crate) mod traffic;
 pub use all_nodes::*;
 pub use backups::*;
 pub use compactions::*;
+pub use encryption::*;
 pub use endpoints::*;
 pub use handoff::*;
 pub use histograms::*;
@@ -49,6 +51,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
         all_nodes::COMMANDS,
         backups::COMMANDS,
         compactions::COMMANDS,
+        encryption::COMMANDS,
         endpoints::COMMANDS,
         handoff::COMMANDS,
         histograms::COMMANDS,

@@ -3,6 +3,7 @@
 //! ```text
 //! snapshots/<tag>/manifest.json                 written last: commits the snapshot
 //! snapshots/<tag>/schema.cql                    its tables as a CQL script, for reference
+//! snapshots/<tag>/keys/<id>.keys                the wrapped data keys, if it is encrypted
 //! snapshots/<tag>/<keyspace>/<table>-<id>/      hard links to the SSTables
 //! ```
 //!
@@ -18,12 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use cql_lite::types::text::hex;
+use helenus_backup::keys::DirectoryKeys;
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME};
 use helenus_backup::{Removal, RemovalKind};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
+use helenus_platform::random::Random;
 use helenus_platform::runtime::block_on;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
@@ -71,6 +74,7 @@ const TAG_CHARS_MAX: usize = 255;
 pub struct Snapshots {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) random: Arc<dyn Random>,
     pub(super) engine: Engine,
     pub(super) cluster_id: ClusterId,
     pub(super) host_id: HostId,
@@ -228,12 +232,29 @@ impl Snapshots {
         for path in &dirs_to_sync {
             self.disk.sync_dir(path).map_err(|error| io_error("cannot sync", path, error))?;
         }
+        self.keys(&dir).publish()?;
         manifest.nodes.push(node);
         let path = dir.join(SNAPSHOT_FILE_NAME);
         let temp_path = path.with_added_extension("tmp");
         self.write_file(&temp_path, &manifest.encode()?)?;
         let commit = self.disk.rename(&temp_path, &path).and_then(|()| self.disk.sync_dir(&dir));
-        commit.map_err(|error| io_error("cannot write", &path, error))
+        commit.map_err(|error| io_error("cannot write", &path, error))?;
+        // A rotation in the meantime has skipped the incomplete snapshot.
+        Ok(self.keys(&dir).publish()?)
+    }
+
+    fn keys(&self, dir: &Path) -> DirectoryKeys {
+        DirectoryKeys::new(self.disk.clone(), self.random.clone(), dir)
+    }
+
+    /// Wraps the data keys of every snapshot with the cluster's master key. Blocks on disk I/O.
+    pub(crate) fn rewrap_keys(&self) -> Result<()> {
+        for (dir, is_complete) in self.snapshot_dirs()? {
+            if is_complete {
+                self.keys(&dir).rewrap()?;
+            }
+        }
+        Ok(())
     }
 
     /// Snapshots `tables` before a TRUNCATE or DROP. Blocks on disk I/O and flushes.

@@ -1,0 +1,66 @@
+//! The state of encryption on one node, and the search for files that predate it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+
+use helenus_platform::disk::Disk;
+use serde::{Deserialize, Serialize};
+
+/// Covers the field of each format that tells whether the file is encrypted.
+const FILE_START_BYTES: u64 = 128;
+/// The directories that hold user data.
+const DATA_DIRS: [&str; 5] =
+    ["engine/log", "engine/quarantine", "engine/tables", "hints", "snapshots"];
+
+/// The state of encryption at rest, as one node sees it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EncryptionReport {
+    /// The id of the master key that wraps the cluster's data keys, or `None` if encryption is off.
+    pub master_key: Option<String>,
+    /// The id of the data key of new files.
+    pub data_key: Option<String>,
+    /// The id of this node's current master key.
+    pub configured_master_key: Option<String>,
+    /// The addresses of the members that do not have that key yet. It takes effect once all have.
+    pub awaited_members: Vec<String>,
+    /// The number of unencrypted files in each directory that has any.
+    pub unencrypted_files: BTreeMap<String, u64>,
+    /// The number of live SSTables that do not use the data key of new files.
+    pub sstables_to_rewrite: usize,
+}
+
+/// Counts the unencrypted files of the data directory `root`. Blocks on disk I/O.
+pub(super) fn count_unencrypted(disk: &dyn Disk, root: &Path) -> io::Result<BTreeMap<String, u64>> {
+    let mut counts = BTreeMap::new();
+    for name in DATA_DIRS {
+        let mut dirs = vec![root.join(name)];
+        while let Some(dir) = dirs.pop() {
+            for entry in unless_removed(disk.list(&dir))? {
+                let path = dir.join(&entry.name);
+                if entry.is_dir {
+                    dirs.push(path);
+                } else if unless_removed(is_unencrypted(disk, &path))? {
+                    *counts.entry(name.to_owned()).or_default() += 1;
+                }
+            }
+        }
+    }
+    Ok(counts)
+}
+
+fn unless_removed<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+        result => result,
+    }
+}
+
+fn is_unencrypted(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
+    let file = disk.open(path)?;
+    let mut start = vec![0; file.len()?.min(FILE_START_BYTES) as usize];
+    file.read_exact_at(0, &mut start)?;
+    Ok(helenus_storage::sstable::Header::is_unencrypted(&start)
+        || helenus_storage::log::is_unencrypted(&start)
+        || helenus_coordinator::hints::is_unencrypted(&start))
+}
