@@ -23,6 +23,7 @@ mod copy;
 mod corruption;
 mod data_directory;
 mod demo;
+mod encryption;
 mod expensive;
 mod full_disk;
 mod guardrails;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use helenus_driver::blocking::Session as Blocking;
-use helenus_driver::{ErrorKind, Result, Session};
+use helenus_driver::{Config, ErrorKind, Result, Session};
 
 /// A temporary directory that is removed on drop.
 struct TempDir(PathBuf);
@@ -226,4 +226,33 @@ fn backups_are_listed_chosen_and_pruned() {
     assert_eq!(in_memory.unwrap_err().kind(), ErrorKind::Invalid);
     session.clone().close().unwrap();
     assert_eq!(session.backup(&repository).unwrap_err().kind(), ErrorKind::Closed);
+}
+
+#[tokio::test]
+async fn master_key_encrypts_an_existing_database() {
+    let dir = TempDir::new("encryption");
+    let session = Session::open(&dir.0).await.unwrap();
+    session.query(KEYSPACE, ()).await.unwrap();
+    session.query("CREATE TABLE app.t (k text PRIMARY KEY)", ()).await.unwrap();
+    session.query("INSERT INTO app.t (k) VALUES ('Zq7xW2pLk9vRt4Ym')", ()).await.unwrap();
+    session.close().await.unwrap();
+    let has_plaintext = || {
+        let mut grep = std::process::Command::new("grep");
+        grep.args(["-rqs", "Zq7xW2pLk9vRt4Ym"]).arg(dir.0.join("engine"));
+        grep.status().unwrap().success()
+    };
+    assert!(has_plaintext());
+
+    let mut config = Config::default();
+    config.set("encryption.key_command", &format!("echo {}", "1f".repeat(32))).unwrap();
+    let session = Session::builder().config(config).open(&dir.0).await.unwrap();
+    let is_rewritten = (0..1000).any(|_| {
+        std::thread::sleep(Duration::from_millis(20));
+        !has_plaintext()
+    });
+    assert!(is_rewritten);
+    assert_eq!(session.query("SELECT k FROM app.t", ()).await.unwrap().len(), 1);
+    session.close().await.unwrap();
+    let error = Session::open(&dir.0).await.unwrap_err();
+    assert!(error.to_string().contains("no master key is configured"), "{error}");
 }
