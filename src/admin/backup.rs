@@ -2,6 +2,7 @@
 
 mod undrop;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroUsize;
 
@@ -246,8 +247,17 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
         rows.push(row);
     }
     write_columns(out, &rows)?;
-    for (from, until) in restorable_windows(&backups) {
-        writeln!(out, "Restorable with --at: {from} to {until}")?;
+    let mut clusters = BTreeMap::<&str, Vec<ListedBackup>>::new();
+    for backup in &backups {
+        let cluster = backup.name.rsplit('-').next().unwrap_or_default();
+        clusters.entry(cluster).or_default().push(backup.clone());
+    }
+    for (cluster, backups) in &clusters {
+        let scope =
+            if clusters.len() > 1 { format!(" for cluster {cluster}") } else { String::new() };
+        for (from, until) in restorable_windows(backups) {
+            writeln!(out, "Restorable with --at{scope}: {from} to {until}")?;
+        }
     }
     let mut errors = backups.iter().filter_map(|backup| backup.error.as_ref());
     errors.try_for_each(|error| writeln!(out, "Warning: {error}"))

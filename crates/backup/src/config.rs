@@ -70,7 +70,8 @@ impl BackupUrl<'_> {
         let Some(rest) = url.strip_prefix("s3://") else {
             let path = url.strip_prefix("file://").unwrap_or(url);
             return if path.starts_with('/') {
-                Ok(BackupUrl::Directory(path))
+                let trimmed = path.trim_end_matches('/');
+                Ok(BackupUrl::Directory(if trimmed.is_empty() { "/" } else { trimmed }))
             } else {
                 Err("expected an absolute path or s3://BUCKET/PREFIX")
             };
@@ -92,6 +93,7 @@ mod tests {
     #[test]
     fn only_absolute_paths_and_plain_s3_urls_are_accepted() {
         assert_eq!(BackupUrl::parse("file:///a/b"), Ok(BackupUrl::Directory("/a/b")));
+        assert_eq!(BackupUrl::parse("/a/b/"), Ok(BackupUrl::Directory("/a/b")));
         assert_eq!(
             BackupUrl::parse("s3://b/x/y/"),
             Ok(BackupUrl::S3 { bucket: "b", prefix: "x/y" })

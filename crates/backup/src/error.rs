@@ -47,10 +47,10 @@ pub enum BackupError {
     #[error("{0}")]
     NodesFailed(String),
     #[error(
-        "{0}\nThe restore is incomplete and its tables may hold part of the data; repeat the \
-         command with --force"
+        "{cause}\nThe restore is incomplete and its tables may hold part of the data; repeat the \
+         command with {flags}"
     )]
-    Interrupted(Box<BackupError>),
+    Interrupted { cause: Box<BackupError>, flags: String },
     /// The key and the error of each chunk. The restore can try again without them.
     #[error("{} chunks of the commit log archive are missing or corrupt", .0.len())]
     LostChunks(Vec<(String, String)>),

@@ -217,7 +217,13 @@ impl Restore<'_> {
         };
         context.metadata.change(changes).await?;
 
-        let interrupted = |error| BackupError::Interrupted(Box::new(error));
+        let mut flags = if self.options.replace { "--replace" } else { "--force" }.to_owned();
+        // A relative time would select a later moment.
+        if let Some(at_micros) = self.options.at_micros {
+            flags += &format!(" --at {}", format_time(at_micros));
+        }
+        let interrupted =
+            |error| BackupError::Interrupted { cause: Box::new(error), flags: flags.clone() };
         let bytes = self.load(&skipped).await.map_err(interrupted)?;
         // The roles come last, so that applications cannot log in to a partially restored cluster.
         warnings.extend(roles.warnings(&context.metadata.roles()));

@@ -317,6 +317,10 @@ impl Planner<'_> {
             self.plan.changes.push(Change::Truncate { table: id });
             return;
         }
+        self.plan.warnings.push(format!(
+            "recreated table {}.{name}, because its columns, indexes or options differed",
+            keyspace.name
+        ));
         let name = name.to_owned();
         keyspace.tables.remove(&name);
         self.plan.changes.push(Change::DropTable { keyspace: keyspace.name.clone(), name, id });

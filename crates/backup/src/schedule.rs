@@ -69,7 +69,11 @@ pub(crate) async fn run(
         let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
         let has_tables = user_keyspaces(&state).any(|keyspace| !keyspace.tables.is_empty());
-        if !has_tables || !is_scheduler(context) || is_restoring(context) {
+        if !has_tables
+            || !is_scheduler(context)
+            || is_restoring(context)
+            || !archiver.is_warm(context)
+        {
             continue;
         }
         let now = context.clock.monotonic();
@@ -82,12 +86,14 @@ pub(crate) async fn run(
         }
         let has_loaded = state.repair_reset_epoch != checked_load_epoch;
         if result.is_ok() && config.is_archiving() && (has_loaded || now >= next_window_check_at) {
-            next_window_check_at = now + config.archive_interval * ROUNDS_PER_WINDOW_CHECK;
             checked_load_epoch = state.repair_reset_epoch;
             if has_loaded {
                 archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
             }
-            result = reopen_window(&runner).await;
+            match reopen_window(&runner).await {
+                Ok(rounds) => next_window_check_at = now + config.archive_interval * rounds,
+                Err(error) => result = Err(error),
+            }
         }
         let Err(error) = result else {
             backoff.reset();
@@ -108,28 +114,29 @@ fn is_restoring(context: &BackupContext) -> bool {
     tasks.iter().any(|task| task.kind == RESTORE_STEP && !task.state.is_finished())
 }
 
-/// Takes an extra backup if the archive cannot advance the latest one any further.
-async fn reopen_window(runner: &Arc<StepRunner>) -> Result<()> {
+/// Takes an extra backup if the archive cannot advance the latest one any further. Returns the
+/// number of rounds after which to check again.
+async fn reopen_window(runner: &Arc<StepRunner>) -> Result<u32> {
     let context = &runner.context;
     let url = &context.config.url;
     let cluster = cluster_tag(context.metadata.cluster_id());
     let store = store::open(context, url)?;
     let names = repository::names(&*store).await?;
-    let Some(name) = names.iter().rfind(|name| cluster_of(name) == cluster) else { return Ok(()) };
+    let Some(name) = names.iter().rfind(|name| cluster_of(name) == cluster) else { return Ok(1) };
     let timeline = Timeline::load(&*store, &cluster, &[]).await?;
     let window = match repository::load(&*store, name).await {
         Ok(manifest) => timeline.window(&manifest)?,
         Err(error) if error.is_lost() => None,
         Err(error) => return Err(error),
     };
-    if window.is_some_and(|window| !window.is_closed) {
-        return Ok(());
+    if let Some(window) = window.filter(|window| !window.is_closed) {
+        return Ok(if window.first <= window.last { ROUNDS_PER_WINDOW_CHECK } else { 1 });
     }
     let task = context.task_registry.start("backup", format!("to open a new window, to {url}"));
     let result = backup::run(runner, url, BackupKind::Extra, &task).await;
     let result = result.and_then(|summary| Ok(serde_json::to_value(summary)?));
     task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
-    result.map(drop)
+    result.map(|_| 1)
 }
 
 fn is_scheduler(context: &BackupContext) -> bool {

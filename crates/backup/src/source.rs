@@ -208,9 +208,12 @@ pub(crate) async fn verify(
         if !context.engine.is_flushed(Some(table.id), LogPosition(u64::MAX))
             || !context.engine.table_files(table.id).is_empty()
         {
+            // Only `helenus restore` has that flag.
+            let clear =
+                if step.source.members.is_none() { "pass --replace" } else { "truncate it" };
             return Err(BackupError::Rejected(format!(
-                "{}.{} is not empty: replace its rows with --replace, restore under another name \
-                 with --as, or merge into its rows with --force, which keeps newer writes and deletes",
+                "{}.{} is not empty: {clear}, restore under another name with --as, or merge into \
+                 its rows with --force, which keeps newer writes and deletes",
                 table.keyspace, table.name
             )));
         }
@@ -284,5 +287,6 @@ pub(crate) async fn verify_backup(
         let files = source.manifest.files().collect();
         keys::check_stored(&*context.disk, &*source.store, files).await?;
     }
+    source.verify_archive(task).await?;
     Ok(ListedBackup::from(&source.manifest))
 }

@@ -111,7 +111,7 @@ pub async fn run(
     };
     let restored = match backups.restore_from_members(&snapshots, &restore_options, task).await {
         Ok(restored) => restored,
-        Err(BackupError::Interrupted(cause)) => return Err(ImportError::Interrupted(cause)),
+        Err(BackupError::Interrupted { cause, .. }) => return Err(ImportError::Interrupted(cause)),
         Err(error) => return Err(error.into()),
     };
     staging.remove()?;

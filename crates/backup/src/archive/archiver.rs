@@ -23,8 +23,9 @@ use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use helenus_telemetry::{Counter, Gauge, Registry};
 use minicbor::{Decode, Encode};
 
-use super::chunk::{ChunkName, RoundEnd, history_key};
-use super::object;
+use super::chunk::{ChunkName, HistoryName, RoundEnd};
+use super::timeline::lookback_micros;
+use super::{micros, object};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::repository::cluster_tag;
@@ -51,6 +52,9 @@ struct ArchivedPoint {
     /// The last history event that was uploaded.
     #[n(2)]
     epoch: u64,
+    /// The last round that may have reached the repository.
+    #[n(3)]
+    last_round: i64,
 }
 
 /// The state of this node's archiving, shared between its worker and those who wait for it.
@@ -80,6 +84,7 @@ impl Archiver {
             position: context.engine.log_run_start().0,
             micros: if has_had_tables { started_micros } else { 0 },
             epoch: 0,
+            last_round: 0,
         };
         if !context.engine.is_archiving() {
             context.metadata.history().discard_through(u64::MAX);
@@ -139,6 +144,13 @@ impl Archiver {
             }
         };
         runtime.timeout(timeout, Box::pin(archive)).await;
+    }
+
+    /// Returns whether a backup that starts now can have a window, as far as this node can tell.
+    pub(crate) fn is_warm(&self, context: &BackupContext) -> bool {
+        let age_micros = context.clock.wall_micros().saturating_sub(self.first_point.micros);
+        !context.engine.is_archiving()
+            || age_micros >= lookback_micros(micros(context.write_timeout))
     }
 
     /// Keeps the lag metric current, also while an upload hangs.
@@ -218,12 +230,16 @@ impl Worker<'_> {
 
     async fn archive_round(&mut self) -> Result<()> {
         let context = self.context;
-        let until = context.clock.wall_micros().max(self.point.micros.saturating_add(1));
+        let previous = self.point.last_round;
+        let earliest = previous.max(self.point.micros).saturating_add(1);
+        let until = context.clock.wall_micros().max(earliest);
         let tail = context.engine.sync_log_tail()?;
         let state = context.metadata.state();
+        self.point.last_round = until;
+        self.save_point().await;
         self.upload_history().await;
 
-        let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch };
+        let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch, previous };
         if !self.has_reported_loss && context.host.may_have_lost_writes() {
             self.has_reported_loss = true;
             end.from = end.from.max(self.archiver.started_micros).min(until);
@@ -266,12 +282,16 @@ impl Worker<'_> {
         self.upload_chunk(&name, &chunk.body).await;
 
         self.point = next;
-        if let Err(error) = store_point(context, &next).await {
-            tracing::warn!(%error, "cannot write {FILE_NAME}; a restart may leave a gap");
-        }
+        self.save_point().await;
         self.archiver.archived_micros.store(until, Ordering::SeqCst);
         self.archiver.set_failing(false);
         Ok(context.engine.release_log(LogPosition(next.position))?)
+    }
+
+    async fn save_point(&mut self) {
+        if let Err(error) = store_point(self.context, &self.point).await {
+            tracing::warn!(%error, "cannot write {FILE_NAME}; a restart may leave a gap");
+        }
     }
 
     /// Uploads the new events, as one object for each unbroken sequence.
@@ -282,7 +302,12 @@ impl Worker<'_> {
             |first: &HistoryEvent, next: &HistoryEvent| next.previous_epoch == first.epoch;
         for sequence in events.chunk_by(follows) {
             let (Some(first), Some(last)) = (sequence.first(), sequence.last()) else { continue };
-            let key = history_key(&self.cluster, first.previous_epoch, last.epoch);
+            let name = HistoryName {
+                previous_epoch: first.previous_epoch,
+                last_epoch: last.epoch,
+                last_micros: last.wall_micros,
+            };
+            let key = name.key(&self.cluster);
             self.upload(&key, object::encode(&key, &encoding::encode(sequence)).into()).await;
             self.point.epoch = last.epoch;
             history.discard_through(last.epoch);

@@ -25,6 +25,9 @@ pub(super) struct RoundEnd {
     pub(super) from: i64,
     /// The epoch of the last history event that the node had applied.
     pub(super) epoch: u64,
+    /// The last earlier round that the node's data directory knew of. If the repository has a later
+    /// one, the directory has been rolled back or copied.
+    pub(super) previous: i64,
 }
 
 impl ChunkName {
@@ -32,8 +35,8 @@ impl ChunkName {
         let ChunkName { until, part, .. } = self;
         let oldest = self.oldest.map_or_else(|| "none".to_owned(), |time| time.max(0).to_string());
         let mut key = format!("{ARCHIVE}/{cluster}/{host}/{until}-{part}-{oldest}");
-        if let Some(RoundEnd { from, epoch }) = self.end {
-            key += &format!("-{from}-{epoch}");
+        if let Some(RoundEnd { from, epoch, previous }) = self.end {
+            key += &format!("-{from}-{epoch}-{previous}");
         }
         key + ".log"
     }
@@ -43,9 +46,11 @@ impl ChunkName {
         let [until, part, oldest, rest @ ..] = fields.as_slice() else { return None };
         let end = match rest {
             [] => None,
-            [from, epoch] => {
-                Some(RoundEnd { from: from.parse().ok()?, epoch: epoch.parse().ok()? })
-            }
+            [from, epoch, previous] => Some(RoundEnd {
+                from: from.parse().ok()?,
+                epoch: epoch.parse().ok()?,
+                previous: previous.parse().ok()?,
+            }),
             _ => return None,
         };
         let oldest = if *oldest == "none" { None } else { Some(oldest.parse().ok()?) };
@@ -53,15 +58,30 @@ impl ChunkName {
     }
 }
 
-/// Returns the key of the history events after `previous_epoch`, up to `last_epoch`.
-pub(super) fn history_key(cluster: &str, previous_epoch: u64, last_epoch: u64) -> String {
-    format!("{ARCHIVE}/{cluster}/{HISTORY}/{previous_epoch}-{last_epoch}.events")
+/// The name of an unbroken sequence of history events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct HistoryName {
+    /// The epoch of the event before the first.
+    pub(super) previous_epoch: u64,
+    pub(super) last_epoch: u64,
+    /// The time of the last event. A cluster that has been rolled back reuses epochs.
+    pub(super) last_micros: i64,
 }
 
-/// Returns the epochs in the last component of a [`history_key`].
-pub(super) fn parse_history_name(name: &str) -> Option<(u64, u64)> {
-    let (previous_epoch, last_epoch) = name.strip_suffix(".events")?.split_once('-')?;
-    Some((previous_epoch.parse().ok()?, last_epoch.parse().ok()?))
+impl HistoryName {
+    pub(super) fn key(&self, cluster: &str) -> String {
+        let HistoryName { previous_epoch, last_epoch, last_micros } = self;
+        format!("{ARCHIVE}/{cluster}/{HISTORY}/{previous_epoch}-{last_epoch}-{last_micros}.events")
+    }
+
+    pub(super) fn parse(name: &str) -> Option<HistoryName> {
+        let mut fields = name.strip_suffix(".events")?.splitn(3, '-');
+        Some(HistoryName {
+            previous_epoch: fields.next()?.parse().ok()?,
+            last_epoch: fields.next()?.parse().ok()?,
+            last_micros: fields.next()?.parse().ok()?,
+        })
+    }
 }
 
 #[cfg(test)]
@@ -71,12 +91,12 @@ mod tests {
     #[test]
     fn names_round_trip_and_temporary_files_are_ignored() {
         let first = ChunkName { until: 90, part: 0, oldest: Some(70), end: None };
-        let end = Some(RoundEnd { from: 80, epoch: 5 });
+        let end = Some(RoundEnd { from: 80, epoch: 5, previous: 85 });
         let last = ChunkName { until: 90, part: 1, oldest: None, end };
         assert_eq!(first.key("c", "h"), "archive/c/h/90-0-70.log");
-        assert_eq!(last.key("c", "h"), "archive/c/h/90-1-none-80-5.log");
+        assert_eq!(last.key("c", "h"), "archive/c/h/90-1-none-80-5-85.log");
         assert_eq!(ChunkName::parse("90-0-70.log"), Some(first));
-        assert_eq!(ChunkName::parse("90-1-none-80-5.log"), Some(last));
+        assert_eq!(ChunkName::parse("90-1-none-80-5-85.log"), Some(last));
         assert_eq!(ChunkName::parse("90-0-70.log.00000000000000ab.tmp"), None);
     }
 }

@@ -1,15 +1,17 @@
 //! Selects what a restore to a moment reads: a backup, the metadata at that moment, and chunks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::state::ClusterState;
+use helenus_common::task::Task;
 use helenus_platform::checksum::Crc32;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 
+use super::replay;
 use super::timeline::{ArchiveBase, Chunk, Timeline, Window, apply_event};
 use crate::backup::{user_keyspaces, user_tables};
 use crate::context::BackupContext;
@@ -63,7 +65,7 @@ impl Window {
 
 /// Opens the latest backup at `url` whose window contains `at_micros`, advanced to that moment.
 ///
-/// This cluster's own backups take precedence. `name` allows only that backup.
+/// Without a `name`, only one cluster's backups are considered: this one's, if there are any.
 pub(crate) async fn open(
     context: &BackupContext,
     url: &str,
@@ -82,16 +84,21 @@ pub(crate) async fn open(
             return Err(BackupError::UnknownBackup { url: url.to_owned(), name: name.to_owned() });
         }
     }
+    let clusters: BTreeSet<&str> = names.iter().map(|name| cluster_of(name)).collect();
     let own_cluster = cluster_tag(context.metadata.cluster_id());
-    names.sort_by_key(|name| cluster_of(name) == own_cluster);
-    let mut timelines = BTreeMap::new();
-    let mut windows = Vec::new();
-    for name in names.iter().rev() {
-        let cluster = cluster_of(name);
-        if !timelines.contains_key(cluster) {
-            timelines.insert(cluster, Timeline::load(&*store, cluster, excluded).await?);
+    let cluster = match clusters.first() {
+        Some(only_cluster) if clusters.len() == 1 => *only_cluster,
+        _ if clusters.contains(own_cluster.as_str()) => own_cluster.as_str(),
+        _ => {
+            return Err(BackupError::Rejected(format!(
+                "{url} has backups of several clusters: choose one with --backup NAME; see \
+                 `helenus backup list`"
+            )));
         }
-        let timeline = &timelines[cluster];
+    };
+    let timeline = &Timeline::load(&*store, cluster, excluded).await?;
+    let mut windows = Vec::new();
+    for name in names.iter().rev().filter(|name| cluster_of(name) == cluster) {
         let manifest = match repository::load(&*store, name).await {
             Ok(manifest) => manifest,
             Err(error) if error.is_lost() => {
@@ -112,11 +119,24 @@ pub(crate) async fn open(
         source.id.point = Some(point);
         return Ok(source);
     }
-    Err(unrestorable(url, at_micros, &windows))
+    let mut message = format!(
+        "cannot restore {url} to {}: {}. Nothing was changed",
+        format_time(at_micros),
+        unrestorable_reason(at_micros, &windows)
+    );
+    if clusters.len() > 1 {
+        message += ". To use a backup of another cluster, name it with --backup";
+    }
+    Err(BackupError::Rejected(message))
 }
 
-/// Returns the error for a moment that none of `windows` contains.
-fn unrestorable(url: &str, at_micros: i64, windows: &[Window]) -> BackupError {
+/// Describes a moment that none of `windows` contains.
+fn unrestorable_reason(at_micros: i64, windows: &[Window]) -> String {
+    if windows.is_empty() {
+        let reason = "no backup has an archived commit log. Set backup.url on every node to archive \
+                      it, or restore a backup without --at";
+        return reason.to_owned();
+    }
     let mut windows: Vec<_> = windows.iter().filter(|window| window.format().is_some()).collect();
     windows.sort_by_key(|window| window.last);
     let before = windows.iter().rfind(|window| window.last < at_micros);
@@ -124,18 +144,18 @@ fn unrestorable(url: &str, at_micros: i64, windows: &[Window]) -> BackupError {
     windows.sort_by_key(|window| window.first);
     let after = windows.iter().find(|window| window.first > at_micros);
     let after = after.and_then(|window| window.format()).map(|(first, _)| first);
-    let reason = match (before, after) {
+    match (before, after) {
         (Some(before), Some(after)) => format!(
             "the archive has a gap there. The nearest restorable times are {before} and {after}"
         ),
         (Some(before), None) => format!("the latest restorable time is {before}"),
         (None, Some(after)) => format!("the earliest restorable time is {after}"),
-        (None, None) => "no backup has an archived commit log. Set backup.url on every node to \
-                         archive it, or restore a backup without --at"
-            .to_owned(),
-    };
-    let at = format_time(at_micros);
-    BackupError::Rejected(format!("cannot restore {url} to {at}: {reason}. Nothing was changed"))
+        (None, None) => {
+            "no backup has a restorable window yet. One opens once enough replicas have \
+                         archived the time of a backup; check backup.url on every node"
+                .to_owned()
+        }
+    }
 }
 
 impl RestorePoint {
@@ -145,8 +165,9 @@ impl RestorePoint {
         at_micros: i64,
         excluded: &[String],
     ) -> RestorePoint {
-        let mut epoch = manifest.archive.as_ref().map_or(0, |base| base.epoch);
-        for event in timeline.events_after(epoch) {
+        let base = manifest.archive.as_ref();
+        let mut epoch = base.map_or(0, |base| base.epoch);
+        for event in base.into_iter().flat_map(|base| timeline.events_after(base)) {
             if event.wall_micros > at_micros {
                 break;
             }
@@ -174,6 +195,30 @@ impl Source {
         Ok(())
     }
 
+    /// Reads the part of the archive that follows a backup, and fails if a chunk is corrupt.
+    pub(crate) async fn verify_archive(&self, task: &Task) -> Result<()> {
+        let Some(base) = &self.manifest.archive else { return Ok(()) };
+        task.set_activity("verifying the commit log archive");
+        let timeline = Timeline::load(&*self.store, cluster_of(&self.manifest.name), &[]).await?;
+        let rounds = timeline.rounds.values().flatten();
+        let rounds = rounds.filter(|round| round.until >= base.replay_from_micros());
+        let mut chunks: Vec<&Chunk> = rounds.flat_map(|round| &round.chunks).collect();
+        chunks.retain(|chunk| chunk.oldest.is_some());
+        task.set_total(
+            chunks.iter().map(|chunk| chunk.bytes).fold(0, u64::saturating_add),
+            "bytes",
+        );
+        task.set_completed(0);
+        let lost = replay::verify(self, &chunks, task).await?;
+        let Some((_, error)) = lost.first() else { return Ok(()) };
+        Err(BackupError::Rejected(format!(
+            "{error}. The backup itself is intact, but its archive has {} unreadable chunks. Delete \
+             them, so that `helenus backup list` shows the real window and the cluster can open a \
+             new one",
+            lost.len()
+        )))
+    }
+
     /// Returns the chunks of the archive that a restore replays.
     pub(crate) fn chunks(&self) -> &[Chunk] {
         self.log.as_ref().map_or(&[], |log| &log.chunks)
@@ -191,7 +236,7 @@ impl Source {
     fn advance(&mut self, timeline: &Timeline, point: &RestorePoint) -> Result<()> {
         let base = self.manifest.archive.clone().ok_or_else(archive_changed)?;
         let mut state = base.state(&self.manifest.name)?;
-        for event in timeline.events_after(base.epoch) {
+        for event in timeline.events_after(&base) {
             if event.epoch <= point.epoch {
                 state = apply_event(&state, event)?;
             }

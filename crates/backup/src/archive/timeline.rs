@@ -14,7 +14,7 @@ use helenus_common::encoding;
 use helenus_gossip::HostId;
 use serde::{Deserialize, Serialize};
 
-use super::chunk::{ARCHIVE, ChunkName, HISTORY, parse_history_name};
+use super::chunk::{ARCHIVE, ChunkName, HISTORY, HistoryName};
 use super::{micros, object};
 use crate::backup::user_keyspaces;
 use crate::context::BackupContext;
@@ -26,6 +26,11 @@ use crate::store::Store;
 /// for its replicas.
 const WRITE_TIMEOUTS_MAX: i64 = 3;
 const UNARCHIVED_LOOKBACK_MICROS: i64 = 3_600_000_000;
+
+/// Returns how long before a backup the archive must be covered.
+pub(super) fn lookback_micros(write_timeout_micros: i64) -> i64 {
+    write_timeout_micros.saturating_mul(WRITE_TIMEOUTS_MAX)
+}
 
 /// The part of a manifest that connects the backup to the archive. Times are in microseconds since
 /// the Unix epoch.
@@ -61,11 +66,7 @@ impl ArchiveBase {
     /// Returns the earliest request time of a write that the snapshots may lack although a quorum
     /// acknowledged it.
     pub(super) fn replay_from_micros(&self) -> i64 {
-        self.started_at_micros.saturating_sub(self.lookback_micros())
-    }
-
-    fn lookback_micros(&self) -> i64 {
-        self.write_timeout_micros.saturating_mul(WRITE_TIMEOUTS_MAX)
+        self.started_at_micros.saturating_sub(lookback_micros(self.write_timeout_micros))
     }
 
     pub(super) fn state(&self, backup: &str) -> Result<ClusterState> {
@@ -98,6 +99,7 @@ pub(super) struct Round {
     from: i64,
     pub(super) until: i64,
     epoch: u64,
+    previous: i64,
     pub(super) chunks: Vec<Chunk>,
 }
 
@@ -110,7 +112,8 @@ pub(crate) struct Timeline {
     intervals: BTreeMap<String, Vec<(i64, i64)>>,
     /// The ends of all those intervals. Only there can a moment stop being covered.
     interval_ends: BTreeSet<i64>,
-    events: BTreeMap<u64, HistoryEvent>,
+    /// By epoch and time.
+    events: BTreeMap<(u64, i64), HistoryEvent>,
 }
 
 /// Splits a key into its directory below the cluster's, and its name.
@@ -138,9 +141,15 @@ impl Timeline {
         }
         let mut timeline = Timeline::default();
         for ((host, _), parts) in parts {
-            if let Some(round) = complete_round(parts) {
-                timeline.rounds.entry(host).or_default().push(round);
+            let Some(mut round) = complete_round(parts) else { continue };
+            let rounds = timeline.rounds.entry(host).or_default();
+            // The rounds before and after a rollback describe different data, so a gap must
+            // separate them.
+            if rounds.last().is_some_and(|last| last.until > round.previous) {
+                round.from = round.until;
+                round.chunks.clear();
             }
+            rounds.push(round);
         }
         for (host, rounds) in &timeline.rounds {
             let intervals = merge_intervals(rounds);
@@ -155,15 +164,14 @@ impl Timeline {
     async fn load_events(&mut self, store: &dyn Store, cluster: &str) -> Result<()> {
         let mut objects = Vec::new();
         for key in store.list(&format!("{ARCHIVE}/{cluster}/{HISTORY}")).await?.into_keys() {
-            if let Some(epochs) = split_key(&key).and_then(|(_, name)| parse_history_name(name)) {
-                objects.push((epochs, key));
+            if let Some(name) = split_key(&key).and_then(|(_, name)| HistoryName::parse(name)) {
+                objects.push((name, key));
             }
         }
         // Every node uploads the same events, so most objects add nothing.
-        objects.sort_by_key(|((previous, last), _)| (*previous, std::cmp::Reverse(*last)));
-        let mut loaded_epoch = 0;
-        for ((_, last_epoch), key) in objects {
-            if last_epoch <= loaded_epoch {
+        objects.sort_by_key(|(name, _)| (name.previous_epoch, std::cmp::Reverse(name.last_epoch)));
+        for (name, key) in objects {
+            if self.events.contains_key(&(name.last_epoch, name.last_micros)) {
                 continue;
             }
             let events = object::load(store, &key).await.and_then(|body| {
@@ -172,8 +180,9 @@ impl Timeline {
             });
             match events {
                 Ok(events) => {
-                    self.events.extend(events.into_iter().map(|event| (event.epoch, event)));
-                    loaded_epoch = last_epoch;
+                    for event in events {
+                        self.events.insert((event.epoch, event.wall_micros), event);
+                    }
                 }
                 Err(error) if error.is_lost() => {
                     tracing::warn!(%error, "skipping an object of the archive");
@@ -184,13 +193,26 @@ impl Timeline {
         Ok(())
     }
 
-    /// Returns the events that follow `epoch` without a break.
-    pub(super) fn events_after(&self, mut epoch: u64) -> Vec<&HistoryEvent> {
-        let mut events = Vec::new();
-        for (_, event) in self.events.range(epoch.saturating_add(1)..) {
-            if event.previous_epoch > epoch {
-                break;
+    /// Iterates over the events above `epoch`, except those that a rollback undid before `base`.
+    fn events_above(&self, base: &ArchiveBase, epoch: u64) -> impl Iterator<Item = &HistoryEvent> {
+        let first_micros = base.replay_from_micros();
+        let events = self.events.range((epoch.saturating_add(1), i64::MIN)..);
+        events.map(|(_, event)| event).filter(move |event| event.wall_micros >= first_micros)
+    }
+
+    /// Returns the events that follow `base` without a break.
+    pub(super) fn events_after(&self, base: &ArchiveBase) -> Vec<&HistoryEvent> {
+        let mut successors = BTreeMap::<u64, &HistoryEvent>::new();
+        for event in self.events_above(base, base.epoch) {
+            let successor = successors.entry(event.previous_epoch.max(base.epoch)).or_insert(event);
+            // After a rollback, an event has a second successor.
+            if event.wall_micros < successor.wall_micros {
+                *successor = event;
             }
+        }
+        let mut events = Vec::new();
+        let mut epoch = base.epoch;
+        while let Some(event) = successors.remove(&epoch) {
             epoch = event.epoch;
             events.push(event);
         }
@@ -200,21 +222,27 @@ impl Timeline {
     /// Returns the window of a backup of this cluster, unless it was taken without an archive.
     pub(crate) fn window(&self, manifest: &Manifest) -> Result<Option<Window>> {
         let Some(base) = &manifest.archive else { return Ok(None) };
-        let events = self.events_after(base.epoch);
+        let events = self.events_after(base);
         let mut state = base.state(&manifest.name)?;
         let mut covered_until = base.replay_from_micros();
         let mut gap = None;
         for event in &events {
             let time = event.wall_micros.max(covered_until);
             gap = gap.or_else(|| self.first_gap(&state, covered_until, time));
-            state = apply_event(&state, event)?;
+            match apply_event(&state, event) {
+                Ok(next_state) => state = next_state,
+                // An event from after a rollback need not apply.
+                Err(_) if gap.is_some() => break,
+                Err(error) => return Err(error),
+            }
             covered_until = time;
         }
         let gap = gap.or_else(|| self.first_gap(&state, covered_until, i64::MAX));
         let gap = gap.unwrap_or(covered_until);
 
         let bulk_load = events.iter().find(|event| event.is_bulk_load());
-        let ends = [bulk_load.map(|event| event.wall_micros), self.history_break(state.epoch)];
+        let ends =
+            [bulk_load.map(|event| event.wall_micros), self.history_break(base, state.epoch)];
         let history_end = ends.into_iter().flatten().min();
         let end = gap.saturating_sub(base.write_timeout_micros);
         let end = end.min(history_end.unwrap_or(i64::MAX));
@@ -223,11 +251,13 @@ impl Timeline {
     }
 
     /// If an event after `epoch` is missing, returns a time at which it had not happened yet.
-    fn history_break(&self, epoch: u64) -> Option<i64> {
-        let mut is_broken = self.events.last_key_value().is_some_and(|(last, _)| *last > epoch);
+    fn history_break(&self, base: &ArchiveBase, epoch: u64) -> Option<i64> {
+        let mut is_broken = self.events_above(base, epoch).next().is_some();
+        let is_ahead =
+            |round: &Round| round.epoch > epoch && round.until >= base.replay_from_micros();
         let mut times = Vec::new();
         for rounds in self.rounds.values() {
-            let Some(index) = rounds.iter().position(|round| round.epoch > epoch) else { continue };
+            let Some(index) = rounds.iter().position(is_ahead) else { continue };
             is_broken = true;
             if let Some(previous) = index.checked_sub(1) {
                 times.push(rounds[previous].until);
@@ -243,7 +273,7 @@ impl Timeline {
         let Some(latest) = later_ends.find(|end| self.is_covered(state, **end - 1)) else {
             return false;
         };
-        let start = latest.saturating_sub(base.lookback_micros());
+        let start = latest.saturating_sub(lookback_micros(base.write_timeout_micros));
         start >= gap && self.first_gap(state, start, *latest).is_none()
     }
 
@@ -291,7 +321,13 @@ fn complete_round(mut parts: Vec<(ChunkName, Chunk)>) -> Option<Round> {
     let end = last.end?;
     let is_complete = parts.iter().zip(0..).all(|((name, _), index)| name.part == index);
     let chunks = parts.into_iter().map(|(_, chunk)| chunk).collect();
-    is_complete.then_some(Round { from: end.from, until: last.until, epoch: end.epoch, chunks })
+    is_complete.then_some(Round {
+        from: end.from,
+        until: last.until,
+        epoch: end.epoch,
+        previous: end.previous,
+        chunks,
+    })
 }
 
 fn merge_intervals(rounds: &[Round]) -> Vec<(i64, i64)> {
@@ -315,10 +351,10 @@ pub(crate) async fn expired_objects(
     cluster: &str,
     oldest: &Manifest,
 ) -> Result<BTreeMap<String, u64>> {
-    let (first_micros, epoch) = match &oldest.archive {
-        Some(base) => (base.replay_from_micros(), base.epoch),
+    let first_micros = match &oldest.archive {
+        Some(base) => base.replay_from_micros(),
         // Later backups need nothing from long before this one.
-        None => (oldest.created_at_micros.saturating_sub(UNARCHIVED_LOOKBACK_MICROS), 0),
+        None => oldest.created_at_micros.saturating_sub(UNARCHIVED_LOOKBACK_MICROS),
     };
     let mut objects = store.list(&format!("{ARCHIVE}/{cluster}")).await?;
     objects.retain(|key, _| {
@@ -326,7 +362,7 @@ pub(crate) async fn expired_objects(
         // A crash leaves a temporary file, whose name extends that of its object.
         let name = name.split_inclusive(".log").next().unwrap_or(name);
         ChunkName::parse(name).is_some_and(|chunk| chunk.until < first_micros)
-            || parse_history_name(name).is_some_and(|(_, last_epoch)| last_epoch <= epoch)
+            || HistoryName::parse(name).is_some_and(|events| events.last_micros < first_micros)
     });
     Ok(objects)
 }

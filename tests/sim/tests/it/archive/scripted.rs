@@ -90,7 +90,7 @@ fn schema_changes_and_truncations_are_replayed_in_order() {
     assert_eq!(select(&cluster, "SELECT a, v FROM k.t"), [[2, 2]]);
     assert_eq!(select(&cluster, "SELECT * FROM k.u"), [[7]]);
     let summary = replace(&cluster, before_truncation).unwrap();
-    assert!(summary["warnings"][0].as_str().unwrap().contains("kept table k.u"), "{summary}");
+    assert!(summary["warnings"].to_string().contains("kept table k.u"), "{summary}");
     assert_eq!(keys(&cluster, "k.t"), [0, 1]);
 }
 
@@ -147,6 +147,8 @@ fn missing_or_corrupt_chunk_is_a_gap_unless_other_replicas_cover_it() {
 
     let target = start(2, 1, &repository, |_| {});
     repository.flip_bit(&paths[0], 80).unwrap();
+    let verify = Backup { url: URL.into(), action: BackupAction::Verify { name: None } };
+    assert_fails(target.admin(0, verify), "1 unreadable chunks");
     let summary = restore_copy(&target, after_insert, "intact").unwrap();
     assert!(summary["warnings"].to_string().contains("is corrupt"), "{summary}");
     assert_eq!(keys(&target, "intact.t"), [0, 1]);
@@ -222,6 +224,53 @@ fn writes_while_the_archive_was_off_are_a_gap() {
     assert_fails(restore_copy(&cluster, while_off, "copy"), "restorable time");
     restore_copy(&cluster, moment(&cluster), "copy").unwrap();
     assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
+}
+
+#[test]
+fn rollback_separates_the_writes_and_schemas_before_and_after_it() {
+    let (cluster, _) = start_archiving(1, |_| {});
+    let image = cluster.save_disk(0);
+    run(&cluster, "DELETE FROM k.t WHERE a = 0");
+    insert(&cluster, 1);
+    for table in ["u", "v", "w"] {
+        cluster.ddl(&format!("CREATE TABLE k.{table} (a int PRIMARY KEY)"));
+    }
+    let before_rollback = moment(&cluster);
+    await_window(&cluster, 0);
+    cluster.restore_disk(0, &image);
+    cluster.restart(0);
+    insert(&cluster, 2);
+    let after_rollback = moment(&cluster);
+    await_window(&cluster, 0);
+    cluster.ddl("CREATE TABLE k.x (b int PRIMARY KEY)");
+    assert_fails(restore_copy(&cluster, after_rollback, "copy"), "the archive has a gap there");
+
+    let summary = restore_copy(&cluster, moment(&cluster), "after").unwrap();
+    assert_eq!(summary["tables"], serde_json::json!(["after.t", "after.x"]));
+    assert_eq!(keys(&cluster, "after.t"), [0, 2]);
+    let summary = restore_copy(&cluster, before_rollback, "before").unwrap();
+    assert_eq!(summary["tables"].as_array().unwrap().len(), 4);
+    assert_eq!(keys(&cluster, "before.t"), [1]);
+}
+
+#[test]
+fn gap_is_not_filled_from_another_cluster() {
+    let (other, repository) = start_archiving(1, |_| {});
+    let in_other_window = moment(&other);
+    await_window(&other, 0);
+    drop(other);
+    let mut cluster = start(2, 1, &repository, |_| {});
+    cluster.create_keyspace("k", 1);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int, filler text)");
+    insert(&cluster, 7);
+    cluster.run_for(Duration::from_secs(20));
+    enable_archive(&mut cluster.machines[0].config);
+    cluster.restart(0);
+    await_window(&cluster, 0);
+    // The first backup waits until it can have a window.
+    assert_eq!(list(&cluster, 0).len(), 2);
+    assert_fails(replace(&cluster, in_other_window), "name it with --backup");
+    assert_eq!(keys(&cluster, "k.t"), [7]);
 }
 
 #[test]
