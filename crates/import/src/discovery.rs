@@ -12,6 +12,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use helenus_platform::disk::Disk;
+use serde::Deserialize;
 
 use crate::ImportOptions;
 use crate::error::{ImportError, Result};
@@ -21,6 +22,7 @@ use crate::sstable::Descriptor;
 const SNAPSHOTS: &str = "snapshots";
 const BACKUPS: &str = "backups";
 const SCHEMA_FILE_NAME: &str = "schema.cql";
+const MANIFEST_FILE_NAME: &str = "manifest.json";
 const SYSTEM_KEYSPACES: [&str; 5] =
     ["system", "system_auth", "system_distributed", "system_schema", "system_traces"];
 /// Hexadecimal digits of the id in the name of a table's directory.
@@ -33,9 +35,18 @@ pub(crate) struct TableDirectory {
     pub(crate) path: PathBuf,
     /// The keyspace and table, if the path follows Cassandra's layout.
     pub(crate) name: Option<(String, String)>,
+    /// The id in the path. A table that is dropped and created again gets another.
+    pub(crate) table_id: Option<String>,
     /// The contents of `schema.cql`.
     pub(crate) schema: Option<String>,
     pub(crate) sstables: Vec<Descriptor>,
+}
+
+/// The `manifest.json` of a Cassandra snapshot.
+#[derive(Deserialize)]
+struct SnapshotManifest {
+    /// The data file of each SSTable, relative to the snapshot.
+    files: Vec<String>,
 }
 
 /// Returns the table directories at or below `options.directories`, ordered by path.
@@ -108,14 +119,48 @@ impl Search<'_> {
         // Two files identify each SSTable, so that one that lacks either is reported.
         sstables.sort();
         sstables.dedup();
+        self.check_manifest(dir, &sstables)?;
         let path = dir.join(SCHEMA_FILE_NAME);
         let schema =
             files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
         let schema = schema.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         if !sstables.is_empty() || (schema.is_some() && name.is_some()) {
-            self.found.push(TableDirectory { path: dir.to_owned(), name, schema, sstables });
+            let table_id = table_id(dir);
+            let path = dir.to_owned();
+            self.found.push(TableDirectory { path, name, table_id, schema, sstables });
         }
         Ok(())
+    }
+
+    /// Rejects a snapshot that lacks an SSTable, whose tombstones may delete rows in the others.
+    fn check_manifest(&self, dir: &Path, sstables: &[Descriptor]) -> Result<()> {
+        let path = dir.join(MANIFEST_FILE_NAME);
+        let bytes =
+            files::read_optional(self.disk, &path).map_err(ImportError::io("read", &path))?;
+        let Some(bytes) = bytes else {
+            return Ok(());
+        };
+        let remedy = format!(
+            "copy the snapshot again or, to import the remaining SSTables, delete {}",
+            path.display()
+        );
+        let manifest: SnapshotManifest = serde_json::from_slice(&bytes).map_err(|error| {
+            ImportError::Rejected(format!("a snapshot's manifest is invalid ({error}): {remedy}"))
+        })?;
+        let present: BTreeSet<&str> = sstables.iter().map(|input| input.name.as_str()).collect();
+        let mut missing = Vec::new();
+        for file in &manifest.files {
+            let is_of_index = file.contains('/');
+            let name = file.strip_suffix("-Data.db").unwrap_or(file);
+            if !is_of_index && !present.contains(name) {
+                missing.push(file.as_str());
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let missing = missing.join(", ");
+        Err(ImportError::Rejected(format!("{} lacks {missing}: {remedy}", dir.display())))
     }
 
     fn nothing_found(&self, root: &str) -> ImportError {
@@ -149,4 +194,12 @@ fn table_name(dir: &Path) -> Option<(String, String)> {
         let keyspace = file_name(ancestor.parent()?)?;
         Some((keyspace.to_owned(), table.to_owned()))
     })
+}
+
+/// Returns the id in the name of the directory that [`table_name`] reads.
+fn table_id(dir: &Path) -> Option<String> {
+    let mut names = dir.ancestors().take(3).filter_map(file_name);
+    let name = names.find(|name| strip_table_id(name).is_some())?;
+    let (_, id) = name.rsplit_once('-')?;
+    Some(id.to_owned())
 }

@@ -39,6 +39,8 @@ pub(crate) struct ImportPlan {
 /// The directories that have the same original name.
 #[derive(Default)]
 struct Group {
+    /// The id that the paths give the table, and the first directory that has it.
+    table_id: Option<(String, PathBuf)>,
     /// The scripts, each with its directory.
     scripts: Vec<(PathBuf, Script)>,
     sstables: Vec<Descriptor>,
@@ -98,7 +100,7 @@ impl ImportPlan {
         options: &ImportOptions,
     ) -> Result<BTreeMap<Name, Group>> {
         let mut groups: BTreeMap<Name, Group> = BTreeMap::new();
-        for TableDirectory { path, name, schema, sstables } in dirs {
+        for TableDirectory { path, name, table_id, schema, sstables } in dirs {
             let script = schema.as_deref().map(Script::parse).transpose();
             let script = script.map_err(|reason| invalid_script(&path, &reason))?;
             let defined = script.as_ref().map(|s| (s.keyspace.clone(), s.table.clone()));
@@ -116,7 +118,21 @@ impl ImportPlan {
                 }
                 continue;
             }
-            let group = groups.entry(name).or_default();
+            let group = groups.entry(name.clone()).or_default();
+            if let Some(id) = table_id {
+                let (first_id, first) = group.table_id.get_or_insert((id.clone(), path.clone()));
+                if *first_id != id {
+                    return rejected(format!(
+                        "{} and {} belong to two tables named {}.{}, one of which was dropped: \
+                         pass only the directories with the id that Cassandra's \
+                         system_schema.tables shows",
+                        first.display(),
+                        path.display(),
+                        name.0,
+                        name.1
+                    ));
+                }
+            }
             group.scripts.extend(script.map(|script| (path, script)));
             group.sstables.extend(sstables);
         }

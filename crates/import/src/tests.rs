@@ -321,6 +321,49 @@ fn only_the_chosen_snapshot_of_user_tables_is_found() {
 }
 
 #[test]
+fn a_dropped_table_is_not_merged_with_its_successor() {
+    let setup = Setup::new(&["counters"]);
+    let dropped = format!("/cassandra/imported/counters-{}/snapshots/export", "f".repeat(32));
+    setup.copy_fixture("counters", Path::new(&dropped));
+    assert!(setup.plan_error().contains("two tables named imported.counters"));
+}
+
+#[test]
+fn a_snapshot_must_have_the_sstables_in_its_manifest() {
+    let setup = Setup::new(&["paths"]);
+    let path = table_dir("paths").join("manifest.json");
+    setup.write(&path, br#"{"files": ["da-1-bti-Data.db", ".index/da-7-bti-Data.db"]}"#);
+    setup.plan().unwrap();
+    setup.write(&path, br#"{"files": ["da-1-bti-Data.db", "da-7-bti-Data.db"]}"#);
+    assert!(setup.plan_error().contains("lacks da-7-bti-Data.db"));
+    setup.write(&path, br#"{"files": ["da-1"#);
+    assert!(setup.plan_error().contains("manifest is invalid"));
+    setup.disk.remove(&path).unwrap();
+    setup.plan().unwrap();
+}
+
+#[test]
+fn a_renamed_field_of_a_type_is_not_guessed() {
+    let version = |fields: &str| {
+        let statement = cql_lite::parser::parse(&format!("CREATE TYPE point ({fields})")).unwrap();
+        let empty = definition::empty_keyspace("shop").unwrap();
+        let schema = definition::apply(&empty, "shop", &statement).unwrap();
+        schema.keyspace("shop").unwrap().types["point"].clone()
+    };
+    let collect = |versions: &[&str]| {
+        let mut types = user_types::UserTypes::default();
+        for fields in versions {
+            types.add_stored(&cql_lite::types::CqlType::Udt(version(fields)));
+        }
+        types
+    };
+    let message = collect(&["a int", "b int"]).into_schema("shop", &[]).err().unwrap();
+    assert!(message.contains("disagree on the names"), "{message}");
+    assert!(collect(&["a int", "b int"]).into_schema("shop", &[version("b int")]).is_ok());
+    assert!(collect(&["a int", "b int", "b int, c int", "a int"]).into_schema("shop", &[]).is_ok());
+}
+
+#[test]
 fn the_target_must_be_unambiguous_and_defined() {
     let mut setup = Setup::new(&["counters", "paths"]);
     setup.options.rename = Some("other".to_owned());

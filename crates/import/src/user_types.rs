@@ -3,7 +3,7 @@
 //! A `schema.cql` omits the types that its table uses only inside collections. They come from
 //! another table's script, else from the target keyspace, else from the headers of the SSTables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::ast::Statement;
@@ -19,6 +19,9 @@ pub(crate) struct UserTypes {
     scripted: BTreeMap<String, Statement>,
     /// The version with the most fields of each type in a header.
     stored: BTreeMap<String, Arc<UdtType>>,
+    /// The types of which another header has as many fields under other names. Headers do not
+    /// record which of them is newer.
+    renamed: BTreeSet<String>,
 }
 
 impl UserTypes {
@@ -34,6 +37,9 @@ impl UserTypes {
             let known = self.stored.get(&udt.name);
             if known.is_none_or(|known| known.fields.len() < udt.fields.len()) {
                 self.stored.insert(udt.name.clone(), with_frozen_fields(udt));
+                self.renamed.remove(&udt.name);
+            } else if known.is_some_and(|known| has_renamed_field(known, udt)) {
+                self.renamed.insert(udt.name.clone());
             }
         }
         for child in ty.children() {
@@ -52,6 +58,13 @@ impl UserTypes {
         self.stored.retain(|name, _| {
             !statements.contains_key(name) && !existing.iter().any(|udt| udt.name == *name)
         });
+        if let Some(name) = self.stored.keys().find(|name| self.renamed.contains(*name)) {
+            return Err(format!(
+                "type {keyspace}.{name} is in no schema.cql, and the SSTables disagree on the \
+                 names of its fields: create the keyspace and the type first, as Cassandra's \
+                 DESCRIBE shows them"
+            ));
+        }
         for udt in existing.iter().chain(self.stored.values()) {
             if let Some(statement) = create_statement(udt) {
                 statements.entry(udt.name.clone()).or_insert(statement);
@@ -75,6 +88,12 @@ impl UserTypes {
             }
         }
     }
+}
+
+fn has_renamed_field(known: &UdtType, other: &UdtType) -> bool {
+    let known_names = known.fields.iter().map(|(name, _)| name);
+    let other_names = other.fields.iter().map(|(name, _)| name);
+    known.fields.len() == other.fields.len() && known_names.ne(other_names)
 }
 
 /// A header does not mark the frozen fields of a frozen type. Freezing all of them is always valid.
