@@ -36,7 +36,9 @@ impl EncryptionCommand {
             Self::Rewrite(node) => node.execute_and_print(EncryptionRewrite, write_report),
             Self::Rewrap { node, url } => {
                 let url = absolute(&node, url)?;
-                node.execute(EncryptionRewrap { url })
+                node.execute_and_print(EncryptionRewrap { url }, |out, ()| {
+                    writeln!(out, "The data keys are wrapped with the current master key")
+                })
             }
         }
     }
@@ -67,7 +69,10 @@ fn write_report(out: Out<'_>, report: EncryptionReport) -> io::Result<()> {
             "snapshots" => "remove them with `helenus clearsnapshot`",
             "hints" => "wait for their delivery, or run `helenus truncatehints`",
             "engine/quarantine" => "delete them",
-            "engine/log" => "run `helenus encryption rewrite`, and delete any corrupt-*.log",
+            "engine/log" => {
+                "run `helenus encryption rewrite` while backup.url, if set, is reachable, and \
+                 delete any corrupt-*.log"
+            }
             _ => "run `helenus encryption rewrite`",
         };
         writeln!(out, "  {count} in {dir}: {remedy}")?;

@@ -4,7 +4,7 @@
 //! `keys/<data key>.keys` holds all data keys of a cluster, and is named after the newest. Every
 //! rotation adds a key, so a node can tell the objects that its own supersedes from newer ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -65,12 +65,20 @@ pub(crate) async fn rewrap(disk: &dyn Disk, store: &dyn Store) -> Result<bool> {
     Ok(has_keys)
 }
 
-/// Makes the data keys in `store` readable that a configured master key unwraps, and returns them.
+/// The data keys in a repository or snapshot.
+#[derive(Default)]
+pub(crate) struct StoredKeys {
+    imported: BTreeSet<KeyId>,
+    /// The keys that no configured master key unwraps, each with the one that does.
+    locked: BTreeMap<KeyId, KeyId>,
+}
+
+/// Makes the data keys in `store` readable that a configured master key unwraps.
 ///
 /// The others may belong to another cluster. They are reported when a file needs them.
-pub(crate) async fn import(disk: &dyn Disk, store: &dyn Store) -> Result<BTreeSet<KeyId>> {
-    let mut imported = BTreeSet::new();
-    let Some(keyring) = disk.keyring() else { return Ok(imported) };
+pub(crate) async fn import(disk: &dyn Disk, store: &dyn Store) -> Result<StoredKeys> {
+    let mut stored = StoredKeys::default();
+    let Some(keyring) = disk.keyring() else { return Ok(stored) };
     for key in store.list(KEYS).await?.keys().filter(|key| key.ends_with(SUFFIX)) {
         let bytes = match store.get_all(key, OBJECT_BYTES_MAX).await {
             // A rotation has just replaced it.
@@ -78,16 +86,18 @@ pub(crate) async fn import(disk: &dyn Disk, store: &dyn Store) -> Result<BTreeSe
             result => result?,
         };
         for encoded in bytes.chunks(WrappedKey::BYTES) {
-            match WrappedKey::decode(encoded).map(|key| keyring.import(&key).map(|()| key.id())) {
-                Ok(Ok(id)) => {
-                    imported.insert(id);
+            match WrappedKey::decode(encoded).map(|wrapped| (keyring.import(&wrapped), wrapped)) {
+                Ok((Ok(()), wrapped)) => {
+                    stored.imported.insert(wrapped.id());
                 }
-                Ok(Err(KeyError::WrongMasterKey { .. })) => {}
+                Ok((Err(KeyError::WrongMasterKey { .. }), wrapped)) => {
+                    stored.locked.insert(wrapped.id(), wrapped.master());
+                }
                 _ => tracing::warn!(object = store.location(key), "skipping a corrupt data key"),
             }
         }
     }
-    Ok(imported)
+    Ok(stored)
 }
 
 /// Fails if `start` is the beginning of an SSTable that this node cannot decrypt.
@@ -114,8 +124,16 @@ pub(crate) async fn check_stored(
         let start = store.get(&file.path, 0..file.bytes.min(HEADER_BYTES_MAX)).await?;
         let encryption = Header::from_file_start(&start).and_then(|header| header.encryption);
         if let Some(encryption) = encryption
-            && !stored.contains(&encryption.key)
+            && !stored.imported.contains(&encryption.key)
         {
+            if let Some(master) = stored.locked.get(&encryption.key) {
+                return Err(BackupError::Rejected(format!(
+                    "{} needs the master key {master}: if this cluster has retired that key, run \
+                     `helenus encryption rewrap` on the repository; otherwise set it as \
+                     encryption.previous_key_file",
+                    store.location(&file.path)
+                )));
+            }
             return Err(BackupError::Rejected(format!(
                 "{} lacks the data key {} of {}; a new backup stores it again",
                 store.location(KEYS),

@@ -24,8 +24,8 @@ use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
 use crate::undrop::{self, RemovalList, UndropOptions, UndropSummary};
 
-/// Time that a stopping node allows for its last upload to the archive.
-const FINAL_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time that a stop or a rewrite allows for archiving the rest of the commit log.
+const ARCHIVE_NOW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that a restore allows for archiving the latest writes.
 const REQUESTED_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -78,11 +78,11 @@ impl BackupService {
         }
     }
 
-    /// Archives the rest of the commit log before the node stops. Waits five seconds at most, and
-    /// not at all if the repository is unreachable.
-    pub async fn finish_archiving(&self) {
+    /// Archives everything in the commit log. Waits five seconds at most, and not at all if the
+    /// repository is unreachable.
+    pub async fn archive_now(&self) {
         let context = &self.runner.context;
-        self.archiver.catch_up(context, context.clock.wall_micros(), FINAL_ARCHIVE_TIMEOUT).await;
+        self.archiver.catch_up(context, context.clock.wall_micros(), ARCHIVE_NOW_TIMEOUT).await;
     }
 
     /// Registers the handlers for the steps and snapshot files that other nodes request.

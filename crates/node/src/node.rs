@@ -724,7 +724,7 @@ impl Node {
             shared.tasks.join().await;
             return Ok(());
         }
-        shared.managed.backups.finish_archiving().await;
+        shared.managed.backups.archive_now().await;
         self.services().hash_pool.close();
         shared.tasks.stop();
         shared.maintenance.wake_workers();

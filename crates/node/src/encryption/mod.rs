@@ -225,6 +225,8 @@ impl EncryptionService {
         let engine = &self.store.engine;
         self.maintenance.flush(None).await?;
         engine.switch_data_key()?;
+        // The commit log keeps a segment until it is archived.
+        self.backups.archive_now().await;
         let mut files = engine.sstables_to_encrypt();
         // A compaction that began before the key changed may add files.
         while !files.is_empty() {

@@ -296,6 +296,51 @@ fn rolling_restart_turns_encryption_on_and_rewrite_removes_the_plaintext() {
 }
 
 #[test]
+fn rewrite_archives_the_unencrypted_segments_so_that_they_are_deleted() {
+    let cluster = archiving(new_cluster(8, 1, &shared_disk(), &[]));
+    let mut cluster = start_running(cluster, 1);
+    create_table(&cluster, 1);
+    insert(&cluster, 0, 0..10);
+    cluster.machines[0].config.backup.archive_interval = Duration::from_secs(3600);
+    restart_with(&mut cluster, 0, &["a"]);
+    cluster.admin(0, EncryptionRewrite).unwrap();
+    assert_eq!(status(&cluster, 0).unencrypted_files, [].into());
+}
+
+#[test]
+fn replacement_that_first_lacks_the_key_stores_no_plaintext() {
+    for seed in 20..24 {
+        let mut cluster = start(seed, 4, 3, &shared_disk(), &[]);
+        create_table(&cluster, 3);
+        insert(&cluster, 0, 0..20);
+        for keys in [&["a"][..], &["b", "a"]] {
+            for node in 0..3 {
+                restart_with(&mut cluster, node, keys);
+            }
+        }
+        for node in 0..3 {
+            cluster.admin(node, EncryptionRewrite).unwrap();
+        }
+        cluster.stop(2);
+        cluster.run_for(Duration::from_secs(30));
+        cluster.machines[3].config.cluster.replace_address = Some(cluster.ip(2).to_string());
+        cluster.start(3);
+        for row in 20..200 {
+            insert(&cluster, 0, row..row + 1);
+            cluster.run_for(Duration::from_millis(50));
+        }
+        assert!(cluster.await_failure(3).contains("no master key is configured"));
+        assert_eq!(files_containing(cluster.disk(3), "/data", MARKER.as_bytes()), [""; 0]);
+        set_keys(&mut cluster.machines[3].config, &["b"]);
+        cluster.start(3);
+        cluster.await_serving([3]);
+        flush(&cluster, 3);
+        assert_eq!(status(&cluster, 3).unencrypted_files.get("engine/tables"), None);
+        assert_eq!(files_containing(cluster.disk(3), "/data", MARKER.as_bytes()), [""; 0]);
+    }
+}
+
+#[test]
 fn rotation_retires_the_old_master_key_everywhere() {
     let shared = shared_disk();
     let mut cluster = start(3, 4, 3, &shared, &["a"]);
