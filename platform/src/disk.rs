@@ -127,10 +127,10 @@ pub trait File: Send + Sync {
     /// Writes all of `bytes`, growing the file if needed; a gap reads as zeros.
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Like `write_all_at` for `bytes` followed by zeros up to the offset `padded_end`, within the
-    /// file's length.
+    /// Like `write_all_at` for `bytes` followed by zeros up to the offset `padded_end`. The
+    /// zeros must lie within the file's length.
     ///
-    /// This is for a log that is synced next and rarely read. If `padded_end` is a multiple of 4 KiB,
+    /// This is for data that is synced next and rarely read. If `padded_end` is a multiple of 4 KiB,
     /// the write may bypass the page cache and wait for the device. It still needs `sync_data`.
     fn write_direct(&self, offset: u64, bytes: &[u8], padded_end: u64) -> io::Result<()> {
         self.write_all_at(offset, &pad(bytes, padded_end - offset))

@@ -33,6 +33,8 @@ use crate::store::{self, DirectoryStore, Store};
 
 const FILE_NAME: &str = "ARCHIVE";
 const CHUNK_BYTES: usize = 4 << 20;
+/// The capacity that a buffer keeps between rounds.
+const BUFFER_BYTES_MAX: usize = 2 * CHUNK_BYTES;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A round starts early once the unarchived log is this fraction of `backup.archive_backlog`.
 const BACKLOG_DIVISOR: u64 = 8;
@@ -182,6 +184,8 @@ impl Archiver {
             published_key: None,
             point,
             has_reported_loss: false,
+            body_buffer: Vec::new(),
+            object_buffer: Vec::new(),
         };
         loop {
             let next_round_at = context.clock.monotonic() + context.config.archive_interval;
@@ -210,6 +214,9 @@ struct Worker<'a> {
     published_key: Option<KeyId>,
     point: ArchivedPoint,
     has_reported_loss: bool,
+    /// Both are reused, because mapping fresh pages costs more than filling them.
+    body_buffer: Vec<u8>,
+    object_buffer: Vec<u8>,
 }
 
 impl Worker<'_> {
@@ -246,7 +253,8 @@ impl Worker<'_> {
             self.report_gap(&"the node may have lost acknowledged writes before it started");
         }
         let mut next = ArchivedPoint { micros: until, ..self.point };
-        let mut chunk = ChunkBuilder::new(state.schema.clone());
+        let body = std::mem::take(&mut self.body_buffer);
+        let mut chunk = ChunkBuilder::new(state.schema.clone(), body);
         let mut part = 0;
         while next.position != tail.0 {
             if chunk.body.len() >= CHUNK_BYTES {
@@ -280,6 +288,7 @@ impl Worker<'_> {
         }
         let name = ChunkName { until, part, oldest: chunk.oldest, end: Some(end) };
         self.upload_chunk(&name, &chunk.body).await;
+        self.body_buffer = recycle(chunk.body);
 
         self.point = next;
         self.save_point().await;
@@ -316,8 +325,10 @@ impl Worker<'_> {
 
     async fn upload_chunk(&mut self, name: &ChunkName, body: &[u8]) {
         let key = name.key(&self.cluster, &self.host);
-        let bytes = object::encode_chunk(&*self.context.disk, &key, body);
-        self.upload(&key, bytes.into()).await;
+        let buffer = std::mem::take(&mut self.object_buffer);
+        let bytes = Bytes::from(object::encode_chunk(&*self.context.disk, &key, body, buffer));
+        self.upload(&key, bytes.clone()).await;
+        self.object_buffer = recycle(bytes.into());
     }
 
     /// Retries until the repository has the object.
@@ -352,6 +363,12 @@ impl Worker<'_> {
     }
 }
 
+fn recycle(mut buffer: Vec<u8>) -> Vec<u8> {
+    buffer.clear();
+    buffer.shrink_to(BUFFER_BYTES_MAX);
+    buffer
+}
+
 /// Collects the mutations that a restore needs, each with its length as a varint.
 struct ChunkBuilder {
     schema: Arc<Schema>,
@@ -361,8 +378,8 @@ struct ChunkBuilder {
 }
 
 impl ChunkBuilder {
-    fn new(schema: Arc<Schema>) -> ChunkBuilder {
-        ChunkBuilder { schema, body: Vec::new(), oldest: None, has_unstamped: false }
+    fn new(schema: Arc<Schema>, body: Vec<u8>) -> ChunkBuilder {
+        ChunkBuilder { schema, body, oldest: None, has_unstamped: false }
     }
 
     fn add_record(&mut self, bytes: &[u8]) {

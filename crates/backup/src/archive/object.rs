@@ -26,17 +26,23 @@ const ENCRYPTED_OVERHEAD_BYTES: usize = MAGIC.len() + 1 + EncryptionHeader::BYTE
 const BYTES_MAX: u64 = helenus_storage::log::SEGMENT_BYTES_MAX;
 
 pub(super) fn encode(key: &str, body: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(MAGIC.len() + body.len() + 5);
+    encode_into(Vec::new(), key, body)
+}
+
+fn encode_into(mut bytes: Vec<u8>, key: &str, body: &[u8]) -> Vec<u8> {
+    bytes.reserve(MAGIC.len() + body.len() + 5);
     bytes.extend_from_slice(MAGIC);
     bytes.push(VERSION);
     bytes.extend_from_slice(body);
     with_checksum(key, bytes)
 }
 
-/// Like [`encode`], but encrypts the body if the files on `disk` are encrypted.
-pub(super) fn encode_chunk(disk: &dyn Disk, key: &str, body: &[u8]) -> Vec<u8> {
-    let Some(cipher) = new_cipher(disk) else { return encode(key, body) };
-    let mut bytes = Vec::with_capacity(body.len() + ENCRYPTED_OVERHEAD_BYTES);
+/// Like [`encode`], but encrypts the body if the files on `disk` are encrypted. The result reuses
+/// the allocation of `bytes`.
+pub(super) fn encode_chunk(disk: &dyn Disk, key: &str, body: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.clear();
+    let Some(cipher) = new_cipher(disk) else { return encode_into(bytes, key, body) };
+    bytes.reserve(body.len() + ENCRYPTED_OVERHEAD_BYTES);
     bytes.extend_from_slice(MAGIC);
     bytes.push(ENCRYPTED_VERSION);
     cipher.header().encode(&mut bytes);
@@ -117,7 +123,7 @@ mod tests {
         let keyring = Arc::new(Keyring::new(master, None, Arc::new(SeededRandom::new(1))));
         keyring.install(&[keyring.generate()]).unwrap();
         let disk = KeyringDisk { disk: Arc::new(MemoryDisk::new()), keyring };
-        let bytes = Bytes::from(encode_chunk(&disk, "a", b"body"));
+        let bytes = Bytes::from(encode_chunk(&disk, "a", b"body", b"stale".to_vec()));
         assert_eq!(decode(Some(&disk), "a", &bytes, "").unwrap(), b"body"[..]);
         assert!(!decode(Some(&MemoryDisk::new()), "a", &bytes, "").unwrap_err().is_lost());
         // An attacker can correct the checksum.

@@ -8,12 +8,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
-use helenus_platform::disk::Disk;
+use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
 
 use super::{Chunks, Store};
 use crate::error::{BackupError, Result};
+
+/// The size and alignment of the writes that bypass the page cache.
+const DIRECT_WRITE_BYTES: usize = 256 << 10;
 
 pub(crate) struct DirectoryStore {
     pub(crate) disk: Arc<dyn Disk>,
@@ -41,7 +44,7 @@ impl DirectoryStore {
         let file = self.disk.create(temp_path).map_err(failed)?;
         let mut offset = 0;
         while let Some(chunk) = chunks.next().await.transpose()? {
-            file.write_all_at(offset, &chunk).map_err(failed)?;
+            write_uncached(&*file, offset, &chunk).map_err(failed)?;
             offset += chunk.len() as u64;
         }
         file.sync_data().map_err(failed)?;
@@ -54,6 +57,20 @@ impl DirectoryStore {
             _ => BackupError::store("read", self.location(key), error),
         }
     }
+}
+
+/// Objects are rarely read, so caching them would only cost CPU and evict the node's own data.
+fn write_uncached(file: &dyn File, mut offset: u64, bytes: &[u8]) -> io::Result<()> {
+    for part in bytes.chunks(DIRECT_WRITE_BYTES) {
+        let end = offset + part.len() as u64;
+        if part.len() == DIRECT_WRITE_BYTES && end.is_multiple_of(DIRECT_WRITE_BYTES as u64) {
+            file.write_direct(offset, part, end)?;
+        } else {
+            file.write_all_at(offset, part)?;
+        }
+        offset = end;
+    }
+    Ok(())
 }
 
 impl Store for DirectoryStore {

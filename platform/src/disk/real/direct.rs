@@ -71,7 +71,7 @@ impl DirectWriter {
 pub(super) fn log_unsupported(error: &io::Error) {
     static LOGGED: std::sync::Once = std::sync::Once::new();
     LOGGED.call_once(|| {
-        tracing::info!(%error, "direct I/O is unavailable; the commit log uses the page cache");
+        tracing::info!(%error, "direct I/O is unavailable; writes use the page cache");
     });
 }
 
