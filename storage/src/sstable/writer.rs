@@ -271,10 +271,15 @@ impl SsTableWriter {
     /// whole block, so small partitions get smaller blocks, unless that would cost compression.
     fn partition_break_bytes(&self) -> usize {
         let block_bytes = self.options.block_bytes;
-        if self.is_compressible {
-            return block_bytes;
-        }
-        (block_bytes / 4).max(PAGE_BYTES).min(block_bytes)
+        let divisor = if !self.is_compressible {
+            4
+        } else if self.output.cipher.is_some() {
+            // Decryption adds to the cost of each byte, which outweighs a little compression.
+            2
+        } else {
+            1
+        };
+        (block_bytes / divisor).max(PAGE_BYTES).min(block_bytes)
     }
 
     /// Sets the new block's separator to a key between `composite` and `next_composite`.
