@@ -268,7 +268,7 @@ impl SsTableWriter {
     }
 
     /// Returns the size from which a block ends at the next partition boundary. A point read loads a
-    /// whole block, so small partitions get smaller blocks, unless that would cost compression.
+    /// whole block, so small partitions get smaller blocks, unless compression matters more.
     fn partition_break_bytes(&self) -> usize {
         let block_bytes = self.options.block_bytes;
         let divisor = if !self.is_compressible {
