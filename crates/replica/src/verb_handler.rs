@@ -175,6 +175,13 @@ impl ReplicaVerbHandler {
     ) -> Result<LogPosition, ReplicaError> {
         let metadata = self.replica.metadata();
         if message.verb == Verb::BatchStore {
+            // Until it has applied its own registration, a node may lack the cluster's data keys.
+            let state = metadata.state();
+            if state.members.get(&metadata.host_id()).is_none() {
+                let current_epoch = state.epoch;
+                let required_epoch = current_epoch + 1;
+                return Err(ReplicaError::EpochBehind { current_epoch, required_epoch });
+            }
             context.trace_event(|| "Appending to batchlog".to_owned());
             let result = batchlog::store(&self.replica, &message.payload);
             // Check after storing, so that the batchlog transfer sees every acknowledged batch.
