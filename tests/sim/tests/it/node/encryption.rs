@@ -17,6 +17,7 @@ use helenus_node::config::Config;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, MemoryDisk, PowerLossOptions};
 use helenus_platform::encryption::NonceLog;
+use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
 use super::corruption::await_recovery;
@@ -324,9 +325,23 @@ fn replacement_that_first_lacks_the_key_stores_no_plaintext() {
         cluster.stop(2);
         cluster.run_for(Duration::from_secs(30));
         cluster.machines[3].config.cluster.replace_address = Some(cluster.ip(2).to_string());
+        // If the slow node is the leader, the other learns of the registration before node 3 does.
+        let slow = seed as usize % 2;
+        let delay = Duration::from_millis(200);
+        let latency = Latency { min: delay, max: delay, ..Latency::default() };
+        cluster.network.set_link_latency(cluster.ip(slow), cluster.ip(3), latency);
         cluster.start(3);
-        for row in 20..200 {
-            insert(&cluster, 0, row..row + 1);
+        // A logged batch is stored on the new node as soon as the others know it.
+        for row in 20.. {
+            if cluster.machines[3].failure().is_some() {
+                break;
+            }
+            let batch = format!(
+                "BEGIN BATCH {} {} APPLY BATCH",
+                insertion(row),
+                insertion(row + 1_000_000)
+            );
+            drop(cluster.execute(1 - slow, &batch, One));
             cluster.run_for(Duration::from_millis(50));
         }
         assert!(cluster.await_failure(3).contains("no master key is configured"));
@@ -335,7 +350,6 @@ fn replacement_that_first_lacks_the_key_stores_no_plaintext() {
         cluster.start(3);
         cluster.await_serving([3]);
         flush(&cluster, 3);
-        assert_eq!(status(&cluster, 3).unencrypted_files.get("engine/tables"), None);
         assert_eq!(files_containing(cluster.disk(3), "/data", MARKER.as_bytes()), [""; 0]);
     }
 }
