@@ -341,12 +341,15 @@ impl Restore<'_> {
         }
         let members = self.members(state)?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
-        let needs_empty_tables = !self.options.force && !self.options.replace;
+        let mut empty_tables = Vec::new();
+        if !self.options.force && !self.options.replace {
+            empty_tables.extend(existing.map(|table| table.id.0));
+        }
         let step = VerifyStep {
             source: self.source.id.clone(),
             tables: plan.sources.iter().map(|table| table.id.0).collect(),
             share: (0, 1),
-            empty_tables: existing.filter(|_| needs_empty_tables).map(|t| t.id.0).collect(),
+            empty_tables,
             epoch: state.required_epoch(),
             tolerates_corruption: true,
         };

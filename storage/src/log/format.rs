@@ -267,9 +267,12 @@ pub(crate) fn decrypt_group(
     offset: u64,
     group: &mut [u8],
 ) -> Result<usize, &'static str> {
-    let Some(cipher) = cipher.filter(|_| group.len() != GROUP_HEADER_BYTES) else {
+    let Some(cipher) = cipher else {
         return Ok(GROUP_HEADER_BYTES);
     };
+    if group.len() == GROUP_HEADER_BYTES {
+        return Ok(GROUP_HEADER_BYTES);
+    }
     let (header, tag, records) = split_group(group).ok_or("truncated group")?;
     cipher.open(offset, header, *tag, records).map_err(|_| "group authentication failed")?;
     Ok(GROUP_HEADER_BYTES + TAG_BYTES)

@@ -343,7 +343,10 @@ impl Store for MemberStore {
 
     fn local_path(&self, key: &str) -> Option<PathBuf> {
         let (member, path) = self.split(key).ok()?;
-        self.local.resolve(path).ok().filter(|_| member.host_id == self.local_id)
+        if member.host_id != self.local_id {
+            return None;
+        }
+        self.local.resolve(path).ok()
     }
 }
 

@@ -152,7 +152,9 @@ pub(crate) fn list_local(
     let mut tags = Vec::new();
     for entry in disk.list(root)? {
         let suffix = prefixes.iter().find_map(|prefix| entry.name.strip_prefix(prefix));
-        if let Some(time_and_name) = suffix.filter(|_| entry.is_dir) {
+        if let Some(time_and_name) = suffix
+            && entry.is_dir
+        {
             tags.push((time_and_name.to_owned(), entry.name.clone()));
         }
     }

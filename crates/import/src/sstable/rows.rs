@@ -114,7 +114,9 @@ impl<'a> RowDecoder<'a> {
         }
         if has_deletion {
             let deletion = self.bases.deletion(&mut self.body)?;
-            if let Some(id) = column.id.filter(|_| !deletion.is_none()) {
+            if let Some(id) = column.id
+                && !deletion.is_none()
+            {
                 self.row.column_deletion(id, deletion);
             }
         }

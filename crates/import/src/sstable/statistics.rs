@@ -133,8 +133,9 @@ fn sections(file: &[u8], version: Version) -> Result<Vec<(u32, &[u8])>> {
         let end = if next.skip(4).is_ok() { next.u32_be()? as usize } else { file.len() };
         let trailer_bytes = if has_checksums { CHECKSUM_BYTES } else { 0 };
         let length = end.checked_sub(start).and_then(|length| length.checked_sub(trailer_bytes));
-        let Some(length) = length.filter(|_| start == reader.position()) else {
-            return Err(SsTableError::corrupt("a section has an invalid offset"));
+        let length = match length {
+            Some(length) if start == reader.position() => length,
+            _ => return Err(SsTableError::corrupt("a section has an invalid offset")),
         };
         let bytes = reader.bytes(length)?;
         check(&mut reader, crc32(bytes))?;
