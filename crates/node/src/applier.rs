@@ -77,8 +77,15 @@ impl Applier for EngineApplier {
                 }
                 _ => continue,
             };
-            let stored_tables: Vec<Arc<Table>> =
+            let mut stored_tables: Vec<Arc<Table>> =
                 tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
+            // Another node's DROP may have been applied since this change was planned. That one has
+            // taken the snapshot, and this one is planned again.
+            let planned_count = stored_tables.len();
+            stored_tables.retain(|table| self.engine.table_stats(table.id).is_some());
+            if stored_tables.is_empty() && planned_count > 0 {
+                continue;
+            }
             snapshots.auto_snapshot(kind, state, name, &stored_tables).map_err(|error| {
                 Error::server(format!(
                     "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
