@@ -381,12 +381,11 @@ fn forced_restore_says_that_it_merges_and_how_to_get_the_exact_backup() {
     fixture.run("DELETE FROM k.t WHERE k = 1");
 
     let output = helenus_ok(dir, &["restore", &url, "--force"]);
-    for text in ["merged", "k.t. Newer writes and deletes remain", "TRUNCATE"] {
+    for text in ["merged", "k.t. Newer writes and deletes remain", "--replace"] {
         assert!(output.contains(text), "{output}");
     }
     assert_eq!(row_count(), 1);
 
-    fixture.run("TRUNCATE k.t");
-    assert!(!helenus_ok(dir, &["restore", &url]).contains("Warning"));
+    assert!(!helenus_ok(dir, &["restore", &url, "--replace"]).contains("merged"));
     assert_eq!(row_count(), 2);
 }

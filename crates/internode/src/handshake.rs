@@ -577,11 +577,11 @@ mod tests {
         assert_eq!(versions(1, 3).highest_common(versions(2, 5)), Some(3));
         assert_eq!(versions(4, 4).highest_common(versions(2, 5)), Some(4));
         assert_eq!(versions(1, 3).highest_common(versions(4, 5)), None);
-        let newer = Hello { versions: versions(4, 5), ..hello(2, None) };
+        let newer = Hello { versions: versions(98, 99), ..hello(2, None) };
         let rejection = validate_hello(&identity(1, None), 7, true, &newer).unwrap_err();
         assert_eq!(rejection.reason, Some(RejectReason::VersionMismatch));
         assert!(
-            rejection.text.contains("4 to 5") && rejection.text.contains("upgrade the accepting")
+            rejection.text.contains("98 to 99") && rejection.text.contains("upgrade the accepting")
         );
         let older = Hello { versions: versions(1, 1), ..hello(2, None) };
         let rejection = validate_hello(&identity(1, None), 7, true, &older).unwrap_err();
@@ -595,7 +595,7 @@ mod tests {
     fn initiator_validates_welcome() {
         let sent_hello = Hello { expected_host_id: Some(HostId([2; 16])), ..hello(1, Some(9)) };
         let welcome_from = |id, cluster| Welcome {
-            version: 3,
+            version: SUPPORTED_VERSIONS.highest,
             identity: identity(id, cluster),
             instance: 6,
             lz4: true,
@@ -608,7 +608,7 @@ mod tests {
         assert_eq!(reason(&welcome_from(3, Some(9))), Err(RejectReason::HostIdMismatch));
         assert_eq!(reason(&welcome_from(1, Some(9))), Err(RejectReason::DuplicateHostId));
         assert_eq!(
-            reason(&Welcome { version: 4, ..welcome_from(2, None) }),
+            reason(&Welcome { version: 99, ..welcome_from(2, None) }),
             Err(RejectReason::VersionMismatch)
         );
     }
