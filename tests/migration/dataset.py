@@ -193,6 +193,23 @@ def counters():
     yield "DELETE x FROM counters WHERE k = 3 AND c = 0"
 
 
+def skewed_counters(session):
+    """The clients' timestamps are far below the leaders' clocks, and not in the increments' order."""
+
+    def execute_at(timestamp, statement):
+        generator = session.cluster.timestamp_generator
+        session.cluster.timestamp_generator = lambda: timestamp
+        session.execute(statement)
+        session.cluster.timestamp_generator = generator
+
+    for key in (10, 11, 12):
+        execute_at(2000, f"UPDATE counters SET x = x + 1 WHERE k = {key} AND c = 0")
+    yield FLUSH
+    execute_at(1000, "UPDATE counters SET x = x + 10 WHERE k = 10 AND c = 0")
+    execute_at(2001, "DELETE FROM counters WHERE k = 11")
+    execute_at(1999, "DELETE FROM counters WHERE k = 12")
+
+
 def altered():
     """A row lists its columns differently if the SSTable has 64 or more."""
     many = ["int"] * 70
@@ -237,6 +254,7 @@ def populate(session, nodetool, replication_factor=1):
         cell_paths(version),
         deletions(ttl),
         counters(),
+        skewed_counters(session),
         altered(),
         wide("wide", compression("LZ4", ", 'min_compress_ratio': 1.5" if version >= 4 else "")),
         wide("wide_plain", "compression = {'enabled': false}"),
@@ -266,8 +284,7 @@ def queries(session):
         value = f"{cql_type}AsBlob({name})" if cql_type in ("int", "bigint") else name
         values.append(f"toJson({value})")
         is_multi_cell = cql_type.startswith(("list", "set", "map", "point"))
-        # A counter's write time is its leader's clock in Helenus, and its client's in Cassandra.
-        if kind in ("regular", "static") and cql_type != "counter" and (version >= 5 or not is_multi_cell):
+        if kind in ("regular", "static") and (version >= 5 or not is_multi_cell):
             values.append(f"WRITETIME({name})")
             ttls.append(f"TTL({name})")
     selections = [(table, selection) for table, both in tables.items() for selection in both if selection]

@@ -43,7 +43,7 @@ pub enum CellKind {
 pub struct Cell<'a> {
     /// The column.
     pub column: ColumnId,
-    /// Write time in microseconds. For a counter, the clock of its newest shard.
+    /// Write time in microseconds. For a counter, that of its newest shard.
     pub timestamp: i64,
     /// Live, expiring, deleted or a counter.
     pub kind: CellKind,
@@ -81,7 +81,7 @@ impl<'a> Cell<'a> {
         Cell { kind, ..Cell::live(column, timestamp, &[]) }
     }
 
-    /// Creates a counter cell from encoded shards. `timestamp` is the newest shard's clock.
+    /// Creates a counter cell from encoded shards. `timestamp` is the newest shard's write time.
     pub fn counter(column: ColumnId, timestamp: i64, shards: &'a [u8]) -> Cell<'a> {
         Cell { kind: CellKind::Counter, ..Cell::live(column, timestamp, shards) }
     }

@@ -1,19 +1,23 @@
 //! Counter cells. The value is a list of shards, one for each replica that has led increments.
 //!
 //! ```text
-//! value = shards, ascending by id, each 36 bytes:
+//! value = shards, ascending by id:
 //!   16  host id
 //!   u32 big-endian   generation of that host's counter id
 //!   i64 little-endian  clock: microseconds; grows with every increment of this shard
 //!   i64 little-endian  count: the sum of all increments of this shard
+//!   i64 little-endian  write time in microseconds, only if the generation is ffffffff
 //! ```
 //!
 //! A shard's clock only increases, so the version with the higher clock includes the other, and
-//! merging keeps the newer version of each shard. The clock is a timestamp in microseconds, so a
+//! merging keeps the newer version of each shard. The clock is also the shard's write time, so a
 //! row, range or partition deletion shadows exactly the shards at or below its timestamp, in any
-//! merge order. The cell's timestamp is its newest clock. As in Cassandra, deleting the counter
+//! merge order. The cell's timestamp is its newest write time. As in Cassandra, deleting the counter
 //! column itself shadows every shard, so the counter cannot be reused until the tombstone is
 //! purged.
+//!
+//! Cassandra takes the clock from the leader and the write time from the client, so the two need
+//! not have the same order. A shard imported from Cassandra therefore stores both.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::cmp::Ordering;
@@ -22,7 +26,7 @@ use helenus_platform::codec::{Put, Reader};
 
 use crate::error::{Error, Result};
 
-/// Bytes of one encoded shard.
+/// Bytes of one encoded shard that does not store a write time.
 pub const SHARD_BYTES: usize = 36;
 
 /// The owner of a shard: a host and the generation of its counter id. A host starts a new
@@ -35,6 +39,15 @@ pub struct CounterId {
     pub generation: u32,
 }
 
+impl CounterId {
+    /// The generation of shards imported from Cassandra, which store their write time.
+    pub const IMPORTED_GENERATION: u32 = u32::MAX;
+
+    fn is_imported(self) -> bool {
+        self.generation == CounterId::IMPORTED_GENERATION
+    }
+}
+
 /// One replica's contribution to a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shard {
@@ -44,9 +57,17 @@ pub struct Shard {
     pub clock: i64,
     /// The sum of its increments.
     pub count: i64,
+    /// Write time in microseconds, which deletions are compared with. It equals `clock` unless the
+    /// generation is [`CounterId::IMPORTED_GENERATION`].
+    pub timestamp: i64,
 }
 
 impl Shard {
+    /// Creates a shard whose write time is its clock.
+    pub fn new(id: CounterId, clock: i64, count: i64) -> Shard {
+        Shard { id, clock, count, timestamp: clock }
+    }
+
     /// Returns the shard that results from adding `delta` at `timestamp` (microseconds) to
     /// `previous`, the leader's last version. Sums wrap at 64 bits, as in Cassandra.
     pub fn incremented(
@@ -56,12 +77,11 @@ impl Shard {
         timestamp: i64,
     ) -> Shard {
         match previous {
-            None => Shard { id, clock: timestamp, count: delta },
-            Some(previous) => Shard {
-                id,
-                clock: timestamp.max(previous.clock.saturating_add(1)),
-                count: previous.count.wrapping_add(delta),
-            },
+            None => Shard::new(id, timestamp, delta),
+            Some(previous) => {
+                let clock = timestamp.max(previous.clock.saturating_add(1));
+                Shard::new(id, clock, previous.count.wrapping_add(delta))
+            }
         }
     }
 
@@ -71,54 +91,62 @@ impl Shard {
         out.put_u32_be(self.id.generation);
         out.put_i64_le(self.clock);
         out.put_i64_le(self.count);
+        if self.id.is_imported() {
+            out.put_i64_le(self.timestamp);
+        } else {
+            debug_assert_eq!(self.timestamp, self.clock);
+        }
     }
 
-    fn decode(bytes: &[u8]) -> Result<Shard> {
-        let mut reader = Reader::new(bytes);
+    fn decode(reader: &mut Reader<'_>) -> Result<Shard> {
         let mut host = [0; 16];
         host.copy_from_slice(reader.bytes(16)?);
-        let generation = reader.u32_be()?;
+        let id = CounterId { host, generation: reader.u32_be()? };
         let clock = reader.i64_le()?;
         let count = reader.i64_le()?;
-        Ok(Shard { id: CounterId { host, generation }, clock, count })
+        let timestamp = if id.is_imported() { reader.i64_le()? } else { clock };
+        Ok(Shard { id, clock, count, timestamp })
     }
 
-    /// Returns the newer of two versions of the same shard.
+    /// Returns the newer of two versions of the same shard, with the later write time.
     fn newer(self, other: Shard) -> Shard {
         debug_assert_eq!(self.id, other.id);
-        if (self.clock, self.count) >= (other.clock, other.count) { self } else { other }
+        let is_newer = (self.clock, self.count) >= (other.clock, other.count);
+        let newer = if is_newer { self } else { other };
+        Shard { timestamp: self.timestamp.max(other.timestamp), ..newer }
     }
 }
 
 /// Validates the length and order of a counter value, and iterates over its shards.
 pub fn shards(value: &[u8]) -> Result<Shards<'_>> {
-    let mut iter = Shards { chunks: value.chunks_exact(SHARD_BYTES) };
-    let unchecked_shards = iter.clone();
+    let mut reader = Reader::new(value);
     let mut previous = None;
-    for shard in unchecked_shards {
+    while !reader.is_empty() {
+        let shard = Shard::decode(&mut reader);
+        let shard = shard.map_err(|_| Error::corrupt("truncated counter shard"))?;
         if previous.is_some_and(|previous| previous >= shard.id) {
             return Err(Error::corrupt("counter shards are out of order"));
         }
         previous = Some(shard.id);
     }
-    if !iter.chunks.by_ref().remainder().is_empty() {
-        return Err(Error::corrupt("truncated counter shard"));
-    }
-    Ok(iter)
+    Ok(Shards { reader: Reader::new(value) })
 }
 
 /// Iterates over the shards of a counter's value; see [`shards`].
 #[derive(Clone, Debug)]
 pub struct Shards<'a> {
-    chunks: std::slice::ChunksExact<'a, u8>,
+    reader: Reader<'a>,
 }
 
 impl Iterator for Shards<'_> {
     type Item = Shard;
 
     fn next(&mut self) -> Option<Shard> {
-        // Cannot fail: any byte string of shard length decodes.
-        self.chunks.next().and_then(|chunk| Shard::decode(chunk).ok())
+        if self.reader.is_empty() {
+            return None;
+        }
+        // Cannot fail: `shards` has decoded the whole value.
+        Shard::decode(&mut self.reader).ok()
     }
 }
 
@@ -132,15 +160,15 @@ pub fn find(value: &[u8], id: CounterId) -> Result<Option<Shard>> {
     Ok(shards(value)?.find(|shard| shard.id == id))
 }
 
-/// Returns the newest shard clock, which is the cell's timestamp, or `None` if there are no shards.
-pub fn newest_clock(value: &[u8]) -> Result<Option<i64>> {
-    Ok(clocks(value)?.map(|(_, newest)| newest))
+/// Returns the newest write time, which is the cell's timestamp, or `None` if there are no shards.
+pub fn newest_timestamp(value: &[u8]) -> Result<Option<i64>> {
+    Ok(shards(value)?.map(|shard| shard.timestamp).max())
 }
 
-/// Returns the oldest and newest shard clocks, or `None` if there are no shards.
-pub(crate) fn clocks(value: &[u8]) -> Result<Option<(i64, i64)>> {
-    let clocks = shards(value)?.map(|shard| (shard.clock, shard.clock));
-    Ok(clocks.reduce(|(oldest, newest), (clock, _)| (oldest.min(clock), newest.max(clock))))
+/// Returns the oldest and newest write times, or `None` if there are no shards.
+pub(crate) fn timestamps(value: &[u8]) -> Result<Option<(i64, i64)>> {
+    let ranges = shards(value)?.map(|shard| (shard.timestamp, shard.timestamp));
+    Ok(ranges.reduce(|(oldest, newest), (time, _)| (oldest.min(time), newest.max(time))))
 }
 
 /// Appends the union of two counter values to `out`, keeping the newer version of each shard.
@@ -172,9 +200,9 @@ pub fn merge(left: &[u8], right: &[u8], out: &mut Vec<u8>) -> Result<()> {
     }
 }
 
-/// Appends the shards with a clock above `timestamp` to `out`.
+/// Appends the shards with a write time above `timestamp` to `out`.
 pub fn retain_newer(value: &[u8], timestamp: i64, out: &mut Vec<u8>) -> Result<()> {
-    for shard in shards(value)?.filter(|shard| shard.clock > timestamp) {
+    for shard in shards(value)?.filter(|shard| shard.timestamp > timestamp) {
         shard.encode(out);
     }
     Ok(())
@@ -185,7 +213,7 @@ mod tests {
     use super::*;
 
     fn shard(host: u8, clock: i64, count: i64) -> Shard {
-        Shard { id: CounterId { host: [host; 16], generation: 1 }, clock, count }
+        Shard::new(CounterId { host: [host; 16], generation: 1 }, clock, count)
     }
 
     fn value(shards: &[Shard]) -> Vec<u8> {
@@ -207,7 +235,7 @@ mod tests {
         assert_eq!(out, value(&[shard(1, 10, 5), shard(2, 8, 2), shard(3, 1, -4)]));
         assert_eq!(out, reversed);
         assert_eq!(total(&out).unwrap(), 3);
-        assert_eq!(newest_clock(&out).unwrap(), Some(10));
+        assert_eq!(newest_timestamp(&out).unwrap(), Some(10));
     }
 
     #[test]
@@ -225,6 +253,27 @@ mod tests {
         let mut out = Vec::new();
         retain_newer(&shards_value, 7, &mut out).unwrap();
         assert_eq!(out, value(&[shard(1, 10, 5)]));
+    }
+
+    #[test]
+    fn imported_shard_is_ordered_by_clock_and_shadowed_by_write_time() {
+        let id = CounterId { host: [1; 16], generation: CounterId::IMPORTED_GENERATION };
+        let older = value(&[Shard { id, clock: 1000, count: 5, timestamp: 20 }]);
+        let newer = value(&[Shard { id, clock: 1001, count: 6, timestamp: 10 }, shard(2, 15, 1)]);
+        let mut merged = Vec::new();
+        let mut reversed = Vec::new();
+        merge(&older, &newer, &mut merged).unwrap();
+        merge(&newer, &older, &mut reversed).unwrap();
+        assert_eq!(merged, reversed);
+        assert_eq!(total(&merged).unwrap(), 7);
+        assert_eq!(timestamps(&merged).unwrap(), Some((15, 20)));
+
+        for (deleted_at, remaining) in [(14, 7), (15, 6), (20, 0)] {
+            let mut out = Vec::new();
+            retain_newer(&merged, deleted_at, &mut out).unwrap();
+            assert_eq!(total(&out).unwrap(), remaining);
+        }
+        assert!(total(&older[..SHARD_BYTES]).is_err());
     }
 
     #[test]

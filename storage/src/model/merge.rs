@@ -368,7 +368,7 @@ impl ShadowFilter {
                 scratch.clear();
                 let deletion_timestamp = self.row_deletion.newer(column_deletion).timestamp;
                 counter::retain_newer(cell.value, deletion_timestamp, scratch)?;
-                Ok(counter::newest_clock(scratch)?
+                Ok(counter::newest_timestamp(scratch)?
                     .map(|timestamp| Entry::Cell(Cell { timestamp, value: scratch, ..cell })))
             }
             _ => Ok((!is_shadowed(cell.timestamp)).then_some(entry)),

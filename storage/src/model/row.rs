@@ -146,14 +146,14 @@ impl TimestampRange {
         self.max = self.max.max(timestamp);
     }
 
-    /// Includes a counter cell's oldest shard clock, since deletions shadow shards individually,
-    /// and checks that the newest clock is the cell's timestamp. Ignores other cells.
+    /// Includes a counter cell's oldest shard, since deletions shadow shards individually,
+    /// and checks that the newest one has the cell's timestamp. Ignores other cells.
     #[inline]
     pub(crate) fn add_shards(&mut self, cell: &Cell<'_>) -> Result<()> {
         if cell.kind != CellKind::Counter {
             return Ok(());
         }
-        match counter::clocks(cell.value)? {
+        match counter::timestamps(cell.value)? {
             Some((oldest, newest)) if newest == cell.timestamp => self.add(oldest),
             _ => return Err(Error::corrupt("counter timestamp does not match its newest shard")),
         }

@@ -191,7 +191,7 @@ impl StatsCollector {
                     self.record_timestamp(cell.timestamp);
                     // A tombstone shadows each counter shard separately.
                     if cell.kind == CellKind::Counter
-                        && let Some((oldest, _)) = counter::clocks(cell.value)?
+                        && let Some((oldest, _)) = counter::timestamps(cell.value)?
                     {
                         self.record_timestamp(oldest);
                     }

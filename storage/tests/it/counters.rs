@@ -25,7 +25,7 @@ fn counter_mutation(shards: &[(u8, i64, i64)]) -> Vec<u8> {
     let mut value = Vec::new();
     for &(host, clock, count) in shards {
         let id = CounterId { host: [host; 16], generation: 1 };
-        Shard { id, clock, count }.encode(&mut value);
+        Shard::new(id, clock, count).encode(&mut value);
     }
     let newest_clock = shards.iter().map(|shard| shard.1).max().unwrap();
     let mut row = RowBuilder::new();

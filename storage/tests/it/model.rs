@@ -174,7 +174,7 @@ impl Model {
         let row = partition.rows.get_mut(&position(prefix)).unwrap();
         let shard = row.shards.entry((column, host)).or_insert((timestamp - 1, 0));
         *shard = (timestamp.max(shard.0 + 1), shard.1 + delta);
-        Shard { id: counter_id(host), clock: shard.0, count: shard.1 }
+        Shard::new(counter_id(host), shard.0, shard.1)
     }
 
     /// Returns the visible contents of one partition.
@@ -289,7 +289,7 @@ impl Row {
         for ((shard_column, host), (clock, count)) in &self.shards {
             if *shard_column == column && *clock > deleted_through {
                 newest = newest.max(*clock);
-                Shard { id: counter_id(*host), clock: *clock, count: *count }.encode(&mut value);
+                Shard::new(counter_id(*host), *clock, *count).encode(&mut value);
             }
         }
         (newest > NO_DELETION).then_some((column, None, newest, Bytes(value), 0, i64::MAX))

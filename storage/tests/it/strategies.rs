@@ -330,7 +330,7 @@ fn counter_tombstone_outlives_newer_increments() {
     };
     let mut shards = Vec::new();
     let id = CounterId { host: [1; 16], generation: 0 };
-    Shard { id, clock: 30, count: 1 }.encode(&mut shards);
+    Shard::new(id, 30, 1).encode(&mut shards);
     write(Cell::counter_tombstone(ColumnId(1), 20, db.now()));
     db.flush().unwrap();
     write(Cell::counter(ColumnId(1), 30, &shards));

@@ -2,7 +2,7 @@
 
 use cql_lite::types::key::path;
 use helenus_platform::codec::Reader;
-use helenus_storage::model::counter::{CounterId, SHARD_BYTES, Shard};
+use helenus_storage::model::counter::{CounterId, Shard};
 use helenus_storage::model::{Cell, CellKind, ColumnId, Liveness, RowBuilder};
 
 use super::layout::{Shape, StoredColumn};
@@ -200,15 +200,12 @@ impl<'a> RowDecoder<'a> {
                 self.row.cell(Cell::counter_tombstone(column, cell.timestamp, local_deletion_time));
             }
             CellKind::Live => {
-                let shards = read_shards(cell.value)?;
-                let mut value = Vec::with_capacity(shards.len() * SHARD_BYTES);
+                let shards = read_shards(cell.value, cell.timestamp)?;
+                let mut value = Vec::new();
                 for shard in &shards {
                     shard.encode(&mut value);
                 }
-                let newest_clock = shards.iter().map(|shard| shard.clock).max();
-                let timestamp =
-                    newest_clock.ok_or_else(|| SsTableError::corrupt("a counter is empty"))?;
-                self.row.cell(Cell::counter(column, timestamp, &value));
+                self.row.cell(Cell::counter(column, cell.timestamp, &value));
             }
             _ => return Err(SsTableError::corrupt("a counter has a TTL")),
         }
@@ -216,12 +213,11 @@ impl<'a> RowDecoder<'a> {
     }
 }
 
-/// Decodes a counter context into shards, ordered by id.
+/// Decodes a counter context into shards that were written at `timestamp`, ordered by id.
 ///
 /// The shards keep their ids, so that the copies from several replicas merge. They also keep their
-/// clocks, which order the versions of a shard where cell timestamps do not. Since Cassandra 3.0 a
-/// clock is the leader's time in microseconds, as in Helenus.
-fn read_shards(context: &[u8]) -> Result<Vec<Shard>> {
+/// clocks, which order the versions of a shard where cell timestamps do not.
+fn read_shards(context: &[u8], timestamp: i64) -> Result<Vec<Shard>> {
     let mut reader = Reader::new(context);
     for _ in 0..reader.i16_be()?.unsigned_abs() {
         // The versions of a local shard add up instead of replacing each other.
@@ -233,8 +229,11 @@ fn read_shards(context: &[u8]) -> Result<Vec<Shard>> {
     }
     let mut shards = Vec::new();
     while !reader.is_empty() {
-        let id = CounterId { host: reader.array()?, generation: 0 };
-        shards.push(Shard { id, clock: reader.i64_be()?, count: reader.i64_be()? });
+        let id = CounterId { host: reader.array()?, generation: CounterId::IMPORTED_GENERATION };
+        shards.push(Shard { id, clock: reader.i64_be()?, count: reader.i64_be()?, timestamp });
+    }
+    if shards.is_empty() {
+        return Err(SsTableError::corrupt("a counter is empty"));
     }
     shards.sort_by_key(|shard| shard.id);
     if !shards.is_sorted_by(|a, b| a.id < b.id) {
@@ -258,11 +257,13 @@ mod tests {
 
     #[test]
     fn global_and_remote_shards_are_read_and_local_ones_rejected() {
-        let shards = read_shards(&context(&[1, i16::MIN], &[0x90, 0x10])).unwrap();
-        let shard =
-            |id| Shard { id: CounterId { host: [id; 16], generation: 0 }, clock: 7, count: -3 };
+        let shards = read_shards(&context(&[1, i16::MIN], &[0x90, 0x10]), 5).unwrap();
+        let id = |byte| CounterId { host: [byte; 16], generation: CounterId::IMPORTED_GENERATION };
+        let shard = |byte| Shard { id: id(byte), clock: 7, count: -3, timestamp: 5 };
         assert_eq!(shards, [shard(0x10), shard(0x90)]);
-        assert!(matches!(read_shards(&context(&[1, 0], &[1])), Err(SsTableError::Unsupported(_))));
-        assert!(matches!(read_shards(&context(&[0], &[1, 1])), Err(SsTableError::Corrupt(_))));
+        let local = read_shards(&context(&[1, 0], &[1]), 5);
+        assert!(matches!(local, Err(SsTableError::Unsupported(_))));
+        let duplicate = read_shards(&context(&[0], &[1, 1]), 5);
+        assert!(matches!(duplicate, Err(SsTableError::Corrupt(_))));
     }
 }

@@ -54,7 +54,7 @@ impl MutationSet {
                 row.original_key(original_key);
             }
             for (column, delta) in deltas.columns {
-                let shard = Shard { id: unassigned_counter_id(), clock: timestamp, count: delta };
+                let shard = Shard::new(unassigned_counter_id(), timestamp, delta);
                 value.clear();
                 shard.encode(&mut value);
                 row.cell(Cell::counter(column, shard.clock, &value));

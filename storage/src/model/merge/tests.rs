@@ -69,7 +69,7 @@ fn row_op() -> impl Strategy<Value = RowOp> {
 fn counter_op() -> impl Strategy<Value = RowOp> {
     let shard = (0..3u8, TIMES).prop_map(|(host, clock)| {
         let id = CounterId { host: [host; 16], generation: 1 };
-        RowOp::Shard(Shard { id, clock, count: clock * 10 + i64::from(host) })
+        RowOp::Shard(Shard::new(id, clock, clock * 10 + i64::from(host)))
     });
     prop_oneof![
         6 => shard,
