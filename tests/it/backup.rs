@@ -388,4 +388,9 @@ fn forced_restore_says_that_it_merges_and_how_to_get_the_exact_backup() {
 
     assert!(!helenus_ok(dir, &["restore", &url, "--replace"]).contains("merged"));
     assert_eq!(row_count(), 2);
+
+    fixture.run("TRUNCATE k.t");
+    let output = helenus_ok(dir, &["restore", &url]);
+    assert!(!output.contains("Warning"), "{output}");
+    assert_eq!(row_count(), 2);
 }

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use helenus_launcher::{Node, TempDir};
 
-use crate::admin::{create_schema, helenus_ok, sstables, write_orders};
+use crate::admin::{create_schema, helenus, helenus_ok, sstables, write_orders};
 use crate::cluster::session;
+use crate::demo::wait_until;
 
 /// Returns whether `helenus inspect --rows` succeeded, and everything that it printed.
 fn inspect(file: &Path, key_file: Option<&Path>) -> (bool, String) {
@@ -71,4 +72,32 @@ async fn existing_node_is_encrypted_and_then_needs_its_key() {
         let (code, stderr) = Node::start_failing(dir.path(), settings);
         assert!(code == 1 && stderr.contains(expected), "{code}: {stderr}");
     }
+}
+
+#[tokio::test]
+async fn verify_advises_a_rewrap_of_a_repository_under_a_retired_master_key() {
+    let dir = TempDir::new();
+    let url = dir.path().join("backups").display().to_string();
+    let old_key = format!("encryption.key_command=echo {}", "1f".repeat(32));
+    let new_key = format!("encryption.key_command=echo {}", "2e".repeat(32));
+    let previous_key = old_key.replace("key_command", "previous_key_command");
+    let node = Node::start(dir.path(), &[&old_key]);
+    let shop = session(&node).await;
+    create_schema(&shop).await;
+    write_orders(&shop, 0..10, "secret").await;
+    helenus_ok(dir.path(), &["backup", &url]);
+    assert!(node.stop().success());
+
+    let node = Node::start(dir.path(), &[&new_key, &previous_key]);
+    wait_until("the rotation", || {
+        !helenus_ok(dir.path(), &["encryption", "status"]).contains("takes effect")
+    });
+    assert!(node.stop().success());
+
+    let _node = Node::start(dir.path(), &[&new_key]);
+    let (code, out, stderr) = helenus(dir.path(), &["backup", "verify", &url]);
+    assert!(code == 1 && stderr.contains("`helenus encryption rewrap`"), "{out}{stderr}");
+    let output = helenus_ok(dir.path(), &["encryption", "rewrap", &url]);
+    assert_eq!(output, "The data keys are wrapped with the current master key\n");
+    helenus_ok(dir.path(), &["backup", "verify", &url]);
 }
