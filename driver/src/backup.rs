@@ -50,7 +50,7 @@ use helenus_platform::runtime::block_on;
 use crate::error::{Error, ErrorKind, Result};
 use crate::{Session, blocking};
 
-/// What [`Session::restore`] restores. The methods match the options of `helenus restore`.
+/// The options of [`Session::restore`]. The methods match the options of `helenus restore`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Restore {
@@ -139,7 +139,7 @@ impl Restore {
     }
 }
 
-/// What [`Session::undrop`] restores. A string converts to it: a dropped keyspace, or the
+/// The options of [`Session::undrop`]. A string converts to it: a dropped keyspace, or the
 /// `keyspace.table` of a dropped or truncated table. The methods match the options of
 /// `helenus undrop`.
 #[derive(Clone, Debug)]

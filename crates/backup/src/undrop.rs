@@ -85,7 +85,7 @@ pub struct RemovalList {
 pub struct UndropSummary {
     /// The statement that was undone.
     pub removal: ListedRemoval,
-    /// What was restored.
+    /// The restored tables and their size.
     pub restored: RestoreSummary,
 }
 

@@ -39,7 +39,7 @@ use error::Result;
 use plan::ImportPlan;
 use staging::{SNAPSHOT_TAG, Staging};
 
-/// What to import, and where to.
+/// The sources and the target of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportOptions {
     /// Absolute paths of snapshot, table, keyspace or data directories on the node.

@@ -20,7 +20,7 @@ pub(super) fn record(header: &EncryptionHeader, offset: u64) {
     });
 }
 
-/// What one thread has sealed. A simulated cluster runs on one thread.
+/// The nonces that one thread has used. A simulated cluster runs on one thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NonceLog {
     /// Number of sealed units.

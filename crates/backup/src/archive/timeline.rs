@@ -1,4 +1,4 @@
-//! What a repository's archive holds of one cluster, and the moments that it can restore.
+//! One cluster's part of a repository's archive, and the moments that it can restore.
 //!
 //! A moment is *covered* if the nodes that have archived it intersect every write quorum. A backup's
 //! *window* starts when it has finished. It ends a write timeout before the first moment that is not

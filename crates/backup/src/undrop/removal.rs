@@ -1,4 +1,4 @@
-//! What an automatic snapshot records about its DROP or TRUNCATE, and the matching of the snapshots
+//! The record of a DROP or TRUNCATE in an automatic snapshot, and the matching of the snapshots
 //! that different nodes took before the same one.
 //!
 //! Tags and times differ among nodes, and so do metadata epochs: the coordinator takes its snapshot
