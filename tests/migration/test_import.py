@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import pathlib
+import statistics
 import subprocess
 import tarfile
 import time
@@ -171,18 +172,27 @@ def test_import_is_three_times_as_fast_as_migrate(three_nodes, cluster, node, se
     subprocess.run([BINARY, "shell", address, "-e", script], cwd=tmp_path, check=True)
     nodetool(*directories)("snapshot", "-t", "timed", "timed")
 
-    started = time.monotonic()
     paths = [directory / "data" / "timed" for directory in directories]
-    node.command("import", *paths, "--snapshot", "timed", "--as", "loaded", "--replication-factor", "3")
-    import_seconds = time.monotonic() - started
-    started = time.monotonic()
-    subprocess.run([BINARY, "migrate", "--from", address, "--to", node.address, "timed"], cwd=tmp_path, check=True)
-    migrate_seconds = time.monotonic() - started
-    print(f"\n{BULK_ROWS} rows: import {import_seconds:.1f} s, migrate {migrate_seconds:.1f} s")
+    import_times = []
+    migrate_times = []
+    for run in range(3):
+        for keyspace in ("loaded", "timed"):
+            session.execute(f"DROP KEYSPACE IF EXISTS {keyspace}")
+        # `helenus migrate` would resume from the progress file of the previous run.
+        directory = tmp_path / f"run-{run}"
+        directory.mkdir()
+        started = time.monotonic()
+        node.command("import", *paths, "--snapshot", "timed", "--as", "loaded", "--replication-factor", "3")
+        import_times.append(time.monotonic() - started)
+        started = time.monotonic()
+        subprocess.run([BINARY, "migrate", "--from", address, "--to", node.address, "timed"], cwd=directory, check=True)
+        migrate_times.append(time.monotonic() - started)
+    for name, times in (("import", import_times), ("migrate", migrate_times)):
+        print(f"{name} of {BULK_ROWS} rows: {statistics.median(times):.1f} s ({min(times):.1f} to {max(times):.1f})")
 
     session.set_keyspace("loaded")
     assert session.execute("SELECT count(*) FROM every_type").one()[0] == BULK_ROWS
     with connect(address) as source:
         source.set_keyspace("timed")
         assert_same(source, session, f"SELECT k, {with_write_times(EVERY_TYPE)} FROM every_type LIMIT 300")
-    assert migrate_seconds >= 3 * import_seconds
+    assert statistics.median(migrate_times) >= 3 * statistics.median(import_times)
