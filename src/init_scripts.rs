@@ -9,12 +9,12 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_cli::{DEFAULT_PORT, ReadTextError, read_text};
+use helenus_cli::{DEFAULT_PORT, ReadTextError, read_text_from};
 use helenus_client::Endpoint;
 use helenus_node::config::Config;
 use helenus_node::{INIT_PROGRESS_FILE, Node};
 use helenus_platform::channel;
-use helenus_platform::disk::{Disk, RealDisk};
+use helenus_platform::disk::Disk;
 use helenus_platform::net::MemoryNetwork;
 use helenus_shell::ShellError;
 
@@ -61,8 +61,7 @@ impl InitScripts {
     /// # Errors
     ///
     /// Fails if `init_dir` is unreadable, or is unset although the scripts are incomplete.
-    pub(super) fn find(config: &Config) -> Result<InitScripts, InitScriptError> {
-        let disk = RealDisk::new();
+    pub(super) fn find(disk: &dyn Disk, config: &Config) -> Result<InitScripts, InitScriptError> {
         let data_dir = config.data_dir.clone();
         // Opening the node reports an unreadable data directory.
         let exists = |name: &str| disk.exists(&data_dir.join(name)).unwrap_or(false);
@@ -70,7 +69,7 @@ impl InitScripts {
         let mut scripts = Vec::new();
         match &config.init_dir {
             Some(dir) if is_new || exists(INIT_PROGRESS_FILE) || exists(AWAITING_FILE) => {
-                scripts = list_scripts(dir)?
+                scripts = list_scripts(disk, dir)?
             }
             None if !is_new && exists(INIT_PROGRESS_FILE) => {
                 return Err(InitScriptError::Incomplete(data_dir.join(INIT_PROGRESS_FILE)));
@@ -91,14 +90,14 @@ impl InitScripts {
     ///
     /// Fails at the first failed statement, whose file and line are printed to standard error.
     pub(super) async fn run(&self, node: &Node) -> Result<(), InitScriptError> {
-        let disk = RealDisk::new();
+        let disk = node.platform().disk.as_ref();
         let progress = self.data_dir.join(INIT_PROGRESS_FILE);
         let io_error = |error| InitScriptError::Update(progress.clone(), error);
         if !disk.exists(&progress).map_err(io_error)? {
             return if self.scripts.is_empty() { Ok(()) } else { self.await_peer(node).await };
         }
-        let completed =
-            read_text(&progress).map_err(|error| InitScriptError::Read(progress.clone(), error))?;
+        let completed = read_text_from(disk, &progress)
+            .map_err(|error| InitScriptError::Read(progress.clone(), error))?;
         for script in &self.scripts {
             let name = script.file_name().unwrap_or_default().to_string_lossy();
             if completed.lines().any(|line| line == name) {
@@ -115,7 +114,7 @@ impl InitScripts {
     }
 
     async fn await_peer(&self, node: &Node) -> Result<(), InitScriptError> {
-        let disk = RealDisk::new();
+        let disk = node.platform().disk.as_ref();
         let marker = self.data_dir.join(AWAITING_FILE);
         let io_error = |error| InitScriptError::Update(marker.clone(), error);
         if !disk.exists(&marker).map_err(io_error)? {
@@ -131,8 +130,8 @@ impl InitScripts {
     }
 }
 
-fn list_scripts(dir: &Path) -> Result<Vec<PathBuf>, InitScriptError> {
-    let entries = RealDisk::new().list(dir);
+fn list_scripts(disk: &dyn Disk, dir: &Path) -> Result<Vec<PathBuf>, InitScriptError> {
+    let entries = disk.list(dir);
     let entries = entries.map_err(|error| InitScriptError::List(dir.to_owned(), error))?;
     let mut scripts = Vec::new();
     // Kubernetes keeps the files of a ConfigMap in hidden directories.

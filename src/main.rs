@@ -12,6 +12,7 @@ mod bench;
 mod cert;
 mod demo;
 mod embedded;
+mod ephemeral;
 mod init_scripts;
 mod inspect;
 mod manual;
@@ -32,7 +33,8 @@ const SERVE_HELP: &str = "Prints one line when it is ready for clients. SIGTERM 
     shutdown. Logs go to standard error, as text on a terminal and as JSON \
     otherwise.\n\nExamples:\n  helenus serve\n  helenus serve --data-dir /var/lib/helenus \
     --listen 0.0.0.0\n  helenus serve --config helenus.toml --set commit_log.sync=periodic\n  \
-    HELENUS_CACHE_FILE_CACHE_SIZE=1GiB helenus serve";
+    HELENUS_CACHE_FILE_CACHE_SIZE=1GiB helenus serve\n  \
+    helenus serve --ephemeral --set init_dir=schema";
 
 const BENCH_HELP: &str = "With --rate, latency is measured from each request's scheduled start time, which \
     corrects for coordinated omission. Progress is printed to standard error every \
@@ -153,7 +155,7 @@ fn main() -> ExitCode {
                      MIMALLOC_PURGE_DELAY=10 and MIMALLOC_ARENA_MAX_OBJECT_SIZE=8MiB"
                 ));
             }
-            report(serve::run(&config, &warnings))
+            report(serve::run(&config, &warnings, options.ephemeral))
         }
         Command::Shell(options) => helenus_shell::run(&options, embedded::open),
         Command::Demo(options) => match demo::run(&options) {

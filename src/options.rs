@@ -9,6 +9,8 @@ use helenus_platform::memory_limit::memory_limit;
 use helenus_common::config::{ConfigError, Section};
 use helenus_node::config::Config;
 
+use crate::ephemeral;
+
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -43,13 +45,18 @@ pub(super) struct ServeOptions {
     /// Override a configuration key, for example commit_log.sync_period=10s
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
+    /// Run a node for tests: keep the data in memory, listen on free ports, print them as JSON, and
+    /// exit with the parent process. Ignores configuration in environment variables
+    #[arg(long)]
+    pub(super) ephemeral: bool,
 }
 
 impl ServeOptions {
     /// Builds and validates the effective configuration. Sizes that are `auto` stay unresolved.
     /// Also returns warnings about ignored environment variables.
     pub(super) fn config(&self) -> Result<(Config, Vec<String>), OptionsError> {
-        let mut config = Config::for_server();
+        let mut config =
+            if self.ephemeral { ephemeral::default_config() } else { Config::for_server() };
         if let Some(file) = &self.config {
             let name = file.display().to_string();
             let text = read_text(file).map_err(|error| OptionsError::Read(file.clone(), error))?;
@@ -57,7 +64,11 @@ impl ServeOptions {
         }
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
-        let warnings = config.keys().set_environment(variables)?;
+        let mut warnings = Vec::new();
+        // The environment of a test describes other nodes, such as those of the application.
+        if !self.ephemeral {
+            warnings = config.keys().set_environment(variables)?;
+        }
         for option in &self.set {
             config.keys().set_option(option)?;
         }
@@ -71,6 +82,10 @@ impl ServeOptions {
         }
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);
+        }
+        if self.ephemeral {
+            ephemeral::check_config(&config)
+                .map_err(|reason| OptionsError::Inconsistent { reason })?;
         }
         config
             .clone()

@@ -12,7 +12,7 @@ use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, LockError, RealDisk};
 use helenus_platform::memory_limit::disable_huge_pages;
-use helenus_platform::net::{TokioNetwork, bind_unix};
+use helenus_platform::net::{Network, TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{
@@ -26,6 +26,7 @@ use helenus_console::HttpServer;
 use helenus_node::config::Config;
 use helenus_node::{Node, OpenError, Platform, ServerHandle, ShutdownReason};
 
+use crate::ephemeral::{BoundPorts, Ephemeral, EphemeralDisk, EphemeralError};
 use crate::init_scripts::{InitScriptError, InitScripts};
 use crate::options::memory_bytes;
 use crate::otlp::{Collector, CollectorError, OtlpExporter};
@@ -54,6 +55,8 @@ pub(super) enum ServeError {
     InitScripts(#[from] InitScriptError),
     #[error(transparent)]
     Collector(#[from] CollectorError),
+    #[error(transparent)]
+    Ephemeral(#[from] EphemeralError),
     #[error("the thread that starts the node failed")]
     StartThread,
     #[error("{0}; shutdown failed: {1}")]
@@ -75,11 +78,16 @@ pub(super) enum ServeError {
 /// # Errors
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
-pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), ServeError> {
+pub(super) fn run(
+    config: &Config,
+    warnings: &[String],
+    is_ephemeral: bool,
+) -> Result<(), ServeError> {
+    let ephemeral = is_ephemeral.then(Ephemeral::enter).transpose()?;
     // Install the signal handlers before anything that can block, including the first log line.
     set_shutdown_timeout(config.shutdown_timeout);
     drop(stop_signal()?);
-    init_logging("info");
+    init_logging(if is_ephemeral { "warn" } else { "info" });
     for warning in warnings.iter() {
         tracing::warn!("{warning}");
     }
@@ -96,7 +104,7 @@ pub(super) fn run(config: &Config, warnings: &[String]) -> Result<(), ServeError
         "memory limits"
     );
     check_ports(config)?;
-    while run_node(config)?.is_continue() {}
+    while run_node(config, ephemeral.as_ref())?.is_continue() {}
     Ok(())
 }
 
@@ -119,16 +127,22 @@ pub(super) fn real_platform(supervisor: Supervisor) -> Result<Platform, ServeErr
 }
 
 /// Runs a node until it stops. Returns `Continue` if it must be started again.
-fn run_node(config: &Config) -> Result<ControlFlow<()>, ServeError> {
+fn run_node(config: &Config, ephemeral: Option<&Ephemeral>) -> Result<ControlFlow<()>, ServeError> {
     let threads = match config.worker_threads {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
         threads => threads,
     };
     let runtime = Arc::new(new_runtime(threads)?);
     let supervisor = Supervisor::new(runtime.clone());
-    let platform = real_platform(supervisor.clone())?;
-    let admin = Arc::<AdminSlot>::default();
-    let lifecycle = start_and_serve(platform, config, &admin);
+    let mut platform = real_platform(supervisor.clone())?;
+    let mut config = config.clone();
+    let mut network: Arc<dyn Network> = Arc::new(TokioNetwork);
+    if ephemeral.is_some() {
+        platform.disk = Arc::new(EphemeralDisk::new(memory_bytes()));
+        network = Arc::new(runtime.block_on(bind_ports(&mut config))?);
+    }
+    let admin = Arc::new(AdminSlot { socket: Mutex::new(None), is_enabled: ephemeral.is_none() });
+    let lifecycle = start_and_serve(platform, network, &config, &admin, ephemeral);
     let reason = match runtime.block_on(supervisor.run(lifecycle)) {
         Ok(Ok(Stop::DuringStartup)) => return Ok(ControlFlow::Break(())),
         Ok(Ok(Stop::Closed(reason))) => reason,
@@ -150,6 +164,17 @@ fn run_node(config: &Config) -> Result<ControlFlow<()>, ServeError> {
     }
 }
 
+/// Binds the client and HTTP ports, and replaces those that are 0 in `config` with free ones.
+async fn bind_ports(config: &mut Config) -> Result<BoundPorts, ServeError> {
+    let ports = BoundPorts::default();
+    let client = Port::client(config);
+    config.listen.native_transport_port =
+        ports.reserve(client.address).await.map_err(|error| client.error(error))?;
+    let http = Port::http(config);
+    config.http.port = ports.reserve(http.address).await.map_err(|error| http.error(error))?;
+    Ok(ports)
+}
+
 /// How a node stopped.
 enum Stop {
     /// By a signal. Its threads are still running.
@@ -160,14 +185,16 @@ enum Stop {
 
 async fn start_and_serve(
     platform: Platform,
+    network: Arc<dyn Network>,
     config: &Config,
     admin: &Arc<AdminSlot>,
+    ephemeral: Option<&Ephemeral>,
 ) -> Result<Stop, ServeError> {
     let runtime = platform.runtime.clone();
     // Starting blocks on the disk, for minutes if the commit log is long. It has its own thread, so
     // that this one can react to a signal.
     let (sender, mut started) = bounded(1);
-    let start = RunningNode::start(platform, config.clone(), admin.clone());
+    let start = RunningNode::start(platform, network, config.clone(), admin.clone());
     runtime.spawn_worker(
         "helenus-start",
         Box::pin(async move {
@@ -186,7 +213,10 @@ async fn start_and_serve(
     };
     let node = started.unwrap_or(Err(ServeError::StartThread));
     let node = node.inspect_err(|_| admin.close())?;
-    announce_ready(&node.server.address().to_string(), config);
+    match ephemeral {
+        Some(ephemeral) => ephemeral.announce(config)?,
+        None => announce_ready(&node.server.address().to_string(), config),
+    }
 
     let reason = match select(pin!(node.node.await_shutdown_reason()), stop).await {
         Either::Left((reason, _)) => Some(reason),
@@ -214,20 +244,22 @@ impl RunningNode {
     /// Starts the node and its listeners, and runs the init scripts. Polling blocks on disk I/O.
     async fn start(
         platform: Platform,
+        network: Arc<dyn Network>,
         config: Config,
         admin: Arc<AdminSlot>,
     ) -> Result<RunningNode, ServeError> {
-        let init_scripts = InitScripts::find(&config)?;
+        let init_scripts = InitScripts::find(platform.disk.as_ref(), &config)?;
         let collector = Collector::new(&config.tracing.otlp_endpoint)?;
         let is_initializing = init_scripts.delay_readiness();
-        let (node, http) = open_node(platform, config, &admin, is_initializing).await?;
+        let (node, http) =
+            open_node(platform, network.as_ref(), config, &admin, is_initializing).await?;
         let serve = async {
             init_scripts.run(&node).await?;
             if is_initializing {
                 admin.open(&node, false)?;
             }
             let port = Port::client(node.config());
-            node.serve(&TokioNetwork, port.address).await.map_err(|error| port.error(error))
+            node.serve(network.as_ref(), port.address).await.map_err(|error| port.error(error))
         };
         let server = match serve.await {
             Ok(server) => server,
@@ -273,6 +305,7 @@ impl RunningNode {
 /// Starts a node, and opens its admin socket and HTTP port as early as it allows.
 async fn open_node(
     platform: Platform,
+    http_network: &dyn Network,
     config: Config,
     admin: &Arc<AdminSlot>,
     is_initializing: bool,
@@ -301,7 +334,7 @@ async fn open_node(
     let start = async { start.await.map_err(ServeError::Open) };
     let start_http = async {
         match opened.recv().await {
-            Some(node) => start_http_server(node?).await,
+            Some(node) => start_http_server(node?, http_network).await,
             None => Ok(None),
         }
     };
@@ -309,12 +342,15 @@ async fn open_node(
 }
 
 /// Starts the HTTP server, unless it is disabled.
-async fn start_http_server(node: Node) -> Result<Option<HttpServer>, ServeError> {
+async fn start_http_server(
+    node: Node,
+    network: &dyn Network,
+) -> Result<Option<HttpServer>, ServeError> {
     let port = Port::http(node.config());
     if port.address.port() == 0 {
         return Ok(None);
     }
-    let server = HttpServer::start(node, &TokioNetwork, port.address).await;
+    let server = HttpServer::start(node, network, port.address).await;
     let server = server.map_err(|error| port.error(error))?;
     tracing::info!(address = %port.address, "serving HTTP");
     Ok(Some(server))
@@ -419,8 +455,11 @@ fn add_lock_holder(failure: ServeError, config: &Config) -> ServeError {
 }
 
 /// The node's admin socket, which is replaced as the node starts.
-#[derive(Default)]
-struct AdminSlot(Mutex<Option<AdminSocket>>);
+struct AdminSlot {
+    socket: Mutex<Option<AdminSocket>>,
+    /// An ephemeral node has no directory for a socket.
+    is_enabled: bool,
+}
 
 impl AdminSlot {
     fn open(&self, node: &Node, is_initializing: bool) -> Result<(), ServeError> {
@@ -449,7 +488,10 @@ impl AdminSlot {
         config: &Config,
         start: impl FnOnce() -> io::Result<AdminSocket>,
     ) -> Result<(), ServeError> {
-        let mut slot = self.0.lock();
+        if !self.is_enabled {
+            return Ok(());
+        }
+        let mut slot = self.socket.lock();
         // Dropping a socket removes its file, so it must precede the next bind.
         *slot = None;
         let socket = start()
@@ -459,7 +501,7 @@ impl AdminSlot {
     }
 
     fn close(&self) {
-        *self.0.lock() = None;
+        *self.socket.lock() = None;
     }
 }
 

@@ -24,6 +24,7 @@ mod corruption;
 mod data_directory;
 mod demo;
 mod encryption;
+mod ephemeral;
 mod expensive;
 mod full_disk;
 mod guardrails;

@@ -23,7 +23,12 @@ pub enum ReadTextError {
 
 /// Reads a UTF-8 file of at most 1 MiB, without its byte order mark.
 pub fn read_text(path: &Path) -> Result<String, ReadTextError> {
-    let file = RealDisk::new().open(path)?;
+    read_text_from(&RealDisk, path)
+}
+
+/// Like [`read_text`], for a file on `disk`.
+pub fn read_text_from(disk: &dyn Disk, path: &Path) -> Result<String, ReadTextError> {
+    let file = disk.open(path)?;
     let length = file.len()?;
     if length > FILE_BYTES_MAX {
         return Err(ReadTextError::TooLarge(length));

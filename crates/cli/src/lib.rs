@@ -8,5 +8,5 @@ pub use connection::{
     ConnectionArgs, ConnectionArgsError, DEFAULT_PORT, Host, UnknownConsistency, consistency_names,
     parse_consistency, prompt_password, read_password,
 };
-pub use file::{ReadTextError, read_text};
+pub use file::{ReadTextError, read_text, read_text_from};
 pub use progress::{Progress, counted};
