@@ -1,7 +1,7 @@
 //! Built-in function and type names for completion and suggestions.
 
 /// The native functions.
-pub(super) const FUNCTIONS: [&str; 57] = [
+pub(super) const FUNCTIONS: [&str; 56] = [
     "abs",
     "approx_count_distinct",
     "approx_percentile",
@@ -31,10 +31,9 @@ pub(super) const FUNCTIONS: [&str; 57] = [
     "map_values",
     "max",
     "max_timeuuid",
-    "max_writetime",
+    "maxwritetime",
     "min",
     "min_timeuuid",
-    "min_writetime",
     "now",
     "round",
     "scanned_fraction",
