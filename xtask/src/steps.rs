@@ -114,6 +114,13 @@ pub(crate) const CI: &[Step] = &[
         commands: &["tests/console/run target/debug/helenus"],
     },
     Step {
+        name: "site",
+        summary: "The documentation's links and examples",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/site/run target/debug/helenus"],
+    },
+    Step {
         name: "monitoring",
         summary: "Alerts and dashboards with Prometheus",
         needs: &["packages", "build"],
@@ -301,6 +308,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/applications/run target/release/helenus"],
+    },
+    Step {
+        name: "site",
+        summary: "The examples in five languages, and the site in Chromium",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/site/run target/release/helenus --extended"],
     },
     Step {
         name: "jaeger",

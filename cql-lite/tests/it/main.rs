@@ -2,6 +2,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod parser;
+mod reference;
 mod types_aggregates;
 mod types_functions;
 mod types_gen;
