@@ -347,3 +347,28 @@ fn request_history_counts_statements_but_not_the_consoles_polling() {
     }
     assert_eq!(totals, [3, 2, 0, 1]);
 }
+
+#[test]
+fn info_reports_the_same_resources_as_the_metrics() {
+    let dir = TempDir::new();
+    let (_node, browser) = start(&dir, &[]);
+    let browser = browser.anonymous();
+    let request = json!({"command": "allnodes", "inner": {"command": "info"}});
+    let nodes = browser.post("admin", request).json();
+    let resources = &nodes[0]["result"]["resources"];
+    let metrics = browser.get("/metrics").body;
+    let metric = |name: &str| -> f64 {
+        let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap().parse().unwrap()
+    };
+    // The values change between the two requests, but a wrong unit is off by much more.
+    for (field, name) in [
+        ("resident_bytes", "process_resident_memory_bytes"),
+        ("disk_free_bytes", "helenus_disk_free_bytes"),
+    ] {
+        let ratio = resources[field].as_f64().unwrap() / metric(name);
+        assert!((0.25..4.0).contains(&ratio), "{field} of {resources}");
+    }
+    let cpu_seconds = resources["cpu_millis"].as_f64().unwrap() / 1000.0;
+    assert!(cpu_seconds <= metric("process_cpu_seconds_total"), "{resources}");
+}

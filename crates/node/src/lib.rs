@@ -79,6 +79,7 @@ pub use cluster::{MembershipCommandError, ShutdownReason};
 pub use encryption::with_keyring;
 pub use handler::RequestHandler;
 pub use maintenance::MaintenanceError;
+pub use metrics::ResourceUsage;
 pub use node::Node;
 pub use open::{INIT_PROGRESS_FILE, OpenError};
 pub use queues::QueueUsage;

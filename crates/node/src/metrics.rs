@@ -22,6 +22,8 @@ use helenus_telemetry::{Labels, MetricKind, Registry};
 use helenus_topology::{RepairAge, StreamingStats};
 use parking_lot::Mutex;
 
+pub use resources::ResourceUsage;
+
 /// A metric's name, help text and accessor.
 type MetricDef<T, R> = (&'static str, &'static str, fn(&T) -> R);
 

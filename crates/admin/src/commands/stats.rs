@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use helenus_cluster::members::MemberState;
 use helenus_common::RELEASE_VERSION;
-use helenus_node::config::Config;
-use helenus_node::managed::{LocalStore, ManagedServices, Membership};
+use helenus_node::ResourceUsage;
+use helenus_node::managed::{LocalStore, ManagedServices};
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_schema::Table;
 use helenus_storage::model::LogPosition;
@@ -41,6 +41,8 @@ pub struct NodeInfo {
     /// The gossip generation.
     pub generation_no: u64,
     pub uptime_seconds: u64,
+    /// CPU time, memory and free disk space.
+    pub resources: ResourceUsage,
     pub memtable_bytes: u64,
     pub memtable_bytes_max: u64,
     pub block_cache_bytes: u64,
@@ -163,17 +165,15 @@ impl Command for Info {
     type Output = NodeInfo;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let is_listening = node.readiness.is_listening();
-        Ok(Reply::Done(info(&node.config, &node.store, &node.membership, is_listening)))
+        Ok(Reply::Done(info(node)))
     }
 }
 
-fn info(
-    config: &Config,
-    store: &LocalStore,
-    membership: &Membership,
-    is_listening: bool,
-) -> NodeInfo {
+fn info(node: &ManagedServices) -> NodeInfo {
+    let config = &node.config;
+    let store = &node.store;
+    let membership = &node.membership;
+    let is_listening = node.readiness.is_listening();
     let identity = store.identity.get();
     let engine = &store.engine;
     let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));
@@ -199,6 +199,7 @@ fn info(
         load: store.load_bytes(),
         generation_no: identity.gossip_generation,
         uptime_seconds: uptime.as_secs(),
+        resources: ResourceUsage::read(node),
         memtable_bytes: engine.metrics().memtable_bytes_now.get(),
         memtable_bytes_max: config.memtable.heap_space.bytes as u64,
         block_cache_bytes: engine.block_cache().used_bytes(),

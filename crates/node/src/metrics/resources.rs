@@ -5,22 +5,52 @@ use std::sync::Arc;
 use helenus_platform::disk::allow_inline_io;
 use helenus_platform::memory_limit::memory_limit;
 use helenus_telemetry::{MetricKind, Registry};
+use serde::{Deserialize, Serialize};
 
 use super::unlabeled;
 use crate::managed::ManagedServices;
 
 /// The unit of CPU times in `/proc`, which is part of the Linux ABI.
-const USER_HZ: f64 = 100.0;
+const USER_HZ: u64 = 100;
+
+/// A reading of a node's CPU time, memory and free disk space.
+///
+/// A value is `None` if it cannot be read. CPU time and memory are available only on Linux.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResourceUsage {
+    /// The node's uptime at the reading, for computing rates between two readings.
+    pub uptime_millis: u64,
+    /// The user and system CPU time of the process since it started.
+    pub cpu_millis: Option<u64>,
+    /// The resident memory of the process.
+    pub resident_bytes: Option<u64>,
+    /// Free space on the file system of the data directory.
+    pub disk_free_bytes: Option<u64>,
+}
+
+impl ResourceUsage {
+    /// Reads the current values, from the same sources as the node's metrics.
+    pub fn read(managed: &ManagedServices) -> ResourceUsage {
+        let store = &managed.store;
+        let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
+        ResourceUsage {
+            uptime_millis: uptime.as_millis() as u64,
+            cpu_millis: cpu_millis(),
+            resident_bytes: resident_bytes(),
+            disk_free_bytes: disk_free_bytes(managed),
+        }
+    }
+}
 
 /// A metric's name, help text and accessor. It has no sample if the accessor returns `None`.
 type Definition = (&'static str, &'static str, fn(&ManagedServices) -> Option<f64>);
 
 const DEFINITIONS: [Definition; 11] = [
     ("process_cpu_seconds_total", "User and system CPU time. Linux only.", |_| {
-        cpu_seconds(&read_proc("stat")?)
+        cpu_millis().map(|millis| millis as f64 / 1000.0)
     }),
     ("process_resident_memory_bytes", "Resident memory. Linux only.", |_| {
-        Some(number_after(&read_proc("status")?, "VmRSS:")? * 1024.0)
+        resident_bytes().map(|bytes| bytes as f64)
     }),
     ("process_open_fds", "Open files and sockets. Linux only.", |_| open_files()),
     ("process_max_fds", "The limit on open files and sockets. Linux only.", |_| {
@@ -34,11 +64,7 @@ const DEFINITIONS: [Definition; 11] = [
     (
         "helenus_disk_free_bytes",
         "Free space on the file system of the data directory.",
-        |managed| {
-            let disk = &managed.store.snapshots.disk;
-            let free_bytes = || disk.free_bytes(&managed.config.data_dir);
-            allow_inline_io("free space gauge", free_bytes).ok().map(|bytes| bytes as f64)
-        },
+        |managed| disk_free_bytes(managed).map(|bytes| bytes as f64),
     ),
     ("helenus_disk_full", "1 while the node rejects writes because its disk is full.", |managed| {
         Some(f64::from(managed.store.engine.disk_full().is_some()))
@@ -89,6 +115,20 @@ pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     registry.gauge("helenus_node_info", "Always 1; the labels identify the node.", identity).set(1);
 }
 
+fn cpu_millis() -> Option<u64> {
+    parse_cpu_millis(&read_proc("stat")?)
+}
+
+fn resident_bytes() -> Option<u64> {
+    let kibibytes = number_after(&read_proc("status")?, "VmRSS:")?;
+    Some(kibibytes as u64 * 1024)
+}
+
+fn disk_free_bytes(managed: &ManagedServices) -> Option<u64> {
+    let disk = &managed.store.snapshots.disk;
+    allow_inline_io("free space gauge", || disk.free_bytes(&managed.config.data_dir)).ok()
+}
+
 #[expect(clippy::disallowed_methods, reason = "reads kernel interfaces, not the database's files")]
 fn read_proc(name: &str) -> Option<String> {
     std::fs::read_to_string(format!("/proc/self/{name}")).ok()
@@ -100,9 +140,10 @@ fn open_files() -> Option<f64> {
 }
 
 /// Sums `utime` and `stime`, fields 14 and 15 in proc_pid_stat(5). Field 2 may contain anything.
-fn cpu_seconds(stat: &str) -> Option<f64> {
+fn parse_cpu_millis(stat: &str) -> Option<u64> {
     let fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
-    Some(fields.map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<f64>>()? / USER_HZ)
+    let ticks = fields.map(|ticks| ticks.parse::<u64>().ok()).sum::<Option<u64>>()?;
+    Some(ticks * 1000 / USER_HZ)
 }
 
 fn number_after(text: &str, line_prefix: &str) -> Option<f64> {
@@ -117,7 +158,7 @@ mod tests {
     #[test]
     fn parses_proc_files() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 900 0 3 0 250 75 11 13 20 0 9 0";
-        assert_eq!(cpu_seconds(stat), Some(3.25));
+        assert_eq!(parse_cpu_millis(stat), Some(3250));
         let limits = "Max processes  unlimited  unlimited\nMax open files  1024  4096  files\n";
         assert_eq!(number_after(limits, "Max open files"), Some(1024.0));
         assert_eq!(number_after(limits, "Max processes"), None);
