@@ -10,7 +10,7 @@ mod shop;
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::time::Duration;
@@ -116,21 +116,22 @@ fn run_foreground(
     let line = supervisor.stdout.take().and_then(|out| BufReader::new(out).lines().next()?.ok());
     let layout = line.and_then(|line| serde_json::from_str::<Layout>(&line).ok());
     let layout = layout.ok_or(DemoError::Stopped)?;
+    let program = program_path()?;
     if options.no_shell {
         return runtime.block_on(async {
             let stop = stop_signal()?;
-            print_guide(&layout, "Press Ctrl-C");
+            print_guide(&layout, &program, "Press Ctrl-C");
             stop.await;
             Ok(ExitCode::SUCCESS)
         });
     }
-    print_guide(&layout, "Type EXIT");
+    print_guide(&layout, &program, "Type EXIT");
     let address = layout.nodes[0].cql.to_string();
     let arguments = ShellArguments::parse_from(["shell", &address, "--keyspace", shop::KEYSPACE]);
     Ok(helenus_shell::run(&arguments.options, crate::embedded::open))
 }
 
-fn print_guide(layout: &Layout, exit_action: &str) {
+fn print_guide(layout: &Layout, program: &Path, exit_action: &str) {
     let [first, _, last] = &layout.nodes;
     println!("\nConsole: http://{}/\n", first.http);
     for (number, node) in (1..).zip(&layout.nodes) {
@@ -141,20 +142,43 @@ fn print_guide(layout: &Layout, exit_action: &str) {
     }
     println!(
         "\nData and logs: {dir}\n\n\
-         Statements to try:\n  \
-         DESCRIBE KEYSPACE shop;\n  \
-         SELECT * FROM shop.products WHERE category = 'kitchen' LIMIT 5;\n  \
-         SELECT * FROM shop.orders WHERE customer_id = 42;\n\n\
-         In another terminal:\n  \
-         helenus shell --host {cql}\n  \
-         helenus status --host {cql}\n  \
-         helenus flush --data-dir {dir}/node1\n  \
-         kill {pid}    # node3 goes down; the other two keep serving\n\n\
+         Statements to try:\n\
+         {statements}\n\n\
+         In another terminal, follow the change stream of the orders:\n  \
+         {program} cdc tail shop.orders --host {cql}\n\
+         Open another shell, or run admin commands:\n  \
+         {program} shell --host {cql}\n  \
+         {program} status --host {cql}\n  \
+         {program} flush --data-dir {first_dir}\n\
+         Stop node3, and see the other two keep serving:\n  \
+         kill {pid}\n\n\
          {exit_action} to stop the cluster and delete its data.\n",
         dir = layout.dir.display(),
+        statements = shop::SUGGESTIONS,
+        program = shell_word(program),
+        first_dir = shell_word(&layout.dir.join("node1")),
         cql = first.cql,
         pid = last.pid,
     );
+}
+
+/// Returns what starts this program in another terminal: its name if it was found on `PATH`, and
+/// otherwise its absolute path.
+fn program_path() -> Result<PathBuf, DemoError> {
+    let invoked_as = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    if invoked_as.components().count() == 1 {
+        return Ok(invoked_as);
+    }
+    std::env::current_exe().map_err(DemoError::LocateProgram)
+}
+
+/// Quotes `path` for a POSIX shell, if it needs that.
+fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    if text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
+        return text.into_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Runs the cluster until standard input closes. Prints its [`Layout`] once it is ready.

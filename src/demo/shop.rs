@@ -2,7 +2,7 @@
 //!
 //! The load has two deliberate faults for the user to find: one product receives 40% of the product
 //! lookups, and `shipments` is a queue whose reader scans the tombstones of all past entries.
-//! Every key comes from a fixed range, so the data volume is bounded.
+//! Every key comes from a fixed range and the change log expires, so the data volume is bounded.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,24 +19,48 @@ use super::cluster::NODE_COUNT;
 
 pub(super) const KEYSPACE: &str = "shop";
 
-const SCHEMA: [&str; 8] = [
+/// Statements for the user to paste into the shell. tests/it/demo.rs runs them.
+pub(super) const SUGGESTIONS: &str = "  DESCRIBE TABLE shop.products;
+  SELECT * FROM shop.orders WHERE customer_id = 42;
+
+  -- Vector search: the products whose color is closest to that of copper
+  SELECT name, color FROM shop.products ORDER BY color ANN OF [184, 115, 51] LIMIT 5;
+
+  -- An aggregate, computed in parallel on the nodes
+  SELECT category, count(*) AS products, sum(stock) AS in_stock FROM shop.products
+    GROUP BY category ORDER BY in_stock DESC ALLOW FILTERING;";
+
+const SCHEMA: [&str; 9] = [
     "CREATE KEYSPACE shop WITH replication = \
      {'class': 'NetworkTopologyStrategy', 'replication_factor': 3}",
     "CREATE TABLE shop.products \
-     (id int PRIMARY KEY, name text, category text, price_cents int, stock int)",
+     (id int PRIMARY KEY, name text, category text, price_cents int, stock int, \
+     color vector<float, 3>)",
     "CREATE INDEX ON shop.products (category)",
+    "CREATE INDEX ON shop.products (color) USING 'sai' \
+     WITH OPTIONS = {'similarity_function': 'euclidean'}",
     "CREATE TABLE shop.product_views (product_id int PRIMARY KEY, views counter)",
     "CREATE TABLE shop.customers (id int PRIMARY KEY, name text, email text, city text)",
     "CREATE TABLE shop.orders (customer_id int, order_id int, product_id int, quantity int, \
-     placed_at timestamp, PRIMARY KEY (customer_id, order_id))",
+     placed_at timestamp, PRIMARY KEY (customer_id, order_id)) \
+     WITH cdc = {'enabled': true, 'ttl': 600}",
     "CREATE TABLE shop.sessions (customer_id int PRIMARY KEY, last_seen timestamp) \
      WITH default_time_to_live = 1800",
     "CREATE TABLE shop.shipments (warehouse text, parcel_id int, customer_id int, \
      PRIMARY KEY (warehouse, parcel_id))",
 ];
 
-const MATERIALS: [&str; 8] =
-    ["Bamboo", "Brass", "Ceramic", "Copper", "Oak", "Slate", "Steel", "Walnut"];
+/// Each material's name, and the red, green and blue components of its color.
+const MATERIALS: [(&str, [u8; 3]); 8] = [
+    ("Bamboo", [218, 196, 140]),
+    ("Brass", [181, 166, 66]),
+    ("Ceramic", [240, 236, 226]),
+    ("Copper", [180, 111, 47]),
+    ("Oak", [190, 152, 104]),
+    ("Slate", [84, 96, 108]),
+    ("Steel", [168, 172, 178]),
+    ("Walnut", [92, 64, 44]),
+];
 const ITEMS: [(&str, &str); 10] = [
     ("bowl", "kitchen"),
     ("lamp", "living"),
@@ -80,16 +104,18 @@ struct Statement {
 
 const STATEMENTS: [Statement; 13] = [
     Statement {
-        text: "INSERT INTO shop.products (id, name, category, price_cents, stock) \
-               VALUES (?, ?, ?, ?, ?)",
+        text: "INSERT INTO shop.products (id, name, category, price_cents, stock, color) \
+               VALUES (?, ?, ?, ?, ?, ?)",
         initial: PRODUCTS,
         rate: 0,
         values: |id, random| {
             let (item, category) = pick(&ITEMS, id);
-            let name = format!("{} {item}", pick(&MATERIALS, id / ITEMS.len() as u64));
+            let (material, color) = pick(&MATERIALS, id / ITEMS.len() as u64);
+            let name = format!("{material} {item}");
             let price = 599 + 100 * random.below(80);
             let stock = random.below(500);
-            vec![int(id), name.into(), category.into(), int(price), int(stock)]
+            let color = random_shade(color, random);
+            vec![int(id), name.into(), category.into(), int(price), int(stock), color]
         },
     },
     Statement {
@@ -187,6 +213,16 @@ fn int(value: u64) -> Vec<u8> {
 
 fn pick<T: Copy>(items: &[T], number: u64) -> T {
     items[number as usize % items.len()]
+}
+
+/// Returns a serialized `vector<float, 3>` that is close to `color`.
+fn random_shade(color: [u8; 3], random: &SeededRandom) -> Vec<u8> {
+    let mut vector = Vec::new();
+    for component in color {
+        let value = f32::from(component) + random.below(10) as f32;
+        vector.extend(value.to_be_bytes());
+    }
+    vector
 }
 
 fn random_customer(_: u64, random: &SeededRandom) -> Vec<Vec<u8>> {

@@ -1,4 +1,4 @@
-//! `helenus demo`: its sample data and load, and that it leaves nothing behind.
+//! `helenus demo`: its sample data, load and suggestions, and that it leaves nothing behind.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -14,6 +14,7 @@ struct Demo {
     output: BufReader<ChildStdout>,
     /// Each node's HTTP address and process id.
     nodes: Vec<(String, Pid)>,
+    introduction: String,
     temp: TempDir,
 }
 
@@ -33,7 +34,7 @@ impl Demo {
             .spawn()
             .unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
-        let mut demo = Demo { child, output, nodes: Vec::new(), temp };
+        let mut demo = Demo { child, output, nodes: Vec::new(), introduction: String::new(), temp };
         let introduction = demo.read_until("to stop the cluster");
         for line in introduction.lines() {
             if let [_, "internode", _, "CQL", _, "HTTP", http, "pid", pid] =
@@ -45,7 +46,17 @@ impl Demo {
         assert_eq!(demo.nodes.len(), 3, "{introduction}");
         assert!(introduction.contains(&format!("Console: http://{}/\n", demo.nodes[0].0)));
         assert!(!demo.is_clean());
+        demo.introduction = introduction;
         demo
+    }
+
+    /// Returns the indented lines that follow `heading` in the introduction.
+    fn suggestions(&self, heading: &str) -> Vec<String> {
+        let lines = self.introduction.lines().skip_while(|line| !line.contains(heading)).skip(1);
+        let lines = lines.take_while(|line| line.is_empty() || line.starts_with(' '));
+        let lines: Vec<_> = lines.map(str::to_owned).collect();
+        assert!(!lines.is_empty(), "no `{heading}` in:\n{}", self.introduction);
+        lines
     }
 
     fn read_until(&mut self, end: &str) -> String {
@@ -87,10 +98,50 @@ pub(crate) fn wait_until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
+/// Returns a command that runs `line` as if it were pasted into a terminal in another directory.
+fn pasted(line: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.arg("-c").arg(format!("exec {line}")).current_dir("/").stdin(Stdio::null());
+    command
+}
+
+fn check_suggested_statements(demo: &mut Demo, input: &mut impl Write) {
+    writeln!(input, "{}", demo.suggestions("Statements to try").join("\n")).unwrap();
+    // This ends the output even if a suggestion fails.
+    writeln!(input, "SELECT key AS last_statement FROM system.local;").unwrap();
+    let output = demo.read_until("last_statement");
+    demo.read_until("rows)");
+    let results: Vec<_> = output.split("rows)").collect();
+    let [orders, nearest, totals, _] = results[..] else { panic!("{output}") };
+    assert!(orders.contains("CREATE TABLE shop.products"), "{output}");
+    assert!(orders.contains(" 242 |"), "{output}");
+    assert_eq!(nearest.matches("Copper ").count(), 5, "{output}");
+    assert!(totals.replace(' ', "").contains("\nkitchen|24|"), "{output}");
+}
+
+fn check_suggested_commands(demo: &Demo) {
+    let command = &demo.suggestions("change stream")[0];
+    let mut tail = pasted(command).stdout(Stdio::piped()).spawn().unwrap();
+    let mut line = String::new();
+    BufReader::new(tail.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+    tail.kill().unwrap();
+    tail.wait().unwrap();
+    let event: serde_json::Value = serde_json::from_str(&line).unwrap();
+    assert_eq!(event["source"]["table"], "orders", "{line}");
+    assert!(event["after"]["quantity"]["value"].is_number(), "{line}");
+
+    for command in demo.suggestions("admin commands") {
+        let output = pasted(&command).output().unwrap();
+        assert!(output.status.success(), "{command}: {output:?}");
+    }
+}
+
 #[test]
-fn shell_queries_sample_data_and_load_survives_a_node_failure() {
+fn suggestions_work_and_load_survives_a_node_failure() {
     let mut demo = Demo::start(&[]);
     let mut input = demo.child.stdin.take().unwrap();
+    check_suggested_statements(&mut demo, &mut input);
+    check_suggested_commands(&demo);
     writeln!(input, "CONSISTENCY ALL; SELECT name FROM customers WHERE id = 42;").unwrap();
     assert!(demo.read_until("rows)").contains("Chen Ito"));
 
