@@ -18,6 +18,8 @@ try:
         page = browser.new_page(viewport={"width": 1280, "height": 720})
         page.goto(url)
         page.wait_for_selector(".problem")
+        # CPU usage needs two readings.
+        page.wait_for_selector("[data-title='CPU']:has-text('%')")
         page.get_by_label("Time range").select_option(label="Last 1 minute")
         page.set_viewport_size({"width": 1280, "height": page.evaluate("document.body.scrollHeight")})
         page.screenshot(path=ROOT / "docs/images/console.png")

@@ -6,11 +6,13 @@ import re
 import pytest
 from cassandra.concurrent import execute_concurrent_with_args
 from conftest import navigate, repeat_until, run_cql, running, screenshot, section
-from launcher import Node
+from launcher import Node, retry
 from playwright.sync_api import expect
 
 HOSTILE = "<img src=x onerror=alert(1)></script>"
 QUEUE = "SELECT * FROM shop.jobs WHERE queue = 'mail' LIMIT 1"
+RESOURCES = [re.compile(pattern) for pattern in [r"^[\d.]+%$", r"^[\d.]+ MiB$", r"^[\d.,]+ [MGT]iB$"]]
+NO_RESOURCES = ["–"] * 3
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +59,54 @@ def test_overview_shows_nodes_ring_and_load(page, nodes, session):
     page.get_by_role("button", name="Switch between light and dark").click()
     expect(page.locator("html")).to_have_css("color-scheme", "dark")
     screenshot(page, "overview-dark")
+
+
+def node_cells(page, node):
+    """Returns the CPU, memory and free disk cells of `node` in the overview."""
+    row = section(page, "Nodes").get_by_role("row").filter(has=page.get_by_text(node.address))
+    return row.locator("[data-title='CPU'], [data-title='Memory'], [data-title='Free disk']")
+
+
+def test_overview_shows_resources_only_of_responding_nodes(page, nodes):
+    first, _, last = nodes.members
+    page.goto(nodes.url())
+    for node in nodes.members:
+        expect(node_cells(page, node)).to_have_text(RESOURCES)
+    last.pause()
+    try:
+        expect(node_cells(page, last)).to_have_text(NO_RESOURCES)
+        expect(node_cells(page, first)).to_have_text(RESOURCES)
+    finally:
+        last.resume()
+    expect(node_cells(page, last)).to_have_text(RESOURCES)
+    nodes.wait_until_all_up()
+
+
+def test_overview_does_not_wait_for_other_nodes(page, nodes):
+    def hold_requests_to_all_nodes(route):
+        if route.request.post_data_json["command"] != "allnodes":
+            route.continue_()
+
+    page.route("**/api/admin", hold_requests_to_all_nodes)
+    page.goto(nodes.url())
+    expect(page.get_by_text("3 of 3")).to_be_visible()
+    expect(node_cells(page, nodes.members[1])).to_have_text(NO_RESOURCES)
+
+
+def test_pages_fit_a_phone_and_a_laptop(page, nodes):
+    def assert_nothing_is_clipped():
+        assert not page.locator("html, .card, .sortable, .tabs").evaluate_all(
+            "(all) => all.filter((box) => box.scrollWidth > box.clientWidth).map((box) => box.innerText)"
+        ), page.viewport_size
+
+    for route in ["overview", "statements", "tables", "tables/shop/products", "tasks"]:
+        page.goto(nodes.url(route))
+        expect(page.locator("tbody tr").first).to_be_visible()
+        expect(page.get_by_text("Loading…")).to_have_count(0)
+        for width in [390, 1280]:
+            page.set_viewport_size({"width": width, "height": 860})
+            # A chart takes its new width in the next frame.
+            retry(assert_nothing_is_clipped)
 
 
 def test_hot_partition_is_reported(page, nodes, session):
@@ -254,6 +304,7 @@ def test_console_survives_killed_nodes(page, nodes, session):
     write = lambda: session.execute("UPDATE shop.products SET stock = 1 WHERE id = 'sku-1'")
     repeat_until(write, problems.get_by_text(f"hints are waiting for {last.address}"))
     expect(page.get_by_text("2 of 3")).to_be_visible()
+    expect(node_cells(page, last)).to_have_text(NO_RESOURCES)
     screenshot(page, "overview-node-down")
     for name in ["Statements", "Partitions", "Tasks", "Tables"]:
         navigate(page, name)

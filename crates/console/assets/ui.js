@@ -173,7 +173,7 @@ const ROWS_STEP = 100;
  * with `isFlagged` is shown even beyond `rowsShown`.
  */
 export class Table {
-  element = h('div.table');
+  element = h('div.table.sortable');
   #rows = [];
   #limit;
 
@@ -196,8 +196,8 @@ export class Table {
       if (this.column.numeric) return (left ?? -1) - (right ?? -1);
       return String(left).localeCompare(String(right), 'en', { numeric: true });
     });
-    const cell = (row) => ({ value, format = (text) => text, numeric, wide }) =>
-      h(`td.${numeric ? 'numeric' : ''}.${wide ? 'wide' : ''}`, format(value(row), row));
+    const cell = (row) => ({ title, value, format = (text) => text, numeric, wide }) =>
+      h(`td.${numeric ? 'numeric' : ''}.${wide ? 'wide' : ''}`, { 'data-title': title }, format(value(row), row));
     const shown = sorted.filter((row, index) => index < this.#limit || row.isFlagged);
     const showMore = () => {
       this.#limit += ROWS_STEP;

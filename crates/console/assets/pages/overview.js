@@ -5,7 +5,7 @@ import { backupCard } from '../backups.js';
 import { ERROR_COLOR, color, ringChart, timeChart } from '../charts.js';
 import * as format from '../format.js';
 import { errorProblems, findProblems } from '../problems.js';
-import { Table, badge, card, empty, h, heading, icon, live, muted, numberColumn, render, tile } from '../ui.js';
+import { Table, badge, card, empty, h, heading, icon, live, numberColumn, render, tile } from '../ui.js';
 
 // As in the node's request history.
 const SAMPLE_MILLIS = 2000;
@@ -75,26 +75,58 @@ class History {
   }
 }
 
+/** The latest `info` of the nodes. A node that did not respond to the last request has none. */
+class NodeInfos {
+  #byNode = new Map();
+
+  async refresh() {
+    const current = new Map();
+    try {
+      for (const { host_id: id, result } of await api.allNodes('info')) {
+        if (result) current.set(id, { ...result, cpu: cpuShare(this.#byNode.get(id), result) });
+      }
+    } finally {
+      this.#byNode = current;
+    }
+  }
+
+  get(member) {
+    return isUp(member) ? this.#byNode.get(member.host_id) : undefined;
+  }
+}
+
+/** Returns the cores that a node used between two of its `info` results, or null. */
+function cpuShare(before, after) {
+  if (before?.generation_no !== after.generation_no) return null;
+  const increase = (name) => (after.resources[name] ?? NaN) - (before.resources[name] ?? NaN);
+  const share = increase('cpu_millis') / increase('uptime_millis');
+  return Number.isFinite(share) ? share : null;
+}
+
 function problemRow({ tone, title, detail, target }) {
   // The elements of a problem are reused by every refresh.
   const copy = [detail].flat(Infinity).map((part) => (part instanceof Node ? part.cloneNode(true) : part));
   const content = [icon(tone), h('div', h('strong', title), h('div.muted', copy))];
   return h('li', target
-    ? h(`a.problem.${tone}`, { href: target }, content, h('span.more', 'Investigate'))
+    ? h(`a.problem.${tone}`, { href: target }, content, h('span.more', h('span', 'Investigate')))
     : h(`div.problem.${tone}`, content));
 }
 
 function nodeTable() {
-  const name = (address, node) => h('span.node', { title: `Host id ${node.host_id}` },
-    h('span.swatch', { style: { background: node.color } }), address,
-    node.host_id === api.session.host_id && muted('this node'));
+  const locationOf = (node) => `${node.datacenter} / ${node.rack}`;
+  const name = (_, node) => h('div.node', { title: `Host id ${node.host_id}` },
+    h('span.swatch', { style: { background: node.color } }),
+    h('div', node.name, h('div.muted', locationOf(node), node.host_id === api.session.host_id && ' · this node')));
   return new Table([
-    { title: 'Node', value: (node) => node.name, format: name },
+    { title: 'Node', value: (node) => `${locationOf(node)} ${node.name}`, format: name },
     { title: 'Status', value: (node) => stateOf(node)[1], format: (_, node) => badge(...stateOf(node)) },
-    { title: 'Location', value: (node) => `${node.datacenter} / ${node.rack}` },
     numberColumn('Requests/s', (node) => node.rate, format.count, 'Requests that the node coordinates'),
-    numberColumn('On disk', (node) => node.load, format.bytes),
+    numberColumn('CPU', (node) => node.info?.cpu, format.percent, 'Of the process; 100% is one core'),
+    numberColumn('Memory', (node) => node.info?.resources.resident_bytes, format.bytes, 'Resident memory of the process'),
     numberColumn('Memtables', (node) => node.info?.memtable_bytes, format.bytes),
+    numberColumn('On disk', (node) => node.info?.load, format.bytes),
+    numberColumn('Free disk', (node) => node.info?.resources.disk_free_bytes, format.bytes,
+      'On the file system of the data directory'),
     numberColumn('Ring share', (node) => node.share, format.percent, 'Before replication'),
     numberColumn('Uptime', (node) => node.info?.uptime_seconds, format.seconds),
     { title: 'Version', value: (node) => node.info?.version ?? '–' },
@@ -103,7 +135,8 @@ function nodeTable() {
 
 export function overviewPage({ signal }) {
   const history = new History();
-  let [members, infos, tokens, problems, showsAll] = [[], [], [], null, false];
+  const infos = new NodeInfos();
+  let [members, tokens, problems, showsAll] = [[], [], null, false];
   const [tiles, list, ring, nodes] = [h('div.tiles'), h('ul.problems'), h('div.ring-box'), nodeTable()];
   const lines = OPERATIONS.map(([, label], index) => ({ label, stroke: color(index) }));
   const throughput = timeChart(signal, [...lines, { label: 'Errors', stroke: ERROR_COLOR }], format.count, 10);
@@ -151,13 +184,12 @@ export function overviewPage({ signal }) {
       const length = (token.token - tokens.at(index - 1).token) / 2 ** 64;
       shares.set(endpoint(token), (shares.get(endpoint(token)) ?? 0) + (index ? length : length + 1));
     });
-    const infoOf = (member) => infos.find((node) => node.host_id === member.host_id)?.result;
     const rows = members.map((member, index) => ({
       ...member,
-      load: infoOf(member)?.load ?? member.load,
+      load: infos.get(member)?.load ?? member.load,
       color: isUp(member) ? color(index) : ERROR_COLOR,
-      info: infoOf(member),
-      rate: isUp(member) ? history.rate(requestsOf, member.host_id) : null,
+      info: infos.get(member),
+      rate: infos.get(member) ? history.rate(requestsOf, member.host_id) : null,
       share: shares.get(endpoint(member)),
     }));
     nodes.update(rows);
@@ -178,8 +210,14 @@ export function overviewPage({ signal }) {
       tile('On disk', format.bytes(format.sum(rows, (node) => node.load ?? 0)), 'all replicas'));
   }
 
+  // The page waits only for this node. Requests to all nodes, which wait for the slowest, run apart.
   async function refresh() {
-    [members, tokens] = await Promise.all([api.members(), api.admin('ring'), history.refresh()]);
+    [members, tokens] = await Promise.all([api.members(), api.admin('ring')]);
+    drawCluster();
+  }
+
+  async function refreshLoad() {
+    await Promise.all([history.refresh(), infos.refresh()]);
     drawCluster();
     drawCharts();
     drawProblems();
@@ -187,9 +225,7 @@ export function overviewPage({ signal }) {
 
   async function refreshProblems() {
     const [current, nodeInfos] = await Promise.all([api.members(), api.allNodes('info')]);
-    infos = nodeInfos;
-    problems = await findProblems({ members: current, infos });
-    drawCluster();
+    problems = await findProblems({ members: current, infos: nodeInfos });
     drawProblems();
   }
 
@@ -200,9 +236,10 @@ export function overviewPage({ signal }) {
       h('div.columns.main-side',
         card('Needs attention', '', live(signal, 4000, refreshProblems, list)),
         card('Token ring', '', ring)),
-      h('div.columns',
-        card('Throughput', ['per second', scope, range], throughput.element),
-        card('Latency', ['slowest node', quantile], latencies.element)),
+      live(signal, SAMPLE_MILLIS, refreshLoad,
+        h('div.columns',
+          card('Throughput', ['per second', scope, range], throughput.element),
+          card('Latency', ['slowest node', quantile], latencies.element))),
       card('Nodes', '', nodes.element),
       backupCard(signal)),
   ];
