@@ -144,6 +144,13 @@ pub(crate) const CI: &[Step] = &[
         ],
     },
     Step {
+        name: "python",
+        summary: "The wheel and its pytest fixtures",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/python/run target/debug/helenus"],
+    },
+    Step {
         name: "s3",
         summary: "Backups to an S3 server",
         needs: &["packages", "build"],
@@ -315,6 +322,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/site/run target/release/helenus --extended"],
+    },
+    Step {
+        name: "junit",
+        summary: "The JUnit example of an ephemeral node",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["EPHEMERAL_JUNIT=1 tests/clients/run target/release/helenus -k test_junit"],
     },
     Step {
         name: "jaeger",
