@@ -169,7 +169,7 @@ fn standard_csv_has_an_option_and_a_warning() {
 #[test]
 fn other_formats_are_never_treated_as_csv() {
     let fixture = Fixture::new(TABLE);
-    for name in ["x.parquet", "x.csv.gz", "x.json.zst", "X.XLSX"] {
+    for name in ["x.avro", "x.tar.gz", "x.json.zst", "X.XLSX"] {
         fixture.expect(&format!("COPY k.t TO '{name}'"), false, "COPY does not support");
         assert!(!fixture.dir.path().join(name).exists());
         fixture.write(name, "a,1\n");
@@ -181,10 +181,59 @@ fn other_formats_are_never_treated_as_csv() {
     fixture.expect("COPY k.t FROM 'packed.csv'", false, "gzip");
     assert!(fixture.take_rows().is_empty());
 
-    fixture.run("COPY k.t FROM 'x.parquet' WITH FORMAT = 'CSV'; COPY k.t TO 'y.JSON'");
+    fixture.run("COPY k.t FROM 'x.avro' WITH FORMAT = 'CSV'; COPY k.t TO 'y.JSON'");
     let json = std::fs::read_to_string(fixture.dir.path().join("y.JSON")).unwrap();
     assert_eq!(json, "{\"k\": \"a\", \"v\": \"1\"}\n");
     fixture.expect("COPY k.t FROM 'y.JSON, packed.csv'", false, "separately");
+}
+
+#[test]
+#[cfg(not(feature = "parquet"))]
+fn parquet_names_the_missing_feature() {
+    let fixture = Fixture::new(TABLE);
+    fixture.expect("COPY k.t TO 'x.parquet'", false, "--features parquet");
+    assert!(!fixture.dir.path().join("x.parquet").exists());
+}
+
+/// The output of `printf 'a,1\nb' | gzip -n; printf ',2\n' | gzip -n`.
+const TWO_MEMBERS: &[u8] = b"\
+    \x1f\x8b\x08\0\0\0\0\0\0\x03\x4b\xd4\x31\xe4\x4a\x02\0\x3f\xde\x6e\xf4\x05\0\0\0\
+    \x1f\x8b\x08\0\0\0\0\0\0\x03\xd3\x31\xe2\x02\0\xf9\xdb\xb3\xc3\x03\0\0\0";
+
+#[test]
+fn gzip_files_round_trip() {
+    let fixture = Fixture::new(TABLE);
+    fixture.write("in.csv.gz", TWO_MEMBERS);
+    fixture.write("in.csv", "c,3\n");
+    fixture.run("COPY k.t FROM 'in.csv.gz, in.csv'");
+    for (name, options) in [
+        ("o.csv.gz", "WITH HEADER = true"),
+        ("o.jsonl.GZ", ""),
+        ("o.gz", "WITH FORMAT = 'RFC4180'"),
+    ] {
+        fixture.run(&format!("COPY k.t TO '{name}' {options}"));
+        assert!(std::fs::read(fixture.dir.path().join(name)).unwrap().starts_with(b"\x1f\x8b"));
+        assert_eq!(fixture.take_rows(), ["a=1", "b=2", "c=3"]);
+        fixture.run(&format!("COPY k.t FROM '{name}' {options}"));
+    }
+    fixture.run("TRUNCATE k.t; COPY k.t FROM 'o.jsonl.GZ' WITH FORMAT = 'JSON' AND SKIPROWS = 1");
+    assert_eq!(fixture.take_rows().len(), 2);
+}
+
+#[test]
+fn damaged_gzip_files_import_nothing() {
+    let fixture = Fixture::new(TABLE);
+    fixture.write("good.csv", "c,3\n");
+    let mut wrong_checksum = TWO_MEMBERS.to_vec();
+    wrong_checksum[TWO_MEMBERS.len() - 5] ^= 1;
+    let trailing_text = [TWO_MEMBERS, b"d,4\n"].concat();
+    let truncated = &TWO_MEMBERS[..TWO_MEMBERS.len() - 1];
+    for content in [truncated, &TWO_MEMBERS[..30], &wrong_checksum, &trailing_text, b"", b"a,1"] {
+        fixture.write("bad.csv.gz", content);
+        let copy = "COPY k.t FROM 'good.csv, bad.csv.gz' WITH CHUNKSIZE = 1";
+        fixture.expect(copy, false, "bad.csv.gz: the file is truncated, corrupt");
+    }
+    assert!(fixture.take_rows().is_empty());
 }
 
 #[test]

@@ -57,10 +57,15 @@ pub enum CopyUsageError {
     )]
     UnsupportedExtension { path: PathBuf, extension: String, remedy: &'static str },
     #[error(
-        "the name {path} implies another format than '{names}'; import CSV and JSON files \
+        "the name {path} implies another format than '{names}'; import each format \
          separately, or specify FORMAT"
     )]
     MixedFormats { path: PathBuf, names: String },
+    #[error(
+        "this build of helenus has no Parquet support; use a released binary, or build one with \
+         `cargo build --release --features parquet`"
+    )]
+    ParquetDisabled,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -81,6 +86,10 @@ pub enum CopySyntaxError {
     TsvWithoutDelimiter,
     #[error("FORMAT = 'RFC4180' doubles quotes and has no ESCAPE")]
     Rfc4180WithEscape,
+    #[error("Parquet needs a file name, not STDIN or STDOUT")]
+    ParquetStream,
+    #[error("Parquet has its own compression; use a file that is not compressed with gzip")]
+    ParquetWithGzip,
     #[error("BEGINTOKEN must not be greater than ENDTOKEN")]
     InvertedTokens,
     #[error("DELIMITER must differ from QUOTE and ESCAPE")]
@@ -131,6 +140,9 @@ pub enum CopyError {
     Stalled,
     #[error("{name}: {cause}")]
     Input { name: String, cause: InputError },
+    #[cfg(feature = "parquet")]
+    #[error("{name}: {cause}")]
+    Parquet { name: String, cause: Box<super::parquet::FileError> },
     #[error("record is too long; check for an unclosed quote")]
     RecordTooLong,
     #[error(transparent)]
@@ -152,6 +164,12 @@ pub enum InputError {
     Io(#[from] io::Error),
     #[error("the content is in {0} format; decompress it, or convert it to CSV or JSON Lines")]
     Binary(&'static str),
+    #[error(
+        "the content is in {format} format; import it from a file whose name ends with .{extension}"
+    )]
+    Misnamed { format: &'static str, extension: &'static str },
+    #[error("the file is truncated, corrupt or not in gzip format ({0}); no rows were imported")]
+    Gzip(io::Error),
     #[error(transparent)]
     Encoding(#[from] EncodingError),
     #[error("the header is too long; check for an unclosed quote")]

@@ -1,8 +1,7 @@
 //! COPY TO: reads token ranges in parallel and writes pages as they arrive.
-#![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
-use std::fs::File;
-use std::io::{BufWriter, IsTerminal, Write};
+use std::io::IsTerminal;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
@@ -16,8 +15,10 @@ use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::runtime::Runtime;
 
 use super::error::CopyError;
+use super::format::Format;
 use super::options::{CopyCommand, CopyOptions};
-use super::{CopyTable, quoted_list};
+use super::output::{Output, TextOutput};
+use super::{CopyTable, quoted_list, record};
 use crate::batch::expand_home;
 use crate::error::{ShellError, is_client_error};
 use crate::execute::json_line;
@@ -32,7 +33,7 @@ const PAGE_QUEUE_CAPACITY: usize = 16;
 /// A message from a worker to the writer.
 enum WorkerEvent {
     /// A row count and the formatted rows.
-    Rows(u64, String),
+    Rows(u64, Vec<u8>),
     /// A token range has been exported.
     RangeDone,
     Failed(ShellError),
@@ -58,24 +59,7 @@ pub(super) fn run(
     table.selected.retain(|name| !command.options.skip_columns.contains(name));
     let options = &command.options;
     let path = command.file.as_deref().map(expand_home);
-    let mut out: Box<dyn Write> = match &path {
-        Some(path) => Box::new(BufWriter::with_capacity(
-            1 << 20,
-            File::create(path).map_err(|error| ShellError::file(path, error))?,
-        )),
-        None => Box::new(std::io::stdout()),
-    };
-    let check_write = |write_result: std::io::Result<()>| {
-        write_result.map_err(|error| match (&path, error.kind()) {
-            (None, std::io::ErrorKind::BrokenPipe) => ShellError::OutputClosed,
-            (path, _) => ShellError::file(path.as_deref().unwrap_or("STDOUT".as_ref()), error),
-        })
-    };
-    if options.header && !options.is_json() {
-        let mut line = String::new();
-        options.dialect.write_record(&mut line, table.selected.iter().map(String::as_str));
-        check_write(out.write_all(line.as_bytes()))?;
-    }
+    let mut out = open_output(session, &table, options, path.as_deref())?;
     let (mut events, ranges) = spawn_workers(session, &table, options);
     let show_progress = path.is_some() && std::io::stderr().is_terminal();
     let total_ranges = Some(ranges as u64);
@@ -86,14 +70,13 @@ pub(super) fn run(
     while rows < options.rows_max {
         let Some(event) = next_event(session, &mut events)? else { break };
         match event {
-            WorkerEvent::Rows(count, text) => {
+            WorkerEvent::Rows(count, mut records) => {
                 let remaining = options.rows_max - rows;
-                let text = if count > remaining {
-                    first_records(&text, remaining, options)
-                } else {
-                    &text
-                };
-                check_write(out.write_all(text.as_bytes()))?;
+                if count > remaining {
+                    let columns = table.selected.len();
+                    records.truncate(records_length(&records, remaining, columns, options));
+                }
+                out.write(&records, count.min(remaining))?;
                 rows += count.min(remaining);
             }
             WorkerEvent::RangeDone => ranges_done += 1,
@@ -101,12 +84,40 @@ pub(super) fn run(
         }
         progress.update(session.now(), rows, ranges_done);
     }
-    check_write(out.flush())?;
+    out.finish()?;
     let summary = progress.finish(session.now(), rows, "exported");
     if path.is_some() {
         crate::sink::Sink::print(&summary)?;
     }
     Ok(())
+}
+
+/// Opens the destination, and writes the header if there is one.
+#[cfg_attr(not(feature = "parquet"), expect(unused_variables, reason = "Parquet uses the session"))]
+fn open_output(
+    session: &mut Session,
+    table: &CopyTable,
+    options: &CopyOptions,
+    path: Option<&Path>,
+) -> Result<Box<dyn Output>, ShellError> {
+    #[cfg(feature = "parquet")]
+    if let (Format::Parquet, Some(path)) = (options.format, path) {
+        let columns = super::prepare(session, &select_all(table))?.columns.unwrap_or_default();
+        let file = super::output::create_file(path)?;
+        let name = path.display().to_string();
+        return Ok(Box::new(super::parquet::ParquetWriter::new(&name, file, &columns)?));
+    }
+    let mut out = TextOutput::open(path)?;
+    if options.header && options.is_csv() {
+        let mut line = String::new();
+        options.dialect.write_record(&mut line, table.selected.iter().map(String::as_str));
+        out.write(line.as_bytes(), 1)?;
+    }
+    Ok(Box::new(out))
+}
+
+fn select_all(table: &CopyTable) -> String {
+    format!("SELECT {} FROM {}", quoted_list(&table.selected), table.qualified_name())
 }
 
 /// Waits for the next worker event. Ctrl-C aborts the export.
@@ -124,19 +135,21 @@ fn next_event(
     runtime.block_on(receive)?.ok_or(CopyError::Stalled.into())
 }
 
-/// Returns the first `count` records of `text`.
-fn first_records<'a>(text: &'a str, count: u64, options: &CopyOptions) -> &'a str {
+/// Returns the length of the first `count` records, which have `columns` values each.
+fn records_length(records: &[u8], count: u64, columns: usize, options: &CopyOptions) -> usize {
     let mut offset = 0;
     let mut fields = Vec::new();
     for _ in 0..count {
-        let rest = text.as_bytes().get(offset..).unwrap_or_default();
-        offset += if options.is_json() {
-            rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end + 1)
-        } else {
-            options.dialect.read(rest, &mut fields).0
+        let rest = records.get(offset..).unwrap_or_default();
+        offset += match options.format {
+            Format::Csv | Format::Rfc4180 => options.dialect.read(rest, &mut fields).0,
+            Format::Json => {
+                rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end + 1)
+            }
+            Format::Parquet => record::read(rest, columns).0,
         };
     }
-    text.get(..offset).unwrap_or(text)
+    offset
 }
 
 /// Spawns the workers. Returns their event channel and the number of token ranges.
@@ -145,8 +158,7 @@ fn spawn_workers(
     table: &CopyTable,
     options: &CopyOptions,
 ) -> (Receiver<WorkerEvent>, usize) {
-    let columns = quoted_list(&table.selected);
-    let base_query = format!("SELECT {columns} FROM {}", table.qualified_name());
+    let base_query = select_all(table);
     let key = table.partition_key();
     // Virtual tables have no token ranges.
     let is_virtual = ["system_views", "system_virtual_schema"].contains(&table.keyspace.as_str());
@@ -185,8 +197,8 @@ async fn run_worker(plan: &ExportPlan, out: &Sender<WorkerEvent>) -> Result<(), 
     while let Some(range) = plan.ranges.get(plan.next_range.fetch_add(1, Ordering::Relaxed)) {
         let mut scanner = RangeScanner::new(&plan.select, *range);
         while let Some(rows) = next_page(plan, &mut scanner).await? {
-            let text = format_rows(plan, &rows)?;
-            if out.send(WorkerEvent::Rows(rows.len() as u64, text)).await.is_err() {
+            let records = format_rows(plan, &rows)?;
+            if out.send(WorkerEvent::Rows(rows.len() as u64, records)).await.is_err() {
                 return Ok(());
             }
         }
@@ -197,7 +209,14 @@ async fn run_worker(plan: &ExportPlan, out: &Sender<WorkerEvent>) -> Result<(), 
     Ok(())
 }
 
-fn format_rows(plan: &ExportPlan, rows: &Rows) -> Result<String, ShellError> {
+fn format_rows(plan: &ExportPlan, rows: &Rows) -> Result<Vec<u8>, ShellError> {
+    if plan.options.format == Format::Parquet {
+        let mut records = Vec::new();
+        for row in rows.iter() {
+            record::write(&mut records, row.into_iter());
+        }
+        return Ok(records);
+    }
     let columns = rows.metadata.columns.as_deref().unwrap_or_default();
     let mut text = String::new();
     for row in rows.iter() {
@@ -208,7 +227,7 @@ fn format_rows(plan: &ExportPlan, rows: &Rows) -> Result<String, ShellError> {
             plan.options.dialect.write_row(&mut text, cells, &plan.options.style);
         }
     }
-    Ok(text)
+    Ok(text.into_bytes())
 }
 
 /// Fetches a page, retrying on a new connection after a failure or timeout.
@@ -237,8 +256,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_records_splits_at_record_boundaries() {
+    fn records_length_ends_at_record_boundaries() {
         let options = CopyOptions::default();
-        assert_eq!(first_records("a\n\"b\nc\"\nd\n", 2, &options), "a\n\"b\nc\"\n");
+        assert_eq!(records_length(b"a\n\"b\nc\"\nd\n", 2, 1, &options), 8);
     }
 }

@@ -7,25 +7,28 @@ use helenus_common::text::reject_wide_encoding;
 use super::error::{CopyUsageError, InputError, OptionError};
 
 /// The values of the `FORMAT` option.
-pub(crate) const FORMAT_NAMES: [&str; 3] = ["CSV", "JSON", "RFC4180"];
+pub(crate) const FORMAT_NAMES: [&str; 4] = ["CSV", "JSON", "PARQUET", "RFC4180"];
 
 const JSON_EXTENSIONS: [&str; 3] = ["json", "jsonl", "ndjson"];
+const PARQUET_EXTENSIONS: [&str; 3] = ["parq", "parquet", "pq"];
+const GZIP_EXTENSIONS: [&str; 2] = ["gz", "gzip"];
 const COMPRESSED_EXTENSIONS: [&str; 13] =
     ["7z", "br", "bz2", "gz", "gzip", "lz4", "rar", "snappy", "tgz", "xz", "zip", "zst", "zstd"];
-const UNSUPPORTED_EXTENSIONS: [&str; 23] = [
-    "arrow", "avro", "bson", "cql", "duckdb", "feather", "html", "ods", "orc", "parq", "parquet",
-    "pdf", "pq", "sql", "sqlite", "tar", "xls", "xlsb", "xlsm", "xlsx", "xml", "yaml", "yml",
+const UNSUPPORTED_EXTENSIONS: [&str; 20] = [
+    "arrow", "avro", "bson", "cql", "duckdb", "feather", "html", "ods", "orc", "pdf", "sql",
+    "sqlite", "tar", "xls", "xlsb", "xlsm", "xlsx", "xml", "yaml", "yml",
 ];
-/// The first bytes of binary formats. None is plausible as the start of a text file.
-const SIGNATURES: [(&[u8], &str); 10] = [
-    (b"\x1f\x8b", "gzip"),
+/// The first bytes, names and extensions of the binary formats that a file name selects.
+const NAMED_SIGNATURES: [(&[u8], &str, &str); 2] =
+    [(b"\x1f\x8b", "gzip", "gz"), (b"PAR1\x15", "Parquet", "parquet")];
+/// The first bytes of other binary formats. None is plausible as the start of a text file.
+const SIGNATURES: [(&[u8], &str); 8] = [
     (b"\x28\xb5\x2f\xfd", "Zstandard"),
     (b"\xfd7zXZ\0", "xz"),
     (b"\x04\x22\x4d\x18", "LZ4"),
     (b"BZh91AY&SY", "bzip2"),
     (b"PK\x03\x04", "ZIP or Excel"),
     (b"\xd0\xcf\x11\xe0", "Excel"),
-    (b"PAR1\x15", "Parquet"),
     (b"Obj\x01", "Avro"),
     (b"ARROW1\0\0", "Arrow"),
 ];
@@ -39,6 +42,8 @@ pub(super) enum Format {
     Rfc4180,
     /// JSON Lines.
     Json,
+    /// Apache Parquet, which needs the `parquet` feature.
+    Parquet,
 }
 
 impl Format {
@@ -47,6 +52,7 @@ impl Format {
         match name.to_ascii_uppercase().as_str() {
             "CSV" => Ok(Format::Csv),
             "JSON" => Ok(Format::Json),
+            "PARQUET" => Ok(Format::Parquet),
             "RFC4180" => Ok(Format::Rfc4180),
             _ => Err(OptionError::UnknownFormat(name.to_owned())),
         }
@@ -57,7 +63,7 @@ impl Format {
         let extension = extension(path);
         let remedy = if COMPRESSED_EXTENSIONS.contains(&extension.as_str()) {
             if is_export {
-                "export to a .csv file and compress it, or pipe COPY TO STDOUT into a compressor"
+                "export to a .csv.gz file, or pipe COPY TO STDOUT into a compressor"
             } else {
                 "decompress the file, or pipe it into COPY FROM STDIN"
             }
@@ -69,6 +75,8 @@ impl Format {
             }
         } else if JSON_EXTENSIONS.contains(&extension.as_str()) {
             return Ok(Format::Json);
+        } else if PARQUET_EXTENSIONS.contains(&extension.as_str()) {
+            return Ok(Format::Parquet);
         } else {
             return Ok(Format::Csv);
         };
@@ -76,13 +84,27 @@ impl Format {
     }
 }
 
-/// Returns the extension in lower case, or an empty string.
+/// Returns whether the file's name implies gzip compression.
+pub(super) fn is_gzip(path: &Path) -> bool {
+    GZIP_EXTENSIONS.contains(&last_extension(path).as_str())
+}
+
+/// Returns the extension before that of gzip, in lower case, or an empty string.
 pub(super) fn extension(path: &Path) -> String {
+    if is_gzip(path) { last_extension(&path.with_extension("")) } else { last_extension(path) }
+}
+
+fn last_extension(path: &Path) -> String {
     path.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase()
 }
 
 /// Rejects input whose first bytes show that it is not UTF-8 text.
 pub(super) fn check_content(start: &[u8]) -> Result<(), InputError> {
+    for (signature, format, extension) in NAMED_SIGNATURES {
+        if start.starts_with(signature) {
+            return Err(InputError::Misnamed { format, extension });
+        }
+    }
     for (signature, name) in SIGNATURES {
         if start.starts_with(signature) {
             return Err(InputError::Binary(name));

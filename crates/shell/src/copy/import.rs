@@ -1,16 +1,19 @@
 //! COPY FROM: splits the input into chunks of whole records and distributes them to workers.
 #![expect(clippy::disallowed_methods, reason = "accesses user-specified files, not database files")]
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::types::names::maybe_quote;
+use flate2::read::MultiGzDecoder;
 use helenus_cli::{Progress, counted};
 use helenus_common::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
@@ -18,10 +21,12 @@ use helenus_platform::runtime::Runtime;
 
 use super::csv::{Dialect, ScanState};
 use super::error::{CopyError, CopyUsageError, InputError};
-use super::format::{Format, check_content};
+use super::format::{Format, check_content, is_gzip};
+use super::gzip::{self, CountingReader};
 use super::ingest::{Chunk, FailedRow, ImportPlan, ImportStats, count_lines, run_worker};
 use super::options::{CopyCommand, CopyOptions};
 use super::pattern::matching_files;
+use super::record::RECORD_BYTES_MAX;
 use super::{CopyTable, quoted_list};
 use crate::batch::expand_home;
 use crate::error::ShellError;
@@ -31,9 +36,7 @@ use crate::sink::Sink;
 use crate::wait::interruptible;
 
 /// Size of one read from the input.
-const READ_BYTES: usize = 1 << 20;
-/// Maximum record size. A longer record indicates an unclosed quote.
-const RECORD_BYTES_MAX: usize = 256 << 20;
+pub(super) const READ_BYTES: usize = 1 << 20;
 /// Capacity of each worker's chunk queue.
 const CHUNK_QUEUE_CAPACITY: usize = 2;
 /// Interval for polling workers for queue capacity or completion.
@@ -41,14 +44,60 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Number of failed rows whose error is printed.
 const PRINTED_ERRORS_MAX: u64 = 5;
 
-/// Imports the command's input files into `table`.
-pub(super) fn run(
+/// The input of an import, as chunks of whole records.
+pub(super) trait RecordSource {
+    /// Prepares to supply records for `plan`, before any row is imported.
+    fn start(&mut self, _session: &mut Session, _plan: &ImportPlan) -> Result<(), ShellError> {
+        Ok(())
+    }
+
+    /// Returns up to `max_records` records and their count, or `None` at the end of the input.
+    fn next(&mut self, max_records: usize) -> Result<Option<(Chunk, u64)>, ShellError>;
+
+    /// Returns the amount of input that has been read, and the total if it is known.
+    fn progress(&self) -> (u64, Option<u64>);
+
+    /// Describes the place of a record, whose line is counted like [`Chunk::first_line`].
+    fn locate(&self, line: u64) -> String;
+
+    /// Returns a failed record as the error file stores it.
+    fn failed_record(&self, record: Vec<u8>) -> Result<Vec<u8>, ShellError> {
+        Ok(record)
+    }
+}
+
+/// CSV or JSON Lines.
+struct TextSource<'a> {
+    files: InputFiles,
+    splitter: RecordSplitter<'a>,
+}
+
+impl RecordSource for TextSource<'_> {
+    fn next(&mut self, max_records: usize) -> Result<Option<(Chunk, u64)>, ShellError> {
+        self.splitter.next(&mut self.files, max_records)
+    }
+
+    fn progress(&self) -> (u64, Option<u64>) {
+        (self.files.bytes_read.get(), self.files.total_bytes)
+    }
+
+    fn locate(&self, line: u64) -> String {
+        self.files.locate(line)
+    }
+}
+
+/// Opens the input. If it names its columns and the command does not, selects them in `table`.
+fn open_source<'a>(
     session: &mut Session,
-    command: &CopyCommand,
-    mut table: CopyTable,
-) -> Result<(), ShellError> {
+    command: &'a CopyCommand,
+    table: &mut CopyTable,
+) -> Result<Box<dyn RecordSource + 'a>, ShellError> {
     let options = &command.options;
-    let mut source = InputFiles::open(command)?;
+    #[cfg(feature = "parquet")]
+    if options.format == Format::Parquet {
+        return Ok(Box::new(super::parquet::ParquetSource::open(command, table)?));
+    }
+    let mut files = InputFiles::open(session, command)?;
     let mut splitter = RecordSplitter {
         options,
         buffer: Vec::new(),
@@ -57,9 +106,9 @@ pub(super) fn run(
         line: 0,
     };
     if options.header && !options.is_json() {
-        let names = splitter.read_header(&mut source)?;
+        let names = splitter.read_header(&mut files)?;
         if command.columns.is_empty() {
-            source.expected_header = Some(names.clone());
+            files.expected_header = Some(names.clone());
             table.selected = names;
             table.validate_columns()?;
         } else if names != table.selected && names.iter().all(|n| table.selected.contains(n)) {
@@ -70,7 +119,42 @@ pub(super) fn run(
             );
         }
     }
+    Ok(Box::new(TextSource { files, splitter }))
+}
+
+/// Opens the files that the command names.
+pub(super) fn open_files(command: &CopyCommand) -> Result<Vec<(PathBuf, File)>, ShellError> {
+    let Some(names) = &command.file else { return Ok(Vec::new()) };
+    let literal_path = expand_home(names);
+    let mut paths = vec![literal_path.clone()];
+    if File::open(&literal_path).is_err() {
+        paths.clear();
+        for name in names.split(',') {
+            paths.extend(matching_files(&expand_home(name.trim()))?);
+        }
+    }
+    let mut files = Vec::new();
+    for path in paths {
+        let format = command.options.format;
+        if !command.has_explicit_format && Format::from_path(&path, false)? != format {
+            return Err(CopyUsageError::MixedFormats { path, names: names.clone() }.into());
+        }
+        let file = File::open(&path).map_err(|error| ShellError::file(&path, error))?;
+        files.push((path, file));
+    }
+    Ok(files)
+}
+
+/// Imports the command's input files into `table`.
+pub(super) fn run(
+    session: &mut Session,
+    command: &CopyCommand,
+    mut table: CopyTable,
+) -> Result<(), ShellError> {
+    let options = &command.options;
+    let mut source = open_source(session, command, &mut table)?;
     let plan = Arc::new(build_plan(session, &table, options)?);
+    source.start(session, &plan)?;
     let stats = Arc::new(ImportStats::default());
     let (sender, mut workers_done) = bounded::<()>(1);
     let pool = Arc::new(session.pool(options.page_timeout));
@@ -91,8 +175,8 @@ pub(super) fn run(
     }
     drop(sender);
     let show_progress = std::io::stderr().is_terminal() && command.file.is_some();
-    let progress =
-        Progress::new(show_progress, source.total_bytes, session.now(), options.report_interval);
+    let (_, total) = source.progress();
+    let progress = Progress::new(show_progress, total, session.now(), options.report_interval);
     let mut importer = Importer {
         session,
         options,
@@ -100,12 +184,12 @@ pub(super) fn run(
         progress,
         errors: ErrorFile::new(&table, options),
     };
-    let feed_result = importer.feed(&mut source, &mut splitter, &workers);
+    let feed_result = importer.feed(source.as_mut(), &workers);
     if feed_result.is_err() {
         stats.stop.store(true, Ordering::SeqCst);
     }
     drop(workers);
-    let finish_result = importer.finish(&mut workers_done, &source);
+    let finish_result = importer.finish(&mut workers_done, source.as_ref());
     let summary = importer.summary();
     Sink::print(&summary)?;
     print_warnings(&stats, options);
@@ -255,8 +339,7 @@ impl Importer<'_> {
     /// Splits the input into chunks and distributes them round-robin.
     fn feed(
         &mut self,
-        source: &mut InputFiles,
-        splitter: &mut RecordSplitter<'_>,
+        source: &mut dyn RecordSource,
         workers: &[Sender<Chunk>],
     ) -> Result<(), ShellError> {
         let mut skip = self.options.skip_rows;
@@ -268,7 +351,7 @@ impl Importer<'_> {
             let (max_records, skipping) = if skip > 0 { (skip, true) } else { (remaining, false) };
             let max_records =
                 usize::try_from(max_records).unwrap_or(usize::MAX).min(self.options.chunk_rows);
-            let Some((mut chunk, rows)) = splitter.next(source, max_records)? else { break };
+            let Some((mut chunk, rows)) = source.next(max_records)? else { break };
             if skipping {
                 skip -= rows;
                 continue;
@@ -299,11 +382,11 @@ impl Importer<'_> {
     }
 
     /// Updates the progress line, writes failed rows and sleeps for one poll interval.
-    fn report_and_sleep(&mut self, source: &InputFiles) -> Result<(), ShellError> {
+    fn report_and_sleep(&mut self, source: &dyn RecordSource) -> Result<(), ShellError> {
         self.progress.update(
             self.session.now(),
             self.stats.inserted.load(Ordering::Relaxed),
-            source.bytes_read,
+            source.progress().0,
         );
         self.errors.write_failed(self.stats, source)?;
         let runtime = self.session.runtime.clone();
@@ -317,7 +400,7 @@ impl Importer<'_> {
     fn finish(
         &mut self,
         workers_done: &mut Receiver<()>,
-        source: &InputFiles,
+        source: &dyn RecordSource,
     ) -> Result<(), ShellError> {
         let mut outcome = Ok(());
         while matches!(workers_done.try_recv(), Poll::Pending) {
@@ -377,8 +460,13 @@ impl ErrorFile {
         ErrorFile { path, file: None, rows_written: 0 }
     }
 
-    fn write_failed(&mut self, stats: &ImportStats, source: &InputFiles) -> Result<(), ShellError> {
-        for FailedRow { mut record, line, error } in stats.take_failed() {
+    fn write_failed(
+        &mut self,
+        stats: &ImportStats,
+        source: &dyn RecordSource,
+    ) -> Result<(), ShellError> {
+        for FailedRow { record, line, error } in stats.take_failed() {
+            let mut record = source.failed_record(record)?;
             if self.file.is_none() {
                 rotate_existing_file(&self.path)?;
                 let file = OpenOptions::new().create(true).append(true).open(&self.path);
@@ -423,7 +511,8 @@ struct InputFiles {
     /// All files are opened up front, because a path may refer to a different file later.
     inputs: VecDeque<Input>,
     total_bytes: Option<u64>,
-    bytes_read: u64,
+    /// Counted before decompression, like `total_bytes`.
+    bytes_read: Rc<Cell<u64>>,
     /// The dialect of each file's header line, if the files have headers.
     header: Option<Dialect>,
     /// The first header, if it supplies the column names.
@@ -436,41 +525,37 @@ struct InputFiles {
 }
 
 impl InputFiles {
-    fn open(command: &CopyCommand) -> Result<Self, ShellError> {
+    fn open(session: &mut Session, command: &CopyCommand) -> Result<Self, ShellError> {
         let options = &command.options;
         let mut source = InputFiles {
             inputs: VecDeque::new(),
             total_bytes: None,
-            bytes_read: 0,
+            bytes_read: Rc::default(),
             header: (options.header && !options.is_json()).then_some(options.dialect),
             expected_header: None,
             has_content: false,
             starts: Vec::new(),
             lines: 0,
         };
-        let Some(names) = &command.file else {
+        if command.file.is_none() {
             source.push("STDIN".to_owned(), Box::new(std::io::stdin()));
             return Ok(source);
-        };
-        let literal_path = expand_home(names);
-        let mut paths = vec![literal_path.clone()];
-        if File::open(&literal_path).is_err() {
-            paths.clear();
-            for name in names.split(',') {
-                paths.extend(matching_files(&expand_home(name.trim()))?);
-            }
         }
         let mut total_bytes = 0;
-        for path in &paths {
-            if !command.has_explicit_format && Format::from_path(path, false)? != options.format {
-                let error =
-                    CopyUsageError::MixedFormats { path: path.clone(), names: names.clone() };
-                return Err(error.into());
+        for (path, file) in open_files(command)? {
+            let metadata = file.metadata().map_err(|error| ShellError::file(&path, error))?;
+            total_bytes += metadata.len();
+            // A named pipe can be read only once, so damage ends its import midway.
+            if is_gzip(&path) && metadata.is_file() {
+                gzip::verify(session, &path, &file)?;
             }
-            let open_result = File::open(path).and_then(|file| Ok((file.metadata()?.len(), file)));
-            let (length, file) = open_result.map_err(|error| ShellError::file(path, error))?;
-            total_bytes += length;
-            source.push(path.display().to_string(), Box::new(file));
+            let reader = CountingReader { inner: file, count: source.bytes_read.clone() };
+            let name = path.display().to_string();
+            if is_gzip(&path) {
+                source.push(name, Box::new(MultiGzDecoder::new(reader)));
+            } else {
+                source.push(name, Box::new(reader));
+            }
         }
         source.total_bytes = Some(total_bytes);
         Ok(source)
@@ -496,7 +581,6 @@ impl InputFiles {
             let failure = |cause| CopyError::Input { name: input.name.clone(), cause };
             let length = input.reader.by_ref().take(READ_BYTES as u64).read_to_end(buffer);
             let length = length.map_err(|error| failure(InputError::Io(error)))?;
-            self.bytes_read += length as u64;
             if length > 0 {
                 if !input.is_started {
                     let bytes = buffer.get(start..).unwrap_or_default();

@@ -19,8 +19,9 @@ use parking_lot::Mutex;
 
 use super::csv::Field;
 use super::error::{CopyError, RowError};
-use super::literal;
+use super::format::Format;
 use super::options::CopyOptions;
+use super::{literal, record};
 use crate::error::ShellError;
 
 /// Number of buffered bytes that triggers a flush.
@@ -34,7 +35,8 @@ const MIXED_BATCH_BYTES_MAX: usize = 4 << 10;
 /// A sequence of complete records.
 pub(super) struct Chunk {
     pub(super) bytes: Vec<u8>,
-    /// The zero-based line of the concatenated input on which the first record starts.
+    /// The zero-based line of the concatenated input on which the first record starts. In
+    /// Parquet, each row counts as a line.
     pub(super) first_line: u64,
 }
 
@@ -202,7 +204,10 @@ impl<'a> Worker<'a> {
             let rest = chunk.bytes.get(offset..).unwrap_or_default();
             let (length, row) = self.parse_record(rest);
             let record = RecordLocation { bytes: offset..offset + length, line };
-            line += count_lines(rest.get(..length).unwrap_or(rest));
+            line += match self.plan.options.format {
+                Format::Parquet => 1,
+                _ => count_lines(rest.get(..length).unwrap_or(rest)),
+            };
             offset += length.max(1);
             match row {
                 Ok(Some(mut row)) => {
@@ -236,6 +241,10 @@ impl<'a> Worker<'a> {
 
     /// Parses one record. Returns its length and the row, which is `None` for a blank line.
     fn parse_record(&mut self, bytes: &[u8]) -> (usize, Result<Option<PendingRow>, RowError>) {
+        if self.plan.options.format == Format::Parquet {
+            let (length, values) = record::read(bytes, self.plan.names.len());
+            return (length, self.bind_row(&values).map(Some));
+        }
         if self.plan.options.is_json() {
             let end =
                 bytes.iter().position(|byte| *byte == b'\n').map_or(bytes.len(), |end| end + 1);
@@ -328,11 +337,11 @@ impl<'a> Worker<'a> {
         spec.map(|spec| &spec.ty).ok_or(RowError::TooFewMarkers)
     }
 
-    fn bind_row(&self, values: &[Option<Vec<u8>>]) -> Result<PendingRow, RowError> {
+    fn bind_row(&self, values: &[Option<impl AsRef<[u8]>>]) -> Result<PendingRow, RowError> {
         let mut builder = ValuesBuilder::positional();
         for (bind_index, value) in values.iter().enumerate() {
             let bound = match value {
-                Some(bytes) => BoundValue::Bytes(bytes),
+                Some(bytes) => BoundValue::Bytes(bytes.as_ref()),
                 None if self.plan.is_key.get(bind_index) == Some(&true) => {
                     return Err(RowError::NullKey(self.column_name(bind_index).to_owned()));
                 }
@@ -346,12 +355,12 @@ impl<'a> Worker<'a> {
         let grouping_indexes =
             if self.plan.single_node { &[] } else { &*self.prepared.key_indexes };
         for index in grouping_indexes {
-            let value =
-                values.get(usize::from(*index)).and_then(Option::as_deref).unwrap_or_default();
+            let value = values.get(usize::from(*index)).and_then(Option::as_ref);
+            let value: &[u8] = value.map(AsRef::as_ref).unwrap_or_default();
             partition.extend_from_slice(&(value.len() as u64).to_be_bytes());
             partition.extend_from_slice(value);
         }
-        let bytes = values.iter().flatten().map(Vec::len).sum();
+        let bytes = values.iter().flatten().map(|value| value.as_ref().len()).sum();
         Ok(PendingRow { values: builder, partition, bytes, record: RecordLocation::default() })
     }
 

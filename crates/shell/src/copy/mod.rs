@@ -12,13 +12,20 @@ pub(super) mod csv;
 pub(super) mod error;
 mod export;
 pub(super) mod format;
+mod gzip;
 mod import;
 mod ingest;
 mod literal;
 pub(super) mod options;
+mod output;
+#[cfg(feature = "parquet")]
+mod parquet;
 mod pattern;
+mod record;
 
 use cql_lite::types::names::maybe_quote;
+#[cfg(feature = "parquet")]
+use cql_lite::wire::{Prepare, Prepared, Request, Response, ResultBody};
 
 use super::error::ShellError;
 use super::schema::{Column, ColumnKind};
@@ -77,8 +84,8 @@ impl CopyTable {
         };
         table.validate_columns()?;
         for name in &command.options.skip_columns {
-            // A JSON object may have members that the table lacks.
-            if !name.is_empty() && table.column(name).is_none() && !command.options.is_json() {
+            // A JSON object or Parquet file may have members that the table lacks.
+            if !name.is_empty() && table.column(name).is_none() && command.options.is_csv() {
                 eprintln!("Warning: SKIPCOLS names {name}, which is not a column of the table");
             }
         }
@@ -112,6 +119,15 @@ impl CopyTable {
     fn partition_key(&self) -> String {
         let key = self.columns.iter().filter(|column| column.kind == ColumnKind::PartitionKey);
         key.map(|column| maybe_quote(&column.name)).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// Prepares a statement, to learn the types of its columns and bind markers.
+#[cfg(feature = "parquet")]
+fn prepare(session: &mut Session, text: &str) -> Result<Prepared, ShellError> {
+    match session.call(&Request::Prepare(Prepare { text, keyspace: None }), false)?.response {
+        Response::Result(ResultBody::Prepared(prepared)) => Ok(prepared),
+        other => Err(ShellError::unexpected(&other)),
     }
 }
 

@@ -7,7 +7,7 @@ use cql_lite::lexer::{Lexer, Symbol, TokenKind};
 
 use super::csv::Dialect;
 use super::error::{CopySyntaxError, CopyUsageError, OptionError, Suggestion};
-use super::format::{Format, extension};
+use super::format::{Format, extension, is_gzip};
 use crate::error::ShellError;
 use crate::print::datetime;
 use crate::print::value::ValueStyle;
@@ -51,6 +51,20 @@ pub(crate) const OPTION_NAMES: [&str; 33] = [
 
 const EXPORT_ONLY_OPTIONS: [&str; 2] = ["BEGINTOKEN", "ENDTOKEN"];
 const IMPORT_ONLY_OPTIONS: [&str; 3] = ["INGESTRATE", "SKIPROWS", "TTL"];
+/// Options that describe how values are written as text.
+const TEXT_OPTIONS: [&str; 11] = [
+    "BOOLSTYLE",
+    "DATETIMEFORMAT",
+    "DECIMALSEP",
+    "DELIMITER",
+    "DOUBLEPRECISION",
+    "ESCAPE",
+    "FLOATPRECISION",
+    "HEADER",
+    "NULL",
+    "QUOTE",
+    "THOUSANDSSEP",
+];
 
 /// A parsed COPY command.
 #[derive(Debug)]
@@ -178,12 +192,17 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
             return Err(usage(CopySyntaxError::TsvWithoutDelimiter));
         }
     }
+    if options.format == Format::Parquet {
+        check_parquet_file(file.as_deref())?;
+    }
     let mut warnings = Vec::new();
     for name in &names {
         if is_export && IMPORT_ONLY_OPTIONS.contains(&name.as_str()) {
             warnings.push(format!("{name} has no effect on COPY TO"));
         } else if !is_export && EXPORT_ONLY_OPTIONS.contains(&name.as_str()) {
             warnings.push(format!("{name} has no effect on COPY FROM"));
+        } else if options.format == Format::Parquet && TEXT_OPTIONS.contains(&name.as_str()) {
+            warnings.push(format!("{name} has no effect on Parquet files"));
         }
     }
     Ok(CopyCommand {
@@ -196,6 +215,17 @@ pub(super) fn parse(text: &str) -> Result<CopyCommand, ShellError> {
         has_explicit_format,
         warnings,
     })
+}
+
+fn check_parquet_file(file: Option<&str>) -> Result<(), ShellError> {
+    let Some(file) = file else { return Err(usage(CopySyntaxError::ParquetStream)) };
+    if is_gzip(Path::new(file)) {
+        return Err(usage(CopySyntaxError::ParquetWithGzip));
+    }
+    if !cfg!(feature = "parquet") {
+        return Err(CopyUsageError::ParquetDisabled.into());
+    }
+    Ok(())
 }
 
 fn usage(error: CopySyntaxError) -> ShellError {
@@ -319,6 +349,10 @@ impl CopyOptions {
         self.format == Format::Json
     }
 
+    pub(super) fn is_csv(&self) -> bool {
+        matches!(self.format, Format::Csv | Format::Rfc4180)
+    }
+
     fn set(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
         match name {
             "FORMAT" => self.format = Format::parse(value)?,
@@ -436,6 +470,9 @@ mod tests {
             ("COPY t TO 'x' WITH CONFIGFILE = 'y'", "not supported"),
             ("COPY t TO 'x' WITH QUOTE = ','", "must differ"),
             ("COPY t TO 'x' WITH NULL = 'a,b' AND ESCAPE = '\"'", "needs an ESCAPE"),
+            ("COPY t TO STDOUT WITH FORMAT = 'parquet'", "needs a file name"),
+            ("COPY t TO 'x.parquet.gz'", "its own compression"),
+            ("COPY t TO 'x.tsv.gz'", "DELIMITER"),
             ("COPY t TO 'x' HEADER = true", "expected WITH"),
         ] {
             let Err(ShellError::Usage(error)) = parse(text) else { panic!("{text} was accepted") };
