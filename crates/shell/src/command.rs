@@ -18,7 +18,7 @@ pub(super) enum Command {
     /// TRACING
     Tracing(Option<bool>),
     /// EXPAND
-    Expand(Option<bool>),
+    Expand(Option<Expand>),
     /// TIMING
     Timing(Option<bool>),
     /// PAGING
@@ -47,6 +47,17 @@ pub(super) enum Command {
     Copy,
     /// EXIT
     Exit,
+}
+
+/// The argument of EXPAND.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expand {
+    /// Prints rows vertically.
+    On,
+    /// Prints a table with one line per row, however wide it is.
+    Off,
+    /// Prints rows vertically if a table does not fit the terminal.
+    Auto,
 }
 
 /// The argument of PAGING.
@@ -112,7 +123,11 @@ pub(super) fn parse(text: &str) -> Result<Command, ShellError> {
             Command::SerialConsistency(Some(level))
         }
         ("TRACING", _) => Command::Tracing(parse_on_off(first, rest)?),
-        ("EXPAND", _) => Command::Expand(parse_on_off(first, rest)?),
+        ("EXPAND", []) => Command::Expand(None),
+        ("EXPAND", [mode]) if is_keyword(mode, "ON") => Command::Expand(Some(Expand::On)),
+        ("EXPAND", [mode]) if is_keyword(mode, "OFF") => Command::Expand(Some(Expand::Off)),
+        ("EXPAND", [mode]) if is_keyword(mode, "AUTO") => Command::Expand(Some(Expand::Auto)),
+        ("EXPAND", _) => return usage("EXPAND [ON | OFF | AUTO]"),
         ("TIMING" | "ELAPSED", _) => Command::Timing(parse_on_off(first, rest)?),
         ("PAGING", []) => Command::Paging(None),
         ("PAGING", [mode]) => Command::Paging(Some(match mode.parse() {
@@ -193,7 +208,8 @@ mod tests {
             ("serial consistency", Command::SerialConsistency(None)),
             ("Paging 50", Command::Paging(Some(Paging::Size(50)))),
             ("PAGING off", Command::Paging(Some(Paging::Off))),
-            ("EXPAND ON", Command::Expand(Some(true))),
+            ("EXPAND ON", Command::Expand(Some(Expand::On))),
+            ("expand auto", Command::Expand(Some(Expand::Auto))),
             ("SOURCE '/a b/c.cql'", Command::Source("/a b/c.cql".to_owned())),
             ("CAPTURE OFF", Command::Capture(Some(String::new()))),
             ("login bob 'it''s'", Command::Login("bob".to_owned(), Some("it's".to_owned()))),

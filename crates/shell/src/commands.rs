@@ -5,7 +5,7 @@ use cql_lite::types::text::parse_uuid;
 use helenus_cli::prompt_password;
 
 use super::batch::expand_home;
-use super::command::{Command, Paging};
+use super::command::{Command, Expand, Paging};
 use super::error::{ShellError, UsageError};
 use super::help;
 use super::history;
@@ -39,9 +39,7 @@ pub(super) fn run(session: &mut Session, command: Command, text: &str) -> Result
         Command::Tracing(requested) => {
             toggle(&mut session.settings.tracing, requested, "TRACING", "Tracing")
         }
-        Command::Expand(requested) => {
-            toggle(&mut session.settings.expand, requested, "EXPAND", "Expanded output")
-        }
+        Command::Expand(requested) => expand_command(session, requested),
         Command::Timing(requested) => {
             toggle(&mut session.settings.timing, requested, "TIMING", "Timing")
         }
@@ -74,6 +72,27 @@ fn toggle(setting: &mut bool, requested: Option<bool>, command: &str, label: &st
     let adverb = if *setting == requested { "already" } else { "now" };
     *setting = requested;
     format!("{label} is {adverb} {}.\n", if requested { "enabled" } else { "disabled" })
+}
+
+fn expand_command(session: &mut Session, requested: Option<Expand>) -> String {
+    let previous = session.settings.expand;
+    session.settings.expand = requested.unwrap_or(previous);
+    // In a pipe or file, AUTO is the same as OFF.
+    let is_terminal = session.sink.is_terminal();
+    match requested {
+        None if previous == Expand::Auto && is_terminal => {
+            "Expanded output is currently automatic. Use EXPAND ON or EXPAND OFF to choose\n"
+                .to_owned()
+        }
+        Some(Expand::Auto) => "Expanded output is now automatic.\n".to_owned(),
+        _ => {
+            let is_changed_to_off =
+                previous == Expand::Auto && is_terminal && requested == Some(Expand::Off);
+            let mut was_enabled = previous == Expand::On || is_changed_to_off;
+            let requested = requested.map(|mode| mode == Expand::On);
+            toggle(&mut was_enabled, requested, "EXPAND", "Expanded output")
+        }
+    }
 }
 
 fn paging_command(session: &mut Session, requested: Option<Paging>) -> String {

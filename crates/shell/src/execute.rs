@@ -6,6 +6,7 @@ use cql_lite::types::text::{cast_text, json};
 use cql_lite::types::{CqlType, ValueError};
 use cql_lite::wire::{ColumnSpec, Query, Request, Response, ResultBody, Rows};
 
+use super::command::Expand;
 use super::copy::csv;
 use super::error::ShellError;
 use super::print::color::{Highlight, colored};
@@ -119,6 +120,8 @@ struct ResultPrinter {
     columns: Vec<ColumnSpec>,
     names: Vec<String>,
     style: ValueStyle,
+    /// Whether rows are printed vertically. After one such page, all later ones are.
+    is_expanded: bool,
 }
 
 impl ResultPrinter {
@@ -130,11 +133,12 @@ impl ResultPrinter {
         let schema = if colors { session.schema().ok() } else { None };
         let names =
             columns.iter().map(|column| column_header(column, colors, schema.as_ref())).collect();
-        ResultPrinter { columns, names, style: ValueStyle::table(colors) }
+        let is_expanded = session.settings.expand == Expand::On;
+        ResultPrinter { columns, names, style: ValueStyle::table(colors), is_expanded }
     }
 
     fn print_page(
-        &self,
+        &mut self,
         session: &mut Session,
         rows: &Rows,
         is_first_page: bool,
@@ -166,7 +170,7 @@ impl ResultPrinter {
     }
 
     fn print_table(
-        &self,
+        &mut self,
         session: &mut Session,
         rows: &Rows,
         is_first_page: bool,
@@ -188,10 +192,17 @@ impl ResultPrinter {
                 .collect(),
         };
         let mut text = if is_first_page { "\n".to_owned() } else { String::new() };
-        if session.settings.expand && !rows.is_empty() {
-            text.push_str(&page.expanded(row_offset));
-        } else {
-            text.push_str(&page.table(is_first_page || session.sink.is_terminal()));
+        let wants_table = !self.is_expanded || rows.is_empty();
+        match session.row_width() {
+            Some(width) => {
+                let table = if wants_table { page.fitted_table(width) } else { None };
+                self.is_expanded |= table.is_none();
+                text.push_str(&table.unwrap_or_else(|| page.fitted_expanded(row_offset, width)));
+            }
+            None if wants_table => {
+                text.push_str(&page.table(is_first_page || session.sink.is_terminal()));
+            }
+            None => text.push_str(&page.expanded(row_offset)),
         }
         session.sink.write_result(&text)
     }
@@ -199,7 +210,7 @@ impl ResultPrinter {
     fn print_footer(&self, session: &mut Session, rows_printed: usize) -> Result<(), ShellError> {
         match session.settings.format {
             OutputFormat::Table => {
-                let gap = if session.settings.expand && rows_printed > 0 { "" } else { "\n" };
+                let gap = if self.is_expanded && rows_printed > 0 { "" } else { "\n" };
                 session.sink.write_result(&format!("{gap}({rows_printed} rows)\n"))
             }
             OutputFormat::Json | OutputFormat::Csv => Ok(()),

@@ -158,7 +158,7 @@ impl ShellOptions {
             tracing: false,
             page_size: 0,
             paging: true,
-            expand: false,
+            expand: command::Expand::Auto,
             timing: false,
             format: self.output,
             colors,

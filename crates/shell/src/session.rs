@@ -12,6 +12,7 @@ use helenus_client::{ClientError, ConnectOptions, Connection, Endpoint, Pool, Po
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Interrupts, TokioRuntime};
 
+use super::command::Expand;
 use super::error::{ShellError, UsageError};
 use super::schema::{self, Schema};
 use super::sink::Sink;
@@ -45,8 +46,8 @@ pub(super) struct Settings {
     pub(super) page_size: i32,
     /// Whether paging is enabled.
     pub(super) paging: bool,
-    /// Whether rows are printed vertically (EXPAND).
-    pub(super) expand: bool,
+    /// When rows are printed vertically.
+    pub(super) expand: Expand,
     /// Whether each statement's elapsed time is printed.
     pub(super) timing: bool,
     /// The output format.
@@ -207,6 +208,12 @@ impl Session {
         };
         self.connection = None;
         Err(failure)
+    }
+
+    /// Returns the width that rows must fit, unless they go to a pipe or file or EXPAND is OFF.
+    pub(super) fn row_width(&self) -> Option<usize> {
+        let is_fitted = self.sink.is_terminal() && self.settings.expand != Expand::Off;
+        is_fitted.then(|| self.sink.terminal_width())
     }
 
     /// Returns the query options for the current settings.

@@ -80,7 +80,11 @@ pub(super) fn print_session(session: &mut Session, id: &[u8; 16]) -> Result<(), 
     }
     let names = ["activity", "timestamp", "source", "source_elapsed", "client"];
     let page = Page { names: names.map(str::to_owned).to_vec(), rows };
-    session.sink.write_result(&format!("\nTracing session: {id}\n\n{}\n", page.table(true)))
+    let events = match session.row_width() {
+        Some(width) => page.fitted_table(width).unwrap_or_else(|| page.fitted_expanded(0, width)),
+        None => page.table(true),
+    };
+    session.sink.write_result(&format!("\nTracing session: {id}\n\n{events}\n"))
 }
 
 fn format_value(value: Option<&Value>) -> String {

@@ -2,6 +2,9 @@
 
 use unicode_width::UnicodeWidthChar;
 
+/// The escape that ends a color.
+pub(super) const RESET: &str = "\x1b[0m";
+
 /// The role of a piece of output, which determines its color.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Highlight {
@@ -45,7 +48,7 @@ pub(crate) fn push_colored(out: &mut String, colors: bool, highlight: Highlight,
     if colors {
         out.push_str(highlight.code());
         out.push_str(text);
-        out.push_str("\x1b[0m");
+        out.push_str(RESET);
     } else {
         out.push_str(text);
     }

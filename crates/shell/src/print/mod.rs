@@ -2,6 +2,7 @@
 
 pub(super) mod color;
 pub(super) mod datetime;
+mod fit;
 mod float;
 pub(super) mod table;
 pub(super) mod value;

@@ -11,11 +11,11 @@ pub(crate) struct Page {
     pub(crate) rows: Vec<Vec<String>>,
 }
 
-fn pad(out: &mut String, spaces: usize) {
+pub(super) fn pad(out: &mut String, spaces: usize) {
     out.extend(std::iter::repeat_n(' ', spaces));
 }
 
-fn push_separator(out: &mut String, widths: &[usize]) {
+pub(super) fn push_separator(out: &mut String, widths: &[usize]) {
     out.push('-');
     for (index, width) in widths.iter().enumerate() {
         if index > 0 {
