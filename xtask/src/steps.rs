@@ -226,6 +226,17 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
+        name: "parquet",
+        summary: "COPY's Parquet files against pyarrow, pandas and DuckDB",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "cargo clippy --package helenus-shell --features parquet --locked -- -D warnings",
+            "cargo build --features parquet --locked",
+            "tests/parquet/run target/debug/helenus",
+        ],
+    },
+    Step {
         name: "seeds",
         summary: "Each simulation on $SIM_SEEDS (20) fresh seeds",
         needs: &[],
