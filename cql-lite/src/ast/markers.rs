@@ -38,6 +38,7 @@ impl<'a> MarkerCollector<'a> {
                     }
                 }
             }
+            Statement::Explain(statement) => self.statement(statement),
             Statement::CreateTable(create) => self.columns(&create.columns),
             Statement::AlterTable(alter) => match &alter.alteration {
                 TableAlteration::Add { columns, .. } => self.columns(columns),

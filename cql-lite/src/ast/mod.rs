@@ -121,4 +121,7 @@ pub enum Statement {
     ListSuperusers,
     /// `DESCRIBE`
     Describe(Describe),
+    /// `EXPLAIN statement`, an extension. The statement is a `SELECT`, `INSERT`, `UPDATE`, `DELETE`
+    /// or batch.
+    Explain(Box<Statement>),
 }

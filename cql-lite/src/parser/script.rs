@@ -2,6 +2,7 @@
 
 use super::SyntaxError;
 use super::cursor::Parser;
+use super::statement::is_explain;
 use crate::ast::{Position, Statement};
 use crate::lexer::{Keyword, Lexer, Symbol, TokenKind};
 
@@ -60,6 +61,7 @@ pub fn split_statements(input: &str) -> SplitScript<'_> {
     // The byte range of the current statement.
     let mut span: Option<(usize, usize)> = None;
     let mut in_batch = false;
+    let mut follows_explain = false;
     let mut previous = TokenKind::End;
     loop {
         let Ok(token) = lexer.next_token() else {
@@ -78,10 +80,11 @@ pub fn split_statements(input: &str) -> SplitScript<'_> {
             continue;
         }
         in_batch = match token.kind {
-            TokenKind::Keyword(Keyword::Begin) if span.is_none() => true,
+            TokenKind::Keyword(Keyword::Begin) if span.is_none() || follows_explain => true,
             TokenKind::Keyword(Keyword::Batch) if previous == Keyword::Apply.into() => false,
             _ => in_batch,
         };
+        follows_explain = span.is_none() && is_explain(&token, input);
         previous = token.kind;
         span = Some((span.map_or(token.start, |(start, _)| start), token.end));
     }

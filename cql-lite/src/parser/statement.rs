@@ -2,12 +2,16 @@
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::Statement;
-use crate::lexer::{Keyword, TokenKind};
+use crate::lexer::{Keyword, Token, TokenKind};
 
 impl Parser<'_> {
     /// Parses one statement.
     pub(super) fn statement(&mut self) -> ParseResult<Statement> {
-        let TokenKind::Keyword(keyword) = self.peek().kind else {
+        let first = self.peek();
+        let TokenKind::Keyword(keyword) = first.kind else {
+            if is_explain(&first, self.input()) {
+                return self.explain();
+            }
             return self.no_viable_alternative();
         };
         match keyword {
@@ -39,6 +43,15 @@ impl Parser<'_> {
             }
             _ => self.no_viable_alternative(),
         }
+    }
+
+    /// `EXPLAIN statement`
+    fn explain(&mut self) -> ParseResult<Statement> {
+        self.advance();
+        if !EXPLAINABLE.iter().any(|keyword| self.at(*keyword)) {
+            return self.mismatch("SELECT, INSERT, UPDATE, DELETE or BEGIN BATCH");
+        }
+        self.statement().map(Box::new).map(Statement::Explain)
     }
 
     /// Consumes the statement's first keyword and then expects `keywords`.
@@ -175,6 +188,16 @@ impl Parser<'_> {
         }
     }
 }
+
+/// Returns whether `token` is the word `EXPLAIN`. It is not a keyword, because it has a meaning
+/// only at the start of a statement.
+pub(super) fn is_explain(token: &Token, input: &str) -> bool {
+    token.kind == TokenKind::Identifier && token.source(input).eq_ignore_ascii_case("explain")
+}
+
+/// The keywords that can follow EXPLAIN.
+const EXPLAINABLE: [Keyword; 5] =
+    [Keyword::Select, Keyword::Insert, Keyword::Update, Keyword::Delete, Keyword::Begin];
 
 /// The keywords that can follow DROP.
 const DROPPABLE: [Keyword; 13] = [

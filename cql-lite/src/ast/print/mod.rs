@@ -151,6 +151,7 @@ impl Display for Statement {
             Statement::ListUsers => f.write_str("LIST USERS"),
             Statement::ListSuperusers => f.write_str("LIST SUPERUSERS"),
             Statement::Describe(describe) => describe.fmt(f),
+            Statement::Explain(statement) => write!(f, "EXPLAIN {statement}"),
         }
     }
 }

@@ -32,6 +32,13 @@ fn messages_match_cassandra() {
 }
 
 #[test]
+fn explain_accepts_only_reads_and_writes() {
+    for text in ["EXPLAIN", "EXPLAIN TRUNCATE t", "EXPLAIN EXPLAIN SELECT * FROM t"] {
+        assert!(error(text).message.contains("expecting SELECT, INSERT, UPDATE"), "{text}");
+    }
+}
+
+#[test]
 fn empty_input_is_an_error() {
     for text in ["", " \n", "-- only a comment", "/* and */ // nothing"] {
         assert_eq!(error(text).message, "line 0:-1 no viable alternative at input '<EOF>'");

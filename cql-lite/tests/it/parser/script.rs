@@ -73,6 +73,8 @@ fn incomplete_statement_is_returned_as_rest() {
         ("SELECT /* ; ", 0, "SELECT /* ;"),
         ("BEGIN BATCH DELETE FROM t WHERE a = 1;", 0, "BEGIN BATCH DELETE FROM t WHERE a = 1;"),
         ("BEGIN BATCH APPLY BATCH; x y;", 2, ""),
+        ("explain BEGIN BATCH a; b; APPLY BATCH; x", 1, "x"),
+        ("SELECT explain BEGIN; x", 1, "x"),
         ("not cql at all;", 1, ""),
     ] {
         let split = split_statements(text);

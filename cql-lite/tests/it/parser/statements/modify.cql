@@ -88,3 +88,9 @@ INSERT INTO t (a) VALUES (('x'))
 INSERT INTO t (a) VALUES (('org.apache.cassandra.db.marshal.UTF8Type')'x')
 INSERT INTO t (a, b) VALUES (CAST(('x') AS text), ('a', 'b'))
 UPDATE t SET a = ('x') WHERE k = ('y') IF b = ('z')
+
+# EXPLAIN
+EXPLAIN INSERT INTO t (k) VALUES (?)
+EXPLAIN UPDATE t SET v = ? WHERE k = ? IF EXISTS
+EXPLAIN DELETE FROM t WHERE k = 1
+EXPLAIN BEGIN BATCH DELETE FROM t WHERE k = ?; DELETE FROM t WHERE k = ?; APPLY BATCH

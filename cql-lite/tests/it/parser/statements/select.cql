@@ -120,3 +120,7 @@ SELECT a AS count, b AS ttl, c AS "select" FROM t
 SELECT system.f(a), x.y FROM t
 SELECT group, per, partition, language, user FROM t
 SELECT a FROM key.type WHERE json = 1 AND distinct = 2 AND cast = 3
+
+# EXPLAIN, which is not a keyword
+EXPLAIN SELECT * FROM t WHERE k = ? LIMIT ?
+explain SELECT explain, explain(explain) AS explain FROM explain.explain WHERE explain = :explain
