@@ -30,4 +30,4 @@ pub use requests::{Coordinator, CoordinatorServices, Peers};
 pub use selection::{PartitionRows, ReadSelection, RowSelection, SelectedRows};
 pub use timestamps::TimestampGenerator;
 pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart};
-pub use write::{ReplicatedWrite, WriteOptions, WriteStart};
+pub use write::{ReplicatedWrite, WriteOptions, WriteRoute, WriteStart};

@@ -39,6 +39,7 @@ use helenus_replica::mutation_message::{self, MutationMessage};
 
 use cross_dc::CrossDcSender;
 use plan::WritePlan;
+pub use plan::WriteRoute;
 use response_handler::{
     HandlerState, MUTATIONS_MAX, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
     WriteResponseHandler, encode_tag,
@@ -550,9 +551,7 @@ impl Coordinator {
         for record in records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
             let placement = self.locator.placement(state, mutation.keyspace())?;
-            if !placement.is_sole_replica(mutation.key().token)
-                || placement.block_for(consistency).total() > 1
-            {
+            if !plan::is_local(&placement, mutation.key().token, consistency) {
                 return Ok(false);
             }
         }

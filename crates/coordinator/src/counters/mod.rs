@@ -67,7 +67,11 @@ impl Coordinator {
     /// Returns whether this node leads counter updates for the partition.
     ///
     /// A replica whose disk is full or whose copy is incomplete leads only if no other is up.
-    fn is_counter_leader(&self, mutation: &MutationRef<'_>) -> Result<bool> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keyspace has been dropped.
+    pub fn is_counter_leader(&self, mutation: &MutationRef<'_>) -> Result<bool> {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, mutation.keyspace())?;
         let natural = &placement.replicas(mutation.key().token.0).natural;

@@ -101,6 +101,38 @@ pub(super) struct Electorate {
     contact_count: AtomicUsize,
 }
 
+/// The votes that a transaction needs.
+#[derive(Debug, Clone, Copy)]
+pub struct PaxosQuorum {
+    /// The number of votes that complete a round.
+    pub votes: usize,
+    /// The number of live replicas that may vote.
+    pub voters: usize,
+    /// Whether this node is the only voter, which lets it skip Paxos.
+    pub is_only_voter: bool,
+}
+
+impl Coordinator {
+    /// Returns the quorum of a transaction on `partition` at the serial `consistency`. Sends no
+    /// request.
+    ///
+    /// # Errors
+    ///
+    /// Returns Unavailable if too few voters are up.
+    pub fn explain_paxos(
+        &self,
+        partition: &Partition,
+        consistency: Consistency,
+    ) -> Result<PaxosQuorum> {
+        let electorate = Electorate::new(self, partition, consistency, false)?;
+        Ok(PaxosQuorum {
+            votes: electorate.contact_count.load(Ordering::Relaxed),
+            voters: electorate.voters.len(),
+            is_only_voter: self.is_only_voter(partition),
+        })
+    }
+}
+
 impl Electorate {
     /// Selects the voters under the current cluster state.
     ///

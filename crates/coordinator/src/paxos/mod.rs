@@ -37,7 +37,7 @@ use helenus_replica::LocalReplica;
 use helenus_telemetry::Registry;
 
 pub use acceptor::PaxosVerbHandler;
-pub use electorate::intersects_quorums;
+pub use electorate::{PaxosQuorum, intersects_quorums};
 pub(crate) use group::ConditionalUpdate;
 pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::PaxosMetrics;

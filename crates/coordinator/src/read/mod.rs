@@ -77,7 +77,7 @@ pub use plan::ScanRange;
 pub(crate) use point::PLAIN_PAGE_BYTES_MAX;
 pub(crate) use probe::Verification;
 pub use replicated::ReplicatedRead;
-pub use source::{Read, ReadParams, ResumePoint};
+pub use source::{Read, ReadParams, ResumePoint, remove_filter_for_paxos};
 pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished, pool_error};
 
 /// Node services used by replicated reads.

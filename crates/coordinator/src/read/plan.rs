@@ -125,6 +125,26 @@ impl Coordinator {
         Ok(groups.into_iter().filter_map(to_range).collect())
     }
 
+    /// Returns the subreads that [`Self::read`] would start now, or `None` if this node would read
+    /// alone. Sends no request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few replicas of some partition are up.
+    pub fn explain_read(
+        &self,
+        keyspace: KeyspaceId,
+        command: &ReadCommand,
+        params: &ReadParams<'_>,
+    ) -> Result<Option<Vec<Subread>>> {
+        // A traced read contacts the same replicas as a point read, and lists them.
+        match self.plan_read(keyspace, command, params, true)? {
+            Route::Local => Ok(None),
+            Route::Replicas(plan) => Ok(Some(plan.subreads)),
+            Route::Point(_) => Err(Error::server("a traced read was planned as a point read")),
+        }
+    }
+
     /// Records that a replica has not answered a step of an aggregate within `elapsed`.
     pub fn record_slow_replica(&self, replica: &ReadReplica, elapsed: Duration) {
         if let Some(peers) = self.peers() {

@@ -273,6 +273,14 @@ impl Read {
     }
 }
 
+/// The pages of a Paxos round are reconciled as they are, so they must be unfiltered.
+#[inline]
+pub fn remove_filter_for_paxos(command: &mut ReadCommand, consistency: Consistency) {
+    if consistency.is_serial() && matches!(command.partitions, Partitions::Single(_)) {
+        command.selection = RowSelection::All;
+    }
+}
+
 impl Coordinator {
     /// Plans a read. No request is sent before the first call to [`Read::try_read`].
     ///
@@ -293,10 +301,7 @@ impl Coordinator {
         if InjectedFault::RejectReads.is_active() {
             return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
         }
-        if params.consistency.is_serial() && matches!(command.partitions, Partitions::Single(_)) {
-            // The pages of a Paxos round are reconciled as they are, so they must be unfiltered.
-            command.selection = RowSelection::All;
-        }
+        remove_filter_for_paxos(&mut command, params.consistency);
         if params.consistency.is_serial()
             && let Some(rounds) = self.start_serial_read(context, keyspace, &command, params)
         {

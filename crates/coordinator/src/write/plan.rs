@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseCounts};
 use helenus_replica::storage_error;
-use helenus_storage::model::MutationRef;
+use helenus_storage::model::{KeyspaceId, MutationRef, Token};
 
 use super::response_handler::to_i32;
 use crate::read::Verification;
@@ -12,7 +12,7 @@ use crate::requests::Coordinator;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndexes, Placement, Replicas};
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Result;
+use helenus_common::error::{Error, Result};
 
 /// A mutation's replicas and the responses that it requires.
 pub(super) struct WritePlan {
@@ -21,6 +21,23 @@ pub(super) struct WritePlan {
     /// Live natural and pending replicas.
     pub(super) alive: NodeIndexes,
     pub(super) block_for: BlockFor,
+}
+
+/// The way in which a partition would be written.
+#[derive(Debug)]
+pub struct WriteRoute {
+    /// Whether the write goes straight to the local engine.
+    pub is_local: bool,
+    /// The required acknowledgements.
+    pub block_for: BlockFor,
+    /// The error of the write, if too few replicas are up.
+    pub unavailable: Option<Error>,
+}
+
+/// Returns whether this node is the only replica of `token` and satisfies `consistency` alone.
+#[inline]
+pub(super) fn is_local(placement: &Placement, token: Token, consistency: Consistency) -> bool {
+    placement.is_sole_replica(token) && placement.block_for(consistency).total() <= 1
 }
 
 impl WritePlan {
@@ -48,9 +65,39 @@ impl Coordinator {
         if skips_previous_replicas {
             placement = placement.after_transition().clone();
         }
-        let replicas = placement.replicas(mutation.key().token.0).clone();
+        Ok(self.plan_token_write(placement, mutation.key().token, consistency))
+    }
+
+    #[inline]
+    fn plan_token_write(
+        &self,
+        placement: Arc<Placement>,
+        token: Token,
+        consistency: Consistency,
+    ) -> WritePlan {
+        let replicas = placement.replicas(token.0).clone();
         let (alive, block_for) = self.locator.write_targets(&placement, &replicas, consistency);
-        Ok(WritePlan { placement, replicas, alive, block_for })
+        WritePlan { placement, replicas, alive, block_for }
+    }
+
+    /// Returns the way in which [`Self::write`] would now write the partition with `token`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keyspace has been dropped.
+    pub fn explain_write(
+        &self,
+        keyspace: KeyspaceId,
+        token: Token,
+        consistency: Consistency,
+    ) -> Result<WriteRoute> {
+        let placement = self.locator.placement(&self.metadata.state(), keyspace)?;
+        let plan = self.plan_token_write(placement, token, consistency);
+        Ok(WriteRoute {
+            is_local: is_local(&plan.placement, token, consistency),
+            unavailable: plan.ensure_available(consistency).err(),
+            block_for: plan.block_for,
+        })
     }
 
     /// Checks that enough replicas are up for all `records` and returns the write's initial
