@@ -26,6 +26,7 @@ mod demo;
 mod encryption;
 mod ephemeral;
 mod expensive;
+mod explain;
 mod full_disk;
 mod guardrails;
 mod indexes;

@@ -10,7 +10,7 @@ impl Prepared {
     /// Returns the statement's audit category.
     pub fn audit_category(&self) -> Category {
         match &self.plan {
-            Plan::Select(_) | Plan::Use(_) | Plan::Describe(_) => Category::Read,
+            Plan::Select(_) | Plan::Use(_) | Plan::Describe(_) | Plan::Explain(_) => Category::Read,
             Plan::Modify(_) | Plan::Batch(_) => Category::Write,
             Plan::Truncate(_) | Plan::Ddl(_) => Category::Ddl,
             Plan::Role(_) => Category::Role,
@@ -22,7 +22,11 @@ impl Prepared {
         fn target(table: &Table) -> (Option<&str>, Option<&str>) {
             (Some(&table.keyspace), Some(&table.name))
         }
-        vec![match &self.plan {
+        let plan = match &self.plan {
+            Plan::Explain(explain) => &explain.plan,
+            plan => plan,
+        };
+        vec![match plan {
             Plan::Batch(batch) if !batch.statements.is_empty() => {
                 return batch.statements.iter().map(|plan| target(&plan.table)).collect();
             }
@@ -31,7 +35,7 @@ impl Prepared {
             Plan::Truncate(table) => target(table),
             Plan::Use(keyspace) => (Some(keyspace), None),
             Plan::Ddl(statement) => ddl_target(statement, self.keyspace.as_deref()),
-            Plan::Batch(_) | Plan::Describe(_) | Plan::Role(_) => (None, None),
+            Plan::Batch(_) | Plan::Describe(_) | Plan::Role(_) | Plan::Explain(_) => (None, None),
         }]
     }
 }

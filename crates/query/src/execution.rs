@@ -10,6 +10,7 @@ use crate::authorize::{authorize_batch, authorize_statement};
 use crate::bindings::Bindings;
 use crate::deferred::{Execution, RemainingWork};
 use crate::describe;
+use crate::explain;
 use crate::guardrails::statement::{check_maximum_timestamp, check_modifications, check_select};
 use crate::masks::ColumnMasks;
 use crate::modify::{self, ModifyPlan, WriteRequest, WriteStatement};
@@ -42,10 +43,7 @@ pub fn execute(
                 check_select(&guardrails.limits, plan, options.consistency, writer)?;
             }
             let select = SelectExecution::new(request, plan, &bindings, masks, writer)?;
-            let is_stale = request.metadata_id.is_some_and(|id| id != prepared.metadata_id);
-            let new_metadata_id = is_stale.then_some(prepared.metadata_id.as_slice());
-            let columns = prepared.encoded_columns(writer.version());
-            writer.begin_rows(columns, options.skip_metadata, new_metadata_id);
+            begin_rows(request, prepared, writer);
             select.start(request, budget, writer)
         }
         Plan::Modify(plan) => {
@@ -61,6 +59,12 @@ pub fn execute(
             };
             let batch = BatchOptions { kind: batch.kind, timestamp };
             start_write(request, &statements, Some(batch), masks, budget, writer)
+        }
+        Plan::Explain(plan) => {
+            let explanation = explain::explain(request, plan, &bindings, masks, writer)?;
+            begin_rows(request, prepared, writer);
+            explanation.write_rows(writer);
+            Ok(Execution::COMPLETE)
         }
         Plan::Use(name) => {
             if schema.keyspace(name).is_none() {
@@ -90,6 +94,14 @@ pub fn execute(
             }))))
         }
     }
+}
+
+#[inline]
+fn begin_rows(request: &Request<'_>, prepared: &Prepared, writer: &mut ResponseWriter<'_>) {
+    let is_stale = request.metadata_id.is_some_and(|id| id != prepared.metadata_id);
+    let new_metadata_id = is_stale.then_some(prepared.metadata_id.as_slice());
+    let columns = prepared.encoded_columns(writer.version());
+    writer.begin_rows(columns, request.options.skip_metadata, new_metadata_id);
 }
 
 /// Like [`execute`], for a protocol-level batch, in which each statement has its own values.
@@ -138,9 +150,26 @@ fn start_write(
     budget: &mut Budget,
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Execution> {
+    let Request { services, context, .. } = *request;
+    let timestamp = batch.and_then(|batch| batch.timestamp);
+    let timestamp = check_write(request, statements, timestamp, writer)?;
+    let timestamp =
+        timestamp.unwrap_or_else(|| services.timestamps.next_from(context.timestamp_micros));
+    let batch = batch.map(|batch| batch.kind);
+    WriteRequest { request, statements, batch, timestamp, masks }.start(budget, writer)
+}
+
+/// Checks the consistency level and the guardrails of a write. `timestamp` is that of its batch.
+/// Returns the default timestamp that the client has chosen, in microseconds.
+#[inline]
+pub(crate) fn check_write(
+    request: &Request<'_>,
+    statements: &[WriteStatement<'_>],
+    timestamp: Option<i64>,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Option<i64>> {
     let Request { services, options, context, .. } = *request;
     check_write_consistency(request, statements)?;
-    let timestamp = batch.and_then(|batch| batch.timestamp);
     if services.guardrails.checks_writes {
         let now = context.timestamp_micros;
         check_modifications(services, statements, timestamp, options, now, request.meter, writer)?;
@@ -149,13 +178,10 @@ fn start_write(
     if let Some(warning) = check_maximum_timestamp(request, statements, timestamp)? {
         writer.warn(warning);
     }
-    let timestamp =
-        timestamp.unwrap_or_else(|| services.timestamps.next_from(context.timestamp_micros));
-    let batch = batch.map(|batch| batch.kind);
-    WriteRequest { request, statements, batch, timestamp, masks }.start(budget, writer)
+    Ok(timestamp)
 }
 
-fn check_read_consistency(consistency: Consistency) -> Result<()> {
+pub(crate) fn check_read_consistency(consistency: Consistency) -> Result<()> {
     if consistency == Consistency::Any {
         return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
     }

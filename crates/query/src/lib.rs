@@ -10,6 +10,7 @@ pub mod ddl;
 mod deferred;
 mod describe;
 mod execution;
+mod explain;
 mod function;
 mod guardrails;
 mod internal_clients;

@@ -19,6 +19,7 @@ use helenus_schema::{Schema, Table, TableSource};
 use helenus_telemetry::{OperationType, Span};
 
 use super::ddl::resolve_keyspace;
+use super::explain::{self, ExplainPlan};
 use super::modify::{
     ModifyPlan, check_batch, compile_attributes, prepare_delete, prepare_insert, prepare_update,
 };
@@ -51,6 +52,33 @@ pub(crate) enum Plan {
     Ddl(Box<Statement>),
     /// A role, permission or identity statement, which is also planned at execution time.
     Role(Box<Statement>),
+    Explain(Box<ExplainPlan>),
+}
+
+impl Plan {
+    /// Returns whether the tables of the plan are those of `schema`.
+    fn is_current(&self, schema: &Schema) -> bool {
+        let is_unchanged = |table: &Arc<Table>| {
+            schema.table_by_id(table.id).is_some_and(|current| Arc::ptr_eq(current, table))
+        };
+        match self {
+            Plan::Select(plan) => is_unchanged(&plan.table),
+            Plan::Modify(plan) => is_unchanged(&plan.table),
+            Plan::Batch(batch) => batch.statements.iter().all(|plan| is_unchanged(&plan.table)),
+            Plan::Truncate(table) => is_unchanged(table),
+            Plan::Explain(explain) => explain.plan.is_current(schema),
+            Plan::Use(_) | Plan::Describe(_) | Plan::Ddl(_) | Plan::Role(_) => true,
+        }
+    }
+}
+
+/// The metadata that planning produces for clients. See the fields of [`Prepared`].
+#[derive(Default)]
+struct Signature {
+    markers: Vec<ColumnSpec>,
+    key_indexes: Vec<u16>,
+    columns: Option<Vec<ColumnSpec>>,
+    has_changeable_columns: bool,
 }
 
 /// A planned `BEGIN BATCH … APPLY BATCH`.
@@ -117,9 +145,12 @@ impl Prepared {
             Plan::Select(plan) if plan.selects_keys() => OperationType::Read,
             Plan::Select(_) => OperationType::Range,
             Plan::Modify(_) | Plan::Batch(_) => OperationType::Write,
-            Plan::Use(_) | Plan::Truncate(_) | Plan::Describe(_) | Plan::Ddl(_) | Plan::Role(_) => {
-                OperationType::Other
-            }
+            Plan::Use(_)
+            | Plan::Truncate(_)
+            | Plan::Describe(_)
+            | Plan::Ddl(_)
+            | Plan::Role(_)
+            | Plan::Explain(_) => OperationType::Other,
         }
     }
 
@@ -133,6 +164,8 @@ impl Prepared {
         match &self.plan {
             Plan::Select(plan) => plan.table.source != TableSource::Stored,
             Plan::Use(_) | Plan::Describe(_) => true,
+            // Building the mutations of a write may advance the timestamp generator.
+            Plan::Explain(_) => false,
             Plan::Modify(_) | Plan::Batch(_) | Plan::Truncate(_) | Plan::Ddl(_) | Plan::Role(_) => {
                 false
             }
@@ -200,19 +233,7 @@ impl Prepared {
 
     /// Returns whether the plan is valid for `schema`. If not, the text must be prepared again.
     pub fn is_current(&self, schema: &Schema) -> bool {
-        if self.schema_version == schema.epoch {
-            return true;
-        }
-        let is_unchanged = |table: &Arc<Table>| {
-            schema.table_by_id(table.id).is_some_and(|current| Arc::ptr_eq(current, table))
-        };
-        match &self.plan {
-            Plan::Select(plan) => is_unchanged(&plan.table),
-            Plan::Modify(plan) => is_unchanged(&plan.table),
-            Plan::Batch(batch) => batch.statements.iter().all(|plan| is_unchanged(&plan.table)),
-            Plan::Truncate(table) => is_unchanged(table),
-            Plan::Use(_) | Plan::Describe(_) | Plan::Ddl(_) | Plan::Role(_) => true,
-        }
+        self.schema_version == schema.epoch || self.plan.is_current(schema)
     }
 }
 
@@ -313,65 +334,9 @@ fn parse_and_plan(
     if let Some(trace) = trace {
         trace.event("Preparing statement");
     }
-    let mut key_indexes = Vec::new();
-    let mut markers = Vec::new();
-    let mut columns = None;
-    let mut has_changeable_columns = false;
-    let plan = match statement {
-        Statement::Select(select) => {
-            let table = find_table(schema, keyspace, &select.table)?;
-            let mut compiler = new_compiler(schema, &table, meter)?;
-            let plan = select::prepare(&mut compiler, &table, &select, &shared_text)?;
-            key_indexes = compiler.markers.key_indexes(&table);
-            markers = marker_specs(compiler.markers)?;
-            has_changeable_columns = select.selection == Selection::All
-                || plan.columns.iter().any(|column| has_udt(&column.ty));
-            columns = Some(plan.columns.clone());
-            Plan::Select(Arc::new(plan))
-        }
-        Statement::Insert(insert) => prepare_modification(
-            schema,
-            keyspace,
-            &Modification::Insert(*insert),
-            &mut markers,
-            &mut key_indexes,
-            meter,
-        )?,
-        Statement::Update(update) => prepare_modification(
-            schema,
-            keyspace,
-            &Modification::Update(*update),
-            &mut markers,
-            &mut key_indexes,
-            meter,
-        )?,
-        Statement::Delete(delete) => prepare_modification(
-            schema,
-            keyspace,
-            &Modification::Delete(*delete),
-            &mut markers,
-            &mut key_indexes,
-            meter,
-        )?,
-        Statement::Use(name) => Plan::Use(name.name),
-        Statement::Truncate(name) => {
-            let table = find_table(schema, keyspace, &name)?;
-            if table.source == TableSource::Virtual {
-                let hint = crate::system_auth::modification_hint(&table);
-                return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
-            }
-            if table.cdc_base_name().is_some() {
-                return Err(crate::ddl::cdc_table_error(&table));
-            }
-            Plan::Truncate(table)
-        }
-        Statement::Batch(batch) => {
-            prepare_batch(schema, keyspace, batch, &mut markers, &mut key_indexes, meter)?
-        }
-        Statement::Describe(describe) => Plan::Describe(describe),
-        statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
-        statement => Plan::Ddl(Box::new(statement)),
-    };
+    let mut signature = Signature::default();
+    let plan = plan_statement(schema, keyspace, statement, &shared_text, &mut signature, meter)?;
+    let Signature { markers, key_indexes, columns, has_changeable_columns } = signature;
     let id = statement_id(keyspace, text);
     Ok(Prepared {
         id,
@@ -391,6 +356,112 @@ fn parse_and_plan(
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
         stats: OnceLock::new(),
     })
+}
+
+fn plan_statement(
+    schema: &Schema,
+    keyspace: Option<&str>,
+    statement: Statement,
+    text: &Arc<str>,
+    signature: &mut Signature,
+    meter: &Meter,
+) -> Result<Plan> {
+    let plan = match statement {
+        Statement::Select(select) => {
+            prepare_select(schema, keyspace, &select, text, signature, meter)?
+        }
+        Statement::Insert(insert) => prepare_modification(
+            schema,
+            keyspace,
+            &Modification::Insert(*insert),
+            signature,
+            meter,
+        )?,
+        Statement::Update(update) => prepare_modification(
+            schema,
+            keyspace,
+            &Modification::Update(*update),
+            signature,
+            meter,
+        )?,
+        Statement::Delete(delete) => prepare_modification(
+            schema,
+            keyspace,
+            &Modification::Delete(*delete),
+            signature,
+            meter,
+        )?,
+        Statement::Use(name) => Plan::Use(name.name),
+        Statement::Truncate(name) => {
+            let table = find_table(schema, keyspace, &name)?;
+            if table.source == TableSource::Virtual {
+                let hint = crate::system_auth::modification_hint(&table);
+                return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
+            }
+            if table.cdc_base_name().is_some() {
+                return Err(crate::ddl::cdc_table_error(&table));
+            }
+            Plan::Truncate(table)
+        }
+        Statement::Batch(batch) => prepare_batch(schema, keyspace, batch, signature, meter)?,
+        Statement::Describe(describe) => Plan::Describe(describe),
+        Statement::Explain(statement) => {
+            prepare_explain(schema, keyspace, *statement, text, signature, meter)?
+        }
+        statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
+        statement => Plan::Ddl(Box::new(statement)),
+    };
+    Ok(plan)
+}
+
+fn prepare_select(
+    schema: &Schema,
+    keyspace: Option<&str>,
+    select: &ast::Select,
+    text: &Arc<str>,
+    signature: &mut Signature,
+    meter: &Meter,
+) -> Result<Plan> {
+    let table = find_table(schema, keyspace, &select.table)?;
+    let mut compiler = new_compiler(schema, &table, meter)?;
+    let plan = select::prepare(&mut compiler, &table, select, text)?;
+    signature.key_indexes = compiler.markers.key_indexes(&table);
+    signature.markers = marker_specs(compiler.markers)?;
+    signature.has_changeable_columns =
+        select.selection == Selection::All || plan.columns.iter().any(|column| has_udt(&column.ty));
+    signature.columns = Some(plan.columns.clone());
+    Ok(Plan::Select(Arc::new(plan)))
+}
+
+/// Plans `EXPLAIN statement`. A `SELECT` that is valid only with `ALLOW FILTERING` is planned with
+/// it.
+fn prepare_explain(
+    schema: &Schema,
+    keyspace: Option<&str>,
+    statement: Statement,
+    text: &Arc<str>,
+    signature: &mut Signature,
+    meter: &Meter,
+) -> Result<Plan> {
+    let mut filtering_error = None;
+    let plan = match statement {
+        Statement::Select(mut select) if !select.allow_filtering => {
+            match prepare_select(schema, keyspace, &select, text, signature, meter) {
+                Ok(plan) => plan,
+                Err(error) => {
+                    select.allow_filtering = true;
+                    let retry = prepare_select(schema, keyspace, &select, text, signature, meter);
+                    let Ok(plan) = retry else { return Err(error) };
+                    filtering_error = Some(error);
+                    plan
+                }
+            }
+        }
+        statement => plan_statement(schema, keyspace, statement, text, signature, meter)?,
+    };
+    signature.columns = Some(explain::columns());
+    signature.has_changeable_columns = false;
+    Ok(Plan::Explain(Box::new(ExplainPlan { plan, filtering_error })))
 }
 
 /// Creates the compiler of a statement on `table`. Every plan has a slot for each of its columns.
@@ -449,15 +520,14 @@ fn prepare_modification(
     schema: &Schema,
     keyspace: Option<&str>,
     statement: &Modification,
-    markers: &mut Vec<ColumnSpec>,
-    key_indexes: &mut Vec<u16>,
+    signature: &mut Signature,
     meter: &Meter,
 ) -> Result<Plan> {
     let table = find_table(schema, keyspace, table_name(statement))?;
     let mut compiler = new_compiler(schema, &table, meter)?;
     let plan = plan_modification(&mut compiler, &table, statement)?;
-    *key_indexes = compiler.markers.key_indexes(&table);
-    *markers = marker_specs(compiler.markers)?;
+    signature.key_indexes = compiler.markers.key_indexes(&table);
+    signature.markers = marker_specs(compiler.markers)?;
     Ok(Plan::Modify(Arc::new(plan)))
 }
 
@@ -473,8 +543,7 @@ fn prepare_batch(
     schema: &Schema,
     keyspace: Option<&str>,
     batch: ast::Batch,
-    markers: &mut Vec<ColumnSpec>,
-    key_indexes: &mut Vec<u16>,
+    signature: &mut Signature,
     meter: &Meter,
 ) -> Result<Plan> {
     let mut batch_markers = Markers::default();
@@ -505,9 +574,9 @@ fn prepare_batch(
         && timestamp.as_ref().is_none_or(|term| term.marker().is_none())
         && rest.iter().all(|plan| plan.table.id == first.table.id)
     {
-        *key_indexes = compiler.markers.key_indexes(&first.table);
+        signature.key_indexes = compiler.markers.key_indexes(&first.table);
     }
-    *markers = compiler.markers.finish()?;
+    signature.markers = compiler.markers.finish()?;
     Ok(Plan::Batch(BatchPlan { kind, timestamp, statements }))
 }
 

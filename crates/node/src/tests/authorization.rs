@@ -93,6 +93,24 @@ fn paging_state(body: ResultBody) -> Vec<u8> {
 }
 
 #[test]
+fn explain_needs_the_permissions_of_its_statement() {
+    let secured = SecuredNode::new(Authenticator::Password);
+    let select = "EXPLAIN SELECT * FROM k.m WHERE k = 1";
+    let delete = "EXPLAIN BEGIN BATCH DELETE FROM k.m WHERE k = 1 APPLY BATCH";
+    secured.assert_denied(select, "no SELECT permission");
+    secured.admin(&["GRANT SELECT ON k.m TO r"]);
+    assert!(secured.rows(select).contains("k = 1"));
+    secured.assert_denied("EXPLAIN SELECT * FROM k.m WHERE n = 7", "cannot query masked columns");
+    secured.assert_denied(delete, "no MODIFY permission");
+    secured.admin(&["GRANT MODIFY ON k.m TO r"]);
+    assert!(secured.rows(delete).contains("k = 1"));
+
+    let prepared = secured.prepare(delete);
+    assert_eq!(prepared.audit_category(), helenus_auth::audit::Category::Read);
+    assert_eq!(prepared.audit_targets(), [(Some("k"), Some("m"))]);
+}
+
+#[test]
 fn revocation_applies_to_the_next_page_of_a_prepared_statement() {
     let secured = SecuredNode::new(Authenticator::Password);
     let select = secured.prepare("SELECT * FROM k.t");

@@ -59,7 +59,20 @@ impl Authorizer<'_> {
             Plan::Use(_) | Plan::Describe(_) => Ok(None),
             // `crate::roles` authorizes these against the roles that they read or commit on.
             Plan::Role(_) => Ok(None),
+            Plan::Explain(explain) => self.authorize_explained(schema, keyspace, &explain.plan),
         }
+    }
+
+    /// Keeps the recursion out of [`Self::authorize`], so that it can be inlined.
+    #[cold]
+    #[inline(never)]
+    fn authorize_explained(
+        &self,
+        schema: &Schema,
+        keyspace: Option<&str>,
+        plan: &Plan,
+    ) -> Result<ResultMasks> {
+        self.authorize(schema, keyspace, plan)
     }
 
     #[inline]
@@ -217,6 +230,7 @@ impl Authorizer<'_> {
             | S::Use(_)
             | S::Truncate(_)
             | S::Describe(_)
+            | S::Explain(_)
             | S::CreateRole(_)
             | S::AlterRole(_)
             | S::DropRole(_)

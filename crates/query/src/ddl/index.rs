@@ -10,7 +10,8 @@ use cql_lite::wire::SchemaChangeKind;
 
 use helenus_common::error::{Error, Result};
 use helenus_schema::{
-    Change, Column, ColumnKind, Index, IndexClass, IndexTarget, KeyspaceKind, Schema, Table,
+    Change, Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, KeyspaceKind,
+    Schema, Table,
 };
 
 use super::index_options::{check_sai, check_sasi};
@@ -108,6 +109,33 @@ pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) 
     let mut table = table.clone();
     table.indexes.retain(|index| index.name != name);
     Ok(update_table(table))
+}
+
+/// Returns a valid `CREATE INDEX` statement whose index serves `operator` on `column`, if any.
+pub(crate) fn suggest_index(
+    table: &Table,
+    column: &Column,
+    operator: IndexOperator,
+) -> Option<String> {
+    use IndexTarget::{Entries, Full, Keys, Simple, Values};
+    if table.counter || table.is_cdc_table() {
+        return None;
+    }
+    let is_suitable = |target: &IndexTarget| {
+        let index = Index {
+            name: default_name(table, column),
+            column: column.id,
+            target: *target,
+            class: IndexClass::Sai,
+            options: BTreeMap::from([(Index::CLASS_OPTION.to_owned(), SAI_CLASS.to_owned())]),
+        };
+        index.supports(column, operator)
+            && check_target(table, column, *target).is_ok()
+            && check_sai(table, column, &index, &mut Vec::new()).is_ok()
+    };
+    let target = [Simple, Full, Values, Keys, Entries].into_iter().find(is_suitable)?;
+    let name = crate::explain::table_name(table);
+    Some(format!("CREATE INDEX ON {name} ({}) USING 'sai'", target.format(column)))
 }
 
 fn update_table(table: Table) -> DdlPlan {

@@ -16,6 +16,8 @@ mod table_drop;
 mod unsupported;
 mod user_type;
 
+pub(crate) use index::suggest_index;
+
 use std::collections::BTreeMap;
 
 use cql_lite::ast::{self, QualifiedName, Statement};

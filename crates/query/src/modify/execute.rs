@@ -62,7 +62,7 @@ impl WriteRequest<'_> {
             return self.write_blind(mutation.as_deref().as_slice(), epoch, writer);
         }
         let write_type = self.write_type();
-        let requires_read = self.statements.iter().any(|statement| statement.plan.requires_read());
+        let requires_read = self.requires_read();
         if requires_read && write_type != WriteType::Counter {
             return self.start_update(write_type, budget, writer);
         }
@@ -82,7 +82,15 @@ impl WriteRequest<'_> {
         })
     }
 
-    fn write_type(&self) -> WriteType {
+    pub(super) fn requires_read(&self) -> bool {
+        self.statements.iter().any(|statement| statement.plan.requires_read())
+    }
+
+    pub(super) fn serial_consistency(&self) -> Consistency {
+        self.request.options.serial_consistency.unwrap_or(Consistency::Serial)
+    }
+
+    pub(super) fn write_type(&self) -> WriteType {
         let mut plans = self.statements.iter().map(|statement| statement.plan);
         match self.batch {
             _ if plans.clone().any(|plan| plan.is_conditional()) => WriteType::Cas,
@@ -103,7 +111,7 @@ impl WriteRequest<'_> {
     }
 
     /// Builds mutations that depend on no stored rows. Counter cells hold deltas.
-    fn build_mutations(&self, writer: &mut ResponseWriter<'_>) -> Result<Vec<Vec<u8>>> {
+    pub(super) fn build_mutations(&self, writer: &mut ResponseWriter<'_>) -> Result<Vec<Vec<u8>>> {
         let services = self.request.services;
         let value_guard = ValueGuard::new(&services.guardrails);
         let mut mutations = MutationSet::default();
@@ -163,13 +171,13 @@ impl WriteRequest<'_> {
         }
     }
 
-    /// Starts a request whose mutations depend on stored rows.
-    fn start_update(
+    /// Validates a request whose mutations depend on stored rows. Returns the rows to read and the
+    /// function that derives the mutations from them.
+    #[inline]
+    pub(super) fn bind_update(
         &self,
         write_type: WriteType,
-        budget: &mut Budget,
-        writer: &mut ResponseWriter<'_>,
-    ) -> Result<Execution> {
+    ) -> Result<(ReadSelection, Modification)> {
         let Request { services, context, options, meter, .. } = *self.request;
         let is_conditional = write_type == WriteType::Cas;
         // A conditional batch also reads the rows that it only writes, to see what would shadow
@@ -194,10 +202,12 @@ impl WriteRequest<'_> {
             }
             statements.push((Arc::clone(plan), bindings.to_owned(), keyspace));
         }
-        for (table, key) in selection.table_partitions() {
-            if services.partitions.should_sample() {
-                services.partitions.record(PartitionAccess::Write, table, key.as_ref());
-            }
+        if is_conditional && selection.partitions().count() > 1 {
+            return Err(Error::invalid("Batch with conditions cannot span multiple partitions"));
+        }
+        // The read uses the write's consistency level.
+        if !is_conditional && options.consistency == Consistency::Any {
+            return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
         }
         let update = Modification {
             services: Arc::clone(services),
@@ -214,21 +224,35 @@ impl WriteRequest<'_> {
             now: context.timestamp_micros,
             now_seconds: self.request.now_seconds(),
         };
+        Ok((selection, update))
+    }
+
+    /// Starts a request whose mutations depend on stored rows.
+    fn start_update(
+        &self,
+        write_type: WriteType,
+        budget: &mut Budget,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Execution> {
+        let Request { services, context, .. } = *self.request;
+        let (selection, update) = self.bind_update(write_type)?;
+        for (table, key) in selection.table_partitions() {
+            if services.partitions.should_sample() {
+                services.partitions.record(PartitionAccess::Write, table, key.as_ref());
+            }
+        }
         let coordinator = &services.coordinator;
         let params = self.update_params(write_type);
-        let update_start = if is_conditional {
-            if selection.partitions().count() > 1 {
-                return Err(Error::invalid(
-                    "Batch with conditions cannot span multiple partitions",
-                ));
-            }
-            let serial_consistency = options.serial_consistency.unwrap_or(Consistency::Serial);
-            coordinator.cas(context, selection, update, params, serial_consistency, budget)?
+        let update_start = if write_type == WriteType::Cas {
+            coordinator.cas(
+                context,
+                selection,
+                update,
+                params,
+                self.serial_consistency(),
+                budget,
+            )?
         } else {
-            // The read uses the write's consistency level.
-            if options.consistency == Consistency::Any {
-                return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
-            }
             coordinator.update(context, selection, update, params, budget)?
         };
         Ok(match update_start {

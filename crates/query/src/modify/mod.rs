@@ -11,6 +11,7 @@ mod condition;
 mod counters;
 mod delete;
 mod execute;
+mod explain;
 mod insert;
 mod limits;
 mod list_paths;

@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use cql_lite::types::key::path;
+use cql_lite::types::names::maybe_quote;
 use helenus_storage::index::IndexId;
+use helenus_storage::read::RowFilter;
 
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{
-    Column, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,
-    PATTERN_TOKENS_MAX, Predicate, Table,
+    BoundFilter, Column, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget,
+    LikeKind, PATTERN_TOKENS_MAX, Predicate, Table,
 };
 
 use super::slices::{ClusteringRestriction, matching_tuples};
@@ -105,6 +107,45 @@ impl Filter {
     /// Returns the name of the index that serves this filter, if any.
     pub(crate) fn index_name(&self) -> Option<&str> {
         self.indexes.first().map(|index| index.definition.name.as_str())
+    }
+
+    /// Returns the name of the index that is searched for this filter with the request's values.
+    pub(crate) fn searched_index(&self, environment: &Environment<'_>) -> Result<Option<&str>> {
+        let filter = BoundFilter::new(self.bind(environment)?, None);
+        let Some(lookup) = filter.lookups().first() else { return Ok(None) };
+        let index = self.indexes.iter().find(|index| index.id == lookup.index);
+        Ok(index.map(|index| index.definition.name.as_str()))
+    }
+
+    /// Returns a statement that creates an index for this filter, if it has none and can have one.
+    pub(crate) fn suggest_index(&self, table: &Table) -> Option<String> {
+        if !self.indexes.is_empty() {
+            return None;
+        }
+        crate::ddl::suggest_index(table, &self.definition, self.predicate.operator()?)
+    }
+
+    /// Formats the filter as a relation, with `?` in place of its operands.
+    pub(crate) fn describe(&self) -> String {
+        let name = maybe_quote(&self.definition.name);
+        match &self.predicate {
+            FilterPredicate::Equal(IndexTarget::Keys, _) => format!("{name} CONTAINS KEY ?"),
+            FilterPredicate::Equal(IndexTarget::Values, _) => format!("{name} CONTAINS ?"),
+            FilterPredicate::Equal(..) => format!("{name} = ?"),
+            FilterPredicate::In(_) | FilterPredicate::Component(_) => format!("{name} IN ?"),
+            FilterPredicate::Entry(..) => format!("{name}[?] = ?"),
+            FilterPredicate::Like(_) => format!("{name} LIKE ?"),
+            FilterPredicate::Range(lower, upper) => {
+                let mut relations = Vec::new();
+                for (bound, operator) in [(lower, ">"), (upper, "<")] {
+                    if let Some((_, is_inclusive)) = bound {
+                        let equal = if *is_inclusive { "=" } else { "" };
+                        relations.push(format!("{name} {operator}{equal} ?"));
+                    }
+                }
+                relations.join(" AND ")
+            }
+        }
     }
 
     /// Evaluates the filter's terms with the request's bound values.

@@ -239,6 +239,7 @@ impl<'a> Planner<'a> {
             | S::Use(_)
             | S::Truncate(_)
             | S::Describe(_)
+            | S::Explain(_)
             | S::CreateKeyspace(_)
             | S::AlterKeyspace(_)
             | S::DropKeyspace(_)

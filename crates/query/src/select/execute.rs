@@ -65,37 +65,27 @@ enum RowSource {
     Scan(Box<RangeScan>),
 }
 
-/// An executing `SELECT`.
-pub(crate) struct SelectExecution {
-    plan: Arc<SelectPlan>,
-    source: RowSource,
-    progress: SelectProgress,
-    /// Receives the rows of an aggregate query that uses a single read.
-    aggregator: Option<Box<Aggregator>>,
-    consistency: Consistency,
+/// A `SELECT` whose restrictions and limits have been evaluated.
+pub(super) struct BoundSelect {
+    pub(super) command: ReadCommand,
+    pub(super) progress: SelectProgress,
+    pub(super) consistency: Consistency,
     /// The page size, in rows.
-    page_size: u64,
-    pages: InternalPages,
-    /// Set once the read is deferred. An aggregate has none: only its internal pages time out.
-    deadline: Option<Deadline>,
-    /// The rows of the result, once it is complete.
-    rows_returned: u64,
-    now: i64,
-    now_seconds: i64,
+    pub(super) page_size: u64,
 }
 
-impl SelectExecution {
-    /// Evaluates the plan's restrictions and opens the read. `writer` receives only warnings.
-    pub(crate) fn new(
+impl BoundSelect {
+    /// Evaluates and validates `plan` without reading. `writer` receives only warnings.
+    #[inline(always)]
+    pub(super) fn new(
         request: &Request<'_>,
-        plan: &Arc<SelectPlan>,
-        bindings: &Bindings<'_>,
+        plan: &SelectPlan,
+        environment: &Environment<'_>,
         masks: Option<Arc<ColumnMasks>>,
         writer: &mut ResponseWriter<'_>,
-    ) -> Result<SelectExecution> {
-        let Request { services, context, options, .. } = *request;
-        let environment = request.environment(bindings);
-        let mut limits = evaluate_limits(plan, services, request, &environment)?;
+    ) -> Result<BoundSelect> {
+        let Request { services, options, .. } = *request;
+        let mut limits = evaluate_limits(plan, services, request, environment)?;
         let is_top_k = plan.restrictions.nearest.is_some();
         let consistency = if is_top_k {
             check_top_k(plan, request, &limits, writer)?
@@ -132,7 +122,7 @@ impl SelectExecution {
         let page_size = page_size.map_or(AGGREGATE_PAGE_ROWS, u64::from);
         let now_seconds = request.now_seconds();
         let mut command =
-            read_command(plan, now_seconds, guardrails.tombstone.fail(), &environment)?;
+            read_command(plan, now_seconds, guardrails.tombstone.fail(), environment)?;
         check_in_guardrails(plan, guardrails, &command, writer)?;
         // Cassandra accepts a paged query, because its pager reads one partition at a time.
         if consistency.is_serial() && !is_paged && command.partitions.keys().len() > 1 {
@@ -140,13 +130,51 @@ impl SelectExecution {
                 "SERIAL/LOCAL_SERIAL consistency may only be requested for one partition at a time",
             ));
         }
-        let mut progress = new_progress(plan, limits, sort_limit, masks, &environment)?;
+        let mut progress = new_progress(plan, limits, sort_limit, masks, environment)?;
         if plan.table.source == TableSource::Stored {
             push_down_filter(&mut command, &mut progress);
         }
         if let Some(state) = state {
             resume(&mut progress, &mut command.partitions, state);
         }
+        Ok(BoundSelect { command, progress, consistency, page_size })
+    }
+}
+
+/// An executing `SELECT`.
+pub(crate) struct SelectExecution {
+    plan: Arc<SelectPlan>,
+    source: RowSource,
+    progress: SelectProgress,
+    /// Receives the rows of an aggregate query that uses a single read.
+    aggregator: Option<Box<Aggregator>>,
+    consistency: Consistency,
+    /// The page size, in rows.
+    page_size: u64,
+    pages: InternalPages,
+    /// Set once the read is deferred. An aggregate has none: only its internal pages time out.
+    deadline: Option<Deadline>,
+    /// The rows of the result, once it is complete.
+    rows_returned: u64,
+    now: i64,
+    now_seconds: i64,
+}
+
+impl SelectExecution {
+    /// Evaluates the plan's restrictions and opens the read. `writer` receives only warnings.
+    pub(crate) fn new(
+        request: &Request<'_>,
+        plan: &Arc<SelectPlan>,
+        bindings: &Bindings<'_>,
+        masks: Option<Arc<ColumnMasks>>,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<SelectExecution> {
+        let Request { services, context, .. } = *request;
+        let environment = request.environment(bindings);
+        let BoundSelect { command, mut progress, consistency, page_size } =
+            BoundSelect::new(request, plan, &environment, masks, writer)?;
+        let guardrails = &services.guardrails.limits;
+        let now_seconds = command.now;
         context.trace_event(|| describe_read(plan, &command));
         let mut aggregation =
             bind_aggregates(request, plan, &command, &mut progress, &environment)?;
@@ -624,6 +652,13 @@ fn emit_aggregated(
     Ok(())
 }
 
+/// Returns whether the query is an aggregate whose token range is read as a [`RangeScan`].
+pub(super) fn aggregates_in_parts(plan: &SelectPlan, command: &ReadCommand) -> bool {
+    plan.table.source == TableSource::Stored
+        && matches!(command.partitions, Partitions::Range { .. })
+        && plan.aggregates.as_ref().is_some_and(|aggregates| aggregates.is_mergeable())
+}
+
 /// Binds an aggregate query, and returns it with the end of the previous page.
 fn bind_aggregates(
     request: &Request<'_>,
@@ -645,9 +680,7 @@ fn bind_aggregates(
         random: Arc::clone(&request.services.random),
         // The aggregator applies this limit instead of the row sink.
         per_partition: std::mem::replace(&mut progress.limits.per_partition, u64::MAX),
-        is_partial: plan.table.source == TableSource::Stored
-            && matches!(command.partitions, Partitions::Range { .. })
-            && aggregates.is_mergeable(),
+        is_partial: aggregates_in_parts(plan, command),
     };
     let resume = progress.last_emitted.clone().map(|(key, position)| Checkpoint {
         key,
@@ -659,7 +692,7 @@ fn bind_aggregates(
 }
 
 /// Evaluates the `USING` clause. As for `LIMIT`, an unset value means no limit.
-fn evaluate_scan_limit(
+pub(super) fn evaluate_scan_limit(
     plan: &SelectPlan,
     environment: &Environment<'_>,
 ) -> Result<Option<ScanLimit>> {
@@ -721,7 +754,7 @@ fn resume(progress: &mut SelectProgress, partitions: &mut Partitions, state: Pag
 }
 
 /// Returns the read parameters for a page that has not emitted any rows yet.
-fn read_params<'a>(
+pub(super) fn read_params<'a>(
     plan: &'a SelectPlan,
     progress: &'a SelectProgress,
     consistency: Consistency,
@@ -804,7 +837,11 @@ fn warn_about_aggregation(plan: &SelectPlan, writer: &mut ResponseWriter<'_>) {
 }
 
 /// Evaluates a `LIMIT` or `PER PARTITION LIMIT`.
-fn limit_value(term: Option<&Term>, name: &str, environment: &Environment<'_>) -> Result<u64> {
+pub(super) fn limit_value(
+    term: Option<&Term>,
+    name: &str,
+    environment: &Environment<'_>,
+) -> Result<u64> {
     let Some(term) = term else { return Ok(u64::MAX) };
     match term.evaluate(environment)? {
         TermValue::Unset => Ok(u64::MAX),

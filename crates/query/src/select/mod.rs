@@ -15,6 +15,7 @@ mod columns;
 mod deadline;
 mod evaluate;
 mod execute;
+mod explain;
 mod filter_cost;
 mod groups;
 mod literal;
@@ -44,6 +45,7 @@ use selector::Selector;
 use sort::{SortColumn, SortKey};
 
 pub(crate) use execute::SelectExecution;
+pub(crate) use explain::explain;
 pub(crate) use prepare::prepare;
 pub use step::{AggregateMetrics, register_verbs, validate_partial_aggregate};
 pub use step_message::{AggregateRequest, AggregateResponse};

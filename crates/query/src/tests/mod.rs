@@ -3,6 +3,7 @@
 
 mod ddl;
 mod deferred;
+mod explain;
 mod guardrails;
 mod harness;
 mod nesting;

@@ -1,0 +1,356 @@
+//! `EXPLAIN SELECT`: describes a bound read and its route.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cql_lite::types::names::maybe_quote;
+use cql_lite::wire::ResponseWriter;
+use helenus_cluster::placement::Placement;
+use helenus_common::error::Result;
+use helenus_coordinator::paxos::message::Partition;
+use helenus_coordinator::read::{ReadReplica, remove_filter_for_paxos};
+use helenus_schema::TableSource;
+use helenus_storage::index::Similarity;
+use helenus_storage::model::{PartitionBound, PositionRange};
+use helenus_storage::{Partitions, RowSelection};
+
+use super::SelectPlan;
+use super::aggregate::Grouping;
+use super::execute::{
+    BoundSelect, aggregates_in_parts, evaluate_scan_limit, limit_value, read_params,
+};
+use super::scan::ScanLimit;
+use crate::bindings::Bindings;
+use crate::execution::check_read_consistency;
+use crate::explain::{
+    Explanation, LISTED_MAX, ROUTING_COST, count, describe_key, describe_slice, node_name,
+    placement, table_name,
+};
+use crate::guardrails::statement::check_select;
+use crate::masks::ColumnMasks;
+use crate::request::Request;
+use crate::restriction::Filter;
+use crate::term::Environment;
+
+/// A `SELECT` that is being explained.
+struct SelectExplainer<'a> {
+    request: &'a Request<'a>,
+    plan: &'a SelectPlan,
+    bound: BoundSelect,
+    /// The filters that an index serves, with its name.
+    indexed: Vec<(&'a Filter, &'a str)>,
+    unindexed: Vec<&'a Filter>,
+}
+
+/// Adds the rows that explain `plan` to `out`. `writer` receives only warnings.
+pub(crate) fn explain(
+    request: &Request<'_>,
+    plan: &SelectPlan,
+    bindings: &Bindings<'_>,
+    masks: Option<Arc<ColumnMasks>>,
+    writer: &mut ResponseWriter<'_>,
+    out: &mut Explanation,
+) -> Result<()> {
+    let consistency = request.options.consistency;
+    check_read_consistency(consistency)?;
+    let limits = &request.services.guardrails.limits;
+    if let Err(error) = check_select(limits, plan, consistency, writer) {
+        out.push("rejected", error.message);
+    }
+    let environment = request.environment(bindings);
+    let mut bound = BoundSelect::new(request, plan, &environment, masks, writer)?;
+    remove_filter_for_paxos(&mut bound.command, bound.consistency);
+    // Slices do not affect the route, and each subread would copy them.
+    let slices = std::mem::take(&mut bound.command.slices);
+    let is_pushed_down = matches!(bound.command.selection, RowSelection::Filter(_));
+    let mut indexed = Vec::new();
+    let mut unindexed = Vec::new();
+    for filter in &plan.restrictions.filters {
+        match filter.searched_index(&environment)? {
+            Some(index) if is_pushed_down => indexed.push((filter, index)),
+            _ => unindexed.push(filter),
+        }
+    }
+    let explainer = SelectExplainer { request, plan, bound, indexed, unindexed };
+
+    out.push("statement", format!("SELECT from {}", table_name(&plan.table)));
+    out.push("access", explainer.access());
+    if explainer.reads_nothing() {
+        return Ok(());
+    }
+    let is_stored = plan.table.source == TableSource::Stored;
+    if is_stored {
+        let placement = placement(request, &plan.table)?;
+        explainer.push_partitions(&placement, out)?;
+        explainer.push_route(&placement, out)?;
+    }
+    explainer.push_slices(&slices, out)?;
+    explainer.push_filters(is_pushed_down, out);
+    explainer.push_result(&environment, out)?;
+    if is_stored {
+        explainer.push_advice(out);
+    }
+    Ok(())
+}
+
+impl SelectExplainer<'_> {
+    fn is_range_read(&self) -> bool {
+        matches!(self.bound.command.partitions, Partitions::Range { .. })
+    }
+
+    fn is_whole_table(&self) -> bool {
+        matches!(
+            self.bound.command.partitions,
+            Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max }
+        )
+    }
+
+    fn reads_nothing(&self) -> bool {
+        !self.is_range_read() && self.bound.command.partitions.keys().is_empty()
+    }
+
+    fn access(&self) -> String {
+        if self.reads_nothing() {
+            return "none: no row can satisfy the restrictions".to_owned();
+        }
+        if self.plan.table.source == TableSource::Virtual {
+            return "virtual table, computed from live state".to_owned();
+        }
+        let method = if self.plan.restrictions.nearest.is_some() {
+            "vector search in"
+        } else if !self.indexed.is_empty() {
+            "index search in"
+        } else if self.is_range_read() {
+            "scan of"
+        } else {
+            "read of"
+        };
+        if self.is_whole_table() {
+            return format!("{method} the whole table");
+        }
+        if self.is_range_read() {
+            return format!("{method} a token range");
+        }
+        format!("{method} {}", count(self.bound.command.partitions.keys().len(), "partition"))
+    }
+
+    /// Lists the partitions or token ranges with their replicas.
+    fn push_partitions(&self, placement: &Placement, out: &mut Explanation) -> Result<()> {
+        let partitions = &self.bound.command.partitions;
+        let Partitions::Range { start, end } = partitions else {
+            for key in partitions.keys().iter().take(LISTED_MAX) {
+                out.push("partition", describe_key(&self.plan.table, key)?);
+                out.push_replicas(self.request, placement, placement.replicas(key.token.0));
+            }
+            out.end_list("partition", partitions.keys().len());
+            return Ok(());
+        };
+        let mut total = 0;
+        for range in placement.ranges() {
+            let (low, high) = range.bounds();
+            let low = low.max(start.clone());
+            let high = high.min(end.clone());
+            if low >= high {
+                continue;
+            }
+            total += 1;
+            if total <= LISTED_MAX {
+                out.push("token range", describe_range(&low, &high));
+                out.push_replicas(self.request, placement, &range.replicas);
+            }
+        }
+        out.end_list("token range", total);
+        Ok(())
+    }
+
+    /// Adds the consistency level and the nodes that the coordinator would contact.
+    fn push_route(&self, placement: &Placement, out: &mut Explanation) -> Result<()> {
+        let BoundSelect { command, progress, consistency, page_size } = &self.bound;
+        let consistency = *consistency;
+        let coordinator = &self.request.services.coordinator;
+        let keyspace = self.request.keyspace_id(&self.plan.table)?;
+        self.request.meter.charge(ROUTING_COST * command.partitions.keys().len())?;
+        out.push_consistency(consistency, &placement.block_for(consistency));
+        if consistency.is_serial()
+            && let Some(key) = command.partitions.keys().first()
+        {
+            let partition = Partition { keyspace, table: command.table, key: key.clone() };
+            let quorum = coordinator.explain_paxos(&partition, consistency);
+            let Some(quorum) = out.if_available(quorum)? else { return Ok(()) };
+            out.push_paxos(consistency, quorum);
+            if !quorum.is_only_voter {
+                return Ok(());
+            }
+        }
+        if aggregates_in_parts(self.plan, command) {
+            let ranges = coordinator.plan_scan(keyspace, consistency, command);
+            let Some(ranges) = out.if_available(ranges)? else { return Ok(()) };
+            let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
+            let nodes: BTreeSet<_> = replicas.map(|replica| replica.host_id).collect();
+            let splits = count(ranges.len(), "split");
+            if nodes.is_empty() {
+                out.push("route", format!("{splits}, aggregated in parallel steps on this node"));
+            } else {
+                let nodes = count(nodes.len(), "node");
+                out.push("route", format!("{splits}, aggregated in parallel steps on {nodes}"));
+            }
+            return Ok(());
+        }
+        let params = read_params(self.plan, progress, consistency, *page_size);
+        let subreads = coordinator.explain_read(keyspace, command, &params);
+        let Some(subreads) = out.if_available(subreads)? else { return Ok(()) };
+        let subreads = subreads.unwrap_or_default();
+        let Some(first) = subreads.first() else {
+            out.push("route", "this node reads alone");
+            return Ok(());
+        };
+        let replicas = &first.contacts.replicas;
+        let (contacted, spares) = replicas.split_at(first.contacts.block_for.min(replicas.len()));
+        let mut text = format!("asks {}", node_names(placement, contacted));
+        if !spares.is_empty() {
+            text = format!("{text}; spare: {}", node_names(placement, spares));
+        }
+        if subreads.len() > 1 {
+            text = format!("{} subreads; the first {text}", subreads.len());
+        }
+        out.push("route", text);
+        Ok(())
+    }
+
+    fn push_slices(&self, slices: &[PositionRange], out: &mut Explanation) -> Result<()> {
+        let table = &self.plan.table;
+        if !table.is_clustered() {
+            return Ok(());
+        }
+        if self.bound.command.distinct {
+            out.push("rows", "one for each partition");
+            return Ok(());
+        }
+        for slice in slices.iter().take(LISTED_MAX) {
+            out.push("rows", describe_slice(table, slice)?);
+        }
+        out.end_list("rows", slices.len());
+        if self.plan.restrictions.nearest.is_none() {
+            let is_reversed = self.bound.command.reversed;
+            let mut columns = Vec::new();
+            for column in &table.clustering {
+                let direction = if column.descending == is_reversed { "ASC" } else { "DESC" };
+                columns.push(format!("{} {direction}", maybe_quote(&column.name)));
+            }
+            let order = if is_reversed { "against clustering order" } else { "clustering order" };
+            out.push("order", format!("{} ({order})", columns.join(", ")));
+        }
+        Ok(())
+    }
+
+    fn push_filters(&self, is_pushed_down: bool, out: &mut Explanation) {
+        if let Some(ordering) = &self.plan.restrictions.nearest {
+            let similarity = match ordering.similarity {
+                Similarity::Cosine => "cosine",
+                Similarity::DotProduct => "dot product",
+                Similarity::Euclidean => "Euclidean",
+            };
+            let name = maybe_quote(&ordering.index_name);
+            out.push("index", format!("{name} for ANN OF, by {similarity} similarity"));
+        }
+        for (filter, index) in self.indexed.iter().take(LISTED_MAX) {
+            out.push("index", format!("{} for {}", maybe_quote(index), filter.describe()));
+        }
+        out.end_list("index", self.indexed.len());
+        let place = if is_pushed_down {
+            "on the replicas"
+        } else if aggregates_in_parts(self.plan, &self.bound.command) {
+            "in each aggregation step"
+        } else {
+            "on the coordinator"
+        };
+        for filter in self.unindexed.iter().take(LISTED_MAX) {
+            out.push("filter", format!("{}, {place}", filter.describe()));
+        }
+        out.end_list("filter", self.unindexed.len());
+    }
+
+    /// Adds the steps between the matching rows and the result.
+    fn push_result(&self, environment: &Environment<'_>, out: &mut Explanation) -> Result<()> {
+        let plan = self.plan;
+        if let Some(grouping) = plan.grouping() {
+            let groups = match grouping {
+                Grouping::Single => "one group",
+                Grouping::PrimaryKey => "groups of adjacent rows",
+                Grouping::Hash => "groups in a hash table",
+            };
+            let place = if aggregates_in_parts(plan, &self.bound.command) {
+                "merged by the coordinator from partial results"
+            } else {
+                "computed by the coordinator from the rows"
+            };
+            out.push("aggregation", format!("{groups}, {place}"));
+        }
+        match evaluate_scan_limit(plan, environment)? {
+            Some(ScanLimit::Sample(fraction)) => {
+                out.push("sample", format!("a random {fraction} of the token range"));
+            }
+            Some(ScanLimit::Time(time)) => {
+                out.push("sample", format!("random parts of the token range, for {time:?}"));
+            }
+            None => {}
+        }
+        if plan.sort.is_some() {
+            out.push("sort", "in the coordinator's memory; the result is one page");
+        }
+        let limits = [(&plan.per_partition_limit, "PER PARTITION LIMIT"), (&plan.limit, "LIMIT")];
+        for (term, name) in limits {
+            let rows = limit_value(term.as_ref(), name, environment)?;
+            if rows != u64::MAX {
+                out.push("limit", format!("{name} {rows}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn push_advice(&self, out: &mut Explanation) {
+        let table = &self.plan.table;
+        let is_searched = !self.indexed.is_empty() || self.plan.restrictions.nearest.is_some();
+        let key: Vec<_> = table.partition_key.iter().map(|part| maybe_quote(&part.name)).collect();
+        let key = key.join(" and ");
+        if self.is_whole_table() && !is_searched {
+            out.push("advice", format!("to avoid the scan, restrict {key} with = or IN"));
+        } else if self.is_whole_table() && self.plan.restrictions.nearest.is_none() {
+            out.push("advice", format!("to search only one partition, restrict {key} with ="));
+        }
+        if self.unindexed.is_empty() {
+            return;
+        }
+        out.push("advice", "the rows that a filter discards are still read, whatever the LIMIT");
+        if self.is_range_read() {
+            let suggestions = self.unindexed.iter().take(LISTED_MAX);
+            for statement in suggestions.filter_map(|filter| filter.suggest_index(table)) {
+                out.push("advice", format!("if few rows match: {statement}"));
+            }
+        }
+    }
+}
+
+fn node_names(placement: &Placement, replicas: &[ReadReplica]) -> String {
+    let names = replicas.iter().map(|replica| node_name(placement, replica.target.address));
+    names.collect::<Vec<_>>().join(", ")
+}
+
+/// Formats a token range as an interval.
+fn describe_range(start: &PartitionBound, end: &PartitionBound) -> String {
+    let start = match start {
+        PartitionBound::Min => "[min".to_owned(),
+        PartitionBound::Max => "(max".to_owned(),
+        PartitionBound::Before(token) => format!("[{}", token.0),
+        PartitionBound::After(token) => format!("({}", token.0),
+        PartitionBound::AtKey(key) | PartitionBound::AfterKey(key) => format!("[{}", key.token.0),
+    };
+    let end = match end {
+        PartitionBound::Min => "min)".to_owned(),
+        PartitionBound::Max => "max]".to_owned(),
+        PartitionBound::Before(token) => format!("{})", token.0),
+        PartitionBound::After(token) => format!("{}]", token.0),
+        PartitionBound::AtKey(key) | PartitionBound::AfterKey(key) => format!("{}]", key.token.0),
+    };
+    format!("{start}, {end}")
+}
