@@ -32,7 +32,7 @@ pub(super) struct Completion {
     pub(super) candidates: Vec<Candidate>,
 }
 
-const STATEMENT_KEYWORDS: [&str; 16] = [
+const STATEMENT_KEYWORDS: [&str; 17] = [
     "ALTER",
     "APPLY BATCH",
     "BEGIN",
@@ -41,6 +41,7 @@ const STATEMENT_KEYWORDS: [&str; 16] = [
     "DELETE",
     "DESCRIBE",
     "DROP",
+    "EXPLAIN",
     "GRANT",
     "INSERT INTO",
     "LIST",
@@ -187,6 +188,10 @@ pub(super) fn complete(
     let (preceding, partial_text) =
         typed_text.split_at_checked(word_start).unwrap_or((typed_text, ""));
     let mut words = tokenize(preceding);
+    // The statement that follows EXPLAIN is completed as if it stood alone.
+    if words.len() > 1 && words.first().is_some_and(|word| word.upper == "EXPLAIN") {
+        words.remove(0);
+    }
     let mut qualifier = None;
     if words.last().is_some_and(|word| word.upper == ".") {
         words.pop();
@@ -278,6 +283,9 @@ impl CompletionContext<'_> {
                     STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
                 first_words.sort_unstable();
                 keywords(first_words)
+            }
+            (Some("EXPLAIN"), _) => {
+                keywords(["BEGIN", "DELETE", "INSERT INTO", "SELECT", "UPDATE"])
             }
             (Some("USE"), "USE") => self.keyspaces(),
             (Some("CONSISTENCY"), "CONSISTENCY") => keywords(CONSISTENCY_LEVELS),
@@ -668,6 +676,9 @@ mod tests {
         assert_eq!(candidates_at("CONSISTENCY LOCAL_Q|"), ["LOCAL_QUORUM"]);
         assert_eq!(candidates_at("EXPAND O|"), ["OFF", "ON"]);
         assert_eq!(candidates_at("CREATE TA|"), ["TABLE"]);
+        assert_eq!(candidates_at("EXPL|"), ["EXPLAIN"]);
+        assert_eq!(candidates_at("EXPLAIN S|"), ["SELECT"]);
+        assert_eq!(candidates_at("EXPLAIN SELECT na| FROM users"), ["name"]);
     }
 
     #[test]

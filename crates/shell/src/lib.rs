@@ -27,6 +27,7 @@ mod schema;
 mod script;
 mod session;
 mod sink;
+mod sql_advice;
 mod trace;
 mod wait;
 

@@ -8,6 +8,7 @@ use super::builtins::FUNCTIONS;
 use super::error::ShellError;
 use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
+use super::sql_advice::find_sql_habit;
 use helenus_common::suggest::closest_match;
 use helenus_schema::TableOptions;
 
@@ -66,7 +67,7 @@ pub(super) fn report(
     let mut out = colored(colors, Highlight::Error, &failure.to_string());
     out.push('\n');
     let ShellError::Server(error) = failure else { return out };
-    let (span, suggestion) = match error.kind {
+    let (mut span, mut suggestion) = match error.kind {
         ErrorKind::Syntax => {
             let property = extract_name(&error.message)
                 .filter(|(_, name_kind)| *name_kind == NameKind::Option);
@@ -84,6 +85,17 @@ pub(super) fn report(
             None => (None, None),
         },
     };
+    let mut habit = None;
+    if error.kind == ErrorKind::Syntax {
+        habit = find_sql_habit(statement, &|name| is_column(name, statement, schema));
+    }
+    // The parser often fails a token after the cause, and then a similar keyword is no remedy.
+    if let Some((token, _)) = habit
+        && span.is_none_or(|span| token.start <= span.start)
+    {
+        span = Some(Span { start: token.start, end: token.end });
+        suggestion = None;
+    }
     // A statement with a password is not echoed.
     match span.filter(|_| cql_lite::redact_passwords(statement) == statement) {
         Some(span) => push_caret_line(&mut out, statement, span, suggestion.as_deref(), colors),
@@ -93,7 +105,22 @@ pub(super) fn report(
             }
         }
     }
+    if let Some((_, advice)) = habit {
+        for line in advice.lines() {
+            out.push_str(&format!("  {line}\n"));
+        }
+    }
     out
+}
+
+/// Returns whether `name` is a column of a table that `statement` mentions.
+fn is_column(name: &str, statement: &str, schema: Option<&Schema>) -> bool {
+    let words = identifiers(statement);
+    let keyspaces = schema.into_iter().flat_map(|schema| schema.keyspaces.values());
+    let mut tables = keyspaces.flat_map(|keyspace| &keyspace.tables);
+    tables.any(|(table, columns)| {
+        words.contains(table) && columns.iter().any(|column| column.name == name)
+    })
 }
 
 /// Appends the line of `statement` that contains `span`, underlined with carets.
@@ -144,8 +171,10 @@ fn locate_syntax_error(error: &ErrorBody, statement: &str) -> (Option<Span>, Opt
     let expected = expected.map(str::to_ascii_lowercase);
     let expected_match =
         expected.as_deref().and_then(|keyword| closest_match(word, [keyword].into_iter()));
-    let suggestion = expected_match
-        .or_else(|| closest_match(word, Keyword::ALL.iter().map(|keyword| keyword.word())));
+    let keywords = Keyword::ALL.iter().map(|keyword| keyword.word());
+    // EXPLAIN is not a keyword, and can only start a statement.
+    let keywords = keywords.chain((start == 0).then_some("explain"));
+    let suggestion = expected_match.or_else(|| closest_match(word, keywords));
     (Some(span), suggestion.map(str::to_ascii_uppercase))
 }
 
@@ -379,6 +408,21 @@ mod tests {
             let text = render(ErrorKind::Invalid, message, statement);
             assert!(text.trim_end().ends_with(expected), "{text}");
         }
+    }
+
+    #[test]
+    fn sql_habits_are_underlined_and_explained() {
+        let report = |statement| {
+            render(ErrorKind::Syntax, &parse(statement).unwrap_err().message, statement)
+        };
+        let text = report("SELECT * FROM users WHERE name = \"bob\"");
+        assert!(text.contains(" ^^^^^\n  Double quotes enclose names."), "{text}");
+        let text = report("SELECT * FROM users JOIN orders ON a = b");
+        assert!(text.contains(" ^^^^\n  CQL has no joins."), "{text}");
+        let text = report("SELEC * FROM users WHERE id = 1 OR id = 2");
+        assert!(text.contains("did you mean SELECT?"), "{text}");
+        assert!(!report("SELECT * FROM users WHERE name = \"id\"").contains("Double quotes"));
+        assert!(!report("ALTER ROLE r WITH PASSWORD = \"secret\"").contains("  ALTER ROLE"));
     }
 
     #[test]

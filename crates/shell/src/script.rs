@@ -151,7 +151,9 @@ fn statement_end(text: &str) -> Option<usize> {
                     }
                     _ => in_batch,
                 };
-                (first, previous) = (false, token.kind);
+                // The statement that follows EXPLAIN can be a batch too.
+                first = first && token.source(lexer.input()).eq_ignore_ascii_case("explain");
+                previous = token.kind;
             }
             // The input ends inside a string or comment.
             Err(error) if error.found.is_none() => return None,
@@ -187,6 +189,8 @@ mod tests {
         let batch =
             "BEGIN BATCH INSERT INTO t (a) VALUES (1); DELETE FROM t WHERE a = 2; APPLY BATCH";
         assert_eq!(texts(&format!("{batch};")), (vec![batch], None));
+        let explain = format!("explain {batch}");
+        assert_eq!(texts(&format!("{explain};")), (vec![explain.as_str()], None));
         assert_eq!(texts("BEGIN BATCH INSERT INTO t (a) VALUES (1);").0.len(), 0);
     }
 

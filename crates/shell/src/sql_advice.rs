@@ -1,0 +1,275 @@
+//! Advice for SQL constructs that are syntax errors in CQL.
+//!
+//! The rules match tokens, so strings, comments and quoted names never trigger them. Each matches
+//! only a sequence that CQL does not allow, because many SQL keywords are ordinary names in CQL.
+
+use cql_lite::lexer::{Lexer, Token, TokenKind};
+
+const DOUBLE_QUOTES: &str = "Double quotes enclose names. Write a string in single quotes: 'text'.";
+const JOIN: &str = "CQL has no joins. Query each table, or keep the columns that are read together\n\
+    in one table and write them to it too.";
+const ALIAS: &str = "CQL has no table aliases. Name the columns without a prefix.";
+const OR: &str = "CQL has no OR. For several values of one column, write column IN (a, b).\n\
+    Otherwise run one statement for each alternative.";
+const SUBQUERY: &str = "CQL has no subqueries, UNION or INSERT ... SELECT. Run each SELECT on its \
+    own.\nPass its results to IN (...), or move rows between tables with COPY.";
+const OFFSET: &str = "CQL has no OFFSET. Page through the result (HELP PAGING), or continue after \
+    the\nlast row with a restriction such as clustering_column > value.";
+const HAVING: &str = "CQL has no HAVING. Filter the groups in the client. For the largest ones, \
+    use\nORDER BY alias DESC LIMIT n ALLOW FILTERING.";
+const NOT_NULL: &str = "CQL has no NOT NULL constraint; remove it. Only primary key columns are \
+    required.";
+const AUTO_INCREMENT: &str = "CQL has no auto-increment. Use a uuid column and insert uuid(), or a \
+    timeuuid and now().";
+const TYPE_LENGTH: &str =
+    "CQL types have no length or precision. Write text, int or decimal alone.";
+const FOREIGN_KEY: &str = "CQL has no foreign keys; remove the constraint and keep the column.";
+const DATABASE: &str = "A database is called a keyspace: CREATE KEYSPACE or DROP KEYSPACE. To \
+    create one, add\nWITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}.";
+
+const JOIN_WORDS: [&str; 8] =
+    ["join", "inner", "left", "right", "full", "outer", "cross", "natural"];
+/// The tokens other than `=` that a value follows. In a schema statement, a type may follow them.
+const VALUE_OPERATORS: [&str; 9] = ["!=", "<", "<=", ">", ">=", "contains", "key", "like", "json"];
+const SIZED_TYPES: [&str; 9] =
+    ["varchar", "char", "text", "int", "bigint", "tinyint", "decimal", "numeric", "float"];
+
+/// The tokens of a statement, without a leading `EXPLAIN`.
+struct Tokens<'a> {
+    text: &'a str,
+    tokens: Vec<Token>,
+}
+
+/// What precedes a token.
+#[derive(Default)]
+struct Context {
+    /// For each open bracket, whether its elements are values.
+    brackets: Vec<bool>,
+    is_in_selection: bool,
+    has_condition: bool,
+    has_values: bool,
+    has_group_by: bool,
+}
+
+/// Returns the first SQL construct in `statement` and the advice for it. `is_column` tells whether
+/// a name is that of a column, and so was quoted deliberately.
+pub(super) fn find_sql_habit(
+    statement: &str,
+    is_column: &dyn Fn(&str) -> bool,
+) -> Option<(Token, &'static str)> {
+    let tokens = Tokens::new(statement);
+    let is_data_statement = tokens.is(0, &["select", "insert", "update", "delete", "begin"]);
+    let defines_table = tokens.is(0, &["create", "alter"]) && tokens.is(1, &["table"]);
+    if tokens.is(0, &["create", "drop"]) && tokens.is(1, &["database"]) {
+        return Some((*tokens.tokens.get(1)?, DATABASE));
+    }
+    let mut context = Context { is_in_selection: tokens.is(0, &["select"]), ..Context::default() };
+    for (index, token) in tokens.tokens.iter().enumerate().skip(1) {
+        if tokens.is_quoted_value(index, &context, is_data_statement)
+            && !is_column(&token.text(statement))
+        {
+            return Some((*token, DOUBLE_QUOTES));
+        }
+        let mut found = None;
+        if is_data_statement && tokens.is(index, &["from"]) {
+            found = tokens.check_from(index);
+        } else if is_data_statement {
+            found = tokens.check_clause(index, &context).map(|advice| (index, advice));
+        } else if defines_table {
+            found = tokens.check_definition(index).map(|advice| (index, advice));
+        }
+        if let Some((index, advice)) = found {
+            return Some((*tokens.tokens.get(index)?, advice));
+        }
+        tokens.advance(index, &mut context, is_data_statement);
+    }
+    None
+}
+
+impl<'a> Tokens<'a> {
+    fn new(text: &'a str) -> Self {
+        let mut lexer = Lexer::new(text);
+        let mut tokens = Vec::new();
+        while let Ok(token) = lexer.next_token()
+            && token.kind != TokenKind::End
+        {
+            if !tokens.is_empty() || !token.source(text).eq_ignore_ascii_case("explain") {
+                tokens.push(token);
+            }
+        }
+        Tokens { text, tokens }
+    }
+
+    /// Returns the text of a token, including any quotes, or nothing after the last one.
+    fn source(&self, index: usize) -> &'a str {
+        self.tokens.get(index).map_or("", |token| token.source(self.text))
+    }
+
+    fn kind(&self, index: usize) -> TokenKind {
+        self.tokens.get(index).map_or(TokenKind::End, |token| token.kind)
+    }
+
+    /// Returns whether a token is one of `words`, which are unquoted words or symbols.
+    fn is(&self, index: usize, words: &[&str]) -> bool {
+        words.iter().any(|word| self.source(index).eq_ignore_ascii_case(word))
+    }
+
+    fn is_word(&self, index: usize) -> bool {
+        use TokenKind::{Identifier, Keyword, QuotedName};
+        matches!(self.kind(index), Identifier | Keyword(_) | QuotedName)
+    }
+
+    fn is_unsigned(&self, index: usize) -> bool {
+        self.kind(index) == TokenKind::Integer && !self.source(index).starts_with('-')
+    }
+
+    fn advance(&self, index: usize, context: &mut Context, is_data_statement: bool) {
+        match self.source(index).to_ascii_lowercase().as_str() {
+            "(" => {
+                let holds_values = is_data_statement && self.is(index - 1, &["values", "in"]);
+                context.brackets.push(holds_values);
+            }
+            "[" | "{" => context.brackets.push(true),
+            ")" | "]" | "}" => {
+                context.brackets.pop();
+            }
+            "from" => context.is_in_selection = false,
+            "where" | "if" => context.has_condition = true,
+            "values" | "json" => context.has_values = true,
+            "by" => context.has_group_by |= self.is(index - 1, &["group"]),
+            _ => {}
+        }
+    }
+
+    /// Returns whether a token is a quoted name in a place where only a value can be.
+    fn is_quoted_value(&self, index: usize, context: &Context, is_data_statement: bool) -> bool {
+        let is_quoted =
+            matches!(self.kind(index), TokenKind::QuotedName | TokenKind::EmptyQuotedName);
+        // Functions, fields and the column in `c = c + 1` are names.
+        let is_name = self.is(index + 1, &["(", ".", ":", "+", "-"])
+            || self.kind(index + 1) == TokenKind::Integer;
+        if !is_quoted || is_name || context.is_in_selection {
+            return false;
+        }
+        let previous = index - 1;
+        let is_in_values = context.brackets.last() == Some(&true);
+        // Without a key before it, a colon starts a named bind marker.
+        let follows_key = self.is(previous, &[":"])
+            && !self.is(previous.saturating_sub(1), &["(", "[", "{", ",", ":"]);
+        self.is(previous, &["="])
+            || (is_data_statement && self.is(previous, &VALUE_OPERATORS))
+            || (is_in_values && (follows_key || self.is(previous, &["(", "[", "{", ","])))
+    }
+
+    /// Finds a join or an alias after the table that follows the `FROM` at `from`.
+    fn check_from(&self, from: usize) -> Option<(usize, &'static str)> {
+        if !self.is_word(from + 1) {
+            return None;
+        }
+        let after_table = if self.is(from + 2, &["."]) { from + 4 } else { from + 2 };
+        let has_as = self.is(after_table, &["as"]);
+        let alias = after_table + usize::from(has_as);
+        let has_alias = self.kind(alias) == TokenKind::Identifier && !self.is(alias, &JOIN_WORDS);
+        let after_alias = alias + usize::from(has_alias);
+        let mut join_words = (after_alias..).take_while(|index| self.is(*index, &JOIN_WORDS));
+        if self.is(after_alias, &[","]) || join_words.any(|index| self.is(index, &["join"])) {
+            return Some((after_table, JOIN));
+        }
+        // Any other word may be a misspelled keyword.
+        let is_prefix = |index| self.is(index, &[self.source(alias)]) && self.is(index + 1, &["."]);
+        let is_alias =
+            has_alias && (has_as || self.is(after_alias, &["where"]) || (0..from).any(is_prefix));
+        is_alias.then_some((after_table, ALIAS))
+    }
+
+    fn check_clause(&self, index: usize, context: &Context) -> Option<&'static str> {
+        let previous = index - 1;
+        let next = index + 1;
+        let advice = match self.source(index).to_ascii_lowercase().as_str() {
+            "or" if context.has_condition => OR,
+            "select" if self.is(previous, &["(", "union", "all"]) => SUBQUERY,
+            "select" if self.is(0, &["insert"]) && !context.has_values => SUBQUERY,
+            "offset" if self.is_unsigned(next) && !context.is_in_selection => OFFSET,
+            "," if self.is(previous.saturating_sub(1), &["limit"]) && self.is_unsigned(next) => {
+                OFFSET
+            }
+            "having" if context.has_group_by && !self.is(previous, &["by", ",", "("]) => HAVING,
+            _ => return None,
+        };
+        Some(advice)
+    }
+
+    fn check_definition(&self, index: usize) -> Option<&'static str> {
+        let next = index + 1;
+        let is_name = self.is(index - 1, &["(", ",", ".", "table", "exists", "add", "drop", "to"]);
+        let advice = match self.source(index).to_ascii_lowercase().as_str() {
+            "not" if self.is(next, &["null"]) => NOT_NULL,
+            "auto_increment" | "autoincrement" if !is_name => AUTO_INCREMENT,
+            "foreign" if self.is(next, &["key"]) && self.is(next + 1, &["("]) => FOREIGN_KEY,
+            "references" if !is_name && self.is_word(next) && self.is(next + 1, &["("]) => {
+                FOREIGN_KEY
+            }
+            "(" if self.is(index - 1, &SIZED_TYPES) && self.is_unsigned(next) => TYPE_LENGTH,
+            _ => return None,
+        };
+        Some(advice)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice(statement: &str) -> Option<&'static str> {
+        find_sql_habit(statement, &|_| false).map(|(_, advice)| advice)
+    }
+
+    #[test]
+    fn sql_habits_get_advice() {
+        for (statement, expected) in [
+            (r#"SELECT * FROM t WHERE name = "bob""#, DOUBLE_QUOTES),
+            (r#"SELECT * FROM t WHERE name IN ('a', "b") LIMIT 1"#, DOUBLE_QUOTES),
+            (r#"INSERT INTO t ("K", v) VALUES (1, "")"#, DOUBLE_QUOTES),
+            (r#"UPDATE t SET v = "x" WHERE k = 1"#, DOUBLE_QUOTES),
+            (r#"ALTER KEYSPACE k WITH replication = {'class': "SimpleStrategy"}"#, DOUBLE_QUOTES),
+            (r#"ALTER TABLE t WITH comment = "text""#, DOUBLE_QUOTES),
+            ("SELECT * FROM a JOIN b ON a.k = b.k", JOIN),
+            ("explain SELECT x.* FROM ks.a AS x left outer join b y ON x.k = y.k", JOIN),
+            ("SELECT x.k FROM a x INNER JOIN b y USING (k)", JOIN),
+            ("SELECT * FROM a x, b y WHERE x.k = y.k", JOIN),
+            ("SELECT x.k FROM a x", ALIAS),
+            ("SELECT * FROM t WHERE (k = 1 or k = 2)", OR),
+            ("DELETE FROM t WHERE k IN (SELECT k FROM u)", SUBQUERY),
+            ("INSERT INTO t (k) SELECT k FROM u", SUBQUERY),
+            ("SELECT * FROM t LIMIT 10 OFFSET 20", OFFSET),
+            ("SELECT * FROM t LIMIT 20, 10", OFFSET),
+            ("SELECT k, count(*) FROM t GROUP BY k HAVING count(*) > 1", HAVING),
+            ("CREATE TABLE t (k int NOT NULL PRIMARY KEY)", NOT_NULL),
+            ("CREATE TABLE t (k int PRIMARY KEY AUTO_INCREMENT)", AUTO_INCREMENT),
+            ("ALTER TABLE t ADD v VARCHAR(20)", TYPE_LENGTH),
+            ("CREATE TABLE t (k int PRIMARY KEY, FOREIGN KEY (k) REFERENCES u (k))", FOREIGN_KEY),
+            ("CREATE DATABASE shop", DATABASE),
+        ] {
+            assert!(cql_lite::parse(statement).is_err(), "{statement}");
+            assert_eq!(advice(statement), Some(expected), "{statement}");
+        }
+    }
+
+    #[test]
+    fn strings_names_and_other_mistakes_get_no_advice() {
+        for statement in [
+            r#"SELECT "or", ["A"] FROM "join" WHERE "B" = 'a OR "b" JOIN c' /* OR */ LIMT 1"#,
+            r#"UPDATE t SET "C" = "C" + 1, u = {"F": :"V"}, v = "Fn"(1) WHERE k = :"K" x"#,
+            r#"INSERT INTO t ("A", "B") VALUES (:"A", ("Type") ?) x"#,
+            r#"CREATE INDEX ON t (VALUES("M")) x"#,
+            r#"CREATE TABLE t (k frozen<"Type">, auto_increment int, references text"#,
+            "SELECT join, offset, having FROM join WHERE offset = 1 GROUP BY having x",
+            "SELECT * FROM t WHRE k = 1",
+            "SELECT * FROM t SELECT * FROM u",
+            "CREATE OR REPLACE FUNCTON f",
+            "",
+        ] {
+            assert_eq!(advice(statement), None, "{statement}");
+        }
+    }
+}
