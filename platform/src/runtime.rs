@@ -3,6 +3,7 @@
 //! seeded, deterministic scheduler.
 
 pub mod real;
+mod reload;
 mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulated;
@@ -18,6 +19,7 @@ use futures_util::future::{Either, select};
 use crate::fork_join::ForkJoin;
 
 pub use real::{Interrupts, TokioRuntime, block_in_place, block_on};
+pub use reload::reload_signal;
 pub use shutdown::{
     SHUTDOWN_TIMEOUT_DEFAULT, request_shutdown, set_shutdown_timeout, shutdown_signal,
 };
