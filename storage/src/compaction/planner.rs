@@ -157,7 +157,7 @@ impl<'a> CompactionPlanner<'a> {
         compactions: &mut CompactionState,
         is_low_on_space: bool,
     ) -> Option<Plan> {
-        let is_enabled = self.table.options.load().compaction.enabled;
+        let is_enabled = self.table.compacts_automatically();
         let unclaimed = |compactions: &CompactionState| -> Vec<&Arc<SsTable>> {
             let requested = compactions.requested.front();
             let is_claimed = |id| requested.is_some_and(|entry| entry.includes_input(id));

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Engine;
@@ -129,7 +130,7 @@ impl Engine {
             if self.inner.compactions.is_postponed(table.id) {
                 continue;
             }
-            if table.options.load().compaction.enabled {
+            if table.compacts_automatically() {
                 let view = table.view.load();
                 let files: Vec<Candidate> =
                     view.sstables().iter().map(|file| candidate(file)).collect();
@@ -185,6 +186,20 @@ impl Engine {
         }
         self.inner.worklists.compaction_signal.notify_all();
         Ok(stopped_count)
+    }
+
+    /// Pauses or resumes the automatic compaction of a table. The state is not persisted. Running
+    /// and requested compactions are not affected.
+    pub fn set_compaction_paused(&self, table: TableId, is_paused: bool) -> Result<()> {
+        let table = self.inner.tables.get(table)?;
+        table.is_compaction_paused.store(is_paused, Ordering::SeqCst);
+        self.inner.compactions.schedule(&table);
+        Ok(())
+    }
+
+    /// Returns whether the table's automatic compaction is enabled in its options and not paused.
+    pub fn compacts_automatically(&self, table: TableId) -> Result<bool> {
+        Ok(self.inner.tables.get(table)?.compacts_automatically())
     }
 
     /// Sets the boundaries at which later compactions cut their output. They are not persisted.

@@ -121,6 +121,8 @@ pub(crate) struct Table {
     /// Modified only under `view_lock`. Switching memtables also requires the log's append lock.
     pub(crate) view: ArcSwap<TableView>,
     pub(crate) is_dropped: AtomicBool,
+    /// Whether an operator has disabled automatic compaction on this node.
+    pub(crate) is_compaction_paused: AtomicBool,
     /// Time of the last truncation, comparable to the `as_of` argument of [`Engine::write_as_of`].
     /// Never decreases, and is modified only under the log's append lock.
     ///
@@ -176,6 +178,11 @@ pub(crate) struct CompactionState {
 }
 
 impl Table {
+    /// Returns whether compactions start without a request.
+    pub(crate) fn compacts_automatically(&self) -> bool {
+        self.options.load().compaction.enabled && !self.is_compaction_paused.load(Ordering::SeqCst)
+    }
+
     pub(crate) fn new(
         id: TableId,
         keyspace: KeyspaceId,
@@ -209,6 +216,7 @@ impl Table {
             options: ArcSwap::from_pointee(options),
             view: ArcSwap::from_pointee(view),
             is_dropped: AtomicBool::new(false),
+            is_compaction_paused: AtomicBool::new(false),
             truncated_at: AtomicU64::new(0),
             cleanup_count: AtomicU64::new(0),
             needs_flush: AtomicBool::new(false),
