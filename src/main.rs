@@ -15,9 +15,11 @@ mod embedded;
 mod ephemeral;
 mod init_scripts;
 mod inspect;
+mod logging;
 mod manual;
 mod options;
 mod otlp;
+mod reload;
 mod serve;
 
 use std::fmt::Display;
@@ -30,8 +32,9 @@ use helenus_common::{CQL_VERSION, RELEASE_VERSION};
 use options::ServeOptions;
 
 const SERVE_HELP: &str = "Prints one line when it is ready for clients. SIGTERM and Ctrl-C trigger a graceful \
-    shutdown. Logs go to standard error, as text on a terminal and as JSON \
-    otherwise.\n\nExamples:\n  helenus serve\n  helenus serve --data-dir /var/lib/helenus \
+    shutdown, and SIGHUP reloads the configuration. Logs go to standard error, as text on a \
+    terminal and as JSON otherwise.\n\nExamples:\n  helenus serve\n  \
+    helenus serve --data-dir /var/lib/helenus \
     --listen 0.0.0.0\n  helenus serve --config helenus.toml --set commit_log.sync=periodic\n  \
     HELENUS_CACHE_FILE_CACHE_SIZE=1GiB helenus serve\n  \
     helenus serve --ephemeral --set init_dir=schema";
@@ -155,7 +158,7 @@ fn main() -> ExitCode {
                      MIMALLOC_PURGE_DELAY=10 and MIMALLOC_ARENA_MAX_OBJECT_SIZE=8MiB"
                 ));
             }
-            report(serve::run(&config, &warnings, options.ephemeral))
+            report(serve::run(options, &config, &warnings))
         }
         Command::Shell(options) => helenus_shell::run(&options, embedded::open),
         Command::Demo(options) => match demo::run(&options) {
@@ -166,7 +169,8 @@ fn main() -> ExitCode {
         Command::Bench(options) => report(bench::run(&options)),
         Command::Migrate(options) => report(helenus_migrate::run(&options)),
         Command::Cdc(command) => {
-            serve::init_logging(helenus_bridge::LOG_FILTER);
+            let directives = std::env::var("RUST_LOG");
+            logging::init(directives.as_deref().unwrap_or(helenus_bridge::LOG_FILTER));
             report(helenus_bridge::run(&command))
         }
         Command::Cert(command) => report(cert::run(command)),

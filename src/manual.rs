@@ -26,6 +26,8 @@ const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
             Named("version"),
         ],
     ),
+    ("Settings", &[Topic(admin::settings::TOPIC)]),
+    ("Client connections", &[Topic(admin::clients::TOPIC)]),
     (
         "Client tools",
         &[
@@ -42,6 +44,7 @@ const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
         "Cluster",
         &[
             Topic(admin::cluster::TOPIC),
+            Topic(admin::ring::TOPIC),
             Topic(admin::repair::TOPIC),
             Topic(admin::operations::TOPIC),
         ],

@@ -65,9 +65,15 @@ impl ServeOptions {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
         let mut warnings = Vec::new();
+        if let Ok(levels) = std::env::var("RUST_LOG")
+            && !levels.is_empty()
+            && let Err(error) = config.set("log.level", &levels)
+        {
+            warnings.push(format!("ignoring environment variable RUST_LOG: {error}"));
+        }
         // The environment of a test describes other nodes, such as those of the application.
         if !self.ephemeral {
-            warnings = config.keys().set_environment(variables)?;
+            warnings.extend(config.keys().set_environment(variables)?);
         }
         for option in &self.set {
             config.keys().set_option(option)?;

@@ -16,7 +16,8 @@ use helenus_platform::net::{Network, TokioNetwork, bind_unix};
 use helenus_platform::open_files::raise_open_file_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{
-    Supervisor, TaskPanic, TokioRuntime, request_shutdown, set_shutdown_timeout, shutdown_signal,
+    Supervisor, TaskPanic, TokioRuntime, reload_signal, request_shutdown, set_shutdown_timeout,
+    shutdown_signal,
 };
 use parking_lot::Mutex;
 
@@ -28,8 +29,10 @@ use helenus_node::{Node, OpenError, Platform, ServerHandle, ShutdownReason};
 
 use crate::ephemeral::{BoundPorts, Ephemeral, EphemeralDisk, EphemeralError};
 use crate::init_scripts::{InitScriptError, InitScripts};
-use crate::options::memory_bytes;
+use crate::logging;
+use crate::options::{ServeOptions, memory_bytes};
 use crate::otlp::{Collector, CollectorError, OtlpExporter};
+use crate::reload::Process;
 
 /// A failure of `helenus serve`.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +74,8 @@ pub(super) enum ServeError {
     Shutdown(OpenError),
 }
 
-/// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully.
+/// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully. `config` is the result of
+/// `options`, which SIGHUP evaluates again.
 ///
 /// The caller must exit afterwards: the threads of a node that failed to start are still running.
 ///
@@ -79,15 +83,16 @@ pub(super) enum ServeError {
 ///
 /// Fails if the node cannot start, stops on a fatal error or cannot shut down cleanly.
 pub(super) fn run(
+    options: ServeOptions,
     config: &Config,
     warnings: &[String],
-    is_ephemeral: bool,
 ) -> Result<(), ServeError> {
-    let ephemeral = is_ephemeral.then(Ephemeral::enter).transpose()?;
+    let ephemeral = options.ephemeral.then(Ephemeral::enter).transpose()?;
     // Install the signal handlers before anything that can block, including the first log line.
     set_shutdown_timeout(config.shutdown_timeout);
     drop(stop_signal()?);
-    init_logging(if is_ephemeral { "warn" } else { "info" });
+    let reload_requested = reload_signal().map_err(ServeError::Signals)?;
+    let log_filter = logging::init(&config.log.level.to_string());
     for warning in warnings.iter() {
         tracing::warn!("{warning}");
     }
@@ -104,7 +109,11 @@ pub(super) fn run(
         "memory limits"
     );
     check_ports(config)?;
-    while run_node(config, ephemeral.as_ref())?.is_continue() {}
+    let process = Arc::new(Process { options, memory_bytes, log_filter, reload_requested });
+    while run_node(config, &process, ephemeral.as_ref())?.is_continue() {
+        // The next node starts with `config`, which a reload may have replaced.
+        process.reload_requested.notify_all();
+    }
     Ok(())
 }
 
@@ -127,7 +136,11 @@ pub(super) fn real_platform(supervisor: Supervisor) -> Result<Platform, ServeErr
 }
 
 /// Runs a node until it stops. Returns `Continue` if it must be started again.
-fn run_node(config: &Config, ephemeral: Option<&Ephemeral>) -> Result<ControlFlow<()>, ServeError> {
+fn run_node(
+    config: &Config,
+    process: &Arc<Process>,
+    ephemeral: Option<&Ephemeral>,
+) -> Result<ControlFlow<()>, ServeError> {
     let threads = match config.worker_threads {
         0 => std::thread::available_parallelism().map_or(1, usize::from),
         threads => threads,
@@ -142,7 +155,7 @@ fn run_node(config: &Config, ephemeral: Option<&Ephemeral>) -> Result<ControlFlo
         network = Arc::new(runtime.block_on(bind_ports(&mut config))?);
     }
     let admin = Arc::new(AdminSlot { socket: Mutex::new(None), is_enabled: ephemeral.is_none() });
-    let lifecycle = start_and_serve(platform, network, &config, &admin, ephemeral);
+    let lifecycle = start_and_serve(platform, network, &config, process, &admin, ephemeral);
     let reason = match runtime.block_on(supervisor.run(lifecycle)) {
         Ok(Ok(Stop::DuringStartup)) => return Ok(ControlFlow::Break(())),
         Ok(Ok(Stop::Closed(reason))) => reason,
@@ -187,6 +200,7 @@ async fn start_and_serve(
     platform: Platform,
     network: Arc<dyn Network>,
     config: &Config,
+    process: &Arc<Process>,
     admin: &Arc<AdminSlot>,
     ephemeral: Option<&Ephemeral>,
 ) -> Result<Stop, ServeError> {
@@ -194,7 +208,8 @@ async fn start_and_serve(
     // Starting blocks on the disk, for minutes if the commit log is long. It has its own thread, so
     // that this one can react to a signal.
     let (sender, mut started) = bounded(1);
-    let start = RunningNode::start(platform, network, config.clone(), admin.clone());
+    let start =
+        RunningNode::start(platform, network, config.clone(), process.clone(), admin.clone());
     runtime.spawn_worker(
         "helenus-start",
         Box::pin(async move {
@@ -246,13 +261,14 @@ impl RunningNode {
         platform: Platform,
         network: Arc<dyn Network>,
         config: Config,
+        process: Arc<Process>,
         admin: Arc<AdminSlot>,
     ) -> Result<RunningNode, ServeError> {
         let init_scripts = InitScripts::find(platform.disk.as_ref(), &config)?;
         let collector = Collector::new(&config.tracing.otlp_endpoint)?;
         let is_initializing = init_scripts.delay_readiness();
         let (node, http) =
-            open_node(platform, network.as_ref(), config, &admin, is_initializing).await?;
+            open_node(platform, network.as_ref(), config, process, &admin, is_initializing).await?;
         let serve = async {
             init_scripts.run(&node).await?;
             if is_initializing {
@@ -307,6 +323,7 @@ async fn open_node(
     platform: Platform,
     http_network: &dyn Network,
     config: Config,
+    process: Arc<Process>,
     admin: &Arc<AdminSlot>,
     is_initializing: bool,
 ) -> Result<(Node, Option<HttpServer>), ServeError> {
@@ -325,6 +342,7 @@ async fn open_node(
     };
     let admin = admin.clone();
     let on_open = move |node: &Node| {
+        process.attach(node);
         helenus_admin::serve_remote(node);
         let result = admin.open(node, is_initializing);
         drop(sender.try_send(result.map(|()| node.clone())));
@@ -542,17 +560,4 @@ fn announce_ready(address: &str, config: &Config) {
     // A closed standard output must not prevent the node from serving.
     let write_result = writeln!(out, "helenus serves CQL on {address}, data in {dir}");
     drop(write_result.and_then(|()| out.flush()));
-}
-
-/// Logs to standard error: colored text on a terminal, JSON otherwise.
-pub(crate) fn init_logging(default_filter: &str) {
-    use std::io::IsTerminal;
-    use tracing_subscriber::EnvFilter;
-    let filter =
-        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
-    let logger = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    let init_result =
-        if std::io::stderr().is_terminal() { logger.try_init() } else { logger.json().try_init() };
-    // If a subscriber is already installed, keep it.
-    drop(init_result);
 }

@@ -204,6 +204,16 @@ impl Session {
     pub fn close(self) -> Result<()> {
         block_on(self.session.close())
     }
+
+    /// See [`crate::Session::change_setting`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version.
+    #[cfg(feature = "embedded")]
+    pub fn change_setting(&self, key: &str, value: &str) -> Result<()> {
+        block_on(self.session.change_setting(key, value))
+    }
 }
 
 /// An iterator over the pages of a result. Pages are fetched on demand.

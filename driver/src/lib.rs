@@ -90,6 +90,8 @@ mod options;
 mod rows;
 pub mod schema;
 mod session;
+#[cfg(feature = "embedded")]
+mod settings;
 mod statement;
 mod stream;
 

@@ -36,7 +36,7 @@ pub(crate) enum HintsCommand {
     Disablehandoff(NodeArgs),
     /// Show how long a node may be down before no more hints are stored for it
     Getmaxhintwindow(NodeArgs),
-    /// Set the hint window until the next restart
+    /// Set the hint window until the next reload or restart
     #[command(after_help = "To persist the window, configure cluster.max_hint_window.\n\n\
                             Examples:\n  helenus setmaxhintwindow 21600000")]
     Setmaxhintwindow {

@@ -13,13 +13,16 @@ mod nodetool;
 mod tasks;
 
 pub(crate) mod backup;
+pub(crate) mod clients;
 pub(crate) mod cluster;
 pub(crate) mod hints;
 pub(crate) mod info;
 pub(crate) mod operations;
 pub(crate) mod repair;
+pub(crate) mod ring;
 pub(crate) mod security;
 pub(crate) mod server;
+pub(crate) mod settings;
 pub(crate) mod snapshots;
 pub(crate) mod statements;
 pub(crate) mod storage;
@@ -39,7 +42,10 @@ pub(crate) struct Topic {
 
 const TOPICS: &[Topic] = &[
     server::TOPIC,
+    settings::TOPIC,
+    clients::TOPIC,
     cluster::TOPIC,
+    ring::TOPIC,
     repair::TOPIC,
     operations::TOPIC,
     storage::TOPIC,
@@ -59,7 +65,13 @@ pub(crate) enum AdminCommand {
     #[command(flatten)]
     Server(server::ServerCommand),
     #[command(flatten)]
+    Settings(settings::SettingsCommand),
+    #[command(flatten)]
+    Clients(clients::ClientsCommand),
+    #[command(flatten)]
     Cluster(cluster::ClusterCommand),
+    #[command(flatten)]
+    Ring(ring::RingCommand),
     #[command(flatten)]
     Repair(repair::RepairCommand),
     #[command(flatten)]
@@ -92,7 +104,10 @@ pub(crate) enum AdminCommand {
 pub(super) fn run(command: AdminCommand) -> Result<(), String> {
     match command {
         AdminCommand::Server(command) => command.run(),
+        AdminCommand::Settings(command) => command.run(),
+        AdminCommand::Clients(command) => command.run(),
         AdminCommand::Cluster(command) => command.run(),
+        AdminCommand::Ring(command) => command.run(),
         AdminCommand::Repair(command) => command.run(),
         AdminCommand::Operations(command) => command.run(),
         AdminCommand::Storage(command) => command.run(),

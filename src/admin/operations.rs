@@ -125,7 +125,7 @@ pub(crate) enum OperationsCommand {
         #[arg(short, long)]
         mib: bool,
     },
-    /// Set the inbound streaming rate limit until the next restart
+    /// Set the inbound streaming rate limit until the next reload or restart
     #[command(
         after_help = "As in nodetool, the limit is in megabits per second unless -m is given. \
                             It replaces the adaptive rate of all streams that this node receives. \

@@ -61,7 +61,7 @@ pub(crate) enum StatementsCommand {
     /// Show the fraction of requests that are traced
     #[command(after_help = "Examples:\n  helenus gettraceprobability")]
     Gettraceprobability(NodeArgs),
-    /// Set the fraction of requests that are traced until the next restart
+    /// Set the fraction of requests that are traced until the next reload or restart
     #[command(after_help = "Examples:\n  helenus settraceprobability 0.01")]
     Settraceprobability {
         #[command(flatten)]

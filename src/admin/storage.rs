@@ -4,8 +4,9 @@ use std::io;
 
 use clap::{Args, Subcommand};
 use helenus_admin::{
-    Compact, CompactFiles, CompactionStats, CompactionStatsReport, Flush, Quarantine, RebuildIndex,
-    Scrub, ScrubReport, SetCompactionThroughput, StopCompaction, Verify,
+    AutoCompactionStatus, Compact, CompactFiles, CompactionStats, CompactionStatsReport, Flush,
+    GarbageCollect, Quarantine, RebuildIndex, Scrub, ScrubReport, SetAutoCompaction,
+    SetCompactionThroughput, StatusAutoCompaction, StopCompaction, Verify,
 };
 
 use super::Topic;
@@ -18,6 +19,10 @@ pub(crate) const TOPIC: Topic = Topic {
     nodetool_commands: &[
         ("flush", &[]),
         ("compact", &["-s", "--split-output", "--partition"]),
+        ("garbagecollect", &[]),
+        ("disableautocompaction", &[]),
+        ("enableautocompaction", &[]),
+        ("statusautocompaction", &[]),
         ("compactionstats", &["-V", "--vtable"]),
         ("stop", &["-id", "--compaction-id"]),
         ("setcompactionthroughput", &[]),
@@ -69,6 +74,53 @@ pub(crate) enum StorageCommand {
         #[command(flatten)]
         args: CompactArgs,
     },
+    /// Remove deleted and overwritten data, and wait for completion
+    #[command(
+        after_help = "Runs a major compaction, except that each SSTable of a table with time windows is \
+        rewritten by itself. Tombstones stay until gc_grace_seconds have passed and, with more \
+        than one replica, a repair has covered them.\n\nExamples:\n  helenus garbagecollect \
+        shop orders"
+    )]
+    Garbagecollect {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        tables: TableArgs,
+        /// Has no effect: cells are always removed too
+        #[arg(short, long, value_parser = ["ROW", "CELL"], ignore_case = true)]
+        granularity: Option<String>,
+        /// Has no effect: compaction.concurrent_compactors applies
+        #[arg(short, long)]
+        jobs: Option<u32>,
+    },
+    /// Stop starting automatic compactions until the next restart
+    #[command(
+        after_help = "Running compactions continue, and `helenus compact` still works. Tables that are \
+        created later are not affected.\n\nExamples:\n  helenus disableautocompaction shop orders"
+    )]
+    Disableautocompaction {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        tables: TableArgs,
+    },
+    /// Resume automatic compaction, unless a table's options disable it
+    Enableautocompaction {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        tables: TableArgs,
+    },
+    /// Show whether tables are compacted automatically
+    Statusautocompaction {
+        #[command(flatten)]
+        node: NodeArgs,
+        #[command(flatten)]
+        tables: TableArgs,
+        /// Show the status of each table
+        #[arg(short, long)]
+        all: bool,
+    },
     /// Show active and pending compactions, and index builds
     #[command(after_help = "Examples:\n  helenus compactionstats")]
     Compactionstats {
@@ -79,9 +131,8 @@ pub(crate) enum StorageCommand {
     },
     /// Stop running compactions
     #[command(
-        after_help = "Partial output is discarded. Compactions resume after one minute; to disable them \
-        for a table, use ALTER TABLE … WITH compaction = {…, 'enabled': \
-        false}.\n\nExamples:\n  helenus stop COMPACTION"
+        after_help = "Partial output is discarded. Compactions resume after one minute; to prevent that, \
+        run `helenus disableautocompaction` first.\n\nExamples:\n  helenus stop COMPACTION"
     )]
     Stop {
         #[command(flatten)]
@@ -90,7 +141,7 @@ pub(crate) enum StorageCommand {
         #[arg(value_name = "COMPACTION", value_parser = only_value("COMPACTION"))]
         operation: String,
     },
-    /// Set the total compaction throughput limit until the next restart
+    /// Set the total compaction throughput limit until the next reload or restart
     #[command(after_help = "To persist the limit, configure compaction.throughput.\n\n\
                             Examples:\n  helenus setcompactionthroughput 64\n  \
                             helenus setcompactionthroughput 0")]
@@ -176,6 +227,19 @@ impl StorageCommand {
         match self {
             Self::Flush { node, tables } => node.execute(Flush(tables.into())),
             Self::Compact { node, args } => compact(&node, args),
+            Self::Garbagecollect { node, tables, .. } => {
+                node.execute(GarbageCollect(tables.into()))
+            }
+            Self::Disableautocompaction { node, tables } => {
+                node.execute(SetAutoCompaction { selection: tables.into(), enabled: false })
+            }
+            Self::Enableautocompaction { node, tables } => {
+                node.execute(SetAutoCompaction { selection: tables.into(), enabled: true })
+            }
+            Self::Statusautocompaction { node, tables, all } => {
+                let write = if all { write_each_autocompaction } else { write_autocompaction };
+                node.execute_and_print(StatusAutoCompaction(tables.into()), write)
+            }
             Self::Compactionstats { node, sizes } => node
                 .execute_and_print(CompactionStats, |out, stats| {
                     write_compactionstats(out, stats, sizes)
@@ -226,6 +290,26 @@ fn compact(node: &NodeArgs, args: CompactArgs) -> Result<(), String> {
         (start, args.end_token.unwrap_or(i64::MAX))
     });
     node.execute(Compact { keyspace, tables, tokens })
+}
+
+fn write_autocompaction(out: Out<'_>, tables: Vec<AutoCompactionStatus>) -> io::Result<()> {
+    let status = if tables.iter().all(|table| table.running) {
+        "running"
+    } else if tables.iter().any(|table| table.running) {
+        "partially running"
+    } else {
+        "not running"
+    };
+    writeln!(out, "{status}")
+}
+
+fn write_each_autocompaction(out: Out<'_>, tables: Vec<AutoCompactionStatus>) -> io::Result<()> {
+    let mut rows = vec![header_row(["Keyspace", "Table", "Status"])];
+    for AutoCompactionStatus { keyspace, table, running } in tables {
+        let status = if running { "running" } else { "not running" };
+        rows.push(vec![keyspace, table, status.to_owned()]);
+    }
+    write_columns(out, &rows)
 }
 
 fn write_scrub(out: Out<'_>, report: ScrubReport) -> io::Result<()> {

@@ -43,6 +43,7 @@ pub(super) fn default_config() -> Config {
     config.listen.native_transport_port = 0;
     config.listen.storage_port = 0;
     config.http.port = 0;
+    "warn".clone_into(&mut config.log.level.root);
     config.commit_log.sync = DurabilityMode::Periodic;
     config.commit_log.total_space = 128 * MIB;
     // Snapshots would keep every table that a test drops or truncates in memory.

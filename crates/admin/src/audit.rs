@@ -3,14 +3,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use helenus_auth::audit::{AuditEvent, Outcome};
+use helenus_auth::audit::{AuditEvent, AuditLog, Outcome};
 use helenus_common::error::ErrorKind;
 use helenus_common::identity::Identity;
+use helenus_node::Node;
 use helenus_node::managed::ManagedServices;
 use serde_json::Value;
 
 use crate::access::Access;
 use crate::command::{AnyCommand, run_command};
+use crate::commands::settings::ReloadConfig;
 use crate::error::{AdminError, Result};
 
 /// The sender of a command.
@@ -30,6 +32,8 @@ pub(crate) async fn run_audited(
     caller: &Caller,
     command: &dyn AnyCommand,
 ) -> Result<Value> {
+    // A command that turns the audit log off is recorded, like one that turns it on.
+    let earlier_log = node.audit.enabled();
     let result = run_command(node, command).await;
     let properties = command.properties();
     if properties.is_polled {
@@ -38,14 +42,26 @@ pub(crate) async fn run_audited(
     let outcome = match (&result, properties.access == Access::Read) {
         (Ok(_), true) => Outcome::Succeeded,
         (Ok(_), false) => Outcome::Changed,
-        (Err(_), true) | (Err(AdminError::Starting), _) => Outcome::Failed,
+        (Err(_), true) | (Err(AdminError::Starting | AdminError::Reload(_)), _) => Outcome::Failed,
         (Err(AdminError::Cluster(error)), _) if *error.kind == ErrorKind::Invalid => {
             Outcome::Failed
         }
         (Err(_), false) => Outcome::Unknown,
     };
-    record(node, caller, command, outcome, result.as_ref().err().map(ToString::to_string));
+    if let Some(log) = earlier_log.or(node.audit.enabled()) {
+        append(log, caller, command, outcome, result.as_ref().err().map(ToString::to_string));
+    }
     result
+}
+
+/// Reloads the configuration as the node's user would through the admin socket. The result goes to
+/// the log and the audit log.
+pub async fn reload_config(node: &Node) {
+    match run_audited(node.managed(), &Caller::LOCAL, &ReloadConfig).await {
+        // The reload has logged these itself.
+        Ok(_) | Err(AdminError::Reload(_)) => {}
+        Err(error) => tracing::error!(%error, "cannot reload the configuration"),
+    }
 }
 
 /// Records a command in the audit log, if that is enabled.
@@ -56,8 +72,18 @@ pub(crate) fn record(
     outcome: Outcome,
     error: Option<String>,
 ) {
-    if let Some(audit) = &node.audit {
-        let event = AuditEvent::new(command.category(), command.to_request().describe(), outcome);
-        audit.record(AuditEvent { error, ..event.by(&caller.identity, caller.address) });
+    if let Some(log) = node.audit.enabled() {
+        append(log, caller, command, outcome, error);
     }
+}
+
+fn append(
+    log: &AuditLog,
+    caller: &Caller,
+    command: &dyn AnyCommand,
+    outcome: Outcome,
+    error: Option<String>,
+) {
+    let event = AuditEvent::new(command.category(), command.to_request().describe(), outcome);
+    log.record(AuditEvent { error, ..event.by(&caller.identity, caller.address) });
 }

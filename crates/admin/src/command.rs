@@ -250,7 +250,8 @@ pub(crate) async fn run_blocking<T: Send + 'static>(
     node.store.workers.disk().run(move || work(&store)).await?
 }
 
-/// Changes a mutable configuration key until the next restart. `value` has the syntax of `--set`.
-pub(crate) fn change_setting(node: &ManagedServices, key: &str, value: &str) -> Result<()> {
-    node.settings.set(key, value).map_err(AdminError::Invalid)
+/// Changes a mutable configuration key until the next reload or restart. `value` has the syntax of
+/// `--set`.
+pub(crate) async fn change_setting(node: &ManagedServices, key: &str, value: &str) -> Result<()> {
+    node.change_setting(key, value).await.map_err(AdminError::Invalid)
 }

@@ -44,6 +44,10 @@ pub enum AdminError {
     InvalidPartitionKey(String),
     #[error("{0}")]
     Invalid(String),
+    #[error("the configuration was rejected, and no setting has changed: {0}")]
+    Reload(String),
+    #[error(transparent)]
+    NativeTransport(#[from] helenus_node::NativeTransportError),
     #[error("{0}")]
     TaskFailed(String),
     #[error(transparent)]

@@ -22,6 +22,7 @@ mod socket;
 mod tests;
 
 pub use access::{Access, RemoteClient};
+pub use audit::reload_config;
 pub use command::{Command, Filter, Reply, Scope, execute};
 pub use commands::*;
 pub use error::{AdminError, OperationError};

@@ -68,12 +68,12 @@ config_section! {
     /// Audit log settings.
     pub struct AuditConfig {
         /// Records logins, denials, DDL, role changes and admin commands as JSON lines.
-        enabled: bool = false => key("audit.enabled", Switch),
+        enabled: bool = false => key("audit.enabled", Switch).mutable(),
         /// Directory of the audit log. If empty, <data_dir>/audit.
         directory: Option<PathBuf> = None => key("audit.directory", OPTIONAL_PATH),
         /// Which data statements the audit log also records. Bound values are never recorded.
         data_access: AuditDataAccess = AuditDataAccess::None
-            => key("audit.data_access", DATA_ACCESS),
+            => key("audit.data_access", DATA_ACCESS).mutable(),
         /// Size at which an audit log file is rotated.
         max_file_size: u64 = 64 * MIB => key("audit.max_file_size", Size(16 * KIB, TIB)),
         /// Number of files retained in each series of the audit log. Older ones are deleted.

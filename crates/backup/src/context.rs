@@ -48,7 +48,8 @@ pub trait BackupHost: Send + Sync {
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct BackupContext {
     pub config: BackupConfig,
-    pub write_timeout: Duration,
+    /// Returns the longest timeout that a write in flight may have.
+    pub write_timeout: Box<dyn Fn() -> Duration + Send + Sync>,
     pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,

@@ -125,9 +125,9 @@ async fn archive_recent_writes(
         return Ok(());
     }
     let now = context.clock.wall_micros();
-    let delay = micros(2 * config.archive_interval + context.write_timeout);
+    let delay = micros(2 * config.archive_interval + (context.write_timeout)());
     if (now.saturating_sub(delay)..=now).contains(&at_micros) {
-        let step = Step::Archive(at_micros + micros(context.write_timeout) + 1);
+        let step = Step::Archive(at_micros + micros((context.write_timeout)()) + 1);
         let members = steps::participants(&context.metadata.state());
         // The window shows whether enough of them succeeded.
         steps::run(runner, &members, |_| step.clone(), None, task).await?;

@@ -11,13 +11,15 @@
 mod file;
 pub mod format;
 mod key;
+mod live;
 mod settings;
 mod tls;
 pub mod units;
 
 pub use format::{AutoSize, Format, Secret};
-pub use key::{Declaration, Keys, Nested, key};
-pub use settings::Settings;
+pub use key::{Declaration, Keys, MutableNested, Nested, key};
+pub use live::Live;
+pub use settings::{ChangedKey, ReloadReport, Settings};
 pub use tls::{InternodeTlsMode, NODE_IDENTITY, TlsConfig, TlsMode};
 pub use units::{parse_duration, parse_size};
 

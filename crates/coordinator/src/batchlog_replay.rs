@@ -62,8 +62,8 @@ impl BatchlogReplayer {
 
     /// Returns the last error, if any. A batch that fails does not block the others.
     async fn replay_abandoned(&self) -> Result<()> {
-        let Coordinator { replica, clock, timeouts, .. } = &*self.coordinator;
-        let age = timeouts.write * REPLAY_AGE_IN_TIMEOUTS;
+        let Coordinator { replica, clock, .. } = &*self.coordinator;
+        let age = self.coordinator.longest_timeouts().write * REPLAY_AGE_IN_TIMEOUTS;
         let now = clock.wall_micros();
         let age = i64::try_from(age.as_micros()).unwrap_or(i64::MAX);
         let batches = stored_batches(replica, now, now.saturating_sub(age))?;

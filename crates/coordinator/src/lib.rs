@@ -16,6 +16,7 @@ pub mod paxos;
 pub mod read;
 mod requests;
 mod selection;
+mod timeouts;
 mod timestamps;
 mod truncate;
 mod update;

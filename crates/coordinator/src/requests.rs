@@ -16,9 +16,11 @@ use super::paxos::Paxos;
 use super::read::ReadServices;
 use super::timestamps::TimestampGenerator;
 use crate::config::Timeouts;
+use crate::timeouts::ReplacedTimeouts;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
+use helenus_common::config::Live;
 use helenus_internode::Internode;
 use helenus_replica::{LocalReplica, Workers, WriteWaitQueue};
 
@@ -67,7 +69,8 @@ pub struct Coordinator {
     pub(super) metadata: Arc<Metadata>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) random: Arc<dyn Random>,
-    pub(super) timeouts: Timeouts,
+    pub(super) timeouts: Live<Timeouts>,
+    pub(super) replaced_timeouts: ReplacedTimeouts,
     pub(super) runtime: Arc<dyn Runtime>,
     /// Thread pools for reads that are long or need disk I/O.
     pub(super) workers: Arc<Workers>,
@@ -110,7 +113,8 @@ impl Coordinator {
             metadata,
             clock,
             random,
-            timeouts,
+            timeouts: Live::new(timeouts),
+            replaced_timeouts: ReplacedTimeouts::default(),
             runtime,
             workers: services.workers,
             paxos: services.paxos,

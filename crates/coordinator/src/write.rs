@@ -354,8 +354,8 @@ impl Coordinator {
     /// take.
     pub fn close(&self) -> Option<Duration> {
         // A logged batch waits for the batchlog, for memtable space, and for its replicas.
-        let drain_time =
-            (self.timeouts.write * 3).max(self.timeouts.counter_write + self.timeouts.write);
+        let timeouts = self.longest_timeouts();
+        let drain_time = (timeouts.write * 3).max(timeouts.counter_write + timeouts.write);
         (!self.is_closed.swap(true, Ordering::SeqCst)).then_some(drain_time)
     }
 

@@ -7,6 +7,7 @@ mod clock;
 mod cluster;
 mod encryption;
 mod listen;
+mod log_levels;
 mod memory;
 mod storage;
 mod telemetry;
@@ -20,7 +21,7 @@ use helenus_auth::config::{AuditConfig, AuthConfig};
 use helenus_backup::config::BackupConfig;
 use helenus_common::config::format::{NAME, Number, OPTIONAL_PATH, PATH, Time};
 use helenus_common::config::units::{HOUR, MILLISECOND};
-use helenus_common::config::{Nested, Section, TlsConfig, key};
+use helenus_common::config::{MutableNested, Nested, Section, TlsConfig, key};
 use helenus_common::config_section;
 use helenus_coordinator::config::Timeouts;
 use helenus_platform::runtime::SHUTDOWN_TIMEOUT_DEFAULT;
@@ -33,6 +34,7 @@ pub use clock::ClockConfig;
 pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
 pub use encryption::EncryptionConfig;
 pub use listen::{HttpConfig, ListenConfig};
+pub use log_levels::LogLevels;
 pub use storage::{
     CacheConfig, CommitFailurePolicy, CommitLogConfig, CompactionConfig, DiskConfig,
     DiskFailurePolicy, DurabilityMode, FailurePolicies, MemtableConfig, SnapshotConfig,
@@ -69,7 +71,7 @@ config_section! {
         /// The `[listen]` section.
         listen: ListenConfig => Nested,
         /// The `[timeouts]` section.
-        timeouts: Timeouts => Nested,
+        timeouts: Timeouts => MutableNested,
         /// The `[http]` section.
         http: HttpConfig => Nested,
         /// The `[commit_log]` section.
@@ -85,7 +87,7 @@ config_section! {
         /// The `[disk]` section.
         disk: DiskConfig => Nested,
         /// The `[log]` section.
-        log: LogConfig => Nested,
+        log: LogConfig => MutableNested,
         /// The `[tracing]` section.
         tracing: TracingConfig => Nested,
         /// The `[repair]` section.
@@ -103,7 +105,7 @@ config_section! {
         /// The `[audit]` section.
         audit: AuditConfig => Nested,
         /// The `[guardrails]` section.
-        guardrails: GuardrailConfig => Nested,
+        guardrails: GuardrailConfig => MutableNested,
     }
 }
 

@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use helenus_common::config::Live;
 use helenus_common::health::Condition;
 use helenus_platform::runtime::Supervisor;
+use helenus_query::Guardrails;
 use helenus_storage::SpaceShortage;
 
 use crate::config::Config;
@@ -36,6 +38,7 @@ const ABOVE_GUARDRAIL: &str =
 pub(crate) fn start(
     store: &Arc<LocalStore>,
     config: &Arc<Config>,
+    guardrails: Live<Guardrails>,
     reserve: Arc<Reserve>,
     tasks: &Supervisor,
 ) {
@@ -43,6 +46,7 @@ pub(crate) fn start(
     let monitor = DiskMonitor {
         store: store.clone(),
         config: config.clone(),
+        guardrails,
         reserve,
         checks: checks.clone(),
         load_bytes: 0,
@@ -87,6 +91,7 @@ async fn watch_for_stall(store: Arc<LocalStore>, checks: Arc<AtomicU64>, tasks: 
 struct DiskMonitor {
     store: Arc<LocalStore>,
     config: Arc<Config>,
+    guardrails: Live<Guardrails>,
     reserve: Arc<Reserve>,
     checks: Arc<AtomicU64>,
     /// The size of the SSTables at the last measurement.
@@ -150,7 +155,7 @@ impl DiskMonitor {
         let free_bytes = self.reserve.free_bytes()?.saturating_add(surplus_bytes);
         let minimum =
             self.reserve.scale_to_file_system(self.config.disk.min_free_space_per_drive)?;
-        let guardrails = &self.config.guardrails;
+        let guardrails = &self.guardrails.limits;
         let used_bytes = self.load_bytes + memtable_bytes;
         // As in Cassandra, the files of other programs count as neither used nor available.
         let capacity =

@@ -28,6 +28,7 @@ use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine};
 
 use helenus_cluster::metadata::Metadata;
+use helenus_common::config::Live;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::read::SMALL_BUDGET_UNITS;
@@ -83,7 +84,7 @@ struct Shared {
     tasks: Supervisor,
     audited_changes: Arc<Semaphore>,
     /// Zero disables the slow query log.
-    slow_query_threshold: Duration,
+    slow_query_threshold: Live<Duration>,
     slow_query_log_limiter: LogRateLimiter,
     failure_log_limiter: LogRateLimiter,
 }
@@ -352,7 +353,7 @@ impl RequestHandler {
         status: ServingStatus,
         state: RequestState,
         tasks: Supervisor,
-        slow_query_threshold: Duration,
+        slow_query_threshold: Live<Duration>,
     ) -> RequestHandler {
         let shared = Shared {
             services: Arc::new(services),

@@ -45,6 +45,7 @@ mod login;
 mod maintenance;
 pub mod managed;
 mod metrics;
+mod native_transport;
 mod node;
 mod open;
 mod queues;
@@ -80,11 +81,13 @@ pub use encryption::with_keyring;
 pub use handler::RequestHandler;
 pub use maintenance::MaintenanceError;
 pub use metrics::ResourceUsage;
+pub use native_transport::NativeTransportError;
 pub use node::Node;
 pub use open::{INIT_PROGRESS_FILE, OpenError};
 pub use queues::QueueUsage;
 pub use readiness::NotReady;
 pub use serve::ServerHandle;
+pub use settings::ServerProcess;
 pub use snapshots::{ListedSnapshot, SnapshotError, inspect_snapshot};
 
 /// The disk, clock, randomness and runtime that a node runs on, real or simulated.

@@ -162,7 +162,7 @@ impl Drop for Attempt<'_> {
             Outcome::Abandoned => metrics.abandoned.increment(),
             _ => metrics.failed.increment(),
         }
-        if let Some(audit) = &services.audit {
+        if let Some(audit) = services.audit.enabled() {
             audit.record(self.event.clone());
         }
     }

@@ -151,6 +151,32 @@ impl StorageMaintenance {
         .await
     }
 
+    /// Compacts each SSTable of a table by itself and waits for completion.
+    pub async fn compact_separately(&self, table: TableId) -> Result<()> {
+        let engine = self.engine();
+        let exists = |file: &str| engine.table_files(table).iter().any(|(name, _)| name == file);
+        for (file, _) in engine.table_files(table) {
+            let submit = || match engine.compact_files(std::slice::from_ref(&file)) {
+                // Another compaction has replaced the file.
+                Err(_) if !exists(&file) => Ok(Vec::new()),
+                result => Ok(result?),
+            };
+            self.await_compactions(submit).await?;
+        }
+        Ok(())
+    }
+
+    /// Pauses or resumes the automatic compaction of a table until the node restarts.
+    pub fn set_compaction_paused(&self, table: TableId, is_paused: bool) -> Result<()> {
+        ignore_dropped_table(self.engine().set_compaction_paused(table, is_paused))?;
+        Ok(())
+    }
+
+    /// Returns whether a table is compacted automatically, or `None` if it has been dropped.
+    pub fn compacts_automatically(&self, table: TableId) -> Result<Option<bool>> {
+        ignore_dropped_table(self.engine().compacts_automatically(table))
+    }
+
     /// Compacts the given SSTables and waits for completion.
     pub async fn compact_files(&self, files: &[String]) -> Result<()> {
         self.await_compactions(|| Ok(self.engine().compact_files(files)?)).await

@@ -4,10 +4,10 @@
 //! does not compile them.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use cql_lite::wire::{ResponseWriter, Values};
-use helenus_auth::audit::AuditLog;
+use helenus_auth::audit::AuditSwitch;
 use helenus_backup::BackupService;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_common::config::Settings;
@@ -22,11 +22,13 @@ use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
 use helenus_request_stats::TableLatencies;
 use helenus_storage::model::LogPosition;
+use helenus_telemetry::Counter;
 use helenus_topology::{RepairAge, StreamingProgress};
-use helenus_transport::{ConnectionContext, HandlerOutcome, ServerMetrics};
+use helenus_transport::{Clients, ConnectionContext, HandlerOutcome, Server, ServerMetrics};
 
 use crate::MaintenanceError;
 use crate::config::Config;
+use crate::settings::ServerProcess;
 use crate::tls::NodeTls;
 
 pub use crate::cluster::{Addresses, ClockSkews, Membership};
@@ -68,7 +70,7 @@ pub struct ManagedServices {
     /// The configuration with which the node started.
     pub config: Arc<Config>,
     /// The current values of the configuration keys.
-    pub settings: Arc<Settings>,
+    pub settings: Arc<Settings<Config>>,
     pub maintenance: Arc<StorageMaintenance>,
     pub membership: Arc<Membership>,
     pub clock_skews: Arc<ClockSkews>,
@@ -88,7 +90,12 @@ pub struct ManagedServices {
     pub timed_samplings: async_lock::Semaphore,
     pub task_registry: Arc<TaskRegistry>,
     pub supervisor: Supervisor,
-    pub audit: Option<Arc<AuditLog>>,
+    pub audit: Arc<AuditSwitch>,
+    pub clients: Arc<Clients>,
+    /// The server of the native protocol port. Held while the port is closed or opened.
+    pub(crate) client_server: async_lock::Mutex<Weak<Server>>,
+    pub(crate) process: Arc<OnceLock<Arc<dyn ServerProcess>>>,
+    pub(crate) reload_failures: Arc<Counter>,
     pub random: Arc<dyn Random>,
     pub(crate) tls: Arc<NodeTls>,
     pub store: Arc<LocalStore>,

@@ -4,12 +4,11 @@
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use futures_util::future::{Either, join, select};
 use helenus_auth::HashPool;
-use helenus_auth::audit::AuditLog;
 use helenus_backup::{BackupContext, BackupService};
 use helenus_cdc::{CdcContext, CdcService, Recovery};
 use helenus_cluster::identity::Identity;
@@ -17,6 +16,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
+use helenus_common::config::Live;
 use helenus_common::task::TaskRegistry;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
@@ -57,6 +57,7 @@ use crate::replication::Replication;
 use crate::reserve::Reserve;
 use crate::serve::{ClientServer, ServerHandle};
 use crate::serving::ServingStatus;
+use crate::settings::SettingTargets;
 use crate::store::LocalStore;
 use crate::tls::{self, NodeTls};
 use crate::virtual_tables::NodeVirtualTables;
@@ -120,7 +121,7 @@ impl Node {
             .inspect_err(|_| store.close_after_failed_start())?;
         let node = Node::new(platform, config, addresses, store.clone(), None, registry, tls)
             .inspect_err(|_| store.close_after_failed_start())?;
-        crate::disk_monitor::start(&store, &node.shared.config, reserve, &node.shared.tasks);
+        node.start_disk_monitor(reserve);
         node.start_local_services();
         node.shared.managed.encryption.start_rewriting();
         if let Some(password) = password {
@@ -190,7 +191,7 @@ impl Node {
                 Node::new(platform, config, addresses, store.clone(), messaging, registry, tls)
                     .inspect_err(|_| store.close_after_failed_start())
                     .map_err(explain_error)?;
-            crate::disk_monitor::start(&store, &node.shared.config, reserve, &node.shared.tasks);
+            node.start_disk_monitor(reserve);
             if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
                 if let Err(error) = node.close().await {
                     tracing::warn!(%error, "clean shutdown failed");
@@ -325,8 +326,28 @@ impl Node {
         };
         let cdc = CdcService::new(cdc_context, recovery, &registry);
 
-        let settings =
-            crate::settings::connect(&config, &store.engine, &tracer, replication.as_deref());
+        let audit = crate::audit::start(&platform, &config, &registry)?;
+        let guardrails = Live::new(Guardrails::new(config.guardrails.clone()));
+        let client_limits = Arc::new(crate::serve::limits(&platform, &config));
+        let slow_query_threshold = Live::new(config.log.slow_query_log_timeout);
+        let process = Arc::new(OnceLock::new());
+        let setting_targets = SettingTargets {
+            platform: platform.clone(),
+            process: process.clone(),
+            engine: store.engine.clone(),
+            tracer: tracer.clone(),
+            audit: audit.clone(),
+            coordinator: coordinator.clone(),
+            guardrails: guardrails.clone(),
+            client_limits: client_limits.clone(),
+            slow_query_threshold: slow_query_threshold.clone(),
+            streams: replication.as_ref().map(|replication| replication.streams.clone()),
+            hints: replication.as_ref().map(|replication| replication.hints.clone()),
+            counter_tombstones_max: replication
+                .as_ref()
+                .map(|replication| replication.counter_leader.tombstones_max.clone()),
+        };
+        let settings = setting_targets.connect(&config);
         let requests = RequestState {
             statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
             running: Arc::default(),
@@ -340,6 +361,7 @@ impl Node {
         let latencies = Arc::<TableLatencies>::default();
         let virtual_tables = NodeVirtualTables {
             settings: settings.clone(),
+            timeouts: coordinator.timeouts().clone(),
             config: config.clone(),
             identity: store.identity.clone(),
             addresses,
@@ -360,17 +382,16 @@ impl Node {
         };
         let services = Services {
             metadata: store.metadata.clone(),
-            coordinator,
+            coordinator: coordinator.clone(),
             replica: replica.clone(),
             locator: locator.clone(),
             internode: internode.clone(),
             workers: store.workers.clone(),
             runtime: platform.runtime.clone(),
-            timeouts: config.timeouts,
             clock: platform.clock.clone(),
             random: platform.random.clone(),
             timestamps: store.timestamps.clone(),
-            guardrails: Guardrails::new(config.guardrails.clone()),
+            guardrails,
             data_center: config.data_center.clone(),
             internal_clients: config.internal_clients(),
             auth: config.auth.clone(),
@@ -380,10 +401,10 @@ impl Node {
                 platform.random.clone(),
                 config.auth.bcrypt_cost,
             ),
-            audit: crate::audit::start(&platform, &config, &registry)?,
+            audit,
             partitions: requests.partitions.clone(),
             aggregate_metrics: helenus_query::AggregateMetrics::new(&registry),
-            memory: crate::serve::limits(&platform, &config).memory_pool(),
+            memory: client_limits.memory_pool(),
             page_bytes_max: config.limits.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),
         };
@@ -410,7 +431,7 @@ impl Node {
         }
         let backup_context = BackupContext {
             config: config.backup.clone(),
-            write_timeout: config.timeouts.write,
+            write_timeout: Box::new(move || coordinator.longest_timeouts().write),
             data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
             clock: platform.clock.clone(),
@@ -452,6 +473,14 @@ impl Node {
             task_registry,
             supervisor: tasks.clone(),
             audit: services.audit.clone(),
+            clients: clients.clone(),
+            client_server: async_lock::Mutex::new(Weak::new()),
+            process,
+            reload_failures: registry.counter(
+                "helenus_config_reload_failures_total",
+                "Reloads of the configuration that were rejected.",
+                Vec::new(),
+            ),
             random: platform.random.clone(),
             tls: Arc::new(tls),
             timed_samplings: async_lock::Semaphore::new(TIMED_SAMPLINGS_MAX),
@@ -464,7 +493,7 @@ impl Node {
             status,
             requests.clone(),
             tasks.clone(),
-            config.log.slow_query_log_timeout,
+            slow_query_threshold,
         );
         let server = ClientServer {
             login: LoginService::new(handler.services(), &platform.runtime, &config, &registry),
@@ -474,6 +503,7 @@ impl Node {
                 metadata: Arc::downgrade(&store.metadata),
             }),
             clients,
+            limits: client_limits,
             metrics: server_metrics,
             registry: registry.clone(),
         };
@@ -593,6 +623,12 @@ impl Node {
         watcher.start(&self.shared.tasks);
     }
 
+    fn start_disk_monitor(&self, reserve: Arc<Reserve>) {
+        let NodeServices { store, config, tasks, .. } = &*self.shared;
+        let guardrails = self.services().guardrails.clone();
+        crate::disk_monitor::start(store, config, guardrails, reserve, tasks);
+    }
+
     fn clock_monitor(&self) -> ClockMonitor {
         ClockMonitor {
             store: self.shared.store.clone(),
@@ -620,6 +656,7 @@ impl Node {
             shared.server.start(&shared.platform, &shared.config, &*network, address).await?;
         shared.readiness.set_listening();
         shared.membership.publish_client_address();
+        *shared.managed.client_server.lock().await = Arc::downgrade(&server.server);
         Ok(server)
     }
 
@@ -636,7 +673,7 @@ impl Node {
     ) -> io::Result<ServerHandle> {
         let shared = &self.shared;
         superuser::await_roles(self.services(), &shared.tasks).await;
-        shared.server.start_internal(&shared.platform, &shared.config, network, address).await
+        shared.server.start_internal(&shared.platform, network, address).await
     }
 
     /// Completes once another node serves clients, or at once for a standalone node.
@@ -732,9 +769,7 @@ impl Node {
             replication.close();
         }
         shared.tasks.join().await;
-        if let Some(audit) = self.audit() {
-            audit.close().await;
-        }
+        self.services().audit.close().await;
         shared.maintenance.boost.clear();
         let result = shared.store.close();
         // No task of this node writes to the directory after this point.
@@ -826,12 +861,6 @@ impl Node {
     #[must_use]
     pub fn services(&self) -> &Arc<Services> {
         self.request_handler().services()
-    }
-
-    /// Returns the audit log, if it is enabled.
-    #[must_use]
-    pub fn audit(&self) -> Option<&Arc<AuditLog>> {
-        self.services().audit.as_ref()
     }
 
     /// Returns the node's running and recently finished tasks.

@@ -38,6 +38,8 @@ pub enum NotReady {
     Unhealthy(String),
     #[error("not ready: the node is not listening for clients yet")]
     NotListening,
+    #[error("not ready: the native protocol port is disabled; run `helenus enablebinary`")]
+    TransportDisabled,
 }
 
 /// Tracks the progress of startup and reports whether the node is ready.
@@ -50,6 +52,7 @@ pub struct Readiness {
     cluster_name: String,
     is_starting: AtomicBool,
     is_listening: AtomicBool,
+    is_transport_disabled: AtomicBool,
 }
 
 impl Readiness {
@@ -72,6 +75,7 @@ impl Readiness {
             cluster_name,
             is_starting,
             is_listening,
+            is_transport_disabled: AtomicBool::new(false),
         }
     }
 
@@ -92,6 +96,15 @@ impl Readiness {
 
     pub(crate) fn set_listening(&self) {
         self.is_listening.store(true, Ordering::SeqCst);
+    }
+
+    /// Returns whether an operator has closed the native protocol port.
+    pub fn is_transport_disabled(&self) -> bool {
+        self.is_transport_disabled.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn set_transport_disabled(&self, is_disabled: bool) {
+        self.is_transport_disabled.store(is_disabled, Ordering::SeqCst);
     }
 
     fn is_only_warning(&self, condition: Condition) -> bool {
@@ -149,6 +162,9 @@ impl Readiness {
         }
         if !self.is_listening() {
             return Err(NotReady::NotListening);
+        }
+        if self.is_transport_disabled() {
+            return Err(NotReady::TransportDisabled);
         }
         let name = &self.cluster_name;
         let clients = self.membership.addresses.clients;

@@ -18,6 +18,7 @@ use super::rollback::RollbackRecovery;
 use super::store::LocalStore;
 use super::{OpenError, Platform};
 use crate::config::Config;
+use helenus_common::config::Live;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::paxos::PaxosVerbHandler;
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
@@ -49,7 +50,7 @@ pub struct Replication {
     reads: Arc<ReadServices>,
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
-    counter_leader: Arc<CounterLeader>,
+    pub(crate) counter_leader: Arc<CounterLeader>,
     paxos: Arc<PaxosVerbHandler>,
     batchlog_replayer: BatchlogReplayer,
     corruption_recovery: Arc<CorruptionRecovery>,
@@ -155,8 +156,7 @@ impl Replication {
             repair: repair.clone(),
             available_bytes: store.available_bytes.clone(),
         };
-        let range_movements =
-            RangeMovementDriver::new(movement_context, config.timeouts, movement_config);
+        let range_movements = RangeMovementDriver::new(movement_context, movement_config);
         let corruption_recovery = Arc::new(CorruptionRecovery {
             store: store.clone(),
             locator,
@@ -181,7 +181,7 @@ impl Replication {
                 runtime.clone(),
             ),
             counter_leader: Arc::new(CounterLeader {
-                tombstones_max: config.guardrails.tombstone.fail(),
+                tombstones_max: Live::new(config.guardrails.tombstone.fail()),
                 coordinator: Arc::downgrade(&coordinator),
                 clock: clock.clone(),
             }),

@@ -21,7 +21,7 @@ use crate::login::{LoginService, warn_if_exposed};
 /// A handle to a node's running native protocol server.
 #[derive(Debug)]
 pub struct ServerHandle {
-    server: Server,
+    pub(crate) server: Arc<Server>,
 }
 
 impl ServerHandle {
@@ -50,6 +50,7 @@ pub(crate) struct ClientServer {
     pub(crate) login: Option<Arc<LoginService>>,
     pub(crate) events: Arc<EventHub>,
     pub(crate) clients: Arc<Clients>,
+    pub(crate) limits: Arc<Limits>,
     pub(crate) metrics: Arc<ServerMetrics>,
     pub(crate) registry: Arc<Registry>,
 }
@@ -63,7 +64,7 @@ impl ClientServer {
         network: &dyn Network,
         address: SocketAddr,
     ) -> io::Result<ServerHandle> {
-        let services = self.services(platform, config);
+        let services = self.services(platform);
         let memory = services.memory.clone();
         self.registry.callback(
             "helenus_connection_memory_bytes",
@@ -73,30 +74,29 @@ impl ClientServer {
         );
         let server = Server::start(network, platform.runtime.clone(), address, services).await?;
         warn_if_exposed(config, server.address());
-        Ok(ServerHandle { server })
+        Ok(ServerHandle { server: Arc::new(server) })
     }
 
     /// Starts accepting unrestricted clients of this process.
     pub(crate) async fn start_internal(
         &self,
         platform: &Platform,
-        config: &Config,
         network: &MemoryNetwork,
         address: SocketAddr,
     ) -> io::Result<ServerHandle> {
         let authenticator = self.login.as_ref().map(|_| Arc::new(InternalLogin) as _);
-        let services = Services { authenticator, ..self.services(platform, config) };
+        let services = Services { authenticator, ..self.services(platform) };
         let server = Server::start(network, platform.runtime.clone(), address, services).await?;
-        Ok(ServerHandle { server })
+        Ok(ServerHandle { server: Arc::new(server) })
     }
 
-    fn services(&self, platform: &Platform, config: &Config) -> Services {
+    fn services(&self, platform: &Platform) -> Services {
         Services {
             handler: Arc::new(self.handler.clone()),
             authenticator: self.login.clone().map(|login| login as _),
             events: self.events.clone(),
             clients: self.clients.clone(),
-            limits: Arc::new(limits(platform, config)),
+            limits: self.limits.clone(),
             memory: self.handler.services().memory.clone(),
             metrics: self.metrics.clone(),
             clock: platform.clock.clone(),
@@ -104,18 +104,14 @@ impl ClientServer {
     }
 }
 
-/// Returns the limits of client connections.
+/// Returns the limits of client connections. `settings.rs` sets their timeouts.
 pub(crate) fn limits(platform: &Platform, config: &Config) -> Limits {
     let threads = request_threads(platform, config);
-    let defaults = Limits::default();
     Limits {
         // One running and one queued batch per thread, so that none waits for the connection.
         offloaded_batches_max: if threads > 1 { 2 * threads } else { 0 },
         config: config.limits.clone(),
-        // Drivers wait at least this long, even if the replica timeouts are shorter.
-        read_timeout: config.timeouts.read.max(defaults.write_timeout),
-        write_timeout: config.timeouts.write.max(defaults.write_timeout),
-        ..defaults
+        ..Limits::default()
     }
 }
 

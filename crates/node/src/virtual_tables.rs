@@ -13,7 +13,8 @@ mod traces;
 
 use std::sync::Arc;
 
-use helenus_common::config::Settings;
+use helenus_common::config::{Live, Settings};
+use helenus_coordinator::config::Timeouts;
 use helenus_internode::Internode;
 use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
@@ -42,7 +43,8 @@ use helenus_transport::Clients;
 /// The live state from which virtual tables are computed.
 pub(super) struct NodeVirtualTables {
     pub(super) config: Arc<Config>,
-    pub(super) settings: Arc<Settings>,
+    pub(super) settings: Arc<Settings<Config>>,
+    pub(super) timeouts: Live<Timeouts>,
     pub(super) identity: Arc<IdentityFile>,
     /// The advertised addresses.
     pub(super) addresses: Addresses,
@@ -126,7 +128,7 @@ impl VirtualTableProvider for NodeVirtualTables {
 
     fn remote_rows(&self, table: &Arc<Table>, keys: &[PartitionKey]) -> Option<RemoteRows> {
         let internode = self.internode.as_ref()?;
-        let timeout = self.config.timeouts.read;
+        let timeout = self.timeouts.read;
         remote_traces::fetch(&self.metadata, internode, &self.locator, timeout, table, keys)
     }
 }

@@ -20,6 +20,7 @@ const PERCENTAGE: OrDisabled<Number> = OrDisabled(Number(1, 100));
 
 config_section! {
     /// Guardrail settings. Sizes are in bytes, and timestamp offsets in microseconds.
+    #[derive(PartialEq)]
     pub struct GuardrailConfig {
         // Cassandra fails above 100,000. Here tombstones cost time but no memory.
         /// Number of tombstones scanned for one page of a SELECT.

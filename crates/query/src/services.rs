@@ -10,11 +10,11 @@ use helenus_platform::runtime::Runtime;
 use helenus_replica::{LocalReplica, Workers};
 
 use helenus_auth::HashPool;
-use helenus_auth::audit::AuditLog;
+use helenus_auth::audit::AuditSwitch;
 use helenus_auth::config::AuthConfig;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::config::Timeouts;
+use helenus_common::config::Live;
 use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_request_stats::PartitionSampler;
 
@@ -39,8 +39,6 @@ pub struct Services {
     pub workers: Arc<Workers>,
     /// Timers.
     pub runtime: Arc<dyn Runtime>,
-    /// The client request timeouts.
-    pub timeouts: Timeouts,
     /// The provider of virtual table rows.
     pub virtual_tables: Arc<dyn VirtualTableProvider>,
     /// The time source.
@@ -61,12 +59,12 @@ pub struct Services {
     pub auth: AuthConfig,
     /// Hashes and checks passwords.
     pub hash_pool: HashPool,
-    /// The audit log, if it is enabled.
-    pub audit: Option<Arc<AuditLog>>,
+    /// The audit log.
+    pub audit: Arc<AuditSwitch>,
     /// Detects hot partitions.
     pub partitions: Arc<PartitionSampler>,
-    /// The configured guardrails.
-    pub guardrails: Guardrails,
+    /// The guardrails in effect.
+    pub guardrails: Live<Guardrails>,
     /// Metrics of aggregates over token ranges.
     pub aggregate_metrics: AggregateMetrics,
 }

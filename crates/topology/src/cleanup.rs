@@ -15,7 +15,7 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
-use helenus_coordinator::config::Timeouts;
+use helenus_coordinator::Coordinator;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
@@ -41,14 +41,14 @@ fn placement_version(state: &ClusterState) -> PlacementVersion {
 /// Removes the data that this node no longer replicates.
 pub(crate) struct Cleanup {
     context: Arc<TopologyContext>,
-    timeouts: Timeouts,
+    coordinator: Arc<Coordinator>,
     /// The latest placement, and the monotonic time at which it was first observed.
     observed: Mutex<Option<(PlacementVersion, Duration)>>,
 }
 
 impl Cleanup {
-    pub(crate) fn new(context: Arc<TopologyContext>, timeouts: Timeouts) -> Cleanup {
-        Cleanup { context, timeouts, observed: Mutex::new(None) }
+    pub(crate) fn new(context: Arc<TopologyContext>, coordinator: Arc<Coordinator>) -> Cleanup {
+        Cleanup { context, coordinator, observed: Mutex::new(None) }
     }
 
     /// Cleans up all tables at startup and after each change of placement, until stopped. Blocks on
@@ -151,7 +151,7 @@ impl Cleanup {
     /// Returns how much longer requests that were planned before `version` may take.
     fn drain_time(&self, version: PlacementVersion) -> Duration {
         let now = self.context.clock.monotonic();
-        let timeouts = &self.timeouts;
+        let timeouts = self.coordinator.longest_timeouts();
         let mut observed = self.observed.lock();
         observed.take_if(|(observed, _)| *observed != version);
         let (_, since) = observed.get_or_insert((version, now));

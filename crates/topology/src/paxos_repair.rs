@@ -102,7 +102,6 @@ pub(crate) struct PaxosRepairContext {
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) paxos: Arc<Paxos>,
     pub(crate) workers: Arc<Workers>,
-    pub(crate) write_timeout: Duration,
 }
 
 /// Serves [`Verb::PaxosRepair`].
@@ -442,7 +441,8 @@ async fn repair_old_ballots(context: &PaxosRepairContext, state: &Arc<ClusterSta
         session.participants.values().map(|status| status.now_micros).collect();
     clocks.sort_unstable();
     let Some(now) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return Ok(()) };
-    let age = i64::try_from((context.write_timeout * 2).as_micros()).unwrap_or(i64::MAX);
+    let write_timeout = context.coordinator.longest_timeouts().write;
+    let age = i64::try_from((write_timeout * 2).as_micros()).unwrap_or(i64::MAX);
     let mut bounds = session.ceilings();
     bounds.retain(|keyspace, bound| {
         let repaired = state.paxos_repaired(*keyspace);

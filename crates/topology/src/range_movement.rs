@@ -41,7 +41,6 @@ use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
-use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::{Coordinator, CoordinatorError};
@@ -195,11 +194,7 @@ impl RetryState {
 
 impl RangeMovementDriver {
     /// Creates the driver.
-    pub fn new(
-        context: RangeMovementContext,
-        timeouts: Timeouts,
-        config: &RangeMovementConfig,
-    ) -> RangeMovementDriver {
+    pub fn new(context: RangeMovementContext, config: &RangeMovementConfig) -> RangeMovementDriver {
         let bootstrap_timeout = config.bootstrap_timeout;
         let RangeMovementContext {
             services,
@@ -217,7 +212,6 @@ impl RangeMovementDriver {
             coordinator: coordinator.clone(),
             paxos,
             workers,
-            write_timeout: timeouts.write,
         };
         let disk_usage = Arc::new(DiskUsageService { context: context.clone(), available_bytes });
         RangeMovementDriver {
@@ -225,7 +219,7 @@ impl RangeMovementDriver {
             weights: WeightPlanner { disk_usage: disk_usage.clone(), step_bytes: config.step_size },
             disk_usage,
             receiver: RangeReceiver::new(context.clone(), streams, repair, bootstrap_timeout),
-            cleanup: Cleanup::new(context.clone(), timeouts),
+            cleanup: Cleanup::new(context.clone(), coordinator.clone()),
             paxos_repair: Arc::new(paxos_repair),
             context,
             coordinator,

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use helenus_common::config::Live;
+
 use crate::config::LimitsConfig;
 
 /// Server limits. All are finite, so that no client can exhaust the node's memory.
@@ -26,16 +28,16 @@ pub struct Limits {
     /// running, may exceed it.
     pub output_bytes_max: usize,
     /// The time within which clients expect the response to a read. Bounds its queue delay.
-    pub read_timeout: Duration,
+    pub read_timeout: Live<Duration>,
     /// Like `read_timeout`, for all other statements.
-    pub write_timeout: Duration,
+    pub write_timeout: Live<Duration>,
     /// Maximum wait for in-flight responses at shutdown.
     pub drain_timeout: Duration,
 }
 
 impl Limits {
     pub(crate) fn shortest_timeout(&self) -> Duration {
-        self.read_timeout.min(self.write_timeout)
+        Duration::min(*self.read_timeout, *self.write_timeout)
     }
 }
 
@@ -50,8 +52,8 @@ impl Default for Limits {
             offloaded_batches_max: 0,
             held_bytes_max: 4 << 20,
             output_bytes_max: 1 << 20,
-            read_timeout: Duration::from_secs(5),
-            write_timeout: Duration::from_secs(2),
+            read_timeout: Live::new(Duration::from_secs(5)),
+            write_timeout: Live::new(Duration::from_secs(2)),
             drain_timeout: Duration::from_secs(5),
         }
     }

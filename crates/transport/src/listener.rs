@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use helenus_platform::net::{Listener, Network, Stream, accept_until};
 use helenus_platform::runtime::{Runtime, Supervisor};
+use parking_lot::Mutex;
 
 use super::admission::Admission;
 use super::connection::{Connection, Services};
@@ -15,6 +16,8 @@ use helenus_telemetry::LogRateLimiter;
 /// A running native protocol server.
 pub struct Server {
     address: SocketAddr,
+    /// The tasks of the latest listener and of its connections.
+    listener_tasks: Mutex<Supervisor>,
     shared: Arc<Shared>,
 }
 
@@ -24,7 +27,7 @@ pub struct Acceptor(Arc<Shared>);
 impl Acceptor {
     /// Serves `stream` as a client at `peer`, within the same limits as any other.
     pub fn accept(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
-        serve(stream, peer, &self.0);
+        serve(stream, peer, &self.0, &self.0.tasks);
     }
 }
 
@@ -36,6 +39,7 @@ impl std::fmt::Debug for Acceptor {
 
 struct Shared {
     services: Services,
+    /// The tasks of in-process connections. Stopped only with the whole server.
     tasks: Supervisor,
     admission: Arc<Admission>,
     /// Rate-limits log messages about rejected connections.
@@ -64,8 +68,34 @@ impl Server {
             tasks: Supervisor::nested(runtime),
             log_limiter: LogRateLimiter::default(),
         });
-        shared.tasks.spawn("accept", accept(listener, shared.clone()));
-        Ok(Server { address, shared })
+        let listener_tasks = Mutex::new(spawn_listener(listener, &shared));
+        Ok(Server { address, listener_tasks, shared })
+    }
+
+    /// Closes the port and its connections like [`Server::stop`], but keeps serving in-process
+    /// connections.
+    pub async fn stop_listening(&self) {
+        let tasks = self.listener_tasks.lock().clone();
+        tasks.stop();
+        tasks.runtime().timeout(self.shared.services.limits.drain_timeout, tasks.join()).await;
+    }
+
+    /// Binds the port again after [`Server::stop_listening`]. Does nothing if it is open.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is in use or the server has stopped.
+    pub async fn resume_listening(&self, network: &dyn Network) -> io::Result<()> {
+        if !self.listener_tasks.lock().is_stopping() {
+            return Ok(());
+        }
+        let listener = network.bind(self.address).await?;
+        let mut tasks = self.listener_tasks.lock();
+        if self.shared.tasks.is_stopping() {
+            return Err(io::Error::other("the server has stopped"));
+        }
+        *tasks = spawn_listener(listener, &self.shared);
+        Ok(())
     }
 
     /// Returns the bound address.
@@ -88,25 +118,37 @@ impl Server {
     pub async fn stop(&self) {
         let tasks = &self.shared.tasks;
         tasks.stop();
-        tasks.runtime().timeout(self.shared.services.limits.drain_timeout, tasks.join()).await;
+        let listener_tasks = self.listener_tasks.lock().clone();
+        listener_tasks.stop();
+        let drained = async {
+            listener_tasks.join().await;
+            tasks.join().await;
+        };
+        tasks.runtime().timeout(self.shared.services.limits.drain_timeout, drained).await;
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.shared.tasks.stop();
+        self.listener_tasks.get_mut().stop();
     }
 }
 
-async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>) {
-    let on_accept = |stream, peer| serve(stream, peer, &shared);
-    let tasks = &shared.tasks;
+fn spawn_listener(listener: Box<dyn Listener>, shared: &Arc<Shared>) -> Supervisor {
+    let tasks = Supervisor::nested(shared.tasks.runtime().clone());
+    tasks.spawn("accept", accept(listener, shared.clone(), tasks.clone()));
+    tasks
+}
+
+async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>, tasks: Supervisor) {
+    let on_accept = |stream, peer| serve(stream, peer, &shared, &tasks);
     accept_until(listener, "the server", tasks.stop_flag(), &**tasks.runtime(), on_accept).await;
 }
 
 /// Spawns a connection's task. Beyond a limit, closes the socket without a response, as Cassandra
 /// does: that is cheapest, and drivers treat the node as down.
-fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
+fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Shared, tasks: &Supervisor) {
     let permit = match shared.admission.admit(peer) {
         Ok(permit) => permit,
         Err(rejection) => {
@@ -118,7 +160,7 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
         }
     };
     let connection = Connection::new(shared.services.clone(), peer);
-    let socket = ConnectionTask::new(stream, connection, shared.tasks.clone());
+    let socket = ConnectionTask::new(stream, connection, tasks.clone());
     let task = async move {
         let result = socket.await;
         if let Err(error) = result {
@@ -126,5 +168,5 @@ fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Arc<Shared>) {
         }
         drop(permit);
     };
-    shared.tasks.spawn_isolated("connection", task);
+    tasks.spawn_isolated("connection", task);
 }

@@ -63,7 +63,7 @@ enum Dispatch {
 impl Embedded {
     /// Fails if the session has been closed, or its node has failed.
     #[inline]
-    pub(super) fn check_open(&self) -> Result<()> {
+    pub(crate) fn check_open(&self) -> Result<()> {
         if self.closed.load(Ordering::Relaxed) {
             return Err(Error::new(ErrorKind::Closed, "the session has been closed"));
         }

@@ -8,6 +8,7 @@ use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{ActiveCompaction, sstable_tasks};
 use helenus_schema::{Schema, Table};
 use helenus_storage::Engine;
+use helenus_storage::options::StrategyOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -21,6 +22,9 @@ pub(super) static COMMANDS: &[Registration] = &[
     register::<Flush>(),
     register::<Compact>(),
     register::<CompactFiles>(),
+    register::<GarbageCollect>(),
+    register::<SetAutoCompaction>(),
+    register::<StatusAutoCompaction>(),
     register::<StopCompaction>(),
     register::<SetCompactionThroughput>(),
 ];
@@ -120,23 +124,44 @@ impl Command for Compact {
         let tokens = self.tokens;
         let tables = resolve_selection(&node.store.metadata.schema(), &selection)?;
         spawn_task(node, "compact", selection.to_string(), |node, task| async move {
-            compact_tables(&node, &tables, tokens, &task).await
+            compact_tables(&node, &tables, Goal::Merge(tokens), &task).await
         })
     }
 }
 
-/// Runs a major compaction of each table. Cancellation stops the current table's compactions.
+/// The purpose of a requested compaction.
+#[derive(Clone, Copy)]
+enum Goal {
+    /// Merge the SSTables that overlap a token range, or all of them.
+    Merge(Option<(i64, i64)>),
+    /// Remove deleted data, but keep time windows apart so that they still expire as a whole.
+    CollectGarbage,
+}
+
+async fn compact_table(node: &ManagedServices, table: &Table, goal: Goal) -> Result<()> {
+    let has_windows =
+        matches!(table.engine_options().compaction.strategy, StrategyOptions::TimeWindow(_));
+    let maintenance = &node.maintenance;
+    match goal {
+        Goal::Merge(tokens) => maintenance.compact(table.id, tokens).await?,
+        Goal::CollectGarbage if has_windows => maintenance.compact_separately(table.id).await?,
+        Goal::CollectGarbage => maintenance.compact(table.id, None).await?,
+    }
+    Ok(())
+}
+
+/// Flushes and compacts each table. Cancellation stops the current table's compactions.
 async fn compact_tables(
     node: &ManagedServices,
     tables: &[Arc<Table>],
-    tokens: Option<(i64, i64)>,
+    goal: Goal,
     task: &Task,
 ) -> Result<()> {
     task.set_total(tables.len() as u64, "tables");
     for table in tables {
         begin_table(task, table)?;
         node.maintenance.flush(Some(table.id)).await?;
-        let compaction = node.maintenance.compact(table.id, tokens);
+        let compaction = compact_table(node, table, goal);
         let Some(outcome) = task.unless_cancelled(compaction).await else {
             node.store.engine.stop_compactions(Some(table.id))?;
             return Err(AdminError::TablesSkipped);
@@ -145,6 +170,84 @@ async fn compact_tables(
         task.advance(1);
     }
     Ok(())
+}
+
+/// Removes deleted and overwritten data from each table, as a task. Tombstones are purged under the
+/// same conditions as in any compaction.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct GarbageCollect(pub TableSelection);
+
+impl Command for GarbageCollect {
+    const NAME: &str = "garbagecollect";
+    const ACCESS: Access = Access::Execute;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
+        spawn_task(node, "garbagecollect", self.0.to_string(), |node, task| async move {
+            compact_tables(&node, &tables, Goal::CollectGarbage, &task).await
+        })
+    }
+}
+
+/// Pauses or resumes the automatic compaction of existing tables until the next restart.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SetAutoCompaction {
+    /// The tables.
+    pub selection: TableSelection,
+    /// Whether to resume it.
+    pub enabled: bool,
+}
+
+impl Command for SetAutoCompaction {
+    const NAME: &str = "setautocompaction";
+    const ACCESS: Access = Access::Execute;
+    const IS_ALLOWED_WHILE_STARTING: bool = true;
+    type Output = ();
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        for table in resolve_selection(&node.store.metadata.schema(), &self.selection)? {
+            node.maintenance.set_compaction_paused(table.id, !self.enabled)?;
+        }
+        tracing::info!(tables = %self.selection, enabled = self.enabled, "automatic compaction changed");
+        Ok(Reply::Done(()))
+    }
+}
+
+/// Whether a table is compacted automatically.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AutoCompactionStatus {
+    /// The keyspace.
+    pub keyspace: String,
+    /// The table.
+    pub table: String,
+    /// False if an operator or the table's options have disabled automatic compaction.
+    pub running: bool,
+}
+
+/// Returns an [`AutoCompactionStatus`] for each table.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StatusAutoCompaction(pub TableSelection);
+
+impl Command for StatusAutoCompaction {
+    const NAME: &str = "statusautocompaction";
+    const ACCESS: Access = Access::Read;
+    type Output = Vec<AutoCompactionStatus>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let mut statuses = Vec::new();
+        for table in resolve_selection(&node.store.metadata.schema(), &self.0)? {
+            if let Some(running) = node.maintenance.compacts_automatically(table.id)? {
+                let keyspace = table.keyspace.clone();
+                statuses.push(AutoCompactionStatus {
+                    keyspace,
+                    table: table.name.clone(),
+                    running,
+                });
+            }
+        }
+        Ok(Reply::Done(statuses))
+    }
 }
 
 /// Compacts the given SSTables, grouped by table, and waits for completion.
@@ -181,7 +284,7 @@ impl Command for StopCompaction {
     }
 }
 
-/// Sets the compaction rate limit until the next restart.
+/// Sets the compaction rate limit until the next reload or restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SetCompactionThroughput {
     /// The limit; 0 is unlimited.
@@ -195,7 +298,7 @@ impl Command for SetCompactionThroughput {
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        change_setting(node, "compaction.throughput", &self.bytes_per_second.to_string())?;
+        change_setting(node, "compaction.throughput", &self.bytes_per_second.to_string()).await?;
         tracing::info!(bytes_per_second = self.bytes_per_second, "compaction throughput changed");
         Ok(Reply::Done(()))
     }

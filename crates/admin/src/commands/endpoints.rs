@@ -1,5 +1,6 @@
-//! Replica lookup for a partition key (`getendpoints`).
+//! Replica lookup for a partition key (`getendpoints`) and for token ranges (`describering`).
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cql_lite::types::partition_key::compose;
@@ -7,8 +8,9 @@ use cql_lite::types::text::parse;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::state::ClusterState;
 use helenus_node::managed::ManagedServices;
+use helenus_node::reports::schema_version_at;
 use helenus_platform::murmur3;
-use helenus_schema::Table;
+use helenus_schema::{KeyspaceKind, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
@@ -16,7 +18,8 @@ use crate::command::{Command, Registration, Reply, register};
 use crate::error::{AdminError, Result};
 use crate::selection::resolve_table;
 
-pub(super) static COMMANDS: &[Registration] = &[register::<GetEndpoints>()];
+pub(super) static COMMANDS: &[Registration] =
+    &[register::<GetEndpoints>(), register::<DescribeRing>()];
 
 /// A natural or pending replica of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,6 +133,82 @@ impl Command for GetEndpoints {
         let state = node.store.metadata.state();
         let table = resolve_table(&state.schema, &self.keyspace, &self.table)?;
         Ok(Reply::Done(endpoints(&node.locator, &state, &table, &self.key)?))
+    }
+}
+
+/// The token ranges of a keyspace (`nodetool describering`).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingDescription {
+    /// The node's schema version.
+    pub schema_version: String,
+    /// The ranges by ascending end token. The first wraps around the ring.
+    pub ranges: Vec<RingRange>,
+}
+
+/// The tokens `(start_token, end_token]` and their natural replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingRange {
+    /// The token before the range.
+    pub start_token: i64,
+    /// The last token of the range.
+    pub end_token: i64,
+    /// The replicas, primary first.
+    pub replicas: Vec<RingReplica>,
+}
+
+/// A replica of a [`RingRange`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RingReplica {
+    /// The internode address.
+    pub address: SocketAddr,
+    /// The native protocol address.
+    pub client_address: SocketAddr,
+    /// The data center.
+    pub datacenter: String,
+    /// The rack.
+    pub rack: String,
+}
+
+/// Returns [`RingDescription`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DescribeRing {
+    /// The keyspace.
+    pub keyspace: String,
+}
+
+impl Command for DescribeRing {
+    const NAME: &str = "describering";
+    const ACCESS: Access = Access::Read;
+    type Output = RingDescription;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let state = node.store.metadata.state();
+        let name = &self.keyspace;
+        let keyspace = state.schema.keyspace(name);
+        let keyspace = keyspace.ok_or_else(|| AdminError::UnknownKeyspace(name.clone()))?;
+        if keyspace.kind != KeyspaceKind::User {
+            return Err(AdminError::Invalid(format!("There is no ring for the keyspace: {name}")));
+        }
+        let placement = node.locator.placement(&state, keyspace.id)?;
+        let replica = |index: &u16| {
+            let member = state.members.get(&placement.node(*index)?.host_id)?;
+            Some(RingReplica {
+                address: member.internode_address,
+                client_address: member.cql_address,
+                datacenter: member.data_center.clone(),
+                rack: member.rack.clone(),
+            })
+        };
+        let mut ranges = Vec::new();
+        let mut start_token = placement.end_tokens().last().unwrap_or(i64::MIN);
+        for end_token in placement.end_tokens() {
+            let natural = &placement.replicas(end_token).natural;
+            let replicas = natural.iter().filter_map(replica).collect();
+            ranges.push(RingRange { start_token, end_token, replicas });
+            start_token = end_token;
+        }
+        let schema_version = schema_version_at(&state, state.epoch).unwrap_or_default();
+        Ok(Reply::Done(RingDescription { schema_version, ranges }))
     }
 }
 

@@ -165,7 +165,7 @@ impl Command for SetMaxHintWindow {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         require_hints(node)?;
-        change_setting(node, "cluster.max_hint_window", &format!("{}ms", self.millis))?;
+        change_setting(node, "cluster.max_hint_window", &format!("{}ms", self.millis)).await?;
         tracing::info!(millis = self.millis, "hint window changed");
         Ok(Reply::Done(()))
     }

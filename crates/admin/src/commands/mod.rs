@@ -2,6 +2,7 @@
 
 pub(crate) mod all_nodes;
 pub(crate) mod backups;
+pub(crate) mod clients;
 pub(crate) mod compactions;
 pub(crate) mod encryption;
 pub(crate) mod endpoints;
@@ -16,6 +17,7 @@ pub(crate) mod partitions;
 pub(crate) mod repair;
 pub(crate) mod scrub;
 pub(crate) mod security;
+pub(crate) mod settings;
 pub(crate) mod snapshots;
 pub(crate) mod statements;
 pub(crate) mod stats;
@@ -24,6 +26,7 @@ pub(crate) mod traffic;
 
 pub use all_nodes::*;
 pub use backups::*;
+pub use clients::*;
 pub use compactions::*;
 pub use encryption::*;
 pub use endpoints::*;
@@ -38,6 +41,7 @@ pub use partitions::*;
 pub use repair::*;
 pub use scrub::*;
 pub use security::*;
+pub use settings::*;
 pub use snapshots::*;
 pub use statements::*;
 pub use stats::*;
@@ -50,6 +54,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
     let topics = [
         all_nodes::COMMANDS,
         backups::COMMANDS,
+        clients::COMMANDS,
         compactions::COMMANDS,
         encryption::COMMANDS,
         endpoints::COMMANDS,
@@ -64,6 +69,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
         repair::COMMANDS,
         scrub::COMMANDS,
         security::COMMANDS,
+        settings::COMMANDS,
         snapshots::COMMANDS,
         statements::COMMANDS,
         stats::COMMANDS,

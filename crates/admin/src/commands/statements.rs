@@ -281,7 +281,7 @@ impl Command for GetTraceProbability {
     }
 }
 
-/// Sets the fraction of requests that are traced until the next restart.
+/// Sets the fraction of requests that are traced until the next reload or restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SetTraceProbability {
     /// A number from 0 to 1.
@@ -299,7 +299,7 @@ impl Command for SetTraceProbability {
             let message = "Trace probability must be between 0 and 1";
             return Err(AdminError::Invalid(message.to_owned()));
         }
-        change_setting(node, "tracing.probability", &probability.to_string())?;
+        change_setting(node, "tracing.probability", &probability.to_string()).await?;
         tracing::info!(probability, "trace probability changed");
         Ok(Reply::Done(()))
     }

@@ -173,7 +173,7 @@ fn info(node: &ManagedServices) -> NodeInfo {
     let config = &node.config;
     let store = &node.store;
     let membership = &node.membership;
-    let is_listening = node.readiness.is_listening();
+    let is_listening = node.readiness.is_listening() && !node.readiness.is_transport_disabled();
     let identity = store.identity.get();
     let engine = &store.engine;
     let stats = engine.tables().into_iter().filter_map(|table| engine.table_stats(table));

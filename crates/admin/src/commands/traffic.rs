@@ -446,7 +446,7 @@ impl Command for GetStreamThroughput {
     }
 }
 
-/// Sets the inbound streaming rate limit until the next restart.
+/// Sets the inbound streaming rate limit until the next reload or restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SetStreamThroughput {
     /// The limit; 0 means an adaptive rate.
@@ -461,7 +461,8 @@ impl Command for SetStreamThroughput {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         require_streams(node)?;
-        change_setting(node, "cluster.stream_throughput", &self.bytes_per_second.to_string())?;
+        change_setting(node, "cluster.stream_throughput", &self.bytes_per_second.to_string())
+            .await?;
         tracing::info!(bytes_per_second = self.bytes_per_second, "stream throughput changed");
         Ok(Reply::Done(()))
     }

@@ -5,6 +5,7 @@
 
 mod event;
 mod files;
+mod switch;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use helenus_common::config::Live;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::{Runtime, Supervisor};
@@ -24,6 +26,7 @@ use parking_lot::Mutex;
 
 pub use event::{AuditEvent, Category, OPERATION_BYTES_MAX, Outcome, Series};
 use files::RotatingFile;
+pub use switch::AuditSwitch;
 
 use crate::config::{AuditConfig, AuditDataAccess};
 
@@ -54,7 +57,7 @@ struct State {
 
 /// Buffers audit events and writes them on a thread of its own.
 pub struct AuditLog {
-    data_access: AuditDataAccess,
+    data_access: Live<AuditDataAccess>,
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
     changed: Signal,
@@ -87,7 +90,7 @@ impl AuditLog {
         let files = Series::ALL.into_iter().map(open).collect::<io::Result<_>>()?;
         let log = Arc::new(AuditLog {
             writer: Supervisor::nested(runtime.clone()),
-            data_access: config.data_access,
+            data_access: Live::new(config.data_access),
             clock,
             state: Mutex::default(),
             changed: Signal::new(),
@@ -101,8 +104,8 @@ impl AuditLog {
     /// Returns whether events of `category` are recorded even if they were not denied.
     pub fn includes(&self, category: Category) -> bool {
         match category {
-            Category::Read => self.data_access == AuditDataAccess::All,
-            Category::Write => self.data_access != AuditDataAccess::None,
+            Category::Read => *self.data_access == AuditDataAccess::All,
+            Category::Write => *self.data_access != AuditDataAccess::None,
             Category::Login | Category::Ddl | Category::Role | Category::Admin => true,
         }
     }

@@ -152,7 +152,7 @@ impl Archiver {
     pub(crate) fn is_warm(&self, context: &BackupContext) -> bool {
         let age_micros = context.clock.wall_micros().saturating_sub(self.first_point.micros);
         !context.engine.is_archiving()
-            || age_micros >= lookback_micros(micros(context.write_timeout))
+            || age_micros >= lookback_micros(micros((context.write_timeout)()))
     }
 
     /// Keeps the lag metric current, also while an upload hangs.

@@ -59,7 +59,7 @@ impl ArchiveBase {
             state: hex(&state.without_keys().encode()),
             started_at_micros,
             finished_at_micros: context.clock.wall_micros(),
-            write_timeout_micros: micros(context.write_timeout),
+            write_timeout_micros: micros((context.write_timeout)()),
         }
     }
 

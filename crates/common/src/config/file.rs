@@ -71,8 +71,9 @@ impl Keys<'_> {
             }
             push_line(&mut out, format_args!(""));
             push_comment(&mut out, &key.help);
+            let mutability = if key.is_mutable { " Reloadable." } else { "" };
             let range = format!(
-                "Valid values: {}. Default: {}.",
+                "Valid values: {}. Default: {}.{mutability}",
                 key.value.valid_values(),
                 default.value.show()
             );
@@ -91,6 +92,9 @@ const HEADER: &str = "\
 # environment variable HELENUS_SECTION_NAME. The command line overrides the environment, which
 # overrides the file. `helenus config` prints this file; given the options of `helenus serve`,
 # it prints the effective configuration.
+#
+# `helenus reloadconfig` and SIGHUP apply the keys that are marked as reloadable to a running node.
+# The others need a restart.
 ";
 
 fn push_line(out: &mut String, text: std::fmt::Arguments<'_>) {

@@ -22,6 +22,11 @@ pub trait Format<T> {
     /// Formats `value` in the syntax that [`Format::set`] accepts.
     fn show(&self, value: &T) -> String;
 
+    /// Like [`Format::show`], but does not redact a secret. The result must not be displayed.
+    fn expose(&self, value: &T) -> String {
+        self.show(value)
+    }
+
     /// Returns whether the value is a string in TOML.
     fn is_quoted(&self, _value: &T) -> bool {
         true
@@ -344,12 +349,31 @@ pub const OPTIONAL_PATH: Custom<Option<PathBuf>> = Custom {
 };
 
 /// A password, or empty. Its value is never displayed.
-pub const SECRET: Custom<Option<Secret>> = Custom {
-    valid_values: "a password, or empty",
-    // Reusing the output of `helenus config` must not set a well-known secret.
-    parse: |text| parse_optional(text, |text| (text != REDACTED).then(|| Secret::new(text))),
-    show: |secret| secret.as_ref().map_or("", |_| REDACTED).to_owned(),
-};
+pub const SECRET: SecretFormat = SecretFormat;
+
+/// The type of [`SECRET`].
+#[derive(Clone, Copy)]
+pub struct SecretFormat;
+
+impl Format<Option<Secret>> for SecretFormat {
+    fn valid_values(&self) -> String {
+        "a password, or empty".to_owned()
+    }
+
+    fn set(&self, value: &mut Option<Secret>, text: &str) -> Option<()> {
+        // Reusing the output of `helenus config` must not set a well-known secret.
+        *value = parse_optional(text, |text| (text != REDACTED).then(|| Secret::new(text)))?;
+        Some(())
+    }
+
+    fn show(&self, value: &Option<Secret>) -> String {
+        value.as_ref().map_or("", |_| REDACTED).to_owned()
+    }
+
+    fn expose(&self, value: &Option<Secret>) -> String {
+        value.as_ref().map_or("", Secret::expose).to_owned()
+    }
+}
 
 /// A string that is never formatted.
 #[derive(Clone, PartialEq, Eq)]

@@ -17,8 +17,8 @@ pub struct Declaration<F> {
 }
 
 impl<F> Declaration<F> {
-    /// Lets [`Settings::set`](super::Settings::set) change the key on a running node. Every value
-    /// of its format must be valid regardless of the other keys.
+    /// Lets [`Settings`](super::Settings) change the key on a running node. Every value of its
+    /// format must be valid regardless of the keys that are not mutable.
     pub fn mutable(self) -> Self {
         Declaration { is_mutable: true, ..self }
     }
@@ -46,11 +46,26 @@ impl Nested {
     }
 }
 
+/// Like [`Nested`], and makes every key of the section [mutable](Declaration::mutable).
+pub struct MutableNested;
+
+impl MutableNested {
+    /// Adds the keys of `section` to `keys`.
+    pub fn bind<'a>(self, help: &str, section: &'a mut dyn Section, keys: &mut Keys<'a>) {
+        let first = keys.keys.len();
+        Nested.bind(help, section, keys);
+        for key in &mut keys.keys[first..] {
+            key.is_mutable = true;
+        }
+    }
+}
+
 /// A field with its [`Format`], without their types.
 pub(super) trait Value {
     fn valid_values(&self) -> String;
     fn set(&mut self, text: &str) -> Option<()>;
     fn show(&self) -> String;
+    fn expose(&self) -> String;
     fn is_quoted(&self) -> bool;
 }
 
@@ -70,6 +85,10 @@ impl<T, F: Format<T>> Value for Field<'_, T, F> {
 
     fn show(&self) -> String {
         self.format.show(self.field)
+    }
+
+    fn expose(&self) -> String {
+        self.format.expose(self.field)
     }
 
     fn is_quoted(&self) -> bool {

@@ -19,6 +19,7 @@ use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
 use crate::update::{Update, UpdateOutcome, UpdateParams, UpdateStart};
 use helenus_cluster::metadata::Metadata;
+use helenus_common::config::Live;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_internode::{Encoded, Failure, VerbRegistry};
@@ -28,7 +29,7 @@ use helenus_replica::{ReplicaError, request_context, storage_error};
 /// Handles counter updates that peers forward to this node as their leader.
 pub struct CounterLeader {
     /// Maximum number of tombstones that the read-before-write may scan.
-    pub tombstones_max: u64,
+    pub tombstones_max: Live<u64>,
     /// Applies the updates. Weak because the coordinator owns internode messaging, which owns this.
     pub coordinator: Weak<Coordinator>,
     /// Timestamps requests.
@@ -119,7 +120,7 @@ impl CounterLeader {
             timestamp: context.timestamp_micros,
             client_timestamp: None,
             now_seconds: context.timestamp_micros.div_euclid(1_000_000),
-            tombstones_max: self.tombstones_max,
+            tombstones_max: *self.tombstones_max,
         };
         match coordinator.apply_as_leader(&context, request.mutation, params).await {
             Ok(outcome) => Ok(outcome.write?.outcome().await?),

@@ -9,9 +9,15 @@ use helenus_common::config::key;
 use helenus_common::config::units::{HOUR, MILLISECOND};
 use helenus_common::config_section;
 
+use super::log_levels::{LOG_LEVELS, LogLevels};
+
 config_section! {
     /// Logging settings.
     pub struct LogConfig {
+        /// Least severe level that `helenus serve` logs, optionally followed by the levels of
+        /// modules, as in "info,helenus_storage=debug". RUST_LOG also sets it, as an environment
+        /// variable that HELENUS_LOG_LEVEL overrides.
+        level: LogLevels => key("log.level", LOG_LEVELS),
         /// Requests slower than this are logged, at most ten per ten seconds. Only the statement
         /// without its literals and the sizes of its bound values are logged. 0 disables the slow
         /// query log.

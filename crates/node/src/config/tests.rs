@@ -64,15 +64,20 @@ fn keys_are_unique() {
 fn only_valid_changes_of_mutable_keys_are_applied() {
     let applied = Arc::new(Mutex::new(Vec::new()));
     let rates = applied.clone();
-    let apply = move |config: &Config| rates.lock().push(config.compaction.throughput);
+    let apply = move |config: &Config| {
+        rates.lock().push(config.compaction.throughput);
+        Ok(())
+    };
     let settings = Settings::new(Config::default(), apply);
     settings.set("compaction.throughput", "1048576").unwrap();
     assert!(settings.set("compaction.throughput", "2TiB").unwrap_err().contains("is not a rate"));
     assert!(settings.set("compaction.rate", "1").unwrap_err().starts_with("unknown key"));
     assert!(settings.set("rack", "other").unwrap_err().contains("cannot be changed"));
-    assert_eq!(*applied.lock(), [0, MIB]);
-    assert_eq!(settings.get("compaction.throughput").unwrap(), "1MiB/s");
-    assert_eq!(settings.get("rack").unwrap(), "rack1");
+    let inverted = settings.set("guardrails.batch_size_fail_threshold", "1KiB");
+    assert!(inverted.unwrap_err().contains("should be lower"));
+    assert_eq!(*applied.lock(), [MIB]);
+    assert_eq!(settings.current().compaction.throughput, MIB);
+    assert_eq!(settings.current().rack, "rack1");
 }
 
 const SHIPPED_CONFIG: &str = include_str!("../../../../config/helenus.toml");

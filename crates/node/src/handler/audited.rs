@@ -79,7 +79,7 @@ impl RequestHandler {
         summary: Option<&RequestSummary<'_>>,
         execution: &Result<Execution>,
     ) -> Option<Box<StatementAudit>> {
-        let log = self.services().audit.as_ref()?;
+        let log = self.services().audit.enabled()?;
         let summary = summary?;
         let category = summary.prepared.audit_category();
         let is_denied = matches!(execution, Err(error) if *error.kind == ErrorKind::Unauthorized);

@@ -89,7 +89,7 @@ impl RequestHandler {
     pub(super) fn log_if_slow(&self, timer: &SlowQueryTimer) {
         let now = self.services().clock.monotonic();
         let elapsed = now.saturating_sub(timer.started_at);
-        if elapsed >= self.shared.slow_query_threshold
+        if elapsed >= *self.shared.slow_query_threshold
             && let Some(suppressed) = self.shared.slow_query_log_limiter.admit(now)
         {
             tracing::warn!(

@@ -87,7 +87,7 @@ pub(crate) fn create(services: &Arc<Services>, tasks: &Supervisor, password: Str
 fn record_creation(services: &Services) {
     let role = &services.auth.superuser_name;
     tracing::info!(role, "created the first superuser");
-    if let Some(audit) = &services.audit {
+    if let Some(audit) = services.audit.enabled() {
         let operation = format!("create first superuser {role}");
         audit.record(AuditEvent::new(Category::Role, operation, Outcome::Changed));
     }

@@ -17,7 +17,7 @@ use helenus_common::error::{Error, Result};
 use crate::config::{GuardrailConfig, Threshold};
 
 /// A node's guardrail configuration, with precomputed flags for skipping disabled checks.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Guardrails {
     /// The configured thresholds and feature switches.
     pub limits: GuardrailConfig,

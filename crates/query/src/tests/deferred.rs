@@ -63,7 +63,7 @@ fn update_times_out_waiting_for_its_partition_lock() {
     let error = node.run(INCREMENT).unwrap_err();
     assert!(matches!(*error.kind, ErrorKind::WriteTimeout { write_type: WriteType::Counter, .. }));
     let waited = node.services.clock.monotonic() - started_at;
-    assert_eq!(waited.as_secs(), node.services.timeouts.counter_write.as_secs());
+    assert_eq!(waited.as_secs(), node.services.coordinator.timeouts().counter_write.as_secs());
 
     node.finish(holder).unwrap();
     assert_eq!(node.run(SELECT).unwrap().literals(), [["2"]]);

@@ -25,7 +25,7 @@ fn set_guardrails(node: &mut TestNode, settings: &[(&str, &str)]) {
         config.keys().set(&format!("guardrails.{key}"), value).unwrap();
     }
     config.keys().check_conflicts().unwrap();
-    std::sync::Arc::get_mut(&mut node.services).unwrap().guardrails = Guardrails::new(config);
+    node.services.guardrails.set(Guardrails::new(config));
 }
 
 /// Returns the warnings of a statement that must succeed.

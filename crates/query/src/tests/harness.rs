@@ -205,7 +205,7 @@ impl TestNode {
         );
         let services = Services {
             hash_pool,
-            audit: None,
+            audit: Arc::default(),
             partitions: Arc::new(helenus_request_stats::PartitionSampler::new(
                 shared_clock.clone(),
             )),
@@ -216,7 +216,6 @@ impl TestNode {
             internode: None,
             workers,
             runtime: Arc::new(runtime.clone()),
-            timeouts: Timeouts::default(),
             virtual_tables: Arc::new(NoLiveState),
             clock: shared_clock.clone(),
             random,
@@ -226,7 +225,7 @@ impl TestNode {
             data_center: "datacenter1".to_owned(),
             memory: helenus_platform::memory::MemoryPool::new(256 << 20),
             page_bytes_max: 1 << 20,
-            guardrails: Guardrails::new(limits),
+            guardrails: helenus_common::config::Live::new(Guardrails::new(limits)),
             aggregate_metrics: crate::AggregateMetrics::new(&Default::default()),
         };
         TestNode { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }

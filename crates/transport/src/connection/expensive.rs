@@ -76,7 +76,7 @@ impl ExpensiveRequest {
         };
         let request = self.saved.request;
         let waited = services.clock.monotonic().saturating_sub(self.queued_at);
-        if waited > services.limits.read_timeout.max(services.limits.write_timeout) {
+        if waited > (*services.limits.read_timeout).max(*services.limits.write_timeout) {
             services.metrics.shed.increment();
             self.result = Some(dispatcher.reject(request, &shedding::error(), &mut self.output));
             return;

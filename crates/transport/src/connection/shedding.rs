@@ -60,7 +60,7 @@ impl LoadShedder {
             let late_for = now.saturating_sub(*self.late_since.get_or_insert(now));
             // A burst that completes within the timeout is not late for this long.
             if late_for < limits.shortest_timeout() / 4
-                || !is_late(if is_read() { limits.read_timeout } else { limits.write_timeout })
+                || !is_late(if is_read() { *limits.read_timeout } else { *limits.write_timeout })
             {
                 return true;
             }
