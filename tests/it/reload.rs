@@ -1,0 +1,286 @@
+//! Changing the settings of a running node: SIGHUP, `reloadconfig` and the commands that set a key.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use cql_lite::wire::{
+    Consistency, ErrorKind, ProtocolVersion, Query, QueryOptions, Request, Response,
+};
+use helenus_client::raw::RawClient;
+use helenus_launcher::{Node, TempDir, command, free_address};
+
+use crate::admin::{helenus, helenus_ok};
+use crate::cluster::TestCluster;
+use crate::demo::wait_until;
+
+const NO_FILTERING: &str = "[guardrails]\nallow_filtering_enabled = false\n";
+
+fn write_config(dir: &TempDir, text: &str) {
+    std::fs::write(dir.path().join("helenus.toml"), text).unwrap();
+}
+
+/// Starts a node with the file `config`, the table `k.t` and a timeout from the environment.
+fn start(dir: &TempDir, config: &str, settings: &[&str]) -> (Node, RawClient) {
+    write_config(dir, config);
+    let address = free_address();
+    let mut command = command(dir.path(), address, settings);
+    command.arg("--config").arg(dir.path().join("helenus.toml"));
+    command.env("HELENUS_TIMEOUTS_RANGE_REQUEST_TIMEOUT", "7s").env_remove("RUST_LOG");
+    let mut node = Node::spawn_command(command, address);
+    node.wait_until_ready();
+    let mut client = RawClient::open(address, ProtocolVersion::V5, false);
+    create_table(&mut client, 1);
+    (node, client)
+}
+
+pub(crate) fn create_table(client: &mut RawClient, replication_factor: usize) {
+    client.run(&format!(
+        "CREATE KEYSPACE k WITH replication = {{'class': 'SimpleStrategy', \
+         'replication_factor': {replication_factor}}}"
+    ));
+    client.run("CREATE TABLE k.t (k int PRIMARY KEY, v text)");
+}
+
+fn setting(client: &mut RawClient, name: &str) -> String {
+    let rows =
+        client.rows(&format!("SELECT value FROM system_views.settings WHERE name = '{name}'"));
+    String::from_utf8(rows.iter().next().unwrap()[0].unwrap().to_vec()).unwrap()
+}
+
+fn reload(dir: &TempDir, config: &str) -> String {
+    write_config(dir, config);
+    helenus_ok(dir.path(), &["reloadconfig"])
+}
+
+fn is_error(response: &Response) -> bool {
+    matches!(response, Response::Error(_))
+}
+
+#[test]
+fn sighup_changes_guardrails_of_prepared_statements() {
+    let dir = TempDir::new();
+    let (node, mut client) = start(&dir, "", &[]);
+    let select = client.prepare("SELECT * FROM k.t WHERE v = 'a' ALLOW FILTERING");
+    let insert = client.prepare("INSERT INTO k.t (k, v) VALUES (1, 'a long value')");
+    assert!(!is_error(&client.execute(&insert, &[])));
+    assert!(!is_error(&client.execute(&select, &[])));
+
+    write_config(&dir, &format!("{NO_FILTERING}column_value_size_fail_threshold = \"8B\""));
+    node.signal("-HUP");
+    node.wait_for_log("reloaded the configuration");
+    for statement in [&select, &insert] {
+        let response = format!("{:?}", client.try_execute(statement, &[]));
+        assert!(response.contains("Guardrail"), "{response}");
+    }
+    assert_eq!(setting(&mut client, "allow_filtering_enabled"), "false");
+
+    // Removed keys return to their defaults, and the disk monitor follows its guardrails too.
+    let full = "[guardrails]\ndata_disk_usage_max_disk_size = \"1B\"\n\
+                data_disk_usage_percentage_fail_threshold = 99";
+    reload(&dir, full);
+    assert!(!is_error(&client.execute(&select, &[])));
+    wait_until("a full disk", || helenus(dir.path(), &["ready"]).0 == 1);
+    reload(&dir, "");
+    wait_until("free space", || helenus(dir.path(), &["ready"]).0 == 0);
+    assert!(!is_error(&client.execute(&insert, &[])));
+
+    node.signal("-TERM");
+    node.signal("-HUP");
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+fn reload_keeps_precedence_and_reports_changes_without_secrets() {
+    let dir = TempDir::new();
+    let config = "[cluster]\nsecret = \"the first s3cret value\"";
+    let (node, mut client) = start(&dir, config, &["timeouts.write_request_timeout=3s"]);
+    assert_eq!(reload(&dir, config), "No setting has changed\n");
+    helenus_ok(dir.path(), &["settimeout", "truncate", "1500"]);
+    assert_eq!(
+        helenus_ok(dir.path(), &["gettimeout", "truncate"]),
+        "Current timeout for type truncate: 1500 ms\n"
+    );
+
+    let config = "rack = \"other\"\n[cluster]\nsecret = \"the second s3cret value\"\n[timeouts]\n\
+                  read_request_timeout = \"9s\"\nrange_request_timeout = \"9s\"\n\
+                  write_request_timeout = \"9s\"";
+    let needs_restart = "Needs a restart: rack\nNeeds a restart: cluster.secret\n";
+    assert_eq!(
+        reload(&dir, config),
+        format!(
+            "Changed timeouts.read_request_timeout from '5s' to '9s'\n\
+             Changed timeouts.truncate_request_timeout from '1500ms' to '1m'\n{needs_restart}"
+        )
+    );
+    assert_eq!(reload(&dir, config), format!("No setting has changed\n{needs_restart}"));
+    assert_eq!(setting(&mut client, "range_request_timeout"), "7s");
+    assert_eq!(setting(&mut client, "write_request_timeout"), "3s");
+    assert_eq!(setting(&mut client, "rack"), "rack1");
+    node.wait_for_log("setting needs a restart");
+    assert!(!node.log().contains("s3cret"));
+}
+
+#[test]
+fn invalid_configuration_is_rejected_whole() {
+    let dir = TempDir::new();
+    let http = free_address();
+    let (node, mut client) = start(&dir, "", &[&format!("http.port={}", http.port())]);
+    // The audit log cannot be opened where a file is in the way.
+    std::fs::write(dir.path().join("data/audit"), "").unwrap();
+    for (mistake, expected) in [
+        ("tables_warn_threshold = \"many\"", "helenus.toml:3: guardrails.tables_warn_threshold"),
+        ("table_warn_threshold = 1", "helenus.toml:3: unknown key 'guardrails.table_warn_"),
+        ("[log]\nlevel = \"loud\"", "helenus.toml:4: log.level"),
+        ("[log", "helenus.toml:3: "),
+        ("batch_size_fail_threshold = \"1KiB\"", "batch_size_warn_threshold should be lower"),
+        ("[audit]\nenabled = true", "cannot write the audit log"),
+    ] {
+        write_config(&dir, &format!("{NO_FILTERING}{mistake}"));
+        let (code, _, error) = helenus(dir.path(), &["reloadconfig"]);
+        assert!(code == 1 && error.contains(expected), "{mistake}: {error}");
+    }
+    std::fs::remove_file(dir.path().join("helenus.toml")).unwrap();
+    node.signal("-HUP");
+    node.wait_for_log("No such file");
+    client.run("SELECT * FROM k.t WHERE v = 'a' ALLOW FILTERING");
+    assert_eq!(setting(&mut client, "allow_filtering_enabled"), "true");
+
+    let mut stream = TcpStream::connect(http).unwrap();
+    stream
+        .write_all(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        .unwrap();
+    let mut metrics = String::new();
+    stream.read_to_string(&mut metrics).unwrap();
+    assert!(metrics.contains("helenus_config_reload_failures_total 7\n"), "{metrics}");
+    let address = node.address.to_string();
+    for name in ["reloadconfig", "disableauditlog", "disablebinary"] {
+        let mut remote = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
+        let output = remote.args([name, "--host", &address]).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stderr).contains("node's host"), "{output:?}");
+    }
+    assert_eq!(node.stop().code(), Some(0));
+}
+
+#[test]
+fn log_levels_change() {
+    let dir = TempDir::new();
+    let (node, mut client) = start(&dir, "", &[]);
+    let mut rounds = 0;
+    let mut logs_a_flush = || {
+        let start = node.log().len();
+        client.run("INSERT INTO k.t (k) VALUES (1)");
+        helenus_ok(dir.path(), &["flush", "k"]);
+        // This warning follows the messages of the flush.
+        helenus_ok(dir.path(), &["disableauditlog"]);
+        rounds += 1;
+        wait_until("the log", || node.log().matches("audit log disabled").count() == rounds);
+        node.log()[start..].contains("\"DEBUG\"")
+    };
+    assert!(!logs_a_flush());
+    helenus_ok(dir.path(), &["setlogginglevel", "compaction", "DEBUG"]);
+    assert!(logs_a_flush());
+    let levels = helenus_ok(dir.path(), &["getlogginglevels"]);
+    assert!(levels.contains(&format!("\n{:<56}INFO\n", "ROOT")), "{levels}");
+    assert!(levels.contains(&format!("\n{:<55}DEBUG\n", "helenus_storage")), "{levels}");
+    helenus_ok(dir.path(), &["setlogginglevel"]);
+    assert!(!logs_a_flush());
+    reload(&dir, "[log]\nlevel = \"warn,helenus_node=debug,helenus_storage=debug\"");
+    assert!(logs_a_flush());
+    for arguments in [["ROOT", "LOUD"], ["org.apache.cassandra.db", "DEBUG"]] {
+        assert_eq!(helenus(dir.path(), &["setlogginglevel", arguments[0], arguments[1]]).0, 1);
+    }
+}
+
+#[test]
+fn audit_log_is_switched_and_filtered() {
+    let dir = TempDir::new();
+    let (node, mut client) = start(&dir, "", &[]);
+    let select = client.prepare("SELECT v FROM k.t");
+    client.run("CREATE TABLE k.unrecorded_before (k int PRIMARY KEY)");
+    write_config(&dir, "[audit]\nenabled = true");
+    node.signal("-HUP");
+    wait_until("the audit log", || dir.path().join("data/audit").exists());
+    node.wait_for_log("reloaded the configuration");
+    client.run("CREATE TABLE k.recorded (k int PRIMARY KEY)");
+    client.execute(&select, &[]);
+    reload(&dir, "[audit]\nenabled = true\ndata_access = \"all\"");
+    client.execute(&select, &[]);
+    helenus_ok(dir.path(), &["disableauditlog"]);
+    client.run("CREATE TABLE k.unrecorded_after (k int PRIMARY KEY)");
+    client.execute(&select, &[]);
+    helenus_ok(dir.path(), &["enableauditlog"]);
+    client.execute(&select, &[]);
+    assert_eq!(node.stop().code(), Some(0));
+
+    let mut records = String::new();
+    for file in std::fs::read_dir(dir.path().join("data/audit")).unwrap() {
+        records += &std::fs::read_to_string(file.unwrap().path()).unwrap();
+    }
+    for (text, count) in [
+        ("k.recorded", 1),
+        ("unrecorded", 0),
+        ("SELECT v", 2),
+        ("reloadconfig", 2),
+        ("disableauditlog", 1),
+        ("enableauditlog", 1),
+    ] {
+        assert_eq!(records.matches(text).count(), count, "{text}: {records}");
+    }
+}
+
+#[test]
+fn sighup_during_startup_is_deferred_and_timeouts_change() {
+    let cluster = TestCluster::new(&[
+        "timeouts.read_request_timeout=60s",
+        "timeouts.range_request_timeout=60s",
+        "timeouts.write_request_timeout=60s",
+        "timeouts.counter_write_request_timeout=60s",
+    ]);
+    let mut first = cluster.spawn(0);
+    first.wait_for_log("waiting: ");
+    first.signal("-HUP");
+    let mut second = cluster.spawn(1);
+    first.wait_until_ready();
+    second.wait_until_ready();
+    first.wait_for_log("reloaded the configuration");
+
+    let mut client = RawClient::open(first.address, ProtocolVersion::V5, false);
+    create_table(&mut client, 2);
+    client.run("CREATE TABLE k.c (k int PRIMARY KEY, n counter)");
+    let cases = [
+        ("write", "INSERT INTO k.t (k) VALUES (1)"),
+        ("counterwrite", "UPDATE k.c SET n = n + 1 WHERE k = 1"),
+        ("read", "SELECT * FROM k.t WHERE k = 1"),
+        ("range", "SELECT * FROM k.t"),
+    ];
+    for (name, _) in cases {
+        helenus_ok(cluster.dirs[0].path(), &["settimeout", name, "100"]);
+    }
+    second.pause();
+    for (name, text) in cases {
+        let consistency = Consistency::All;
+        let options = QueryOptions { consistency, ..Default::default() };
+        let query = Query { text, options };
+        let started_at = Instant::now();
+        let response = client.request(&Request::Query(query));
+        let Response::Error(error) = response else { panic!("{name}: {response:?}") };
+        let timed_out =
+            matches!(error.kind, ErrorKind::ReadTimeout { .. } | ErrorKind::WriteTimeout { .. });
+        assert!(timed_out && started_at.elapsed() < Duration::from_secs(2), "{name}: {error:?}");
+    }
+}
+
+#[test]
+fn embedded_database_changes_settings() {
+    let session = helenus_driver::blocking::Session::memory().unwrap();
+    let keyspace = "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', \
+                    'replication_factor': 1}";
+    session.change_setting("guardrails.simplestrategy_enabled", "false").unwrap();
+    assert!(session.query(keyspace, ()).is_err());
+    session.change_setting("guardrails.simplestrategy_enabled", "true").unwrap();
+    session.query(keyspace, ()).unwrap();
+    for (key, value) in [("rack", "other"), ("log.level", "debug"), ("audit.enabled", "maybe")] {
+        assert!(session.change_setting(key, value).unwrap_err().to_string().contains(key));
+    }
+}
