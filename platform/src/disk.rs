@@ -19,6 +19,7 @@ use crate::encryption::Keyring;
 pub mod faulty;
 mod inline_io;
 mod memory;
+#[cfg(unix)]
 mod real;
 mod tree;
 
@@ -26,6 +27,7 @@ mod tree;
 pub use faulty::{FaultyDisk, PowerLossOptions};
 pub use inline_io::allow_inline_io;
 pub use memory::MemoryDisk;
+#[cfg(unix)]
 pub use real::RealDisk;
 
 /// A directory entry.

@@ -4,6 +4,9 @@
 //!
 //! The simulated runtime, the simulated network and the faulty disk require the `simulation`
 //! feature. The in-memory disk and network are always available.
+//!
+//! The real disk, the real network and signals exist only on Unix. The rest is portable, because
+//! the driver's remote half uses it on Windows.
 
 pub mod backoff;
 pub mod budget;
@@ -12,6 +15,7 @@ pub mod checksum;
 pub mod clock;
 pub mod codec;
 pub mod counter;
+#[cfg(unix)]
 pub mod cpu;
 pub mod disk;
 pub mod encryption;
@@ -23,6 +27,7 @@ pub mod memory_limit;
 pub mod meter;
 pub mod murmur3;
 pub mod net;
+#[cfg(unix)]
 pub mod open_files;
 pub mod pool;
 pub mod random;

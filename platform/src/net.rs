@@ -2,12 +2,14 @@
 //! simulated cluster network.
 
 pub mod memory;
+#[cfg(unix)]
 pub mod real;
 #[cfg(feature = "simulation")]
 pub mod simulated;
 mod slots;
 #[cfg(test)]
 mod tests;
+#[cfg(unix)]
 mod unix;
 
 use std::future::poll_fn;
@@ -19,10 +21,12 @@ use std::time::Duration;
 use bytes::BytesMut;
 
 pub use memory::MemoryNetwork;
+#[cfg(unix)]
 pub use real::TokioNetwork;
 #[cfg(feature = "simulation")]
 pub use simulated::{Latency, SimHost, SimNetwork};
 pub use slots::{ConnectionSlot, ConnectionSlots};
+#[cfg(unix)]
 pub use unix::{bind_unix, connect_unix};
 
 use crate::runtime::{BoxFuture, Runtime};

@@ -2,8 +2,12 @@
 //! block on disk get dedicated threads. The simulated runtime runs both on one thread with a
 //! seeded, deterministic scheduler.
 
+#[cfg(unix)]
+mod interrupts;
 pub mod real;
+#[cfg(unix)]
 mod reload;
+#[cfg(unix)]
 mod shutdown;
 #[cfg(feature = "simulation")]
 pub mod simulated;
@@ -18,8 +22,12 @@ use futures_util::future::{Either, select};
 
 use crate::fork_join::ForkJoin;
 
-pub use real::{Interrupts, TokioRuntime, block_in_place, block_on};
+#[cfg(unix)]
+pub use interrupts::Interrupts;
+pub use real::{TokioRuntime, block_in_place, block_on};
+#[cfg(unix)]
 pub use reload::reload_signal;
+#[cfg(unix)]
 pub use shutdown::{
     SHUTDOWN_TIMEOUT_DEFAULT, request_shutdown, set_shutdown_timeout, shutdown_signal,
 };

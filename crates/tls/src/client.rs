@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helenus_platform::clock::{Clock, RealClock};
-use helenus_platform::disk::RealDisk;
 use helenus_platform::net::{Listener, Network, Stream};
 use helenus_platform::runtime::BoxFuture;
 use rustls::client::Resumption;
@@ -61,7 +60,7 @@ impl ClientTls {
     pub fn config(&self) -> Result<Arc<ClientConfig>, TlsError> {
         let now = RealClock::new().wall_micros() / 1_000_000;
         let roots = match &self.ca_file {
-            Some(path) => PemFile::read(&RealDisk, path)?.roots(now)?.value,
+            Some(path) => PemFile::read_local(path)?.roots(now)?.value,
             None => system_roots()?,
         };
         let builder = ClientConfig::builder_with_provider(provider())
@@ -71,8 +70,8 @@ impl ClientTls {
             (None, None) => builder.with_no_client_auth(),
             (Some(certificate), Some(key)) => {
                 let credentials = Credentials {
-                    certificate: &PemFile::read(&RealDisk, certificate)?,
-                    key: &PemFile::read(&RealDisk, key)?,
+                    certificate: &PemFile::read_local(certificate)?,
+                    key: &PemFile::read_local(key)?,
                     owner: Owner::Client,
                     ca_file: self.ca_file.as_deref(),
                 };

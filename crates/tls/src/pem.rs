@@ -1,7 +1,7 @@
 //! Reads and validates PEM files.
 
 use std::fmt::Display;
-use std::io;
+use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,12 +43,34 @@ impl PemFile {
             }
             let mut bytes = vec![0; len as usize];
             file.read_exact_at(0, &mut bytes)?;
+            Ok(bytes)
+        };
+        Self::decode(path, read())
+    }
+
+    /// Reads a client's file through the standard library, which also works on Windows.
+    #[expect(clippy::disallowed_methods, reason = "the platform's real disk exists only on Unix")]
+    pub(crate) fn read_local(path: &Path) -> Result<PemFile, TlsError> {
+        let read = || {
+            let file = std::fs::File::open(path)?;
+            let mut bytes = Vec::new();
+            file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+            if bytes.len() as u64 > FILE_BYTES_MAX {
+                return Err(io::Error::from(io::ErrorKind::FileTooLarge));
+            }
+            Ok(bytes)
+        };
+        Self::decode(path, read())
+    }
+
+    fn decode(path: &Path, content: io::Result<Vec<u8>>) -> Result<PemFile, TlsError> {
+        let normalize = |bytes: Vec<u8>| {
             helenus_common::text::reject_wide_encoding(&bytes).map_err(io::Error::other)?;
             // A byte order mark would hide the first section.
             Ok(helenus_common::text::strip_byte_order_mark(&bytes).to_vec())
         };
         let path = path.to_owned();
-        match read() {
+        match content.and_then(normalize) {
             Ok(bytes) => Ok(PemFile { path, bytes }),
             // A relative path is resolved against the working directory, which may be unexpected.
             Err(error) => Err(TlsError::File {

@@ -116,24 +116,6 @@ impl TokioRuntime {
     }
 }
 
-/// A stream of Ctrl-C signals, for programs that cancel the current operation instead of exiting.
-/// Once one is created, SIGINT no longer terminates the process.
-#[derive(Debug)]
-pub struct Interrupts(tokio::signal::unix::Signal);
-
-impl Interrupts {
-    /// Installs the signal handler. Must be called within tokio.
-    pub fn new() -> io::Result<Self> {
-        use tokio::signal::unix::{SignalKind, signal};
-        signal(SignalKind::interrupt()).map(Interrupts)
-    }
-
-    /// Polls for a signal received since the previous one.
-    pub fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        self.0.poll_recv(context).map(|_| ())
-    }
-}
-
 impl Drop for TokioRuntime {
     fn drop(&mut self) {
         // Do not block: the last reference may be dropped inside one of this runtime's tasks.
@@ -199,18 +181,20 @@ pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// Gives about a quarter of the CPU share of a normal-priority thread on a contended core.
-const BACKGROUND_NICE: i32 = 6;
-
-/// Lowers the calling thread's priority. Linux only: elsewhere niceness applies to the whole
-/// process.
+/// Lowers the calling thread's priority.
+#[cfg(target_os = "linux")]
 fn lower_priority(name: &'static str) {
-    if cfg!(target_os = "linux")
-        && let Err(error) = rustix::process::setpriority_process(None, BACKGROUND_NICE)
-    {
+    /// Gives about a quarter of the CPU share of a normal-priority thread on a contended core.
+    const BACKGROUND_NICE: i32 = 6;
+
+    if let Err(error) = rustix::process::setpriority_process(None, BACKGROUND_NICE) {
         tracing::debug!(worker = name, %error, "failed to lower thread priority");
     }
 }
+
+/// Elsewhere, niceness applies to the whole process.
+#[cfg(not(target_os = "linux"))]
+fn lower_priority(_name: &'static str) {}
 
 impl TokioRuntime {
     fn start_worker(
