@@ -1,16 +1,19 @@
 # Helenus node image: docker build -t helenus .
 # It can replace the Cassandra image; see docs/deployment.md.
-FROM rust:1-slim-bookworm AS build
+ARG RUST_IMAGE=rust:1-slim-bookworm
+FROM $RUST_IMAGE AS build
 RUN apt-get update \
     && apt-get install -y --no-install-recommends bash-static busybox-static ca-certificates gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .
+# The Cargo profile. `release` and `dev` build sooner, and run more slowly.
+ARG PROFILE=dist
 # Link statically so that the binary runs in a scratch image.
-RUN cargo rustc --profile dist --locked --bin helenus -- -C target-feature=+crt-static
-RUN config/docker/assemble target/dist/helenus /image
+RUN cargo rustc --profile "$PROFILE" --locked --features parquet --bin helenus -- -C target-feature=+crt-static
+RUN config/docker/assemble target/*/helenus /image
 
-# tests/containers/run builds its image from this stage.
+# config/docker/build-image builds this stage alone, around an existing binary.
 FROM scratch
 COPY --from=build /image/ /
 # The data directory is inside both paths at which users of the Cassandra image mount a volume.
