@@ -1,5 +1,5 @@
-# Pushing a tag such as v0.1.0 publishes the image to ghcr.io, and drafts a release with the static
-# binaries and the Helm chart.
+# Pushing a tag such as v1.2.3 publishes the image to ghcr.io, and drafts a release with the files
+# of `cargo xtask dist`.
 name: release
 
 on:
@@ -22,36 +22,29 @@ jobs:
       packages: write
     env:
       ARCH: ${{ matrix.arch }}
+      RUSTUP_TOOLCHAIN: 1.95.0
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - name: Build the image
-        run: docker build -t helenus .
-      - name: Check the version and run a query
-        run: |
-          test "$(docker run --rm helenus --version)" = "helenus ${GITHUB_REF_NAME#v}"
-          docker run -d --name node helenus
-          timeout 60 sh -c 'until docker exec node helenus ready; do sleep 1; done'
-          docker exec node cqlsh -e 'DESCRIBE CLUSTER'
-      - name: Package the image's binary
-        run: |
-          name=helenus-${GITHUB_REF_NAME#v}-linux-$ARCH
-          mkdir -p "$name" dist
-          docker cp node:/usr/local/bin/helenus "$name/"
-          cp LICENSE README.md config/helenus.toml config/helenus.service "$name/"
-          tar -czf "dist/$name.tar.gz" "$name"
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component llvm-tools
+      - uses: azure/setup-helm@v4
+      - run: tests/tools/install-packages --release
+      - name: Build and test the artifacts
+        run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" cargo xtask dist
+      - name: Check the version
+        run: test "$(target/pgo/helenus --version)" = "helenus ${GITHUB_REF_NAME#v}"
       - uses: actions/upload-artifact@v4
         with:
           name: ${{ matrix.arch }}
-          path: dist/
+          path: target/artifacts/helenus*
       - name: Push the image
         env:
           TOKEN: ${{ github.token }}
         run: |
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}-$ARCH
           docker login ghcr.io -u "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
-          docker tag helenus "$image"
+          docker tag "helenus:${GITHUB_REF_NAME#v}" "$image"
           docker push "$image"
 
   publish:
@@ -77,7 +70,5 @@ jobs:
           docker buildx imagetools create -t "$image" "$image-amd64" "$image-arm64"
       - name: Draft the release
         run: |
-          version=${GITHUB_REF_NAME#v}
-          helm package config/helm/helenus --version "$version" --app-version "$version" -d dist
-          (cd dist && sha256sum helenus-* > SHA256SUMS)
+          (cd dist && sha256sum helenus* > SHA256SUMS)
           gh release create "$GITHUB_REF_NAME" dist/* --draft --verify-tag --notes "See CHANGELOG.md."

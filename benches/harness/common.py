@@ -16,6 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 WORKLOAD_DIR = ROOT / "benches/workloads"
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or ROOT / "target").resolve()
 DIST_BINARY = TARGET / "pgo/helenus"
+# The Cargo features of a released binary.
+DIST_FEATURES = "parquet"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "helenus-bench"
 STARTED = time.monotonic()
 CORES = len(os.sched_getaffinity(0))
@@ -92,7 +94,7 @@ def existing_path(text):
 def add_binary_option(parser):
     parser.add_argument(
         "--binary", type=existing_path, metavar="PATH",
-        help="Helenus binary (default: build it with `cargo xtask dist`)",
+        help="Helenus binary (default: build it with `cargo xtask dist pgo`)",
     )
 
 

@@ -1,7 +1,8 @@
-//! `cargo xtask`: lists and runs the CI steps, the extended suites and the benchmarks.
+//! `cargo xtask`: lists and runs the CI steps, the extended suites, the benchmarks and the release.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
 #![expect(clippy::disallowed_methods, reason = "not part of the database")]
 
+mod dist;
 mod runner;
 mod steps;
 mod test_timeout;
@@ -16,7 +17,9 @@ cargo xtask                         list the steps and benchmarks
 cargo xtask ci [STEP]...            run these CI steps, or all of them
 cargo xtask extended [STEP]...      run these extended suites, or all of them
 cargo xtask bench NAME [ARGUMENT]...
-cargo xtask dist [--help]           build the profile-guided binary
+cargo xtask dist [--binary PATH] [STEP]...
+                                    build and test the release in target/artifacts;
+                                    --binary packages an existing static binary
 
 A step first runs the steps that it needs. Its output goes to target/xtask/STEP.log.
 JOBS=N sets the number of CI steps that run at once.";
@@ -39,19 +42,21 @@ fn main() -> ExitCode {
 
 /// Returns whether everything passed.
 fn run(arguments: &[&str]) -> io::Result<bool> {
+    let caller_dir = std::env::current_dir()?;
     std::env::set_current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."))?;
     match arguments {
-        [] | ["list" | "help" | "--help" | "-h"] => {
+        [] | ["list" | "help" | "--help" | "-h"] | ["dist", "--help" | "-h"] => {
             println!("{USAGE}");
             print_steps("CI steps", CI);
             print_steps("Extended suites", EXTENDED);
+            print_steps("Release steps", dist::STEPS);
             print_benchmarks()
         }
-        ["ci", names @ ..] => runner::run(&steps::select(CI, names)?, ci_jobs()?),
+        ["ci", names @ ..] => runner::run(&steps::select(CI, names)?, ci_jobs()?, &[]),
         // Several of these measure latency.
-        ["extended", names @ ..] => runner::run(&steps::select(EXTENDED, names)?, 1),
+        ["extended", names @ ..] => runner::run(&steps::select(EXTENDED, names)?, 1, &[]),
         ["bench", rest @ ..] => Ok(runner::command("benches/run").args(rest).status()?.success()),
-        ["dist", rest @ ..] => Ok(runner::command("benches/dist").args(rest).status()?.success()),
+        ["dist", rest @ ..] => dist::run(rest, &caller_dir),
         [other, ..] => Err(io::Error::other(format!("unknown command '{other}'\n\n{USAGE}"))),
     }
 }

@@ -1,5 +1,6 @@
 //! Runs steps concurrently in the order of their dependencies, and reports their times.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -30,8 +31,8 @@ struct FinishedStep<'a> {
 }
 
 /// Runs at most `jobs` steps at once, earliest first, and returns whether all passed. A step is
-/// skipped if one that it needs has failed.
-pub(crate) fn run(steps: &[&Step], jobs: usize) -> io::Result<bool> {
+/// skipped if one that it needs has failed. Each step gets the environment `variables`.
+pub(crate) fn run(steps: &[&Step], jobs: usize, variables: &[(&str, &OsStr)]) -> io::Result<bool> {
     std::fs::create_dir_all(LOG_DIR)?;
     let started_at = Instant::now();
     let mut waiting = steps.to_vec();
@@ -43,7 +44,7 @@ pub(crate) fn run(steps: &[&Step], jobs: usize) -> io::Result<bool> {
             let Some(index) = next else { break };
             let step = waiting.remove(index);
             println!("[{:>4} s] {} started", started_at.elapsed().as_secs(), step.name);
-            running.push(RunningStep::start(step)?);
+            running.push(RunningStep::start(step, variables)?);
         }
         if running.is_empty() {
             break;
@@ -91,12 +92,13 @@ pub(crate) fn command(program: &str) -> Command {
 }
 
 impl<'a> RunningStep<'a> {
-    fn start(step: &'a Step) -> io::Result<RunningStep<'a>> {
+    fn start(step: &'a Step, variables: &[(&str, &OsStr)]) -> io::Result<RunningStep<'a>> {
         let output = File::create(log_path(step))?;
         let mut shell = command("bash");
         // The log ends with the CPU time, which concurrent steps distort less than the duration.
         let script = format!("trap times EXIT\n{}", step.commands.join("\n"));
         shell.args(["-euxo", "pipefail", "-c", &script]);
+        shell.envs(variables.iter().copied());
         shell.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         Ok(RunningStep {
             step,

@@ -237,6 +237,21 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
+        name: "windows",
+        summary: "Type-checks the driver's remote half for Windows",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "rustup target add x86_64-pc-windows-gnu",
+            "tests/tools/install-packages --windows",
+            "driver='--package helenus-driver --no-default-features --locked'",
+            "cargo check $driver --target x86_64-pc-windows-gnu --features cluster",
+            // Otherwise the cryptography library of the `scylla` crate needs NASM.
+            "export AWS_LC_SYS_PREBUILT_NASM=1",
+            "cargo check $driver --target x86_64-pc-windows-gnu --features tls",
+        ],
+    },
+    Step {
         name: "seeds",
         summary: "Each simulation on $SIM_SEEDS (20) fresh seeds",
         needs: &[],
@@ -369,6 +384,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         after: &[],
         commands: &["CLUSTER_FAILURES=20 tests/containers/run target/release/helenus --extended"],
     },
+    Step {
+        name: "dockerfile",
+        summary: "Builds the whole Dockerfile, and tests its image",
+        needs: &["packages"],
+        after: &[],
+        commands: &["tests/containers/dockerfile"],
+    },
 ];
 
 /// Returns the named steps of `tier` and those that they need, or all steps if none is named.
@@ -397,7 +419,7 @@ mod tests {
 
     #[test]
     fn steps_refer_to_earlier_steps() {
-        for tier in [CI, EXTENDED] {
+        for tier in [CI, EXTENDED, crate::dist::STEPS] {
             for (index, step) in tier.iter().enumerate() {
                 select(&tier[..index], step.needs).unwrap();
                 select(&tier[..index], step.after).unwrap();
