@@ -10,7 +10,8 @@ COPY . .
 # The Cargo profile. `release` and `dev` build sooner, and run more slowly.
 ARG PROFILE=dist
 # Link statically so that the binary runs in a scratch image.
-RUN cargo rustc --profile "$PROFILE" --locked --features parquet --bin helenus -- -C target-feature=+crt-static
+RUN RUSTC_WRAPPER=/src/tests/containers/rustc-static \
+    cargo build --profile "$PROFILE" --locked --features parquet --bin helenus
 RUN config/docker/assemble target/*/helenus /image
 
 # config/docker/build-image builds this stage alone, around an existing binary.

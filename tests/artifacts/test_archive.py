@@ -31,6 +31,13 @@ def test_binary_is_static(binary):
     assert "NEEDED" not in run("readelf", "--dynamic", binary)
 
 
+def test_binary_loads_no_resolver_modules(node, tmp_path):
+    (tmp_path / "nsswitch.conf").write_text("hosts: missing\n")
+    (tmp_path / "hosts").write_text(f"{node.address} database\n")
+    mounts = "".join(f"mount --bind {tmp_path / name} /etc/{name}; " for name in ("nsswitch.conf", "hosts"))
+    run("unshare", "--mount", "sh", "-ec", f"{mounts} {node.binary} shell database -e 'DESCRIBE CLUSTER'")
+
+
 def test_binary_has_no_fault_injection(binary):
     symbols = run("nm", "--demangle", binary)
     for crate, is_expected in {"helenus_common::": True, "helenus_common::fault_injection": False}.items():
