@@ -63,6 +63,8 @@ def test_install_upgrade_and_purge(system):
     system.cql("CREATE TABLE shop.items (id int PRIMARY KEY)")
     system.cql("INSERT INTO shop.items (id) VALUES (7)")
 
+    system.run("systemctl reload helenus")
+
     # systemd restarts a node that crashed.
     system.run(f"kill -9 {system.node_pid()}")
     system.wait_for("systemctl show --property NRestarts --value helenus", "1")
