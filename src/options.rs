@@ -11,6 +11,8 @@ use helenus_node::config::Config;
 
 use crate::ephemeral;
 
+/// Lets upgrade tests run this binary as an older release.
+const SUPPORTED_LEVEL_VARIABLE: &str = "TEST_HELENUS_FEATURE_LEVEL";
 /// The memory of a machine that does not report it.
 const ASSUMED_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -85,6 +87,12 @@ impl ServeOptions {
             if let Some(value) = value {
                 config.set(key, value).map_err(|reason| OptionsError::Flag { option, reason })?;
             }
+        }
+        if let Ok(level) = std::env::var(SUPPORTED_LEVEL_VARIABLE) {
+            config.supported_level = level.parse().map_err(|_| OptionsError::Flag {
+                option: SUPPORTED_LEVEL_VARIABLE,
+                reason: "expected a number".to_owned(),
+            })?;
         }
         if let Some(dir) = &self.data_dir {
             config.data_dir.clone_from(dir);

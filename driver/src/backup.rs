@@ -368,6 +368,7 @@ fn backup_error(error: BackupError) -> Error {
         | BackupError::Corrupt { .. }
         | BackupError::Missing(_)
         | BackupError::UnsupportedVersion { .. }
+        | BackupError::UnsupportedLevel { .. }
         | BackupError::Engine(_) => ErrorKind::Storage,
         _ => ErrorKind::Failed,
     };

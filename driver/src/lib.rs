@@ -94,6 +94,8 @@ mod session;
 mod settings;
 mod statement;
 mod stream;
+#[cfg(feature = "embedded")]
+mod upgrade;
 
 pub use batch::Batch;
 pub use builder::SessionBuilder;

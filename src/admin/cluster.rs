@@ -1,12 +1,13 @@
-//! Commands that describe the members and the ring.
+//! Commands that describe the members and the ring, and `finalizeupgrade`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use clap::Subcommand;
 use helenus_admin::{
-    ClusterDescription, DescribeCluster, DescribedMember, Endpoint, GetEndpoints, GossipInfo,
-    GossipInfoReport, NodeStatus, Ring, RingToken, Status,
+    ClusterDescription, DescribeCluster, DescribedMember, Endpoint, FinalizeUpgrade,
+    FinalizedUpgrade, GetEndpoints, GossipInfo, GossipInfoReport, NodeStatus, Ring, RingToken,
+    Status,
 };
 
 use super::Topic;
@@ -53,6 +54,13 @@ pub(crate) enum ClusterCommand {
     /// Show the cluster name, schema versions, members and metadata log roles
     #[command(after_help = "Examples:\n  helenus describecluster")]
     Describecluster(NodeArgs),
+    /// Complete an upgrade: turn on the new release's features and rule out a rollback
+    #[command(
+        after_help = "Until this command, nodes write only the formats of the previous release, so that you can roll \
+        them back. Run it once, on any node, when every member is up and upgraded. It cannot be \
+        undone.\n\nExamples:\n  helenus finalizeupgrade"
+    )]
+    Finalizeupgrade(NodeArgs),
     /// Show the replicas that own a partition key
     #[command(
         after_help = "Write the key as in cqlsh, without quotes. Separate the components of a composite \
@@ -91,6 +99,9 @@ impl ClusterCommand {
                 }),
             Self::Describecluster(node) => {
                 node.execute_and_print(DescribeCluster, write_describecluster)
+            }
+            Self::Finalizeupgrade(node) => {
+                node.execute_and_print(FinalizeUpgrade, write_finalizeupgrade)
             }
             Self::Getendpoints { node, keyspace, table, key } => {
                 let command = GetEndpoints { keyspace, table, key };
@@ -240,6 +251,13 @@ fn write_describecluster(out: Out<'_>, cluster: ClusterDescription) -> io::Resul
     let leader = cluster.leader.as_deref().unwrap_or("unknown");
     writeln!(out, "\tVersion: {}\n\tTerm: {}", cluster.metadata_epoch, cluster.term)?;
     writeln!(out, "\tLeader: {leader}\n\tFeature level: {}", cluster.feature_level)?;
+    if let Some(level) = cluster.pending_feature_level {
+        writeln!(
+            out,
+            "\tUpgrade to level {level}: not finalized; run `helenus finalizeupgrade` once every \
+             node is upgraded"
+        )?;
+    }
     let mut rows = vec![header_row([
         "\tAddress",
         "Up",
@@ -278,6 +296,14 @@ fn write_describecluster(out: Out<'_>, cluster: ClusterDescription) -> io::Resul
         )?;
     }
     Ok(())
+}
+
+fn write_finalizeupgrade(out: Out<'_>, upgrade: FinalizedUpgrade) -> io::Result<()> {
+    let FinalizedUpgrade { previous_level, level } = upgrade;
+    if level == previous_level {
+        return writeln!(out, "No upgrade is pending: the cluster is at feature level {level}");
+    }
+    writeln!(out, "Finalized the upgrade from feature level {previous_level} to {level}")
 }
 
 fn write_getendpoints(out: Out<'_>, endpoints: Vec<Endpoint>, print_port: bool) -> io::Result<()> {

@@ -2,6 +2,8 @@
 
 use std::fmt::Display;
 
+use helenus_cluster::feature_level::UnsupportedLevel;
+
 pub(crate) type Result<T> = std::result::Result<T, BackupError>;
 
 /// The reason a backup, restore or repository command failed.
@@ -22,6 +24,8 @@ pub enum BackupError {
         crate::manifest::VERSION
     )]
     UnsupportedVersion { location: String, version: u32 },
+    #[error("{location} {cause}")]
+    UnsupportedLevel { location: String, cause: UnsupportedLevel },
     #[error("{0} contains neither a complete backup nor the manifest.json of a snapshot")]
     NoBackup(String),
     #[error("{url} has no backup named {name}; see `helenus backup list`")]

@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 use cql_lite::types::text::{hex, parse_hex, print_timestamp_iso};
 use helenus_auth::{RoleChange, Roles};
+use helenus_cluster::feature_level::RequiredLevel;
+use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_cluster::operation::OperationKind;
 use helenus_cluster::placement::{Placement, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
@@ -54,6 +56,12 @@ pub struct Manifest {
     pub created_at_micros: i64,
     /// The Helenus version that wrote the manifest.
     pub program: String,
+    /// The feature level of the cluster, whose formats the files may use.
+    #[serde(default)]
+    pub(crate) feature_level: u32,
+    /// The version of the first release that supports `feature_level`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) required_release: Option<String>,
     pub(crate) cluster_id: String,
     pub(crate) ring_epoch: u64,
     pub(crate) keyspaces: BTreeMap<String, KeyspaceEntry>,
@@ -147,6 +155,8 @@ impl Manifest {
             name: name.to_owned(),
             created_at_micros: now_micros,
             program: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: state.feature_level,
+            required_release: state.feature_release.clone(),
             cluster_id: hex(&cluster.0),
             ring_epoch: state.ring_epoch,
             keyspaces: BTreeMap::new(),
@@ -199,6 +209,19 @@ impl Manifest {
         };
         let changes = self.roles.iter().map(decode).collect::<Result<Vec<_>>>()?;
         Roles::default().apply(&changes).map_err(|error| corrupt(error.to_string()))
+    }
+
+    /// Fails if the files may use formats that the cluster in `state` must not write yet.
+    pub(crate) fn check_level(&self, state: &ClusterState) -> Result<()> {
+        if self.feature_level <= state.feature_level {
+            return Ok(());
+        }
+        let release = self.required_release.as_ref().unwrap_or(&self.program);
+        Err(BackupError::Rejected(format!(
+            "{} is at feature level {}, but the cluster is at level {}: upgrade every node to \
+             Helenus {release} or later, then run `helenus finalizeupgrade`",
+            self.name, self.feature_level, state.feature_level
+        )))
     }
 
     /// Returns the start time in ISO 8601 format.
@@ -299,6 +322,9 @@ impl Manifest {
         #[derive(Deserialize)]
         struct Versioned {
             version: u32,
+            #[serde(default)]
+            feature_level: u32,
+            required_release: Option<String>,
         }
         let corrupt = |error| BackupError::corrupt(location, error);
         let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(corrupt)?;
@@ -306,7 +332,12 @@ impl Manifest {
         if format!("{:08x}", crc32(body.as_bytes())) != envelope.crc32 {
             return Err(BackupError::corrupt(location, "checksum mismatch"));
         }
-        let Versioned { version } = serde_json::from_str(body).map_err(corrupt)?;
+        let Versioned { version, feature_level, required_release } =
+            serde_json::from_str(body).map_err(corrupt)?;
+        let required = RequiredLevel { level: feature_level, release: required_release };
+        if let Err(cause) = required.check(FEATURE_LEVEL) {
+            return Err(BackupError::UnsupportedLevel { location: location.to_owned(), cause });
+        }
         if version != VERSION && version != v2::VERSION {
             return Err(BackupError::UnsupportedVersion { location: location.to_owned(), version });
         }

@@ -115,6 +115,10 @@ fn merge(manifests: Vec<Manifest>) -> Result<Manifest> {
                 }
             }
         }
+        if manifest.feature_level > merged.feature_level {
+            merged.feature_level = manifest.feature_level;
+            merged.required_release = manifest.required_release;
+        }
         merged.nodes.extend(manifest.nodes);
         for (name, keyspace) in manifest.keyspaces {
             merged.keyspaces.entry(name).or_insert(keyspace);

@@ -157,6 +157,7 @@ pub(crate) async fn restore_source(
     options: &RestoreOptions,
     task: &Task,
 ) -> Result<RestoreSummary> {
+    source.manifest.check_level(&runner.context.metadata.state())?;
     let schema = source.manifest.schema()?;
     let lease = source.lease(&runner.context).await;
     let mut restore = Restore { runner, options, source, schema, lease, task };

@@ -14,6 +14,7 @@ use minicbor::{Decode, Encode};
 use super::checkpoint::StreamingCheckpoint;
 use super::encryption::DataKeys;
 use super::error::StateError;
+use super::feature_level::RELEASE_BYTES_MAX;
 use super::members::Member;
 use super::operation::TopologyOperation;
 use super::repair_history::FullRepair;
@@ -43,9 +44,12 @@ pub enum Change {
         host: HostId,
     },
     /// Raises the cluster's feature level, which selects the disk and wire formats that nodes
-    /// write.
+    /// write. The second field is the version of the first release that supports it.
     #[n(4)]
-    FeatureLevel(#[n(0)] u32),
+    FeatureLevel(
+        #[n(0)] u32,
+        #[cbor(n(1), decode_with = "encoding::bounded::<RELEASE_BYTES_MAX, _>")] Option<String>,
+    ),
     /// A member has streamed all ranges assigned to it at `ring_epoch`. For a leaving member, it
     /// also means that its batchlog has been transferred to peers.
     #[n(5)]
@@ -252,8 +256,11 @@ mod tests {
 
     #[test]
     fn unknown_fields_are_skipped() {
-        let bytes = payload((ID, [(4, (7, "new")), (4, (8, "new"))], "new"));
-        let changes = vec![Change::FeatureLevel(7), Change::FeatureLevel(8)];
+        let bytes = payload((ID, [(4, (7, "a", "new")), (4, (8, "b", "new"))], "new"));
+        let changes = vec![
+            Change::FeatureLevel(7, Some("a".into())),
+            Change::FeatureLevel(8, Some("b".into())),
+        ];
         assert_eq!(decode_payload(&bytes), Ok((ID, changes)));
     }
 

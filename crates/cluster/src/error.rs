@@ -10,6 +10,7 @@ use helenus_common::error::Error as ClientError;
 use helenus_gossip::HostId;
 use helenus_schema::SchemaError;
 
+use crate::feature_level::UnsupportedLevel;
 use crate::members::MemberState;
 use crate::metadata_log::MetadataLogError;
 use crate::operation::{OperationId, OperationPhase};
@@ -114,10 +115,10 @@ pub enum MembershipError {
     )]
     RecoveryUnconfirmed(String),
     #[error(
-        "the cluster is at feature level {cluster}, but the node supports only {node}: use a \
-         newer release"
+        "cannot finalize the upgrade to feature level {level}: {members}. Start every member with \
+         the new release, or remove those that are lost, and run the command again"
     )]
-    FeatureLevelTooLow { cluster: u32, node: u32 },
+    UpgradeIncomplete { level: u32, members: String },
     #[error("the cluster has reached the maximum number of members")]
     TooManyMembers,
     #[error(
@@ -164,6 +165,8 @@ pub enum MetadataError {
     /// `cluster.replace_address` names no member that can be replaced.
     #[error("{0}")]
     InvalidReplacement(String),
+    #[error("the cluster {0}")]
+    UnsupportedLevel(UnsupportedLevel),
     #[error("the column types contain too many nested types")]
     TypeTooComplex,
     #[error("a name, option or type exceeds its size limit: {0}")]

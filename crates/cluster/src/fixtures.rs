@@ -37,7 +37,7 @@ pub fn member(number: u8, data_center: &str, state: MemberState) -> Member {
         rack: "rack1".to_owned(),
         tokens: (0..4).map(|index| i64::from(number) * 1000 + index * (i64::MAX / 5)).collect(),
         state,
-        feature_level: 1,
+        feature_level: crate::members::FEATURE_LEVEL,
         voter: true,
         replaces: None,
         token_steps: Vec::new(),

@@ -30,6 +30,7 @@ use helenus_platform::random::Random;
 use minicbor::{Decode, Encode};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::feature_level::RequiredLevel;
 use crate::ring::TOKENS_MAX;
 
 const MAGIC: &[u8; 4] = b"HMID";
@@ -69,6 +70,9 @@ pub struct Identity {
     /// The node's initial tokens. Its member record has the current ones.
     #[cbor(n(8), decode_with = "encoding::bounded::<TOKENS_MAX, _>")]
     pub tokens: Vec<i64>,
+    /// The feature level of the other files. It is stored before any of them uses that level.
+    #[cbor(n(9), default)]
+    pub required_level: RequiredLevel,
 }
 
 /// An error reading or writing the identity file.
@@ -144,6 +148,7 @@ impl Identity {
             announced_generation: 0,
             stopped_cleanly: true,
             tokens,
+            required_level: RequiredLevel::default(),
         }
     }
 

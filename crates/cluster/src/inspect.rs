@@ -133,7 +133,7 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
                 emit(&format!("    data key {}, wrapped by master key {}", key.id(), key.master()));
             }
         }
-        Change::FeatureLevel(level) => emit(&format!("    feature level {level}")),
+        Change::FeatureLevel(level, _) => emit(&format!("    feature level {level}")),
         Change::StreamingComplete { host, ring_epoch } => {
             emit(&format!("    member {host} finished streaming for ring epoch {ring_epoch}"));
         }

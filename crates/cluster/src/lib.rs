@@ -8,6 +8,7 @@ pub mod config;
 pub mod consistency_level;
 pub mod encryption;
 pub mod error;
+pub mod feature_level;
 pub mod fence;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;

@@ -11,12 +11,13 @@
 //! driver (raft_driver.rs)       worker: Raft state machine, on-disk log, messaging
 //!    | committed entries
 //! applier (apply.rs)            worker: applies entries to the engine, publishes the new state
-//! maintenance (maintenance.rs)  task: local member record, voter set, feature level
+//! maintenance (maintenance.rs)  task: local member record, voter set
 //! ```
 //!
 //! The metadata is read-only until [`Metadata::start`].
 
 mod apply;
+mod finalize;
 mod join;
 mod maintenance;
 mod propose;
@@ -52,14 +53,16 @@ use self::raft_driver::RaftDriver;
 use self::shared::{Inner, Input, Result};
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
+use super::feature_level::RequiredLevel;
 use super::history::History;
-use super::members::{FEATURE_LEVEL, Member, MemberState, Members};
+use super::members::{ENCRYPTION_LEVEL, Member, MemberState, Members};
 use super::metadata_log::MetadataLog;
 use super::operation_plan::transition_member;
 use super::raft::{Entry, HardState, Message, Role, Snapshot, VoteFloor};
 use super::state::ClusterState;
 use super::transport::{Request, RequestBody, Response};
 
+pub use self::finalize::Finalization;
 pub use self::join::{JoinResponse, join};
 pub use self::propose::ChangeOutcome;
 pub use self::shared::{Applier, MetadataContext, RaftStatus};
@@ -92,8 +95,8 @@ impl std::fmt::Debug for Metadata {
 }
 
 impl Metadata {
-    /// Initializes a cluster whose only member is `initial_member`. `dir` must exist. If `disk` has
-    /// a keyring, the cluster starts with a data key.
+    /// Initializes a cluster whose only member is `initial_member`, at that member's feature level.
+    /// `dir` must exist. If `disk` has a keyring, the cluster starts with a data key.
     ///
     /// # Errors
     ///
@@ -108,9 +111,11 @@ impl Metadata {
         let host_id = initial_member.host_id;
         let initial_member = Member { voter: true, ..initial_member };
         let config = Members::default().with_member(initial_member.clone()).raft_config();
-        let mut changes =
-            vec![Change::PutMember(initial_member), Change::FeatureLevel(FEATURE_LEVEL)];
-        if let Some(keyring) = disk.keyring() {
+        let level = initial_member.feature_level;
+        let mut changes = vec![Change::PutMember(initial_member), RequiredLevel::new(level).into()];
+        if level >= ENCRYPTION_LEVEL
+            && let Some(keyring) = disk.keyring()
+        {
             changes.extend(crate::encryption::initial_changes(host_id, keyring));
         }
         let entry = Entry {
@@ -375,6 +380,17 @@ impl Metadata {
         recovery::recover(&self.inner, lost).await
     }
 
+    /// Raises the cluster's feature level to that of its members' binaries, and waits until the live
+    /// members have applied it. From then on, no binary of a lower level starts.
+    ///
+    /// # Errors
+    ///
+    /// Fails, without any change, while a member does not respond or is at a lower level than
+    /// another. Otherwise as [`Metadata::change`].
+    pub async fn finalize_upgrade(&self) -> Result<Finalization> {
+        finalize::finalize(&self.inner).await
+    }
+
     /// Returns the index of the last entry on disk, or after [`Metadata::start`] the applied epoch.
     #[must_use]
     pub fn recovered_index(&self) -> u64 {
@@ -571,11 +587,20 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
     if request.relay.is_some() && inner.state.load().is_fenced(&from) {
         return reject("the sender is fenced");
     }
+    if !request.is_join()
+        && let Some(required) = &request.required_level
+        && let Err(error) = inner.check_level(required)
+    {
+        return Response::Rejected(error.to_string());
+    }
     if is_relay {
         return relay::forward(inner, request).await.unwrap_or(Response::Unreachable);
     }
     let or_reject = |result: Result<Response>| {
-        result.unwrap_or_else(|error| Response::Rejected(error.to_string()))
+        result.unwrap_or_else(|error| match error {
+            MetadataError::UnsupportedLevel(error) => Response::UnsupportedLevel(error),
+            error => Response::Rejected(error.to_string()),
+        })
     };
     match request.body {
         RequestBody::Join(join) => or_reject(join::register(inner, request.cluster_id, join).await),

@@ -17,6 +17,7 @@ use super::change::{Change, ProposalId, decode_payload, strip_version};
 use super::checkpoint::Checkpoints;
 use super::encryption::EncryptionState;
 use super::error::StateError;
+use super::feature_level::RequiredLevel;
 use super::history::{HistoryEvent, is_historic};
 use super::members::{CDC_LEVEL, Member, Members};
 use super::operation::Operations;
@@ -55,6 +56,8 @@ pub struct ClusterState {
     /// The feature level that determines the disk and wire formats that nodes write. Every member
     /// supports it.
     pub feature_level: u32,
+    /// The version of the first release that supports `feature_level`.
+    pub feature_release: Option<String>,
     /// The epoch of the last change to current or pending replica placement.
     pub ring_epoch: u64,
     /// The epoch of the last ownership change. Reads whose replicas were selected at an earlier
@@ -113,6 +116,7 @@ impl ClusterState {
             pending_ring: ring.clone(),
             ring,
             feature_level: 0,
+            feature_release: None,
             ring_epoch: 0,
             ownership_epoch: 0,
             transition: None,
@@ -175,12 +179,16 @@ impl ClusterState {
     ///
     /// # Errors
     ///
-    /// Fails on a name conflict, or if the changes enable CDC before all members support it.
+    /// Fails on a name conflict, or if the changes enable CDC below its feature level.
     pub fn with_cdc_changes(
         &self,
         changes: Vec<helenus_schema::Change>,
         random: &dyn Random,
     ) -> Result<Vec<helenus_schema::Change>, Error> {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::UseLevelBeforeFinalization.is_active() {
+            return Ok(self.schema.with_cdc_changes(changes, random)?);
+        }
         if self.feature_level >= CDC_LEVEL {
             return Ok(self.schema.with_cdc_changes(changes, random)?);
         }
@@ -191,13 +199,26 @@ impl ClusterState {
             let is_unrelated = old.is_some_and(|old| old.options.cdc && old != table);
             if table.options.cdc && (!is_unrelated || table.options.cdc_ttl.is_some()) {
                 return Err(Error::invalid(format!(
-                    "Cannot enable cdc on {}.{} until every node is upgraded: the cluster is at \
-                     feature level {}, and cdc needs {CDC_LEVEL} (see `helenus describecluster`)",
+                    "Cannot enable cdc on {}.{} until the upgrade is finalized: the cluster is at \
+                     feature level {}, and cdc needs {CDC_LEVEL}. Upgrade every node, then run \
+                     `helenus finalizeupgrade`",
                     table.keyspace, table.name, self.feature_level
                 )));
             }
         }
         Ok(changes)
+    }
+
+    /// Returns the feature level that every member must support.
+    pub fn required_level(&self) -> RequiredLevel {
+        RequiredLevel { level: self.feature_level, release: self.feature_release.clone() }
+    }
+
+    /// Returns the highest feature level that a member has recorded as supported, if it is above the
+    /// cluster's. An upgrade to it has then begun and is not finalized.
+    pub fn pending_feature_level(&self) -> Option<u32> {
+        let highest = self.members.active().map(|member| member.feature_level).max()?;
+        (highest > self.feature_level).then_some(highest)
     }
 
     /// Returns the ballot up to which all Paxos rounds of a keyspace are resolved, or 0.
@@ -285,6 +306,13 @@ impl ClusterState {
             .retain(|ranges| !self.members.has_left(&ranges.host));
     }
 
+    fn raise_level(&mut self, level: u32, release: &Option<String>) {
+        if level > self.feature_level {
+            self.feature_level = level;
+            self.feature_release.clone_from(release);
+        }
+    }
+
     fn suspend(&mut self, host: HostId) {
         Arc::make_mut(&mut self.suspended).insert(host);
         Arc::make_mut(&mut self.checkpoints).discard(&host);
@@ -348,9 +376,7 @@ impl ClusterState {
                 Change::MemberLost { host } => {
                     Arc::make_mut(&mut new_state.lost_members).insert(*host);
                 }
-                Change::FeatureLevel(level) => {
-                    new_state.feature_level = new_state.feature_level.max(*level);
-                }
+                Change::FeatureLevel(level, release) => new_state.raise_level(*level, release),
                 Change::TransitionComplete { start_epoch } => {
                     new_state
                         .transition
@@ -610,7 +636,7 @@ impl ClusterState {
             paxos_repairs.map(|(&keyspace, &ballot)| Change::PaxosRepaired { keyspace, ballot }),
         );
         changes.extend(self.lost_members.iter().map(|host| Change::MemberLost { host: *host }));
-        changes.push(Change::FeatureLevel(self.feature_level));
+        changes.push(self.required_level().into());
         let encoded = EncodedState {
             schema_version: self.schema.epoch,
             next_keyspace_id: self.schema.next_keyspace_id().0,

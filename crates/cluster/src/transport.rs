@@ -15,6 +15,7 @@ use helenus_platform::signal::Signal;
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder, decode};
 
+use super::feature_level::{RequiredLevel, UnsupportedLevel};
 use super::members::Member;
 use super::raft::{Config, ENTRY_BYTES_MAX, Message};
 use super::ring::{MEMBERS_MAX, TokenRequest};
@@ -134,6 +135,10 @@ pub struct Request {
     /// The member that passes the request on, if the sender may be unable to reach the receiver.
     #[n(5)]
     pub(super) relay: Option<HostId>,
+    /// The feature level that the sender has applied. A receiver that does not support it may be
+    /// unable to decode the entries or the snapshot from which it would learn that.
+    #[cbor(n(6), decode_with = "encoding::strict")]
+    pub(super) required_level: Option<RequiredLevel>,
 }
 
 impl Rpc for Request {
@@ -212,6 +217,9 @@ pub struct MemberReport {
     /// The suspects that responded to its ping.
     #[cbor(n(3), decode_with = "encoding::bounded::<MEMBERS_MAX, _>")]
     pub(super) reached: Vec<HostId>,
+    /// The highest feature level that the running binary supports.
+    #[cbor(n(4), default)]
+    pub(super) feature_level: u32,
 }
 
 /// The response to a [`Request`].
@@ -270,6 +278,9 @@ pub enum Response {
     /// The response to a Raft message, with a proposal that the leader may not have received.
     #[n(13)]
     RaftWithProposal(#[n(0)] Message, #[n(1)] Proposal),
+    /// The binary of a joining node is too old for the cluster.
+    #[n(14)]
+    UnsupportedLevel(#[n(0)] UnsupportedLevel),
 }
 
 /// Encodes a reason, truncated to the length that the receiver accepts.

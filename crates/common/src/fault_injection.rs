@@ -56,6 +56,8 @@ pub enum InjectedFault {
     SkipChangeEvent,
     /// Change publishers make no progress.
     StallChangePublisher,
+    /// A table gets a change log although the cluster is below the feature level of CDC.
+    UseLevelBeforeFinalization,
 }
 
 thread_local! {

@@ -59,7 +59,7 @@ impl fmt::Display for RequestError {
             RequestError::Unsupported { verb, required_level, cluster_level } => write!(
                 f,
                 "{verb:?} requires feature level {required_level}, but the cluster is at \
-                 {cluster_level}: upgrade every node"
+                 {cluster_level}: upgrade every node, then run `helenus finalizeupgrade`"
             ),
             RequestError::Stopped => f.write_str("this node is shutting down"),
         }

@@ -120,7 +120,10 @@ impl Applier for EngineApplier {
         }
         // Record the epoch before creating tables. The metadata log then covers every table in the
         // engine, so a table missing from the schema must have been dropped.
-        let result = self.identity.update(|identity| identity.metadata_epoch = new_state.epoch);
+        let result = self.identity.update(|identity| {
+            identity.metadata_epoch = new_state.epoch;
+            identity.required_level = new_state.required_level();
+        });
         self.disk_full
             .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
         result.map_err(|error| apply_error("recording the metadata epoch", &error))?;
@@ -157,6 +160,12 @@ impl Applier for EngineApplier {
         self.disk_full.load(Ordering::SeqCst)
     }
 
+    fn stop_node(&self, reason: String) {
+        self.disk_full.store(false, Ordering::SeqCst);
+        self.engine.drain();
+        self.failure_state.set_fatal(reason);
+    }
+
     fn on_published(&self, old_state: &ClusterState, new_state: &ClusterState) {
         for entry in new_state.schema.tables().changes_since(old_state.schema.tables()) {
             if entry.new.is_none() {
@@ -191,9 +200,7 @@ impl EngineApplier {
             return Ok(None);
         }
         unlock(&*self.disk, new_state, self.identity.get().host_id).map_err(|error| {
-            self.disk_full.store(false, Ordering::SeqCst);
-            self.engine.drain();
-            self.failure_state.set_fatal(error.to_string());
+            self.stop_node(error.to_string());
             Error::server(error.to_string())
         })
     }

@@ -19,9 +19,10 @@ use std::time::Duration;
 
 use helenus_auth::config::{AuditConfig, AuthConfig};
 use helenus_backup::config::BackupConfig;
+use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_common::config::format::{NAME, Number, OPTIONAL_PATH, PATH, Time};
 use helenus_common::config::units::{HOUR, MILLISECOND};
-use helenus_common::config::{MutableNested, Nested, Section, TlsConfig, key};
+use helenus_common::config::{Keys, MutableNested, Nested, Section, TlsConfig, key};
 use helenus_common::config_section;
 use helenus_coordinator::config::Timeouts;
 use helenus_platform::runtime::SHUTDOWN_TIMEOUT_DEFAULT;
@@ -106,7 +107,17 @@ config_section! {
         audit: AuditConfig => Nested,
         /// The `[guardrails]` section.
         guardrails: GuardrailConfig => MutableNested,
+        /// The highest feature level that the node supports. Tests lower it to imitate an older
+        /// release. It is not a configuration key.
+        supported_level: u32 = FEATURE_LEVEL => NoKey,
     }
+}
+
+/// Declares a field that no file, option or table shows or sets.
+struct NoKey;
+
+impl NoKey {
+    fn bind<T>(self, _help: &str, _field: &mut T, _keys: &mut Keys<'_>) {}
 }
 
 impl Config {
@@ -126,6 +137,9 @@ impl Config {
     ///
     /// Returns a message that names the conflicting keys.
     pub fn validate(&self) -> Result<(), String> {
+        if !(1..=FEATURE_LEVEL).contains(&self.supported_level) {
+            return Err(format!("the supported feature level must be from 1 to {FEATURE_LEVEL}"));
+        }
         self.memtable.validate()?;
         self.limits.validate()?;
         if !self.cluster.seeds.is_empty() {

@@ -226,7 +226,15 @@ impl NodeMetrics {
             };
             Condition::ALL.map(sample).to_vec()
         });
-        let definitions: [MetricDef<Metadata, u64>; 5] = [
+        let definitions: [MetricDef<Metadata, u64>; 7] = [
+            ("helenus_feature_level", "The feature level of the cluster.", |metadata| {
+                u64::from(metadata.state().feature_level)
+            }),
+            (
+                "helenus_upgrade_pending",
+                "1 if a member supports a higher feature level than the cluster's, until `helenus finalizeupgrade`.",
+                |metadata| u64::from(metadata.state().pending_feature_level().is_some()),
+            ),
             ("helenus_roles", "The number of roles.", |metadata| {
                 metadata.roles().iter().len() as u64
             }),

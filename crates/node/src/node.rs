@@ -231,7 +231,7 @@ impl Node {
         })
     }
 
-    /// Completes with the reason once the node is fenced, or learns that it lacks the master key.
+    /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
     async fn await_join_failure(&self) -> String {
         let NodeServices { membership, failure_state, platform, config, .. } = &*self.shared;
         let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
@@ -607,6 +607,16 @@ impl Node {
             raft_timeouts: RaftTimeouts::default(),
             config: config.cluster.metadata.clone(),
         });
+        let cluster_level = store.metadata.state().feature_level;
+        // A joining node knows no level yet.
+        if (1..config.supported_level).contains(&cluster_level) {
+            tracing::warn!(
+                cluster_level,
+                supported_level = config.supported_level,
+                "the upgrade is not finalized, so new features are off and a rollback is possible; \
+                 run `helenus finalizeupgrade` once every node is upgraded"
+            );
+        }
         self.clock_monitor().start(&self.shared.tasks);
         self.shared.maintenance.start(config.commit_log.sync);
         self.shared.managed.backups.start();

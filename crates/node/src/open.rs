@@ -5,8 +5,9 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
+use helenus_cluster::feature_level::{RequiredLevel, UnsupportedLevel};
 use helenus_cluster::identity::{Identity, IdentityError};
-use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
+use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::pending_join;
 use helenus_gossip::HostId;
@@ -78,6 +79,14 @@ pub enum OpenError {
         path: String,
         /// The name of an unexpected entry.
         entry: String,
+    },
+    /// The directory belongs to a cluster that has finalized an upgrade to a newer release.
+    #[error("the data directory {dir} {cause}")]
+    UnsupportedLevel {
+        /// The data directory.
+        dir: String,
+        /// The levels, and the release that is needed.
+        cause: UnsupportedLevel,
     },
     /// The identity file is corrupt or has a newer format.
     #[error("{0}")]
@@ -230,10 +239,18 @@ pub(super) fn lock_directory(
     }
     let lock = disk.lock(&dir.join("LOCK"), "helenus").map_err(OpenError::Locked)?;
     let identity = Identity::load(disk, dir).map_err(OpenError::Identity)?;
-    if identity.is_some() {
+    if let Some(identity) = &identity {
+        check_level(config, &identity.required_level)?;
         make_private(disk, dir)?;
     }
     Ok((LockedDirectory { lock, started_at }, identity))
+}
+
+fn check_level(config: &Config, required: &RequiredLevel) -> Result<(), OpenError> {
+    required.check(config.supported_level).map_err(|cause| OpenError::UnsupportedLevel {
+        dir: config.data_dir.display().to_string(),
+        cause,
+    })
 }
 
 /// Revokes the access of other users to `dir`. It must be known to be a data directory, so that a
@@ -272,7 +289,10 @@ pub(super) fn read_metadata(
         identity.host_id,
         identity.metadata_epoch,
     );
-    Ok(DirectoryState { identity, metadata: metadata.map_err(OpenError::Metadata)? })
+    let metadata = metadata.map_err(OpenError::Metadata)?;
+    // The identity is behind if the node stopped before it applied a finalization.
+    check_level(config, &metadata.state().required_level())?;
+    Ok(DirectoryState { identity, metadata })
 }
 
 /// Prepares a directory without an identity by recreating an empty metadata directory. Fails if it
@@ -370,7 +390,7 @@ pub(super) fn local_member(config: &Config, identity: &Identity, addresses: &Add
         rack: config.rack.clone(),
         tokens: identity.tokens.clone(),
         state: MemberState::Normal,
-        feature_level: FEATURE_LEVEL,
+        feature_level: config.supported_level,
         voter: true,
         replaces: None,
         token_steps: Vec::new(),

@@ -110,6 +110,7 @@ impl LocalStore {
             identity.counter_generation = identity.counter_generation.saturating_add(1);
         }
         identity.stopped_cleanly = false;
+        identity.required_level = state.required_level();
         let applied_epoch = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
         // Keep the old epoch until pending truncations and range cleanups have been applied.
         let has_pending_cleanup = has_unapplied_ring_change

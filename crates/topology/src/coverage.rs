@@ -235,13 +235,13 @@ mod tests {
             regained_count > 0
                 && regained_ranges(Some(&before), &after, &HostId([2; 16])).is_empty()
         );
-        let next_state = apply(&after, Change::FeatureLevel(7)).unwrap();
+        let next_state = apply(&after, Change::FeatureLevel(7, None)).unwrap();
         assert!((1..=3).all(|local_host| {
             regained_ranges(Some(&after), &next_state, &HostId([local_host; 16])).is_empty()
         }));
         // After skipping epochs through a snapshot, the node keeps the data it has streamed.
         let after_snapshot = after
-            .with_changes(after.epoch + 9, ProposalId([2; 16]), &[Change::FeatureLevel(7)])
+            .with_changes(after.epoch + 9, ProposalId([2; 16]), &[Change::FeatureLevel(7, None)])
             .unwrap();
         assert!((1..=3).all(|local_host| {
             regained_ranges(Some(&after), &after_snapshot, &HostId([local_host; 16])).is_empty()

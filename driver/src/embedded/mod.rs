@@ -122,7 +122,8 @@ impl Embedded {
         match &self.owned_node {
             Some(OwnedNode { node, dir: Some(_), .. }) => Ok(node),
             _ => {
-                let message = "backups and snapshots need a data directory: use `Session::open`";
+                let message =
+                    "backups, snapshots and upgrades need a data directory: use `Session::open`";
                 Err(Error::new(ErrorKind::Invalid, message))
             }
         }

@@ -1,11 +1,11 @@
-//! Commands that describe the members and the ring, and `recovermetadata`.
+//! Commands that describe the members and the ring, `finalizeupgrade` and `recovermetadata`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_cluster::members::{Member, MemberState};
-use helenus_cluster::metadata::ChangeOutcome;
+use helenus_cluster::metadata::{ChangeOutcome, Finalization};
 use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_common::PARTITIONER;
@@ -26,6 +26,7 @@ pub(super) static COMMANDS: &[Registration] = &[
     register::<Ring>(),
     register::<DescribeCluster>(),
     register::<GossipInfo>(),
+    register::<FinalizeUpgrade>(),
     register::<RecoverMetadata>(),
 ];
 
@@ -117,6 +118,8 @@ pub struct ClusterDescription {
     pub leader: Option<String>,
     /// The cluster's feature level, which selects the disk and wire formats that nodes write.
     pub feature_level: u32,
+    /// The level of an upgrade that has begun and is not finalized.
+    pub pending_feature_level: Option<u32>,
     /// Replication options by user keyspace.
     pub keyspaces: BTreeMap<String, BTreeMap<String, String>>,
 }
@@ -453,6 +456,7 @@ fn describe_cluster(
         term: raft_status.term,
         leader: raft_status.leader.map(|host_id| host_id.to_string()),
         feature_level: state.feature_level,
+        pending_feature_level: state.pending_feature_level(),
         keyspaces: user_keyspaces(&state).map(replication).collect(),
     }
 }
@@ -506,6 +510,32 @@ fn gossip_info(membership: &Membership) -> Vec<GossipInfoReport> {
 fn release_version(node: &EndpointView, state: &ClusterState) -> Option<String> {
     let states = application_states(node, state);
     states.into_iter().find(|entry| entry.name == "RELEASE_VERSION").map(|entry| entry.value)
+}
+
+/// Raises the cluster's feature level to that of its members, which rules out a rollback.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct FinalizeUpgrade;
+
+impl Command for FinalizeUpgrade {
+    const NAME: &str = "finalizeupgrade";
+    const ACCESS: Access = Access::Superuser;
+    type Output = FinalizedUpgrade;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let result = node.membership.metadata.finalize_upgrade().await;
+        let Finalization { previous_level, level } =
+            result.map_err(helenus_common::error::Error::from)?;
+        Ok(Reply::Done(FinalizedUpgrade { previous_level, level }))
+    }
+}
+
+/// The result of `finalizeupgrade`. The levels are equal if no upgrade was pending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FinalizedUpgrade {
+    /// The cluster's feature level before the command.
+    pub previous_level: u32,
+    /// The cluster's feature level now.
+    pub level: u32,
 }
 
 /// Restores the Raft group after the loss of its majority. Returns a

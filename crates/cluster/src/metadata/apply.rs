@@ -138,6 +138,7 @@ impl ApplyWorker {
             );
         }
         let (new_state, changes) = old_state.apply_entry(entry)?;
+        self.inner.check_level(&new_state.required_level())?;
         let schema_delta = schema_changes(&changes);
         if !schema_delta.is_empty()
             && !is_retry
@@ -165,6 +166,7 @@ impl ApplyWorker {
         let _apply_guard = self.inner.apply_lock.lock();
         let old_state = self.inner.state.load_full();
         let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
+        self.inner.check_level(&new_state.required_level())?;
         let changes = new_state.schema_changes_since(&old_state);
         if !is_retry {
             self.prepare_committed(&old_state, &changes);

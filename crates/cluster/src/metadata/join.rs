@@ -49,6 +49,7 @@ pub async fn join(
 ) -> Result<JoinResponse> {
     let request = Request {
         relay: None,
+        required_level: None,
         cluster_id: ClusterId::NIL,
         from: request.member.host_id,
         from_address: request.member.internode_address,
@@ -69,6 +70,7 @@ pub async fn join(
         Response::Rejected(reason) => Err(MetadataError::Rejected(reason)),
         Response::Suspect(host) => Err(MetadataError::PredecessorSuspected(host)),
         Response::InvalidReplacement(reason) => Err(MetadataError::InvalidReplacement(reason)),
+        Response::UnsupportedLevel(error) => Err(MetadataError::UnsupportedLevel(error)),
         Response::Left => Err(join_error(&MembershipError::HostIdRetired)),
         _ => Err(join_error(&"unexpected response")),
     }
@@ -94,15 +96,8 @@ pub(super) async fn register(
     let token_seed = proposer.context.random.next_u64();
     let liveness = &proposer.context.liveness;
     let plan = |cluster_state: &ClusterState| -> Result<Vec<Change>> {
-        let cluster_level = cluster_state.feature_level;
-        let node_level = candidate.feature_level;
-        if node_level < cluster_level {
-            return Err(MembershipError::FeatureLevelTooLow {
-                cluster: cluster_level,
-                node: node_level,
-            }
-            .into());
-        }
+        let required = cluster_state.required_level();
+        required.check(candidate.feature_level).map_err(MetadataError::UnsupportedLevel)?;
         if let Some(existing) = cluster_state.members.get(&host) {
             return Ok(handle_repeated_join(existing, candidate, liveness.is_up(&host))?);
         }

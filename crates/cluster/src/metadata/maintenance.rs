@@ -1,6 +1,5 @@
 //! Background maintenance of the membership. Each member keeps its own record current. The leader
-//! keeps enough voters, demotes dead ones, and raises the feature level to the highest that all
-//! members support.
+//! keeps enough voters and demotes dead ones.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,8 +89,6 @@ enum Action {
     UpdateLocalMember(Member),
     Promote(Member),
     Demote(Member),
-    /// All members support a higher feature level.
-    RaiseFeatureLevel(u32),
 }
 
 impl Action {
@@ -100,7 +97,6 @@ impl Action {
             Action::UpdateLocalMember(member) => Change::PutMember(member.clone()),
             Action::Promote(member) => Change::PutMember(Member { voter: true, ..member.clone() }),
             Action::Demote(member) => Change::PutMember(Member { voter: false, ..member.clone() }),
-            Action::RaiseFeatureLevel(level) => Change::FeatureLevel(*level),
         }
     }
 }
@@ -190,9 +186,7 @@ async fn next_leader_action(
     if let Some(dead_voter) = dead_voter.filter(|_| voter_count % 2 == 0) {
         return (Some(Action::Demote(dead_voter)), false);
     }
-    let supported_level = members.active().map(|member| member.feature_level).min();
-    let level = supported_level.filter(|supported_level| *supported_level > state.feature_level);
-    (level.map(Action::RaiseFeatureLevel), should_retry)
+    (None, should_retry)
 }
 
 /// Returns `recorded` updated with the local configuration. Data center and rack affect replica

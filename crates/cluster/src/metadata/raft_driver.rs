@@ -159,7 +159,9 @@ impl RaftDriver {
             Input::Report { reached, reply } => {
                 let term = self.raft.term();
                 let config = Config::clone(self.raft.config());
-                let report = MemberReport { term, last_entry: self.last_entry(), config, reached };
+                let last_entry = self.last_entry();
+                let feature_level = self.context.local_member.feature_level;
+                let report = MemberReport { term, last_entry, config, reached, feature_level };
                 PendingResponse::Proposal(reply, Response::Report(report))
             }
             Input::Recover { last_entry, term, survivors, reply } => {

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use crate::change::ProposalId;
 use crate::config::MetadataConfig;
 use crate::error::MetadataError;
+use crate::feature_level::RequiredLevel;
 use crate::history::History;
 use crate::members::Member;
 use crate::metadata_log::{
@@ -71,6 +72,9 @@ pub trait Applier: Send + Sync {
     fn is_disk_full(&self) -> bool {
         false
     }
+
+    /// Stops the node for good, because it cannot follow the log. Must not block.
+    fn stop_node(&self, _reason: String) {}
 
     /// Called after the new state is published and before its waiters are woken. Must not block.
     fn on_published(&self, _old_state: &ClusterState, _new_state: &ClusterState) {}
@@ -295,7 +299,17 @@ impl Inner {
         let cluster_id = self.cluster_id;
         let from = self.host_id;
         let from_address = context.local_member.internode_address;
-        Request { cluster_id, from, from_address, to, body, relay: None }
+        let required_level = Some(self.state.load().required_level());
+        Request { cluster_id, from, from_address, to, body, relay: None, required_level }
+    }
+
+    /// Stops the node if its binary does not support a feature level that has been committed.
+    pub(super) fn check_level(&self, required: &RequiredLevel) -> Result<()> {
+        let Some((context, _)) = self.context.get() else { return Ok(()) };
+        let Err(error) = required.check(context.local_member.feature_level) else { return Ok(()) };
+        let error = MetadataError::UnsupportedLevel(error);
+        context.applier.stop_node(error.to_string());
+        Err(error)
     }
 
     /// Remembers a member's current address until the log records it. Otherwise a member that

@@ -47,6 +47,11 @@ impl Survey {
         self.0.keys().copied().collect()
     }
 
+    /// Returns the highest feature level that `host` supports, if it responded.
+    pub(super) fn feature_level(&self, host: &HostId) -> Option<u32> {
+        self.0.get(host).map(|report| report.feature_level)
+    }
+
     /// Returns whether any member reached the suspect `host`.
     pub(super) fn has_reached(&self, host: &HostId) -> bool {
         self.0.values().any(|report| report.reached.contains(host))

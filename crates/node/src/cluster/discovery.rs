@@ -17,7 +17,7 @@ use crate::{OpenError, Platform};
 use helenus_cluster::cluster_init::{InitDecision, WaitReason, decide};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::identity::Identity;
-use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
+use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{JoinRequest, JoinResponse, Metadata, join};
 use helenus_cluster::pending_join;
 
@@ -144,6 +144,9 @@ impl Discovery<'_> {
                         Err(MetadataError::InvalidReplacement(reason)) => {
                             return Err(OpenError::Cluster(reason));
                         }
+                        Err(error @ MetadataError::UnsupportedLevel(_)) => {
+                            return Err(OpenError::Metadata(error));
+                        }
                         Err(MetadataError::PredecessorSuspected(host)) => {
                             suspect.take_if(|(previous, _)| *previous != host);
                             suspect.get_or_insert((host, now));
@@ -211,7 +214,7 @@ impl Discovery<'_> {
             rack: config.rack.clone(),
             tokens: Vec::new(),
             state: MemberState::Registered,
-            feature_level: FEATURE_LEVEL,
+            feature_level: config.supported_level,
             voter: false,
             replaces: None,
             token_steps: Vec::new(),

@@ -8,7 +8,7 @@ use helenus_cluster::fence::Fence;
 use helenus_cluster::gossip_service::{Announcement, GossipService};
 use helenus_cluster::identity::IdentityFile;
 use helenus_cluster::internode_transport::register_metadata_verbs;
-use helenus_cluster::members::{FEATURE_LEVEL, MemberState, VOTERS_MAX};
+use helenus_cluster::members::{MemberState, VOTERS_MAX};
 use helenus_cluster::metadata::{ChangeOutcome, Metadata};
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
 use helenus_common::error::Error;
@@ -191,7 +191,7 @@ impl Membership {
             (StateKey::STATUS, self.gossip_status().to_value()),
             (StateKey::DATA_CENTER, text(&config.data_center)),
             (StateKey::RACK, text(&config.rack)),
-            (StateKey::FEATURE_LEVEL, encode_u64(u64::from(FEATURE_LEVEL))),
+            (StateKey::FEATURE_LEVEL, encode_u64(u64::from(config.supported_level))),
             (StateKey::METADATA_EPOCH, encode_u64(self.metadata.state().epoch)),
             (StateKey::REQUIRED_EPOCH, encode_u64(self.metadata.state().required_epoch())),
             (StateKey::RELEASE_VERSION, text(env!("CARGO_PKG_VERSION"))),

@@ -16,7 +16,6 @@ use crate::serve::request_threads;
 use crate::{OpenError, Platform};
 use helenus_cluster::gossip_service::{GossipOptions, GossipService};
 use helenus_cluster::internode_transport::InternodeTransport;
-use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_internode::{
     ConnectionInfo, ConnectionState, Direction, Internode, InternodeMetrics, Limits, NodeIdentity,
     RejectReason, Rejection, VerbRegistry,
@@ -66,7 +65,7 @@ impl Messaging {
             cluster_id: None,
             host_id,
             address: addresses.internode,
-            feature_level: FEATURE_LEVEL,
+            feature_level: config.supported_level,
         };
         let metrics = InternodeMetrics::new(registry);
         let connections_per_peer = match config.cluster.connections_per_peer {

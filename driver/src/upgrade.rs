@@ -1,0 +1,39 @@
+//! Finalization of an upgrade of an embedded database.
+
+use helenus_platform::runtime::block_on;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::{Session, blocking};
+
+impl Session {
+    /// Turns on the features of this release in a data directory that an older one created, like
+    /// `helenus finalizeupgrade`. Returns whether an upgrade was pending.
+    ///
+    /// Until then, the previous version of your program can still open the directory. Afterwards it
+    /// cannot, so call this once you will not roll back. A new directory needs no call.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Invalid`] unless the session is from [`Session::open`].
+    pub async fn finalize_upgrade(&self) -> Result<bool> {
+        let Some(embedded) = self.as_embedded() else {
+            let message = "a cluster's upgrade is finalized with `helenus finalizeupgrade`";
+            return Err(Error::new(ErrorKind::Invalid, message));
+        };
+        match embedded.persistent_node()?.metadata().finalize_upgrade().await {
+            Ok(finalization) => Ok(finalization.level > finalization.previous_level),
+            Err(error) => Err(Error::with_source(ErrorKind::Failed, error.to_string(), error)),
+        }
+    }
+}
+
+impl blocking::Session {
+    /// Blocking version of [`Session::finalize_upgrade`].
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as the async version.
+    pub fn finalize_upgrade(&self) -> Result<bool> {
+        block_on(self.session.finalize_upgrade())
+    }
+}
