@@ -17,7 +17,7 @@ use helenus_sim::cluster::{
 const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
                      [--self-healing|--paxos|--indexes|--token-moves] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
-                     [--inject hints] [--shrink] [--quiet]";
+                     [--upgrades] [--inject hints] [--shrink] [--quiet]";
 
 fn main() -> ExitCode {
     match run() {
@@ -80,6 +80,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--indexes" => options = Options::indexes(seed),
             "--token-moves" => options = Options::token_moves(seed),
             "--nodes" => options.nodes = arguments.next()?.parse().ok()?,
+            "--upgrades" => options.upgrades = true,
             "--disks" => options.disk_faults = true,
             "--multi-dc" => options.multi_dc = true,
             "--topology" => options.topology_changes = true,

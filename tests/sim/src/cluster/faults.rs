@@ -71,6 +71,12 @@ pub enum FaultKind {
     SetReplicationFactor(usize),
     /// Crashes the node and deletes the hints that it stores. It restarts when the fault ends.
     LoseHints(usize),
+    /// Restarts the node with a binary of this feature level: an upgrade or a rollback.
+    InstallBinary(usize, u32),
+    /// Runs `finalizeupgrade` on the node.
+    FinalizeUpgrade(usize),
+    /// Sends the node statements that use the newest feature level.
+    UseNewFeatures(usize),
     /// An incident, which waits for the recovery from the previous one.
     Incident(Incident),
 }

@@ -27,6 +27,7 @@ mod replicas;
 mod replication;
 mod schedule;
 pub mod transaction;
+mod upgrade;
 mod workload;
 
 use std::cell::{Cell, RefCell};
@@ -121,6 +122,9 @@ pub struct Options {
     pub token_moves: bool,
     /// Whether the nodes schedule repairs, which can hide gaps left by hints or streaming.
     pub repair_scheduler: bool,
+    /// Whether the cluster starts at the previous feature level, and is upgraded, partly rolled back
+    /// and finalized during the run.
+    pub upgrades: bool,
     /// A bug injected into every node.
     pub injected_bug: Option<InjectedBug>,
 }
@@ -179,6 +183,7 @@ impl Options {
             incidents: 0,
             token_moves: false,
             repair_scheduler: random.next_bool(0.5),
+            upgrades: false,
             injected_bug: None,
         }
     }
@@ -307,6 +312,9 @@ impl Options {
         }
         if matches!(self.workload, Workload::Transactions | Workload::Indexes | Workload::Changes) {
             plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
+        }
+        if self.upgrades {
+            plan.extend(upgrade::plan(self.seed ^ 0x1e7e1, self.machine_count(), self.duration));
         }
         plan.extend(incidents::plan(
             self.seed ^ 0x1c1d,
@@ -472,6 +480,7 @@ struct Simulation {
     replication_queue: Arc<Mutex<ReplicationQueue>>,
     schedule: RefCell<FaultSchedule>,
     inventory: Inventory,
+    upgrade: upgrade::UpgradeState,
     metadata: RefCell<MetadataHistory>,
     next_periodic_check: Cell<Duration>,
     next_compaction: Cell<Duration>,
@@ -492,6 +501,9 @@ impl Simulation {
         for machine in &mut cluster.machines {
             machine.disk.set_cache_miss_probability(0.2);
             machine.injected_bug = options.injected_bug;
+            if options.upgrades {
+                machine.binary_level.set(upgrade::OLD_LEVEL);
+            }
             if machine.number >= options.nodes {
                 machine.set_absent();
             }
@@ -510,6 +522,7 @@ impl Simulation {
             replication_queue: Arc::default(),
             schedule: RefCell::default(),
             inventory: Inventory::new(options.nodes),
+            upgrade: upgrade::UpgradeState::default(),
             metadata: RefCell::default(),
             next_periodic_check: Cell::default(),
             next_compaction: Cell::default(),
@@ -566,6 +579,7 @@ impl Simulation {
         self.count_purged_partitions()?;
         self.count_transfers();
         self.heal();
+        self.complete_upgrade()?;
         self.await_recovery()?;
         self.await_progress("after healing")?;
         context.stop.store(true, Ordering::SeqCst);
@@ -594,10 +608,12 @@ impl Simulation {
                 return Err(format!("simulation made no progress: {:?}", self.cluster.runtime));
             }
             self.apply_due_faults();
+            self.upgrade_refused_nodes()?;
             self.check_failures()?;
             if self.next_periodic_check.get() <= self.now() {
                 self.next_periodic_check.set(self.now() + METADATA_CHECK_INTERVAL);
                 self.compare_metadata();
+                self.check_feature_levels()?;
                 self.check_queues()?;
                 self.check_replicas_after_change()?;
                 self.check_recorded_repairs()?;

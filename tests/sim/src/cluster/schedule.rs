@@ -70,6 +70,7 @@ impl Simulation {
         machine.lose_power(power_loss.options);
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm per kind of fault")]
     fn apply_action(&self, action: &Action, pending_losses: &mut Vec<PendingPowerLoss>) {
         let (kind, is_start) = match action {
             Action::Begin(kind) => (kind, true),
@@ -164,8 +165,14 @@ impl Simulation {
             (FaultKind::SetReplicationFactor(replicas), true) => {
                 self.request_replication_factor(*replicas)
             }
+            (FaultKind::InstallBinary(_, level), true) => self.install_binary(machine, *level),
+            (FaultKind::FinalizeUpgrade(_), true) => self.request_finalization(machine),
+            (FaultKind::UseNewFeatures(node), true) => self.request_new_features(*node),
             (
                 FaultKind::Join(_)
+                | FaultKind::InstallBinary(..)
+                | FaultKind::FinalizeUpgrade(_)
+                | FaultKind::UseNewFeatures(_)
                 | FaultKind::Decommission(_)
                 | FaultKind::SetReplicationFactor(_),
                 false,
@@ -232,6 +239,9 @@ fn primary_node(kind: &FaultKind) -> usize {
         | FaultKind::FullDisk(node)
         | FaultKind::BrokenDisk(node)
         | FaultKind::FailingSyncs(node)
+        | FaultKind::InstallBinary(node, _)
+        | FaultKind::FinalizeUpgrade(node)
+        | FaultKind::UseNewFeatures(node)
         | FaultKind::Join(node)
         | FaultKind::Decommission(node) => *node,
         FaultKind::SetReplicationFactor(_) | FaultKind::Incident(_) => 0,

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use helenus_admin::{Decommission, serve_remote};
+use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_node::config::Config;
 use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
@@ -89,6 +90,8 @@ pub struct Machine {
     pub shared_disk: Option<Arc<dyn Disk>>,
     /// The node's tasks and clock, for pauses, slow disks and clock skew.
     pub group: SimGroup,
+    /// The feature level of the binary for the next start.
+    pub binary_level: Cell<u32>,
     pub(crate) number: usize,
     pub(crate) injected_bug: Option<InjectedBug>,
     /// The harness's idle connection to the node.
@@ -140,6 +143,7 @@ impl Machine {
             config,
             disk: FaultyDisk::new(random.next_u64()),
             shared_disk: None,
+            binary_level: Cell::new(FEATURE_LEVEL),
             group: runtime.group(&name),
             blocking_io: BlockingIoCheck::new(runtime, Some(name)),
             number,
@@ -196,7 +200,9 @@ impl Machine {
             port: INTERNODE_PORT,
         };
         let network = ReorderingNetwork { host: self.network.host(self.ip()), reordering };
-        let (config, address, status) = (self.config.clone(), self.address(), self.status.clone());
+        let config = Config { supported_level: self.binary_level.get(), ..self.config.clone() };
+        let address = self.address();
+        let status = self.status.clone();
         let (raw_disk, should_leave) = (self.disk.clone(), self.should_leave.clone());
         let disk_failed = self.disk_failed.clone();
         self.group.runtime().spawn_worker(

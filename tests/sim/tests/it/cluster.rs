@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_common::fault_injection::InjectedFault;
-use helenus_sim::cluster::{Fault, Options, Progress, Report, Workload, run, run_plan};
+use helenus_sim::cluster::{
+    Fault, FaultKind, FaultSet, Options, Progress, Report, Workload, run, run_plan,
+};
 
 use crate::{env_number, seeds};
 
@@ -170,6 +172,42 @@ fn skipped_change_event_is_detected() {
         Options { topology_changes: false, duration: SHORT_DURATION / 2, ..Options::changes(0) };
     let violations = InjectedFault::SkipChangeEvent.scope(|| run_plan(&options, &[])).violations;
     assert!(violations.iter().any(|message| message.contains("log lacks")), "{violations:?}");
+}
+
+#[test]
+fn upgrades_roll_back_until_they_are_finalized() {
+    const SEEDS: u64 = 4;
+    let events = run_seeds(SEEDS, |options| Options {
+        upgrades: true,
+        topology_changes: options.seed.is_multiple_of(2),
+        // A finalization needs a moment at which every member responds.
+        fault_set: if options.seed.is_multiple_of(4) {
+            options.fault_set
+        } else {
+            FaultSet::ShortDelays
+        },
+        ..options
+    });
+    println!("{events:#?}");
+    // A replay of a single seed need not contain everything.
+    if seeds(SEEDS).count() as u64 >= SEEDS {
+        for event in
+            ["rollbacks", "finalizations during faults", "older binaries refused", "new verbs sent"]
+        {
+            assert!(events.contains_key(event), "no {event} on any seed");
+        }
+    }
+}
+
+#[test]
+fn use_of_an_unfinalized_level_is_detected() {
+    let options =
+        Options { upgrades: true, nodes: 3, duration: SHORT_DURATION / 2, ..Options::new(0) };
+    let kind = FaultKind::UseNewFeatures(0);
+    let plan = [Fault { start_time: Duration::ZERO, duration: Duration::ZERO, kind }];
+    let report = InjectedFault::UseLevelBeforeFinalization.scope(|| run_plan(&options, &plan));
+    let is_detected = |message: &String| message.contains("before the finalization");
+    assert!(report.violations.iter().any(is_detected), "{:?}", report.violations);
 }
 
 #[test]

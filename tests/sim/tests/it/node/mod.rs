@@ -29,6 +29,7 @@ mod tokens;
 mod tombstones;
 mod truncate;
 mod undrop;
+mod upgrade;
 mod whole_files;
 
 use std::path::PathBuf;

@@ -1,0 +1,151 @@
+//! Finalization of an upgrade, and the binaries that it rules out.
+
+use std::time::Duration;
+
+use cql_lite::wire::Consistency;
+use helenus_admin::{DescribeCluster, FinalizeUpgrade, RemoveNode};
+use helenus_cluster::error::MetadataError;
+use helenus_cluster::feature_level::RequiredLevel;
+use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_sim::SimCluster;
+
+const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
+const ENABLE_CDC: &str = "CREATE TABLE k.c (a int PRIMARY KEY) WITH cdc = true";
+
+/// Starts three of `machines` older binaries.
+fn old_cluster(seed: u64, machines: usize) -> SimCluster {
+    let cluster =
+        SimCluster::new(seed, machines).configure(|_, config| config.cluster.seeds.truncate(3));
+    for machine in &cluster.machines {
+        machine.binary_level.set(OLD_LEVEL);
+    }
+    for node in 0..3 {
+        cluster.start(node);
+    }
+    cluster.await_serving(0..3);
+    cluster.create_keyspace("k", 3);
+    cluster
+}
+
+fn install(cluster: &SimCluster, node: usize, level: u32) {
+    cluster.stop(node);
+    cluster.machines[node].binary_level.set(level);
+    cluster.restart(node);
+}
+
+fn upgraded_cluster(seed: u64, machines: usize) -> SimCluster {
+    let cluster = old_cluster(seed, machines);
+    for node in 0..3 {
+        install(&cluster, node, FEATURE_LEVEL);
+    }
+    cluster
+}
+
+fn level(cluster: &SimCluster, node: usize) -> u32 {
+    cluster.node(node).metadata().state().feature_level
+}
+
+#[track_caller]
+fn assert_refused(cluster: &SimCluster, node: usize, subject: &str) {
+    let reason = cluster.await_failure(node);
+    let expected = format!("{subject} is at feature level {FEATURE_LEVEL}, but this binary");
+    assert!(reason.contains(&expected) && reason.contains("use Helenus "), "{reason}");
+}
+
+#[test]
+fn level_rises_only_with_the_command() {
+    let cluster = upgraded_cluster(1, 3);
+    cluster.run_for(Duration::from_secs(20));
+    assert_eq!(level(&cluster, 0), OLD_LEVEL);
+    assert_eq!(cluster.admin(0, DescribeCluster).unwrap()["pending_feature_level"], FEATURE_LEVEL);
+    let error = cluster.execute(0, ENABLE_CDC, Consistency::One).unwrap_err();
+    assert!(format!("{error:?}").contains("helenus finalizeupgrade"), "{error:?}");
+
+    install(&cluster, 1, OLD_LEVEL);
+    for node in [0, 1] {
+        let error = cluster.admin(node, FinalizeUpgrade).unwrap_err();
+        assert!(error.contains(": 10.0.0.2:7000 supports only level"), "{error}");
+    }
+
+    install(&cluster, 1, FEATURE_LEVEL);
+    assert_eq!(cluster.admin(2, FinalizeUpgrade).unwrap()["previous_level"], OLD_LEVEL);
+    assert_eq!(cluster.admin(0, FinalizeUpgrade).unwrap()["previous_level"], FEATURE_LEVEL);
+    assert!(cluster.admin(0, DescribeCluster).unwrap()["pending_feature_level"].is_null());
+    cluster.ddl(ENABLE_CDC);
+
+    cluster.stop(1);
+    cluster.machines[1].binary_level.set(OLD_LEVEL);
+    cluster.start(1);
+    assert_refused(&cluster, 1, "the data directory /data");
+}
+
+#[test]
+fn down_member_prevents_finalization_until_it_is_removed() {
+    let cluster = upgraded_cluster(2, 4);
+    cluster.machines[3].binary_level.set(FEATURE_LEVEL);
+    cluster.start(3);
+    cluster.await_all_up();
+    let host = cluster.node(3).identity().host_id;
+    cluster.crash(3);
+    let error = cluster.admin(0, FinalizeUpgrade).unwrap_err();
+    assert!(error.contains(": 10.0.0.4:7000 does not respond"), "{error}");
+
+    cluster.run_for(Duration::from_secs(20));
+    cluster.admin(0, RemoveNode { target: host.to_string(), force: false }).unwrap();
+    cluster.admin(0, FinalizeUpgrade).unwrap();
+    assert_eq!(level(&cluster, 0), FEATURE_LEVEL);
+}
+
+#[test]
+fn older_binary_joins_only_before_finalization() {
+    let cluster = upgraded_cluster(3, 5);
+    cluster.start(3);
+    cluster.await_serving([3]);
+    let error = cluster.admin(0, FinalizeUpgrade).unwrap_err();
+    assert!(error.contains(": 10.0.0.4:7000 supports only level"), "{error}");
+
+    install(&cluster, 3, FEATURE_LEVEL);
+    cluster.admin(0, FinalizeUpgrade).unwrap();
+    cluster.start(4);
+    assert_refused(&cluster, 4, "the cluster");
+}
+
+/// Commits the level directly, as if the member had been rolled back after its report.
+#[test]
+fn older_binary_that_missed_the_finalization_stops() {
+    let cluster = upgraded_cluster(4, 3);
+    cluster.stop(2);
+    let node = cluster.node(0);
+    cluster.block_on(async move {
+        let change = RequiredLevel::new(FEATURE_LEVEL).into();
+        let changes = vec![change];
+        node.metadata().change::<MetadataError>(|_| Ok(changes.clone())).await.unwrap();
+    });
+    cluster.machines[2].binary_level.set(OLD_LEVEL);
+    cluster.partition(&[2]);
+    cluster.restart(2);
+    cluster.heal();
+    assert_refused(&cluster, 2, "the cluster");
+
+    cluster.machines[2].binary_level.set(FEATURE_LEVEL);
+    cluster.restart(2);
+    cluster.run_until("node 2 catches up", || level(&cluster, 2) == FEATURE_LEVEL);
+}
+
+#[test]
+fn node_stops_instead_of_applying_a_higher_level() {
+    let cluster = SimCluster::new(5, 1).start_all();
+    let node = cluster.node(0);
+    cluster.spawn(async move {
+        let future = RequiredLevel { level: FEATURE_LEVEL + 1, release: Some("7.1.0".to_owned()) };
+        let changes = vec![future.into()];
+        node.metadata().change::<MetadataError>(|_| Ok(changes.clone())).await.is_ok()
+    });
+    let reason = cluster.await_failure(0);
+    assert!(reason.contains("use Helenus 7.1.0 or later"), "{reason}");
+
+    // Only the metadata log records the level now.
+    cluster.start(0);
+    let reason = cluster.await_failure(0);
+    assert!(reason.contains("failed to start") && reason.contains("7.1.0"), "{reason}");
+}
