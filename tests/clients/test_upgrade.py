@@ -1,127 +1,190 @@
-"""A rolling upgrade from feature level 1 to 2, with a rollback on the way.
+"""A rolling upgrade of three nodes under load, a rollback, a second upgrade and its finalization.
 
-Extended: set PREVIOUS_BINARY to a build whose feature level is 1.
+The older binary is this one at the previous feature level, unless PREVIOUS_BINARY names a real one.
 """
 
+import contextlib
 import itertools
+import json
 import os
 import threading
-import time
 
 import pytest
 from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.query import SimpleStatement
 from cluster import BINARY, Nodes
-from launcher import wait_for
+from launcher import DEADLINE_SECONDS, Node, wait_for
 
-WRITERS = 4
+PREVIOUS_BINARY = os.environ.get("PREVIOUS_BINARY")
+# Acknowledged rounds through each running node, before the upgrade takes its next step.
+ROUNDS_PER_STEP = 10
+ENABLE_CDC = "ALTER TABLE k.t WITH cdc = true"
 
 
 def quorum(cql):
     return SimpleStatement(cql, consistency_level=ConsistencyLevel.QUORUM)
 
 
-class Load:
-    """Writes unique keys at QUORUM and reads each back."""
+class Client:
+    """Sends requests at QUORUM through one coordinator. Nothing is retried, so no failure is hidden."""
 
-    def __init__(self, session):
-        self.session, self.keys, self.stop = session, itertools.count(), threading.Event()
-        self.acknowledged, self.stale_reads, self.errors = [], [], 0
-        self.threads = [threading.Thread(target=self.run, daemon=True) for _ in range(WRITERS)]
-        for thread in self.threads:
-            thread.start()
+    def __init__(self, load, member):
+        self.load = load
+        self.session = load.nodes.session(member, retries=False)
+        self.rounds = 0
+        self.stop = threading.Event()
+        self.thread = threading.Thread(target=self.run, daemon=True)
+        self.thread.start()
 
     def run(self):
-        while not self.stop.is_set():
-            key = next(self.keys)
+        while not self.stop.wait(0.03):
+            key = next(self.load.keys)
             try:
-                self.session.execute(quorum(f"INSERT INTO k.t (a, b) VALUES ({key}, {key % 3})"))
-                self.acknowledged.append(key)
-                if not self.session.execute(quorum(f"SELECT a FROM k.t WHERE a = {key}")).one():
-                    self.stale_reads.append(key)
-            except Exception:
-                self.errors += 1
-                time.sleep(0.05)
+                self.send_round(key)
+            except Exception as error:
+                self.load.failures.append(f"key {key}: {error!r}")
+            self.rounds += 1
+
+    def send_round(self, key):
+        insert = f"INSERT INTO k.t (a, b) VALUES ({key}, {key})"
+        statements = [
+            insert,
+            f"BEGIN BATCH {insert}; INSERT INTO k.copy (a) VALUES ({-key}); APPLY BATCH",
+            f"{insert} IF NOT EXISTS",
+        ]
+        self.session.execute(quorum(statements[key % len(statements)]))
+        self.load.acknowledged.append(key)
+        assert self.session.execute(quorum(f"SELECT b FROM k.t WHERE a = {key}")).one() == (key,)
+        if key % 10 == 0:
+            at_least = len(self.load.acknowledged)
+            assert self.session.execute(quorum("SELECT count(*) FROM k.t")).one()[0] >= at_least
+
+    def close(self):
+        self.stop.set()
+        self.thread.join()
+        self.session.cluster.shutdown()
+
+
+class Load:
+    """A client for each running node. Like a load balancer, it leaves a node before that stops."""
+
+    def __init__(self, nodes):
+        self.nodes = nodes
+        self.keys = itertools.count(1)
+        self.acknowledged = []
+        self.failures = []
+        self.clients = {member: Client(self, member) for member in nodes.members}
 
     def await_progress(self):
-        count = len(self.acknowledged)
-        wait_for(lambda: len(self.acknowledged) > count + 500)
+        targets = {client: client.rounds + ROUNDS_PER_STEP for client in self.clients.values()}
+        wait_for(lambda: all(client.rounds >= target for client, target in targets.items()))
+        assert not self.failures
 
-    def finish(self):
-        self.stop.set()
-        for thread in self.threads:
-            thread.join()
+    def close(self):
+        while self.clients:
+            self.clients.popitem()[1].close()
 
 
-@pytest.mark.skipif("PREVIOUS_BINARY" not in os.environ, reason="needs PREVIOUS_BINARY")
-def test_rolling_upgrade(tmp_path):
-    previous, nodes = os.environ["PREVIOUS_BINARY"], Nodes(tmp_path)
+def describe(member):
+    return json.loads(member.command("describecluster", "--json"))
+
+
+def current_level(directory, nodes):
+    with Node(BINARY, directory / "probe", nodes.addresses[0], ["listen.storage_port=0"]) as probe:
+        return describe(probe)["feature_level"]
+
+
+def test_rolling_upgrade_and_rollback(tmp_path):
+    # A busy machine must not fail requests. One that is never answered still fails.
+    settings = [f"timeouts.{kind}_request_timeout=20s" for kind in ("read", "write")]
+    nodes = Nodes(tmp_path, settings=settings)
     first, second, third = nodes.members
+    new_level = current_level(tmp_path, nodes)
 
-    def restart(member, binary):
+    def start(member, is_new):
+        environment = dict(os.environ)
+        member.binary = BINARY
+        if not is_new and PREVIOUS_BINARY:
+            member.binary = PREVIOUS_BINARY
+        elif not is_new:
+            environment["TEST_HELENUS_FEATURE_LEVEL"] = str(new_level - 1)
+        member.start(env=environment)
+
+    def stop(member):
+        load.clients.pop(member).close()
         assert member.stop() == 0
         load.await_progress()
-        member.binary = binary
-        member.start()
+
+    def resume(member, is_new):
+        start(member, is_new)
         member.wait()
         nodes.wait_until_all_up()
+        load.clients[member] = Client(load, member)
         load.await_progress()
 
-    def feature_level():
-        return int(first.command("describecluster").split("Feature level: ")[1].split()[0])
+    def install(members, is_new):
+        for member in members:
+            stop(member)
+            resume(member, is_new)
 
-    def check_counts():
-        """Every coordinator, old or new, counts between the acknowledged and the attempted keys."""
-        for member in nodes.members:
-            direct, low = nodes.session(member), len(load.acknowledged)
-            count = direct.execute(quorum("SELECT count(*) FROM k.t")).one()[0]
-            assert low <= count <= next(load.keys)
-            direct.cluster.shutdown()
+    def execute(cql):
+        return load.clients[first].session.execute(quorum(cql))
 
-    try:
+    with contextlib.ExitStack() as cleanup:
+        cleanup.callback(nodes.close)
         for member in nodes.members:
-            member.binary = previous
-        nodes.start()
+            start(member, is_new=False)
+        for member in nodes.members:
+            member.wait()
         nodes.wait_until_all_up()
-        session = nodes.session()
-        session.execute("CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 3}")
-        # The previous version stores the option and ignores it.
-        session.execute("CREATE TABLE k.t (a int PRIMARY KEY, b int) WITH cdc = true")
-        load = Load(session)
+        old_level = describe(first)["feature_level"]
+        # A release need not raise the level.
+        assert old_level < new_level or PREVIOUS_BINARY
+        with nodes.session(first).cluster as setup:
+            session = setup.connect()
+            session.execute("CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 3}")
+            session.execute("CREATE TABLE k.t (a int PRIMARY KEY, b int)")
+            session.execute("CREATE TABLE k.copy (a int PRIMARY KEY)")
+        load = Load(nodes)
+        cleanup.callback(load.close)
         load.await_progress()
 
-        for member in (first, second):
-            restart(member, BINARY)
-            check_counts()
-        upgraded = nodes.session(first)
-        for cql in ("CREATE TABLE k.u (a int PRIMARY KEY) WITH cdc = true", "ALTER TABLE k.t WITH cdc = true"):
-            with pytest.raises(InvalidRequest, match="until every node is upgraded"):
-                upgraded.execute(cql)
-        # The previous version must be able to read what the new one writes.
-        upgraded.execute("ALTER TABLE k.t ADD c int")
-        upgraded.cluster.shutdown()
-        first.command("flush")
-        for member in (second, first):
-            restart(member, previous)
-        check_counts()
+        install([first, second], is_new=True)
+        if old_level < new_level:
+            refusal = first.try_command("finalizeupgrade")
+            assert refusal.returncode == 1
+            assert f"{third.address}:{nodes.internode_port} supports only level {old_level}" in refusal.stderr
+        install([third], is_new=True)
+        assert describe(first)["feature_level"] == old_level
+        assert ("not finalized" in first.command("describecluster")) == (old_level < new_level)
+        if old_level == 1:
+            with pytest.raises(InvalidRequest, match="helenus finalizeupgrade"):
+                execute(ENABLE_CDC)
 
+        # The older binary must read the metadata and the SSTables that the new one writes.
+        execute("ALTER TABLE k.copy ADD c int")
         for member in nodes.members:
-            assert feature_level() == 1
-            restart(member, BINARY)
-        wait_for(lambda: feature_level() == 2)
-        check_counts()
-        session.execute("ALTER TABLE k.t WITH cdc = true")
+            member.command("flush")
+        install([third, second, first], is_new=False)
+
+        install(nodes.members, is_new=True)
+        second.command("finalizeupgrade")
+        wait_for(lambda: all(describe(member)["feature_level"] == new_level for member in nodes.members))
+        execute(ENABLE_CDC)
         first_captured = next(load.keys)
         load.await_progress()
-        load.finish()
 
-        stored = {row.a for row in session.execute(quorum("SELECT a FROM k.t"))}
-        assert set(load.acknowledged) <= stored and not load.stale_reads
-        groups = session.execute(quorum("SELECT b, count(*) FROM k.t GROUP BY b ALLOW FILTERING"))
-        assert dict(map(tuple, groups)) == {b: sum(a % 3 == b for a in stored) for b in range(3)}
-        captured = {key for key in load.acknowledged if key > first_captured}
-        wait_for(lambda: captured <= {row.a for row in session.execute(quorum("SELECT a FROM k.t_cdc_log"))})
-        print(f"{len(load.acknowledged)} acknowledged writes, {load.errors} failed requests")
-        session.cluster.shutdown()
-    finally:
-        nodes.close()
+        if old_level < new_level:
+            stop(third)
+            start(third, is_new=False)
+            assert third.process.wait(DEADLINE_SECONDS) == 1
+            assert f"is at feature level {new_level}, but this binary supports only" in third.log()
+            resume(third, is_new=True)
+
+        acknowledged = set(load.acknowledged)
+        assert acknowledged <= {row.a for row in execute("SELECT a FROM k.t")}
+        captured = {key for key in acknowledged if key > first_captured}
+        wait_for(lambda: captured <= {row.a for row in execute("SELECT a FROM k.t_cdc_log")})
+        load.close()
+        assert not load.failures
+        print(f"{len(load.acknowledged)} acknowledged writes, no failed request")

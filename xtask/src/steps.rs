@@ -297,6 +297,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         ],
     },
     Step {
+        name: "upgrade",
+        summary: "A rolling upgrade from the latest release, built from its commit",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/upgrade/run target/release/helenus"],
+    },
+    Step {
         name: "failover",
         summary: "Twenty node failures, with limits on the recovery time",
         needs: &["packages", "build"],

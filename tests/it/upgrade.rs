@@ -1,0 +1,300 @@
+//! Opens and restores what every release has recorded in tests/upgrade, and refuses what a newer
+//! one would write.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use helenus_backup::manifest::{Manifest, SNAPSHOT_FILE_NAME};
+use helenus_cluster::feature_level::RequiredLevel;
+use helenus_cluster::identity::Identity;
+use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_cluster::pending_join;
+use helenus_driver::Config;
+use helenus_driver::blocking::Session;
+use helenus_gossip::HostId;
+use helenus_launcher::{Node, TempDir};
+use helenus_platform::checksum::crc32;
+use helenus_platform::disk::RealDisk;
+use serde::Deserialize;
+
+use crate::admin::{helenus, helenus_ok};
+use crate::cluster::TestCluster;
+
+const CREATE_KEYSPACE: &str =
+    "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}";
+
+/// The file `checks.json` of a recording.
+#[derive(Deserialize)]
+struct Checks {
+    /// The settings with which the nodes start.
+    settings: Vec<String>,
+    /// A moment that only the commit log archive reaches.
+    restore_at: String,
+    /// Holds in the data directories and after the restore.
+    stored: Vec<Check>,
+    /// Holds on the second node once the first has delivered its hints, batches and changes.
+    recovered: Vec<Check>,
+}
+
+#[derive(Deserialize)]
+struct Check {
+    /// The arguments of `helenus shell`.
+    arguments: Vec<String>,
+    rows: Vec<serde_json::Value>,
+}
+
+impl Check {
+    fn run(&self, node: &Node) -> Result<(), String> {
+        let mut shell = Command::new(helenus_launcher::binary());
+        shell.args(["shell", &node.address.to_string(), "--output", "json"]).args(&self.arguments);
+        let output = shell.output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let rows: Vec<serde_json::Value> =
+            text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        if output.status.success() && rows == self.rows {
+            return Ok(());
+        }
+        let errors = String::from_utf8_lossy(&output.stderr);
+        Err(format!("{:?}\nexpected {:?}\nfound {rows:?}\n{errors}", self.arguments, self.rows))
+    }
+
+    fn await_success(&self, node: &Node) {
+        let deadline = Instant::now() + Duration::from_secs(120);
+        while let Err(error) = self.run(node) {
+            assert!(Instant::now() < deadline, "{error}");
+            std::thread::sleep(Duration::from_millis(500));
+        }
+    }
+}
+
+/// Extracts the archive `name` of every release.
+fn recordings(name: &str) -> Vec<(TempDir, Checks)> {
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/upgrade/releases");
+    let mut recordings = Vec::new();
+    for release in std::fs::read_dir(releases).unwrap() {
+        let archive = release.unwrap().path().join(name);
+        eprintln!("extracting {}", archive.display());
+        let dir = TempDir::new();
+        let mut tar = Command::new("tar");
+        assert!(tar.arg("-xzf").arg(archive).arg("-C").arg(dir.path()).status().unwrap().success());
+        let checks = std::fs::read(dir.path().join("checks.json")).unwrap();
+        recordings.push((dir, serde_json::from_slice(&checks).unwrap()));
+    }
+    assert!(!recordings.is_empty());
+    recordings
+}
+
+fn open_data_directories(name: &str) {
+    for (dir, checks) in recordings(name) {
+        let ips = TestCluster::new(&[]).ips;
+        let seeds = format!("cluster.seeds={},{}", ips[0], ips[1]);
+        let mut settings = vec!["listen.storage_port=7000", seeds.as_str()];
+        settings.extend(checks.settings.iter().map(String::as_str));
+        let mut nodes = Vec::new();
+        for (name, ip) in ["node1", "node2"].into_iter().zip(ips) {
+            nodes.push(Node::spawn(&dir.path().join(name), SocketAddr::new(ip, 9042), &settings));
+        }
+        for node in &mut nodes {
+            node.wait_until_ready();
+        }
+        // These come first, since the other reads could repair the second node.
+        for check in &checks.recovered {
+            check.await_success(&nodes[1]);
+        }
+        for node in &nodes {
+            for check in &checks.stored {
+                check.await_success(node);
+            }
+        }
+        for node in nodes {
+            assert!(!node.log().contains("corrupt"), "{}", node.log());
+            assert!(node.stop().success());
+        }
+    }
+}
+
+fn restore_backups(name: &str) {
+    for (dir, checks) in recordings(name) {
+        let settings: Vec<&str> = checks.settings.iter().map(String::as_str).collect();
+        let node = Node::start(dir.path(), &settings);
+        let repository = dir.path().join("backup").display().to_string();
+        let mut restore = vec!["restore", &repository, "--at", &checks.restore_at];
+        restore.extend(["--roles", "--replication-factor", "1"]);
+        helenus_ok(dir.path(), &restore);
+        for check in &checks.stored {
+            check.await_success(&node);
+        }
+    }
+}
+
+#[test]
+fn data_directories_of_every_release_open() {
+    open_data_directories("plain.tar.gz");
+}
+
+#[test]
+fn encrypted_data_directories_of_every_release_open() {
+    open_data_directories("encrypted.tar.gz");
+}
+
+#[test]
+fn backups_of_every_release_are_restored() {
+    restore_backups("plain.tar.gz");
+}
+
+#[test]
+fn encrypted_backups_of_every_release_are_restored() {
+    restore_backups("encrypted.tar.gz");
+}
+
+/// A node writes the formats of its cluster's level, so it must reproduce the recorded files.
+#[test]
+fn rebuilt_indexes_equal_the_recorded_ones() {
+    for (dir, checks) in recordings("plain.tar.gz") {
+        let home = dir.path().join("node2");
+        let mut indexes = read_files(&home.join("data/engine/tables"));
+        indexes.retain(|path, _| path.parent().unwrap().ends_with("index"));
+        assert!(!indexes.is_empty());
+        for path in indexes.keys() {
+            std::fs::remove_file(path).unwrap();
+        }
+        let mut settings = vec!["listen.storage_port=7000"];
+        settings.extend(checks.settings.iter().map(String::as_str));
+        let address = SocketAddr::new(TestCluster::new(&[]).ips[0], 9042);
+        let _node = Node::spawn(&home, address, &settings);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        for (path, bytes) in indexes {
+            while !path.exists() {
+                assert!(Instant::now() < deadline, "{} was not rebuilt", path.display());
+                std::thread::sleep(Duration::from_millis(20));
+            }
+            assert_eq!(std::fs::read(&path).unwrap(), bytes, "{}", path.display());
+        }
+    }
+}
+
+#[test]
+fn identity_manifest_and_joining_files_are_pinned() {
+    let disk = RealDisk::new();
+    for (dir, _) in recordings("plain.tar.gz") {
+        let identity = Identity::load(&disk, &dir.path().join("node1/data")).unwrap().unwrap();
+        identity.store(&disk, dir.path()).unwrap();
+        let read = |path| std::fs::read(dir.path().join(path)).unwrap();
+        assert_eq!(read("IDENTITY"), read("node1/data/IDENTITY"));
+        for bytes in read_files(&dir.path().join("backup/backups")).into_values() {
+            std::fs::write(dir.path().join(SNAPSHOT_FILE_NAME), &bytes).unwrap();
+            let manifest = Manifest::load_snapshot(&disk, dir.path()).unwrap();
+            assert!(manifest.encode().unwrap() == bytes, "{manifest:?}");
+        }
+    }
+    let dir = TempDir::new();
+    let host = HostId([b'h'; 16]);
+    pending_join::store(&disk, dir.path(), host).unwrap();
+    let bytes = std::fs::read(dir.path().join("JOINING")).unwrap();
+    assert_eq!(bytes, b"HMJN\x01\x00hhhhhhhhhhhhhhhh\x47\x77\x24\xbe");
+    assert_eq!(pending_join::load(&disk, dir.path()).unwrap(), Some(host));
+}
+
+/// Reads every file but the lock, whose text names the last process that held it.
+fn read_files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    let mut files = BTreeMap::new();
+    for entry in std::fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            files.extend(read_files(&path));
+        } else if path.is_file() && !path.ends_with("LOCK") {
+            files.insert(path.clone(), std::fs::read(path).unwrap());
+        }
+    }
+    files
+}
+
+fn open_embedded(dir: &Path, supported_level: u32) -> helenus_driver::Result<Session> {
+    let mut config = Config { supported_level, ..Config::default() };
+    config.commit_log.segment_size = 1 << 16;
+    config.disk.reserved_space = 1 << 16;
+    let session = helenus_driver::wait(helenus_driver::Session::builder().config(config).open(dir));
+    session.map(Session::from)
+}
+
+#[test]
+fn newer_data_directory_is_refused_untouched() {
+    let dir = TempDir::new();
+    let data = dir.path().join("data");
+    open_embedded(&data, FEATURE_LEVEL).unwrap().close().unwrap();
+    let disk = RealDisk::new();
+    let mut identity = Identity::load(&disk, &data).unwrap().unwrap();
+    assert_eq!(identity.required_level, RequiredLevel::new(FEATURE_LEVEL));
+    identity.required_level = RequiredLevel { level: 99, release: Some("7.1.0".to_owned()) };
+    identity.store(&disk, &data).unwrap();
+    let before = read_files(&data);
+
+    let (code, error) = Node::start_failing(dir.path(), &[]);
+    assert_eq!(code, 1);
+    assert!(error.contains("is at feature level 99") && error.contains("Helenus 7.1.0"), "{error}");
+    assert!(read_files(&data) == before);
+}
+
+#[test]
+fn newer_backup_is_refused_untouched() {
+    let dir = TempDir::new();
+    let repository = dir.path().join("backup");
+    let url = repository.display().to_string();
+    let source = open_embedded(&dir.path().join("source"), FEATURE_LEVEL).unwrap();
+    source.query(CREATE_KEYSPACE, ()).unwrap();
+    source.query("CREATE TABLE k.t (a int PRIMARY KEY)", ()).unwrap();
+    source.backup(&repository).unwrap();
+    source.backup(&repository).unwrap();
+    source.close().unwrap();
+
+    // The binary supports the backup's level, but its cluster has not reached it.
+    open_embedded(&dir.path().join("data"), FEATURE_LEVEL - 1).unwrap().close().unwrap();
+    let _node = Node::start(dir.path(), &[]);
+    let (_, _, error) = helenus(dir.path(), &["restore", &url]);
+    assert!(error.contains("helenus finalizeupgrade"), "{error}");
+    helenus_ok(dir.path(), &["finalizeupgrade"]);
+    helenus_ok(dir.path(), &["restore", &url]);
+
+    for (path, bytes) in read_files(&repository.join("backups")) {
+        let envelope: serde_json::Value = serde_json::from_slice(&bytes).unwrap();
+        let mut manifest = envelope["manifest"].clone();
+        manifest["feature_level"] = 99.into();
+        manifest["required_release"] = "7.1.0".into();
+        let body = manifest.to_string();
+        let crc = crc32(body.as_bytes());
+        std::fs::write(path, format!("{{\"crc32\": \"{crc:08x}\", \"manifest\": {body}}}"))
+            .unwrap();
+    }
+    let before = read_files(&repository);
+    for command in [&["restore", &url, "--force"][..], &["backup", "prune", &url, "--keep", "1"]] {
+        let (code, _, error) = helenus(dir.path(), command);
+        assert_eq!(code, 1, "{command:?}");
+        assert!(error.contains("use Helenus 7.1.0 or later"), "{error}");
+    }
+    assert!(read_files(&repository) == before);
+}
+
+#[test]
+fn embedded_database_rolls_back_until_it_is_finalized() {
+    let dir = TempDir::new();
+    let enable_cdc = "CREATE TABLE k.c (a int PRIMARY KEY) WITH cdc = true";
+    open_embedded(dir.path(), FEATURE_LEVEL - 1).unwrap().close().unwrap();
+    let upgraded = open_embedded(dir.path(), FEATURE_LEVEL).unwrap();
+    upgraded.query(CREATE_KEYSPACE, ()).unwrap();
+    assert!(upgraded.query(enable_cdc, ()).is_err());
+    upgraded.close().unwrap();
+
+    let rolled_back = open_embedded(dir.path(), FEATURE_LEVEL - 1).unwrap();
+    assert!(!rolled_back.finalize_upgrade().unwrap());
+    rolled_back.close().unwrap();
+
+    let upgraded = open_embedded(dir.path(), FEATURE_LEVEL).unwrap();
+    assert!(upgraded.finalize_upgrade().unwrap());
+    upgraded.query(enable_cdc, ()).unwrap();
+    upgraded.close().unwrap();
+    let error = open_embedded(dir.path(), FEATURE_LEVEL - 1).unwrap_err().to_string();
+    assert!(error.contains("use Helenus "), "{error}");
+}
