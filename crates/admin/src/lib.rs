@@ -33,3 +33,9 @@ pub use helenus_topology::RepairSummary;
 pub use remote::serve_remote;
 pub use selection::TableSelection;
 pub use socket::AdminSocket;
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+    AdminRequest: commands::all_nodes::PeerRequest,
+    AdminResponse: commands::all_nodes::PeerResponse,
+];

@@ -56,3 +56,12 @@ pub use service::BackupService;
 pub use status::RepositoryStatus;
 pub use undrop::removal::{Removal, RemovalKind};
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+    StepRequest: message::StepRequest,
+    StepStatus: message::StepStatus,
+    SnapshotRequest: store::members::SnapshotRequest,
+    SnapshotResponse: store::members::SnapshotResponse,
+    ArchivedPoint: archive::archiver::ArchivedPoint,
+];

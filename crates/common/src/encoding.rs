@@ -236,6 +236,29 @@ pub mod optional_arc {
     }
 }
 
+/// The codec of a stored or transmitted type, for tests that have only its bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Codec {
+    /// The heading of its examples in `docs/format/message-examples.md`.
+    pub name: &'static str,
+    /// Decodes bytes and, if they are valid, encodes the value again.
+    pub reencode: fn(&[u8]) -> Option<Vec<u8>>,
+}
+
+/// Lists the [`Codec`] of each `Name: Type` that derives the encoding.
+#[macro_export]
+macro_rules! codecs {
+    ($($name:ident: $type:ty),* $(,)?) => {
+        &[$($crate::encoding::Codec {
+            name: stringify!($name),
+            reencode: |bytes| {
+                let value: $type = $crate::encoding::decode(bytes).ok()?;
+                Some($crate::encoding::encode(&value))
+            },
+        }),*]
+    };
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

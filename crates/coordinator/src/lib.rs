@@ -32,3 +32,13 @@ pub use selection::{PartitionRows, ReadSelection, RowSelection, SelectedRows};
 pub use timestamps::TimestampGenerator;
 pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart};
 pub use write::{ReplicatedWrite, WriteOptions, WriteRoute, WriteStart};
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+    StoreHint: hints::transfer::StoreHint<'_>,
+    LeaseRequest: paxos::leases::LeaseRequest,
+    LeaseGrant: paxos::leases::LeaseGrant,
+    LeaseReturn: paxos::leases::LeaseReturn,
+    HealthProbe: read::probe::HealthProbe,
+    ProbeResponse: read::probe::ProbeResponse,
+];

@@ -108,3 +108,11 @@ impl std::fmt::Debug for Platform {
         formatter.write_str("Platform")
     }
 }
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+    ReadTrace: remote_traces::ReadTrace,
+    TraceRows: remote_traces::TraceRows,
+    SeenProgress: rollback::SeenProgress,
+    Runs: run_history::State,
+];

@@ -35,7 +35,7 @@ const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Requests the rows of a session in one table of `system_traces`.
 #[derive(Encode, Decode)]
-struct ReadTrace {
+pub(crate) struct ReadTrace {
     #[cbor(n(0), with = "minicbor::bytes")]
     session_id: [u8; 16],
     #[n(1)]
@@ -49,7 +49,7 @@ impl Rpc for ReadTrace {
 }
 
 #[derive(Encode, Decode)]
-struct TraceRows {
+pub(crate) struct TraceRows {
     /// The CQL values of each row, in `SELECT *` order.
     #[n(0)]
     rows: Vec<Vec<Option<ByteVec>>>,

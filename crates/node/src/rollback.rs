@@ -51,7 +51,7 @@ const REPAIRING: &str = "the data directory was restored from an old copy, and i
 
 /// The progress that the sender has seen of the receiver. The response is the reverse.
 #[derive(Encode, Decode)]
-struct SeenProgress {
+pub(crate) struct SeenProgress {
     #[n(0)]
     runs: Vec<DurableProgress>,
 }

@@ -61,7 +61,7 @@ pub(crate) enum RollbackPhase {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-struct State {
+pub(crate) struct State {
     #[n(0)]
     phase: RollbackPhase,
     /// A lower bound for the progress of the latest run.

@@ -112,7 +112,8 @@ pub struct OutboxEntry<'a> {
 }
 
 impl<'a> OutboxEntry<'a> {
-    fn encode(&self) -> Vec<u8> {
+    /// Returns the stored value.
+    pub fn encode(&self) -> Vec<u8> {
         let mut value = Vec::with_capacity(self.mutation.len() + 19);
         value.put_u8(if self.is_oversized { VERSION | OVERSIZED } else { VERSION });
         value.put_varint(self.generation);
@@ -121,7 +122,12 @@ impl<'a> OutboxEntry<'a> {
         value
     }
 
-    fn decode(value: &'a [u8]) -> std::result::Result<OutboxEntry<'a>, CodecError> {
+    /// Decodes a stored value.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an unknown version or truncated input.
+    pub fn decode(value: &'a [u8]) -> std::result::Result<OutboxEntry<'a>, CodecError> {
         let mut reader = Reader::new(value);
         let bad_version = reader.error("outbox entry version 1");
         let version = reader.u8()?;

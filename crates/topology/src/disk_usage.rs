@@ -26,7 +26,7 @@ use crate::coverage::user_keyspaces;
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Encode, Decode)]
-struct GetDiskUsage;
+pub(crate) struct GetDiskUsage;
 
 impl Rpc for GetDiskUsage {
     const VERB: Verb = Verb::DiskUsage;
@@ -35,7 +35,7 @@ impl Rpc for GetDiskUsage {
 }
 
 #[derive(Encode, Decode)]
-struct NodeUsage {
+pub(crate) struct NodeUsage {
     /// The size of each keyspace's files and memtables.
     #[n(0)]
     keyspace_bytes: BTreeMap<KeyspaceId, u64>,

@@ -36,3 +36,18 @@ pub use repair::{
 };
 pub use stream::{Chunk as StreamChunk, StreamError, StreamRequest, StreamService};
 pub use weight::WeightPlanner;
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+    GetDiskUsage: disk_usage::GetDiskUsage,
+    NodeUsage: disk_usage::NodeUsage,
+    PaxosRepairRequest: paxos_repair::Request,
+    PaxosRepairResponse: paxos_repair::Response,
+    GetStreamStatus: range_movement::GetStreamStatus,
+    StreamStatus: StreamStatus,
+    ExchangeSequences: repair::message::ExchangeSequences,
+    SequenceHeader: repair::message::Header,
+    LocalRepairState: repair::state_file::LocalRepairState,
+    EstimateRequest: stream::message::EstimateRequest,
+    Estimates: stream::message::Estimates,
+];

@@ -54,7 +54,7 @@ type KeyspaceBallots = BTreeMap<KeyspaceId, Ballot>;
 
 /// A request of the leader. Without `bounds` it is a Status request.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
-struct Request {
+pub(crate) struct Request {
     /// The metadata epoch that the member must reach first.
     #[n(0)]
     epoch: u64,
@@ -75,7 +75,7 @@ impl Rpc for Request {
 }
 
 #[derive(Debug, Default, PartialEq, Encode, Decode)]
-struct Response {
+pub(crate) struct Response {
     #[n(0)]
     now_micros: i64,
     /// The ceiling of each keyspace that has unrepaired ballots.

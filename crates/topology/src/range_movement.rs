@@ -75,7 +75,7 @@ const STATUS_TEXT_BYTES_MAX: usize = 4096;
 
 /// Queries the progress of a node's inbound streaming.
 #[derive(Encode, Decode)]
-struct GetStreamStatus;
+pub(crate) struct GetStreamStatus;
 
 impl Rpc for GetStreamStatus {
     const VERB: Verb = Verb::StreamStatus;

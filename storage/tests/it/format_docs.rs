@@ -1,4 +1,4 @@
-//! Checks the worked examples in docs/format against the decoders.
+//! Checks the worked examples in docs/format against the decoders and the encoders.
 //!
 //! Each dump is a fenced `hex` block. A line holds bytes, a typed field with its value, and an
 //! optional remark, separated by `|`. Each line is decoded separately, and the whole dump is
@@ -11,14 +11,18 @@
 )]
 
 use helenus_platform::codec::Reader;
+use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    Cell, ColumnId, ColumnSet, Deletion, Entry, KeyspaceId, Liveness, MutationRef, PartitionBound,
-    PartitionHeader, PartitionKeyRef, RowBuilder, RowRef, Slice, TableId, Token,
+    Cell, ColumnId, ColumnSet, Deletion, Entry, KeyspaceId, Liveness, MutationBuilder, MutationRef,
+    PartitionBound, PartitionHeader, PartitionKeyRef, PositionRange, RowBuilder, RowRef, Slice,
+    TableId, Token,
 };
 use helenus_storage::replica::{
-    PageEnd, PageItem, PageReader, PagingPosition, PartitionProgress, ReplicaCommand,
+    PageEnd, PageItem, PageReader, PagingPosition, PartitionProgress, ReplicaCommand, ReplicaRead,
 };
-use helenus_storage::{Partitions, ReadCommand};
+use helenus_storage::{Budget, Partitions, ReadCommand, TableOptions};
+
+use crate::harness::{KEYSPACE, TestDb, small_options};
 
 const ROW_DOC: &str = include_str!("../../../docs/format/row.md");
 const MUTATION_DOC: &str = include_str!("../../../docs/format/mutation.md");
@@ -52,6 +56,7 @@ fn check_field(ty: &str, value: &str, bytes: &[u8], line: &str) {
     let mut reader = Reader::new(bytes);
     let decoded = match ty {
         "u8" => i64::from(reader.u8().unwrap()),
+        "u32_be" => i64::from(reader.u32_be().unwrap()),
         "i64_le" => reader.i64_le().unwrap(),
         "i64_be" => reader.i64_be().unwrap(),
         "varint" => i64::try_from(reader.varint().unwrap()).unwrap(),
@@ -72,7 +77,7 @@ fn check_field(ty: &str, value: &str, bytes: &[u8], line: &str) {
 }
 
 #[test]
-fn row_example_matches_decoder() {
+fn row_example_matches_codec() {
     let bytes = parse_hex_dump(ROW_DOC);
     let row = RowRef::parse(&bytes).unwrap();
     row.validate().unwrap();
@@ -91,10 +96,37 @@ fn row_example_matches_decoder() {
             Entry::Cell(map_cell),
         ]
     );
+
+    let mut builder = RowBuilder::new();
+    builder.liveness(Liveness::new(TIMESTAMP)).original_key(b"1.00");
+    for entry in entries {
+        match entry {
+            Entry::Cell(cell) => builder.cell(cell),
+            Entry::ColumnDeletion(column, deletion) => builder.column_deletion(column, deletion),
+        };
+    }
+    assert_eq!(builder.finish().unwrap(), bytes);
 }
 
 #[test]
-fn mutation_example_matches_decoder() {
+fn counter_example_matches_codec() {
+    let (_, section) = ROW_DOC.split_once("## Counter shards").unwrap();
+    let bytes = parse_hex_dump(section);
+    let imported = CounterId { host: [b'b'; 16], generation: CounterId::IMPORTED_GENERATION };
+    let expected = [
+        Shard::new(CounterId { host: [b'a'; 16], generation: 2 }, TIMESTAMP, 42),
+        Shard { id: imported, clock: 7, count: -5, timestamp: TIMESTAMP + 1 },
+    ];
+    assert_eq!(counter::shards(&bytes).unwrap().collect::<Vec<_>>(), expected);
+    let mut encoded = Vec::new();
+    for shard in expected {
+        shard.encode(&mut encoded);
+    }
+    assert_eq!(encoded, bytes);
+}
+
+#[test]
+fn mutation_example_matches_codec() {
     let bytes = parse_hex_dump(MUTATION_DOC);
     let mutation = MutationRef::parse(&bytes).unwrap();
     mutation.validate().unwrap();
@@ -121,6 +153,38 @@ fn mutation_example_matches_decoder() {
         ranges,
         [(&b"\x30\x80\x00\x00\x09\x00"[..], &b"\x30\x80\x00\x00\x09\xff"[..], deletion)]
     );
+    assert_eq!(example_mutation(KeyspaceId(3), 9), bytes);
+}
+
+/// Builds the partition of the mutation and page examples, whose range tombstone covers `deleted`.
+fn example_mutation(keyspace: KeyspaceId, deleted: u8) -> Vec<u8> {
+    let mut static_row = RowBuilder::new();
+    static_row.cell(Cell::live(ColumnId(9), TIMESTAMP, b"s"));
+    let mut row = RowBuilder::new();
+    row.liveness(Liveness::new(TIMESTAMP)).cell(Cell::live(ColumnId(4), TIMESTAMP, b"Ada"));
+    let key = PartitionKeyRef { token: Token(-4_069_959_284_402_364_209), key: b"k1" };
+    let mut mutation = MutationBuilder::new(keyspace, key);
+    let update = mutation.table(TableId(12));
+    update.partition_deletion(Deletion::new(TIMESTAMP - 1, NOW));
+    update.static_row(&static_row.finish().unwrap()).unwrap();
+    update.row(b"\x30\x80\0\0\x07\x80", &row.finish().unwrap());
+    let [start, end] = [0x00, 0xff].map(|bound| Slice::copy(&[0x30, 0x80, 0, 0, deleted, bound]));
+    update.range_tombstone(&PositionRange { start, end }, Deletion::new(TIMESTAMP, NOW));
+    mutation.finish().unwrap()
+}
+
+#[test]
+fn page_example_matches_writer() {
+    let mut db = TestDb::new(1, small_options(), &[(TableId(12), TableOptions::default())]);
+    db.open().unwrap();
+    db.write(&[&example_mutation(KEYSPACE, 5)]).unwrap();
+    let all_partitions = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+    let command = ReadCommand::new(TableId(12), all_partitions, NOW);
+    let mut read = ReplicaRead::new(ReplicaCommand::new(command));
+    db.engine().read_replica(&mut read, &mut Budget::new(1000)).unwrap();
+    assert_eq!(read.page(), Some(&parse_hex_dump(PAGE_DOC)[..]));
+    let digest = format!("`{:032x}`", read.digest().unwrap());
+    assert!(PAGE_DOC.contains(&digest), "{digest}");
 }
 
 #[test]

@@ -31,7 +31,7 @@ const UNSUPPORTED: &str = "allnodes accepts only read-only commands that report 
 
 /// A request in the JSON admin protocol, forwarded to a peer.
 #[derive(Encode, Decode)]
-struct PeerRequest {
+pub(crate) struct PeerRequest {
     #[cbor(n(0), with = "minicbor::bytes")]
     json: Vec<u8>,
 }
@@ -43,7 +43,7 @@ impl Rpc for PeerRequest {
 }
 
 #[derive(Encode, Decode)]
-struct PeerResponse {
+pub(crate) struct PeerResponse {
     #[cbor(n(0), with = "minicbor::bytes")]
     json: Vec<u8>,
 }

@@ -44,7 +44,7 @@ const ATTEMPTS_PER_WARNING: u32 = 30;
 
 /// The end of the last round, and the contents of the `ARCHIVE` file.
 #[derive(Clone, Copy, Encode, Decode)]
-struct ArchivedPoint {
+pub(crate) struct ArchivedPoint {
     /// The commit log position at which the next round starts.
     #[n(0)]
     position: u64,

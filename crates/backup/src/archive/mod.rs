@@ -9,7 +9,7 @@
 //! | `restore_point` | Selects the backup, the schema and the chunks for a moment |
 //! | `replay` | Stages the chunks' mutations as SSTables |
 
-mod archiver;
+pub(crate) mod archiver;
 mod chunk;
 mod object;
 pub(crate) mod replay;

@@ -44,7 +44,7 @@ const OVERLOADED: u16 = Failure::FIRST_VERB_CODE + 3;
 /// Reads from the receiver's snapshots directory. Paths are relative to it.
 #[derive(Clone, Encode, Decode)]
 #[cbor(flat)]
-enum SnapshotRequest {
+pub(crate) enum SnapshotRequest {
     #[n(0)]
     Size {
         #[n(0)]
@@ -75,7 +75,7 @@ impl Rpc for SnapshotRequest {
 
 #[derive(Encode, Decode)]
 #[cbor(flat)]
-enum SnapshotResponse {
+pub(crate) enum SnapshotResponse {
     #[n(0)]
     Missing,
     #[n(1)]

@@ -19,7 +19,7 @@ mod service;
 mod store;
 #[cfg(test)]
 mod tests;
-mod transfer;
+pub(crate) mod transfer;
 
 pub use dispatch::{DispatchOptions, HintDispatch, ScheduledBatch};
 pub use format::{HintFileError, is_unencrypted};

@@ -37,7 +37,7 @@ const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stores a hint for `target` on the receiver, which responds once it is durable.
 #[derive(Encode, Decode)]
-pub(super) struct StoreHint<'a> {
+pub(crate) struct StoreHint<'a> {
     #[n(0)]
     target: HostId,
     #[n(1)]

@@ -41,7 +41,7 @@ const LEASES_MAX: usize = 256;
 
 /// Requests a lease. The response grants it, and tells whether it had another holder.
 #[derive(Clone, Copy, Encode, Decode)]
-struct LeaseRequest {
+pub(crate) struct LeaseRequest {
     /// Unique among the sender's requests.
     #[n(0)]
     id: u64,
@@ -60,14 +60,14 @@ impl Rpc for LeaseRequest {
 }
 
 #[derive(Encode, Decode)]
-struct LeaseGrant {
+pub(crate) struct LeaseGrant {
     #[n(0)]
     has_waited: bool,
 }
 
 /// Returns a lease, or withdraws the request for it.
 #[derive(Encode, Decode)]
-struct LeaseReturn {
+pub(crate) struct LeaseReturn {
     #[n(0)]
     id: u64,
 }

@@ -23,7 +23,7 @@
 mod acceptor;
 mod electorate;
 mod group;
-mod leases;
+pub(crate) mod leases;
 pub mod message;
 mod metrics;
 mod proposer;

@@ -45,7 +45,7 @@ mod local;
 mod metrics;
 mod plan;
 mod point;
-mod probe;
+pub(crate) mod probe;
 mod read_repair;
 mod replan;
 mod replicated;

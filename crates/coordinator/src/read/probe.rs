@@ -52,7 +52,7 @@ const UNREADABLE: u8 = FAILING + 1;
 const PROBE_BATCH_ID: [u8; 16] = [0; 16];
 
 #[derive(Encode, Decode)]
-struct HealthProbe;
+pub(crate) struct HealthProbe;
 
 impl Rpc for HealthProbe {
     const VERB: Verb = Verb::HealthProbe;
@@ -61,7 +61,7 @@ impl Rpc for HealthProbe {
 }
 
 #[derive(Encode, Decode)]
-struct ProbeResponse {
+pub(crate) struct ProbeResponse {
     /// The part of the round trip that the peer spent on its disk. The parts are compared
     /// separately, because a normal sync can take as long as a very slow link.
     #[n(0)]

@@ -20,7 +20,7 @@ const SIZE_MAX: u64 = u32::MAX as u64;
 
 /// Exchanges headers only.
 #[derive(Encode, Decode)]
-pub(super) struct ExchangeSequences {
+pub(crate) struct ExchangeSequences {
     #[n(0)]
     pub(super) header: Header,
 }
@@ -57,7 +57,7 @@ pub struct RepairResponse {
 
 /// The fields that precede every request and response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub(super) struct Header {
+pub(crate) struct Header {
     /// The sender's [`required_epoch`](helenus_cluster::state::ClusterState::required_epoch),
     /// or its current epoch in a `Prepare`.
     #[n(0)]

@@ -21,12 +21,12 @@ mod availability;
 mod comparison;
 mod error;
 mod job;
-mod message;
+pub(crate) mod message;
 mod missed_writes;
 mod participant;
 mod scheduler;
 mod session;
-mod state_file;
+pub(crate) mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

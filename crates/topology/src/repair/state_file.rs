@@ -26,7 +26,7 @@ const HEADER: &[u8; 6] = b"HMRP\x02\x00";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub(super) struct LocalRepairState {
+pub(crate) struct LocalRepairState {
     /// Incremented whenever this replica confirms that a repair is durable on it.
     #[n(0)]
     pub(super) sequence: u64,

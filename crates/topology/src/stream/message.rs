@@ -66,7 +66,7 @@ pub(super) enum RequestKind {
 
 /// Asks which tables of a keyspace have data in token ranges.
 #[derive(Encode, Decode)]
-pub(super) struct EstimateRequest {
+pub(crate) struct EstimateRequest {
     /// The metadata epoch that the sender must reach first.
     #[n(0)]
     pub(super) epoch: u64,
@@ -84,7 +84,7 @@ impl Rpc for EstimateRequest {
 }
 
 #[derive(Default, Encode, Decode)]
-pub(super) struct Estimates {
+pub(crate) struct Estimates {
     /// The tables that may have data, with their estimated bytes.
     #[cbor(n(0), decode_with = "encoding::bounded::<TABLES_MAX, _>")]
     pub(super) tables: Vec<(TableId, u64)>,

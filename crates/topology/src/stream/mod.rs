@@ -16,7 +16,7 @@
 //! The messages are specified in `docs/format/stream.md`.
 
 mod ingest_guard;
-mod message;
+pub(crate) mod message;
 mod pacer;
 mod receiver;
 mod sender;
