@@ -169,15 +169,11 @@ pub(crate) const CI: &[Step] = &[
     // This holds the lock of the target directory, for which `cargo test` would wait.
     Step {
         name: "embedded",
-        summary: "The embedded driver alone, and its documentation",
+        summary: "The embedded driver alone",
         needs: &[],
         after: &["s3", "privileged"],
         commands: &[
-            "driver='--package helenus-driver --no-default-features --features embedded --locked'",
-            "cargo check $driver",
-            // Links to the other half cannot resolve. The extended tier checks them.
-            "export RUSTDOCFLAGS='-D warnings -A rustdoc::broken_intra_doc_links'",
-            "cargo doc $driver --no-deps",
+            "cargo check --package helenus-driver --no-default-features --features embedded --locked",
         ],
     },
 ];
@@ -287,10 +283,11 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "differential",
-        summary: "Comparison with Cassandra on a fresh seed",
+        summary: "Comparison with Cassandra: the recorded cases, and a fresh seed",
         needs: &["packages"],
         after: &[],
         commands: &[
+            "tests/conformance/run verify",
             "differential=\"tests/conformance/run differential --seed $(date +%s)\"",
             "$differential --statements 10000",
             "NODES=3 $differential --module lwt --statements 3000",

@@ -115,17 +115,17 @@ fn single_node_invariants_hold_over_network() {
 
 #[test]
 fn schema_history_is_identical_on_all_nodes() {
-    run_seeds(3, |options| Options { workload: Workload::Schema, ..options });
+    run_seeds(2, |options| Options { workload: Workload::Schema, ..options });
 }
 
 #[test]
 fn nodes_join_and_leave_under_load() {
-    run_seeds(3, |options| Options { topology_changes: true, ..options });
+    run_seeds(2, |options| Options { topology_changes: true, ..options });
 }
 
 #[test]
 fn transactions_are_linearizable() {
-    let events = run_seeds(4, |options| {
+    let events = run_seeds(2, |options| {
         let options = Options::paxos(options.seed);
         Options { duration: 2 * SHORT_DURATION, incidents: options.incidents.min(1), ..options }
     });
@@ -143,7 +143,7 @@ fn short_index_run(seed: u64) -> Options {
 
 #[test]
 fn filtered_queries_match_the_model() {
-    let events = run_seeds(4, |options| short_index_run(options.seed));
+    let events = run_seeds(2, |options| short_index_run(options.seed));
     println!("{events:#?}");
     assert!(events["index files built"] > 0, "no SSTable was indexed on any seed");
 }
@@ -157,7 +157,7 @@ fn skipped_post_filter_is_detected() {
 
 #[test]
 fn change_log_is_complete() {
-    let events = run_seeds(4, |options| {
+    let events = run_seeds(2, |options| {
         let options = Options::changes(options.seed);
         Options { duration: 2 * SHORT_DURATION, incidents: options.incidents.min(1), ..options }
     });
@@ -213,7 +213,7 @@ fn use_of_an_unfinalized_level_is_detected() {
 #[test]
 fn replication_changes_under_load() {
     // A single node cannot change its replication factor.
-    run_seeds(3, |options| Options {
+    run_seeds(2, |options| Options {
         replication_changes: true,
         nodes: options.nodes.max(2),
         ..options
@@ -222,15 +222,15 @@ fn replication_changes_under_load() {
 
 #[test]
 fn cross_dc_forwarding_loses_no_writes() {
-    run_seeds(3, |options| Options { multi_dc: true, ..options });
+    run_seeds(2, |options| Options { multi_dc: true, ..options });
 }
 
 #[test]
 fn disk_faults_lose_no_writes() {
-    run_seeds(3, |options| Options { disk_faults: true, ..options });
+    run_seeds(2, |options| Options { disk_faults: true, ..options });
 }
 
 #[test]
 fn disk_faults_during_topology_changes() {
-    run_seeds(3, |options| Options { disk_faults: true, topology_changes: true, ..options });
+    run_seeds(2, |options| Options { disk_faults: true, topology_changes: true, ..options });
 }

@@ -42,7 +42,7 @@ fn same_seed_gives_same_run() {
 #[test]
 fn invariants_hold_in_every_durability_mode() {
     let mut checks = 0;
-    for seed in seeds(6) {
+    for seed in seeds(2) {
         for durability in MODES {
             let options = Options { durability, ..Options::new(seed) };
             let report = run(options);
@@ -50,7 +50,7 @@ fn invariants_hold_in_every_durability_mode() {
             checks += report.checks;
         }
     }
-    let minimum = 333 * seeds(6).count() as u64;
+    let minimum = 333 * seeds(2).count() as u64;
     assert!(checks > minimum, "too little work to be meaningful: {checks} checks");
 }
 

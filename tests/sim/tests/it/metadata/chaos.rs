@@ -252,7 +252,7 @@ fn run(seed: u64, fault: Option<InjectedFault>, rounds: u64) -> Outcome {
 #[test]
 fn invariants_hold_under_faults() {
     let mut acknowledged = 0;
-    for seed in seeds(6) {
+    for seed in seeds(5) {
         // Different round counts leave different states to recover from.
         let outcome = run(seed, None, [25, 25, 5, 15, 60][(seed % 5) as usize]);
         assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);

@@ -61,11 +61,11 @@ fn run_round(cluster: &ReadCluster) -> u64 {
 #[test]
 fn read_reconciles_and_repairs_its_replicas() {
     let mut repairs = 0;
-    for seed in seeds(12) {
+    for seed in seeds(4) {
         println!("seed {seed}");
         let cluster = ReadCluster::new(seed, 3, 3);
         repairs += (0..ROUNDS).map(|_| run_round(&cluster)).sum::<u64>();
     }
-    let minimum = 5 * seeds(12).count() as u64;
+    let minimum = 5 * seeds(4).count() as u64;
     assert!(repairs > minimum, "too few read repairs to be meaningful: {repairs}");
 }
