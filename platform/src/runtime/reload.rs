@@ -1,7 +1,5 @@
 //! SIGHUP, which asks a server to reload its configuration.
 
-#![expect(clippy::disallowed_methods, reason = "must outlive every other runtime")]
-
 use std::io;
 use std::sync::Arc;
 use std::thread;

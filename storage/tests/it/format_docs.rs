@@ -181,7 +181,8 @@ fn page_example_matches_writer() {
     let all_partitions = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     let command = ReadCommand::new(TableId(12), all_partitions, NOW);
     let mut read = ReplicaRead::new(ReplicaCommand::new(command));
-    db.engine().read_replica(&mut read, &mut Budget::new(1000)).unwrap();
+    let status = db.engine().read_replica(&mut read, &mut Budget::new(1000)).unwrap();
+    assert!(matches!(status, helenus_storage::ReadStatus::Done));
     assert_eq!(read.page(), Some(&parse_hex_dump(PAGE_DOC)[..]));
     let digest = format!("`{:032x}`", read.digest().unwrap());
     assert!(PAGE_DOC.contains(&digest), "{digest}");
