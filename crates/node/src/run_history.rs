@@ -283,3 +283,14 @@ fn partly_restored(config: &Config, part: &str, alternative: &str) -> OpenError 
         config.data_dir.join(part).display()
     ))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_is_pinned() {
+        let pinned = b"HMRN\x01\x00\x84\x00\x83\x00\x00\x00\x80\xa0\x64\x2a\x46\x40";
+        assert_eq!(State::default().encode(), pinned);
+    }
+}

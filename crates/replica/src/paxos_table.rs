@@ -121,3 +121,32 @@ pub(crate) fn commit_marker(committed: &[u8], ballot: Ballot) -> Result<Vec<u8>>
     let column = Column::Committed.id(committed.keyspace());
     mutation(committed.key(), update.table(), column, ballot, &[])
 }
+
+#[cfg(test)]
+mod tests {
+    use helenus_storage::model::Token;
+
+    use super::*;
+
+    #[test]
+    fn rows_are_pinned() {
+        use Column::{Accepted, Ceiling, Committed, Floor, Lost, Promised, Repaired};
+
+        let columns = [Promised, Accepted, Committed, Ceiling, Floor, Repaired, Lost];
+        let ids = columns.map(|column| column.id(KeyspaceId(3)).0);
+        assert_eq!(ids, [24, 25, 26, 27, 28, 29, 30]);
+
+        let key = PartitionKeyRef { token: Token(-5), key: b"key" };
+        let mut row = RowBuilder::new();
+        row.cell(Cell::live(ColumnId(25), 9, b"value"));
+        let expected = MutationBuilder::single_row(
+            KeyspaceId(0xffff_fffe),
+            key,
+            TableId(0xffff_fffd),
+            b"\x40\0\0\0\x07\x80",
+            &row.finish().unwrap(),
+        );
+        let actual = mutation(key, TableId(7), ColumnId(25), Ballot(9), b"value");
+        assert_eq!(actual.unwrap(), expected.unwrap());
+    }
+}

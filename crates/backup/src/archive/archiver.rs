@@ -435,3 +435,16 @@ async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<(
     let bytes = object::encode(FILE_NAME, &encoding::encode(point));
     data_directory(context).put_all(FILE_NAME, bytes).await
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chunk_body_is_pinned() {
+        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), Vec::new());
+        let stamp = RequestStamp { micros: 5, epoch: 2 };
+        chunk.add_stamped(stamp, &stamp.add_to(b"mutation"));
+        assert_eq!(chunk.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");
+    }
+}

@@ -95,6 +95,8 @@ mod tests {
         let last = ChunkName { until: 90, part: 1, oldest: None, end };
         assert_eq!(first.key("c", "h"), "archive/c/h/90-0-70.log");
         assert_eq!(last.key("c", "h"), "archive/c/h/90-1-none-80-5-85.log");
+        let history = HistoryName { previous_epoch: 3, last_epoch: 5, last_micros: 80 };
+        assert_eq!(history.key("c"), "archive/c/history/3-5-80.events");
         assert_eq!(ChunkName::parse("90-0-70.log"), Some(first));
         assert_eq!(ChunkName::parse("90-1-none-80-5-85.log"), Some(last));
         assert_eq!(ChunkName::parse("90-0-70.log.00000000000000ab.tmp"), None);

@@ -125,6 +125,8 @@ mod tests {
         let disk = KeyringDisk { disk: Arc::new(MemoryDisk::new()), keyring };
         let bytes = Bytes::from(encode_chunk(&disk, "a", b"body", b"stale".to_vec()));
         assert_eq!(decode(Some(&disk), "a", &bytes, "").unwrap(), b"body"[..]);
+        assert!(bytes.starts_with(b"HMAR\x81"));
+        assert_eq!(bytes.len(), 5 + EncryptionHeader::BYTES + 4 + TAG_BYTES + 4);
         assert!(!decode(Some(&MemoryDisk::new()), "a", &bytes, "").unwrap_err().is_lost());
         // An attacker can correct the checksum.
         let renamed = with_checksum("b", bytes[..bytes.len() - 4].to_vec());
@@ -143,5 +145,12 @@ mod tests {
             altered[offset] ^= 1;
             assert!(decode(None, "a", &altered.into(), "").is_err());
         }
+    }
+
+    #[test]
+    fn envelope_is_pinned() {
+        let pinned = b"HMAR\x01\x07\x4b\x56\xa2\xd5";
+        assert_eq!(encode("a", b"\x07"), pinned);
+        assert_eq!(encode_chunk(&MemoryDisk::new(), "a", b"\x07", Vec::new()), pinned);
     }
 }

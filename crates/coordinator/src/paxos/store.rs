@@ -336,9 +336,7 @@ impl PaxosStore {
         scope: Scope,
     ) -> Result<LogPosition> {
         self.extend(partition.keyspace, ballot, proposal.origin)?;
-        let mut value = Vec::with_capacity(proposal.mutation.len() + 64);
-        value.push(scope as u8);
-        proposal.encode(&mut value);
+        let value = encode_accepted(scope, proposal);
         let Partition { keyspace, table, key } = partition;
         let column = Column::Accepted.id(*keyspace);
         self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value))
@@ -506,4 +504,28 @@ impl PaxosStore {
 /// Returns an upper bound for the ballots that this node may have voted for.
 fn lost_bound(bounds: &Bounds, now_micros: i64) -> Ballot {
     bounds.ceiling.max(bounds.floor).max(Ballot(now_micros.saturating_add(CLOCK_SKEW_MAX_MICROS)))
+}
+
+fn encode_accepted(scope: Scope, proposal: &Proposal) -> Vec<u8> {
+    let mut value = Vec::with_capacity(proposal.mutation.len() + 64);
+    value.push(scope as u8);
+    proposal.encode(&mut value);
+    value
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::paxos::message::History;
+
+    #[test]
+    fn accepted_value_is_pinned() {
+        let history = History::starting_after(Ballot(3));
+        let proposal =
+            Proposal { origin: Ballot(9), write_epoch: 2, history, mutation: "m".into() };
+        let encoded = b"\x09\0\0\0\0\0\0\0\x02\x03\0\0\0\0\0\0\0\0\x01m";
+        for (scope, byte) in [(Scope::Global, 0), (Scope::Local, 1), (Scope::Remote, 2)] {
+            assert_eq!(encode_accepted(scope, &proposal), [&[byte], &encoded[..]].concat());
+        }
+    }
 }

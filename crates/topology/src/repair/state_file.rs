@@ -146,4 +146,10 @@ mod tests {
             assert!(decode(&corrupt).is_err() && decode(&bytes[..index]).is_err(), "{index}");
         }
     }
+
+    #[test]
+    fn file_is_pinned() {
+        let state = LocalRepairState { sequence: 9, unreported: BTreeSet::new() };
+        assert_eq!(encode(&state), b"HMRP\x02\x00\x82\x09\x80\x03\x36\x14\x2d");
+    }
 }
