@@ -8,7 +8,7 @@ use super::builtins::FUNCTIONS;
 use super::error::ShellError;
 use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
-use super::sql_advice::find_sql_habit;
+use super::sql_advice::{advice_for_unknown_type, find_sql_habit};
 use helenus_common::suggest::closest_match;
 use helenus_schema::TableOptions;
 
@@ -105,7 +105,8 @@ pub(super) fn report(
             }
         }
     }
-    if let Some((_, advice)) = habit {
+    let advice = habit.map(|(_, advice)| advice);
+    if let Some(advice) = advice.or_else(|| advice_for_unknown_type(&error.message)) {
         for line in advice.lines() {
             out.push_str(&format!("  {line}\n"));
         }

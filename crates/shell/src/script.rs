@@ -141,6 +141,14 @@ fn statement_end(text: &str) -> Option<usize> {
         match lexer.next_token() {
             Ok(token) if token.kind == TokenKind::End => return None,
             Ok(token) => {
+                // SQL's BEGIN opens no batch. After any other word, such as a misspelled BATCH,
+                // the statements that follow must not run on their own.
+                let source = token.source(lexer.input());
+                if previous == Keyword::Begin.into()
+                    && matches!(source.to_ascii_lowercase().as_str(), ";" | "transaction" | "work")
+                {
+                    in_batch = false;
+                }
                 if token.kind == Symbol::Semicolon.into() && !in_batch {
                     return Some(base + token.start);
                 }
@@ -152,7 +160,7 @@ fn statement_end(text: &str) -> Option<usize> {
                     _ => in_batch,
                 };
                 // The statement that follows EXPLAIN can be a batch too.
-                first = first && token.source(lexer.input()).eq_ignore_ascii_case("explain");
+                first = first && source.eq_ignore_ascii_case("explain");
                 previous = token.kind;
             }
             // The input ends inside a string or comment.
@@ -192,6 +200,14 @@ mod tests {
         let explain = format!("explain {batch}");
         assert_eq!(texts(&format!("{explain};")), (vec![explain.as_str()], None));
         assert_eq!(texts("BEGIN BATCH INSERT INTO t (a) VALUES (1);").0.len(), 0);
+    }
+
+    #[test]
+    fn sql_transactions_do_not_open_a_batch() {
+        let (complete, rest) = texts("BEGIN; begin transaction; START TRANSACTION; COMMIT;");
+        assert_eq!(complete, ["BEGIN", "begin transaction", "START TRANSACTION", "COMMIT"]);
+        assert_eq!(rest, None);
+        assert!(texts("BEGIN BACTH DELETE FROM t WHERE a = 1;").0.is_empty());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Advice for SQL constructs that are syntax errors in CQL.
+//! Advice for SQL constructs that are errors in CQL.
 //!
 //! The rules match tokens, so strings, comments and quoted names never trigger them. Each matches
 //! only a sequence that CQL does not allow, because many SQL keywords are ordinary names in CQL.
@@ -26,6 +26,25 @@ const TYPE_LENGTH: &str =
 const FOREIGN_KEY: &str = "CQL has no foreign keys; remove the constraint and keep the column.";
 const DATABASE: &str = "A database is called a keyspace: CREATE KEYSPACE or DROP KEYSPACE. To \
     create one, add\nWITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}.";
+const TRANSACTION: &str = "CQL has no multi-statement transactions; each statement takes effect at \
+    once.\nGroup writes with BEGIN BATCH ... APPLY BATCH, or guard a write with IF.";
+const IS_NULL: &str = "CQL cannot search for nulls. Select the column and filter in the client.\n\
+    In an IF condition, write column = null.";
+const NOT_EQUAL: &str = "CQL has no <> or NOT IN. In WHERE, list the wanted values with IN (a, b), \
+    or filter\nin the client. In an IF condition, write column != value.";
+const COUNT_DISTINCT: &str = "CQL has no count(DISTINCT ...). For an estimate, use \
+    approx_count_distinct(column).\nFor one row per value, use GROUP BY column ALLOW FILTERING.";
+const CURRENT_TIMESTAMP: &str = "Call it as a function: current_timestamp().";
+const SEVERAL_ROWS: &str = "An INSERT writes one row. Write one INSERT for each, or load a file \
+    with COPY.";
+const COLUMN_LIST: &str = "An INSERT must name its columns: INSERT INTO t (a, b) VALUES (1, 2).";
+const DELETE_ALL: &str = "DELETE needs a WHERE clause. To delete every row, use TRUNCATE.";
+const EXPLAIN_ANALYZE: &str = "EXPLAIN alone shows the plan. To time each step, enter TRACING ON \
+    and run the statement.";
+const ADD_COLUMN: &str = "Omit the word COLUMN: ALTER TABLE t ADD name type.";
+const UNIQUE_INDEX: &str = "CQL has no unique indexes. Make the column the primary key of a table, \
+    and\nclaim each value with INSERT ... IF NOT EXISTS.";
+const INTEGER: &str = "The integer types are tinyint, smallint, int, bigint and varint.";
 
 const JOIN_WORDS: [&str; 8] =
     ["join", "inner", "left", "right", "full", "outer", "cross", "natural"];
@@ -38,6 +57,7 @@ const SIZED_TYPES: [&str; 9] =
 struct Tokens<'a> {
     text: &'a str,
     tokens: Vec<Token>,
+    has_explain: bool,
 }
 
 /// What precedes a token.
@@ -60,8 +80,8 @@ pub(super) fn find_sql_habit(
     let tokens = Tokens::new(statement);
     let is_data_statement = tokens.is(0, &["select", "insert", "update", "delete", "begin"]);
     let defines_table = tokens.is(0, &["create", "alter"]) && tokens.is(1, &["table"]);
-    if tokens.is(0, &["create", "drop"]) && tokens.is(1, &["database"]) {
-        return Some((*tokens.tokens.get(1)?, DATABASE));
+    if let Some((index, advice)) = tokens.check_start() {
+        return Some((*tokens.tokens.get(index)?, advice));
     }
     let mut context = Context { is_in_selection: tokens.is(0, &["select"]), ..Context::default() };
     for (index, token) in tokens.tokens.iter().enumerate().skip(1) {
@@ -86,18 +106,33 @@ pub(super) fn find_sql_habit(
     None
 }
 
+/// Returns the advice for an error `message` that reports a type of SQL as unknown.
+///
+/// The statement alone does not tell, because a user-defined type can have such a name.
+pub(super) fn advice_for_unknown_type(message: &str) -> Option<&'static str> {
+    let (_keyspace, name) = message.strip_prefix("Unknown type ")?.split_once('.')?;
+    match name {
+        "integer" => Some(INTEGER),
+        "smallserial" | "serial" | "bigserial" => Some(AUTO_INCREMENT),
+        _ => None,
+    }
+}
+
 impl<'a> Tokens<'a> {
     fn new(text: &'a str) -> Self {
         let mut lexer = Lexer::new(text);
         let mut tokens = Vec::new();
+        let mut has_explain = false;
         while let Ok(token) = lexer.next_token()
             && token.kind != TokenKind::End
         {
-            if !tokens.is_empty() || !token.source(text).eq_ignore_ascii_case("explain") {
+            if tokens.is_empty() && token.source(text).eq_ignore_ascii_case("explain") {
+                has_explain = true;
+            } else {
                 tokens.push(token);
             }
         }
-        Tokens { text, tokens }
+        Tokens { text, tokens, has_explain }
     }
 
     /// Returns the text of a token, including any quotes, or nothing after the last one.
@@ -123,6 +158,13 @@ impl<'a> Tokens<'a> {
         self.kind(index) == TokenKind::Integer && !self.source(index).starts_with('-')
     }
 
+    /// Returns whether a token ends the statement. An invalid character also ends the tokens, so
+    /// this examines the text.
+    fn is_last(&self, index: usize) -> bool {
+        let rest = self.tokens.get(index).and_then(|token| self.text.get(token.end..));
+        rest.is_some_and(|rest| matches!(rest.trim(), "" | ";"))
+    }
+
     fn advance(&self, index: usize, context: &mut Context, is_data_statement: bool) {
         match self.source(index).to_ascii_lowercase().as_str() {
             "(" => {
@@ -145,10 +187,15 @@ impl<'a> Tokens<'a> {
     fn is_quoted_value(&self, index: usize, context: &Context, is_data_statement: bool) -> bool {
         let is_quoted =
             matches!(self.kind(index), TokenKind::QuotedName | TokenKind::EmptyQuotedName);
+        is_quoted && self.must_be_value(index, context, is_data_statement)
+    }
+
+    /// Returns whether a token is in a place where only a value can be.
+    fn must_be_value(&self, index: usize, context: &Context, is_data_statement: bool) -> bool {
         // Functions, fields and the column in `c = c + 1` are names.
         let is_name = self.is(index + 1, &["(", ".", ":", "+", "-"])
             || self.kind(index + 1) == TokenKind::Integer;
-        if !is_quoted || is_name || context.is_in_selection {
+        if is_name || context.is_in_selection {
             return false;
         }
         let previous = index - 1;
@@ -159,6 +206,26 @@ impl<'a> Tokens<'a> {
         self.is(previous, &["="])
             || (is_data_statement && self.is(previous, &VALUE_OPERATORS))
             || (is_in_values && (follows_key || self.is(previous, &["(", "[", "{", ","])))
+    }
+
+    /// Finds a construct that the first tokens of a statement identify.
+    fn check_start(&self) -> Option<(usize, &'static str)> {
+        // The table's own name in `INSERT INTO` and `DELETE FROM`.
+        let table = if self.is(3, &["."]) { 4 } else { 2 };
+        let found = match self.source(0).to_ascii_lowercase().as_str() {
+            "create" | "drop" if self.is(1, &["database"]) => (1, DATABASE),
+            "create" if self.is(1, &["unique"]) && self.is(2, &["index"]) => (1, UNIQUE_INDEX),
+            "begin" if self.is_last(0) => (0, TRANSACTION),
+            "begin" | "start" if self.is(1, &["transaction", "work"]) => (0, TRANSACTION),
+            "commit" | "rollback" => (0, TRANSACTION),
+            "analyze" if self.has_explain => (0, EXPLAIN_ANALYZE),
+            "insert" if self.is(1, &["into"]) && self.is(table + 1, &["values"]) => {
+                (table + 1, COLUMN_LIST)
+            }
+            "delete" if self.is(1, &["from"]) && self.is_last(table) => (0, DELETE_ALL),
+            _ => return None,
+        };
+        Some(found)
     }
 
     /// Finds a join or an alias after the table that follows the `FROM` at `from`.
@@ -185,6 +252,13 @@ impl<'a> Tokens<'a> {
     fn check_clause(&self, index: usize, context: &Context) -> Option<&'static str> {
         let previous = index - 1;
         let next = index + 1;
+        let is_between_rows = self.is(0, &["insert"])
+            && context.has_values
+            && context.brackets.is_empty()
+            && self.is(previous, &[")"])
+            && self.is(next, &["("]);
+        let is_in_count =
+            self.is(previous, &["("]) && self.is(previous.saturating_sub(1), &["count"]);
         let advice = match self.source(index).to_ascii_lowercase().as_str() {
             "or" if context.has_condition => OR,
             "select" if self.is(previous, &["(", "union", "all"]) => SUBQUERY,
@@ -194,6 +268,12 @@ impl<'a> Tokens<'a> {
                 OFFSET
             }
             "having" if context.has_group_by && !self.is(previous, &["by", ",", "("]) => HAVING,
+            "," if is_between_rows => SEVERAL_ROWS,
+            "is" if context.has_condition && self.is(next, &["null"]) => IS_NULL,
+            "<" if context.has_condition && self.is(next, &[">"]) => NOT_EQUAL,
+            "not" if context.has_condition && self.is(next, &["in"]) => NOT_EQUAL,
+            "distinct" if is_in_count && self.is_word(next) => COUNT_DISTINCT,
+            "current_timestamp" if self.must_be_value(index, context, true) => CURRENT_TIMESTAMP,
             _ => return None,
         };
         Some(advice)
@@ -202,8 +282,13 @@ impl<'a> Tokens<'a> {
     fn check_definition(&self, index: usize) -> Option<&'static str> {
         let next = index + 1;
         let is_name = self.is(index - 1, &["(", ",", ".", "table", "exists", "add", "drop", "to"]);
+        // In `ADD column text STATIC`, the column is named `column`.
+        let precedes_name_and_type = self.is_word(next)
+            && self.is_word(next + 1)
+            && !self.is(next + 1, &["static", "masked"]);
         let advice = match self.source(index).to_ascii_lowercase().as_str() {
             "not" if self.is(next, &["null"]) => NOT_NULL,
+            "column" if self.is(index - 1, &["add"]) && precedes_name_and_type => ADD_COLUMN,
             "auto_increment" | "autoincrement" if !is_name => AUTO_INCREMENT,
             "foreign" if self.is(next, &["key"]) && self.is(next + 1, &["("]) => FOREIGN_KEY,
             "references" if !is_name && self.is_word(next) && self.is(next + 1, &["("]) => {
@@ -249,10 +334,36 @@ mod tests {
             ("ALTER TABLE t ADD v VARCHAR(20)", TYPE_LENGTH),
             ("CREATE TABLE t (k int PRIMARY KEY, FOREIGN KEY (k) REFERENCES u (k))", FOREIGN_KEY),
             ("CREATE DATABASE shop", DATABASE),
+            ("BEGIN", TRANSACTION),
+            ("begin transaction", TRANSACTION),
+            ("START TRANSACTION", TRANSACTION),
+            ("COMMIT", TRANSACTION),
+            ("ROLLBACK", TRANSACTION),
+            ("SELECT * FROM t WHERE v IS NULL", IS_NULL),
+            ("SELECT * FROM t WHERE v <> 1", NOT_EQUAL),
+            ("SELECT * FROM t WHERE v NOT IN (1, 2)", NOT_EQUAL),
+            ("SELECT count(DISTINCT v) FROM t", COUNT_DISTINCT),
+            ("INSERT INTO t (k, v) VALUES (1, CURRENT_TIMESTAMP)", CURRENT_TIMESTAMP),
+            ("UPDATE t SET v = CURRENT_TIMESTAMP WHERE k = 1", CURRENT_TIMESTAMP),
+            ("INSERT INTO t (k, v) VALUES (1, 1), (2, 2)", SEVERAL_ROWS),
+            ("INSERT INTO ks.t VALUES (1, 1)", COLUMN_LIST),
+            ("DELETE FROM t", DELETE_ALL),
+            ("DELETE FROM ks.t;", DELETE_ALL),
+            ("EXPLAIN ANALYZE SELECT * FROM t", EXPLAIN_ANALYZE),
+            ("ALTER TABLE t ADD COLUMN v text", ADD_COLUMN),
+            ("CREATE UNIQUE INDEX ON t (v)", UNIQUE_INDEX),
         ] {
             assert!(cql_lite::parse(statement).is_err(), "{statement}");
             assert_eq!(advice(statement), Some(expected), "{statement}");
         }
+    }
+
+    #[test]
+    fn unknown_sql_types_get_advice() {
+        assert_eq!(advice_for_unknown_type("Unknown type ks.integer"), Some(INTEGER));
+        assert_eq!(advice_for_unknown_type("Unknown type ks.serial"), Some(AUTO_INCREMENT));
+        assert_eq!(advice_for_unknown_type("Unknown type serial.address"), None);
+        assert_eq!(advice_for_unknown_type("table ks.serial does not exist"), None);
     }
 
     #[test]
@@ -267,6 +378,15 @@ mod tests {
             "SELECT * FROM t WHRE k = 1",
             "SELECT * FROM t SELECT * FROM u",
             "CREATE OR REPLACE FUNCTON f",
+            "BEGIN BACTH DELETE FROM t WHERE k = 1; APPLY BATCH",
+            "ANALYZE t",
+            "DELETE FROM t WHRE k = 1",
+            "DELETE FROM t # WHERE k = 1",
+            "DELETE v FROM t",
+            "ALTER TABLE t ADD column text STATIC x",
+            "SELECT count(distinct), current_timestamp FROM t WHERE current_timestamp = 1 x",
+            "INSERT INTO t (current_timestamp) VALUES (current_timestamp()) x",
+            "INSERT INTO t (a, b) VALUES ((1, 2), (3, 4)) IF NOT EXISTS x",
             "",
         ] {
             assert_eq!(advice(statement), None, "{statement}");
