@@ -45,6 +45,9 @@ pub(crate) const TOPIC: Topic = Topic {
     ],
 };
 
+/// The components that `setlogginglevel` accepts in place of a module.
+const LOG_COMPONENTS: [&str; 6] = ["bootstrap", "compaction", "cql", "repair", "ring", "streaming"];
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum SettingsCommand {
     /// Read the configuration again, apply it, and list the keys that need a restart
@@ -88,6 +91,7 @@ pub(crate) enum SettingsCommand {
         #[arg(value_name = "TYPE")]
         name: String,
         /// Timeout in milliseconds, from 10 to 3600000
+        #[arg(value_parser = parse_millis)]
         millis: u64,
     },
     /// Turn the audit log on until the next reload or restart
@@ -104,7 +108,12 @@ impl SettingsCommand {
                 node.execute_and_print(GetLoggingLevels, write_getlogginglevels)
             }
             Self::Setlogginglevel { node, logger, level } => {
-                node.execute(SetLoggingLevel { logger, level })
+                let warning = logger.as_deref().and_then(unknown_logger_warning);
+                node.execute(SetLoggingLevel { logger, level })?;
+                if let Some(warning) = warning {
+                    eprintln!("{warning}");
+                }
+                Ok(())
             }
             Self::Gettimeout { node, name } => {
                 let command = GetTimeout { timeout: parse_timeout_type(&name)? };
@@ -119,6 +128,25 @@ impl SettingsCommand {
             Self::Disableauditlog(node) => node.execute(DisableAuditLog),
         }
     }
+}
+
+/// Returns a warning if `logger` is probably misspelled. The node accepts any module name, because
+/// its dependencies log too.
+fn unknown_logger_warning(logger: &str) -> Option<String> {
+    let is_root = logger.eq_ignore_ascii_case("ROOT") || logger == "org.apache.cassandra";
+    let is_module = logger.starts_with("helenus") || logger.starts_with("cql_lite");
+    if is_root || is_module || LOG_COMPONENTS.contains(&logger) {
+        return None;
+    }
+    Some(format!(
+        "Warning: '{logger}' is not ROOT, a module of Helenus or a component ({}), so its level \
+         may have no effect",
+        LOG_COMPONENTS.join(", ")
+    ))
+}
+
+fn parse_millis(text: &str) -> Result<u64, &'static str> {
+    text.parse().map_err(|_| "expected milliseconds without a unit, such as 9000 for 9 seconds")
 }
 
 fn parse_timeout_type(name: &str) -> Result<TimeoutType, String> {
@@ -147,4 +175,24 @@ fn write_getlogginglevels(out: Out<'_>, levels: BTreeMap<String, String>) -> io:
         writeln!(out, "{logger:<50}{level:>10}")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unknown_loggers_get_a_warning() {
+        for logger in ["root", "org.apache.cassandra", "compaction", "helenus_node", "cql_lite"] {
+            assert_eq!(unknown_logger_warning(logger), None, "{logger}");
+        }
+        let warning = unknown_logger_warning("compacton");
+        assert!(warning.is_some_and(|warning| warning.contains("bootstrap, compaction")));
+    }
+
+    #[test]
+    fn a_timeout_with_a_unit_is_rejected_with_the_expected_unit() {
+        assert_eq!(parse_millis("9000"), Ok(9000));
+        assert!(parse_millis("9s").is_err_and(|error| error.contains("milliseconds")));
+    }
 }
