@@ -26,7 +26,8 @@ pub(super) const SUGGESTIONS: &str = "  DESCRIBE TABLE shop.products;
   -- Vector search: the products whose color is closest to that of copper
   SELECT name, color FROM shop.products ORDER BY color ANN OF [184, 115, 51] LIMIT 5;
 
-  -- An aggregate, computed in parallel on the nodes
+  -- An aggregate, computed in parallel on the nodes. It reads every partition,
+  -- so its warning about the partition key is expected
   SELECT category, count(*) AS products, sum(stock) AS in_stock FROM shop.products
     GROUP BY category ORDER BY in_stock DESC ALLOW FILTERING;";
 
