@@ -141,12 +141,14 @@ fn statement_end(text: &str) -> Option<usize> {
         match lexer.next_token() {
             Ok(token) if token.kind == TokenKind::End => return None,
             Ok(token) => {
-                // SQL's BEGIN opens no batch. After any other word, such as a misspelled BATCH,
-                // the statements that follow must not run on their own.
+                // A SQL transaction is one statement, which fails as a whole. Its writes must not
+                // run on their own, because the user may mean to roll them back.
                 let source = token.source(lexer.input());
-                if previous == Keyword::Begin.into()
-                    && matches!(source.to_ascii_lowercase().as_str(), ";" | "transaction" | "work")
-                {
+                let is = |word: &str| source.eq_ignore_ascii_case(word);
+                if first && is("start") {
+                    in_batch = true;
+                }
+                if previous == Symbol::Semicolon.into() && (is("commit") || is("rollback")) {
                     in_batch = false;
                 }
                 if token.kind == Symbol::Semicolon.into() && !in_batch {
@@ -160,7 +162,7 @@ fn statement_end(text: &str) -> Option<usize> {
                     _ => in_batch,
                 };
                 // The statement that follows EXPLAIN can be a batch too.
-                first = first && source.eq_ignore_ascii_case("explain");
+                first = first && is("explain");
                 previous = token.kind;
             }
             // The input ends inside a string or comment.
@@ -203,9 +205,12 @@ mod tests {
     }
 
     #[test]
-    fn sql_transactions_do_not_open_a_batch() {
-        let (complete, rest) = texts("BEGIN; begin transaction; START TRANSACTION; COMMIT;");
-        assert_eq!(complete, ["BEGIN", "begin transaction", "START TRANSACTION", "COMMIT"]);
+    fn sql_transaction_is_one_statement() {
+        let rolled_back = "BEGIN; DELETE FROM t WHERE a = 1; ROLLBACK";
+        let committed = "start transaction; DELETE FROM t WHERE commit = 1; commit";
+        let script = format!("{rolled_back}; {committed}; COMMIT;");
+        let (complete, rest) = texts(&script);
+        assert_eq!(complete, [rolled_back, committed, "COMMIT"]);
         assert_eq!(rest, None);
         assert!(texts("BEGIN BACTH DELETE FROM t WHERE a = 1;").0.is_empty());
     }

@@ -215,7 +215,7 @@ impl<'a> Tokens<'a> {
         let found = match self.source(0).to_ascii_lowercase().as_str() {
             "create" | "drop" if self.is(1, &["database"]) => (1, DATABASE),
             "create" if self.is(1, &["unique"]) && self.is(2, &["index"]) => (1, UNIQUE_INDEX),
-            "begin" if self.is_last(0) => (0, TRANSACTION),
+            "begin" if self.is(1, &[";"]) => (0, TRANSACTION),
             "begin" | "start" if self.is(1, &["transaction", "work"]) => (0, TRANSACTION),
             "commit" | "rollback" => (0, TRANSACTION),
             "analyze" if self.has_explain => (0, EXPLAIN_ANALYZE),
@@ -334,7 +334,7 @@ mod tests {
             ("ALTER TABLE t ADD v VARCHAR(20)", TYPE_LENGTH),
             ("CREATE TABLE t (k int PRIMARY KEY, FOREIGN KEY (k) REFERENCES u (k))", FOREIGN_KEY),
             ("CREATE DATABASE shop", DATABASE),
-            ("BEGIN", TRANSACTION),
+            ("BEGIN; DELETE FROM t WHERE k = 1; ROLLBACK", TRANSACTION),
             ("begin transaction", TRANSACTION),
             ("START TRANSACTION", TRANSACTION),
             ("COMMIT", TRANSACTION),
