@@ -44,7 +44,8 @@ pub struct ReloadConfig;
 
 impl Command for ReloadConfig {
     const NAME: &str = "reloadconfig";
-    const ACCESS: Access = Access::Execute;
+    // A reload undoes `enableauditlog`.
+    const ACCESS: Access = Access::Superuser;
     const IS_ALLOWED_WHILE_STARTING: bool = true;
     type Output = ReloadReport;
 
@@ -248,5 +249,17 @@ impl Command for DisableAuditLog {
         change_setting(node, "audit.enabled", "false").await?;
         tracing::warn!("audit log disabled");
         Ok(Reply::Done(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_superuser_can_end_the_audit_log() {
+        for access in [DisableAuditLog::ACCESS, ReloadConfig::ACCESS] {
+            assert!(matches!(access, Access::Superuser));
+        }
     }
 }
