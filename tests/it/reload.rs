@@ -163,6 +163,15 @@ fn invalid_configuration_is_rejected_whole() {
 }
 
 #[test]
+fn configuration_in_a_pipe_is_refused() {
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
+    command.args(["config", "--config", "/dev/stdin"]).stdin(std::process::Stdio::piped());
+    let output = command.output().unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("not a regular file"), "{output:?}");
+    assert_eq!(output.status.code(), Some(2));
+}
+
+#[test]
 fn log_levels_change() {
     let dir = TempDir::new();
     let (node, mut client) = start(&dir, "", &[]);

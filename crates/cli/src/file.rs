@@ -13,6 +13,9 @@ pub enum ReadTextError {
     /// The file cannot be opened or read.
     #[error(transparent)]
     Io(#[from] std::io::Error),
+    /// The path names a pipe, a device or a directory.
+    #[error("it is not a regular file; write the contents to a file and name that")]
+    NotRegular,
     /// The file has this many bytes.
     #[error("{0} bytes exceeds the limit of {FILE_BYTES_MAX}")]
     TooLarge(u64),
@@ -21,8 +24,12 @@ pub enum ReadTextError {
     Encoding(#[from] EncodingError),
 }
 
-/// Reads a UTF-8 file of at most 1 MiB, without its byte order mark.
+/// Reads a regular UTF-8 file of at most 1 MiB, without its byte order mark.
 pub fn read_text(path: &Path) -> Result<String, ReadTextError> {
+    // A pipe has no length, so it would seem empty, and opening it can block.
+    if !path.metadata()?.is_file() {
+        return Err(ReadTextError::NotRegular);
+    }
     read_text_from(&RealDisk, path)
 }
 
