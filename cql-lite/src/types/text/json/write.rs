@@ -20,25 +20,25 @@ const CHUNK_BYTES: usize = 16 << 10;
 
 /// Formats a serialized value as JSON, like `toJson`. `None` becomes `null`.
 pub fn to_json(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
-    print(ty, value, NonFiniteFormat::Null)
+    print(ty, value, Format::Cassandra)
 }
 
 /// Formats a serialized value as JSON that round-trips through [`from_json`](super::from_json). NaN
-/// and infinities become strings, where [`to_json`] writes `null`.
+/// and infinities become strings, where [`to_json`] writes `null`, and a zero duration is `"0s"`.
 pub fn to_json_with_nan(ty: &CqlType, value: Option<&[u8]>) -> Result<String> {
-    print(ty, value, NonFiniteFormat::String)
+    print(ty, value, Format::Lossless)
 }
 
-/// The representation of NaN and infinities, which JSON numbers cannot express.
-#[derive(Clone, Copy)]
-enum NonFiniteFormat {
-    Null,
-    String,
+/// The representation of the values that Cassandra's JSON loses.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Format {
+    Cassandra,
+    Lossless,
 }
 
-fn print(ty: &CqlType, value: Option<&[u8]>, non_finite: NonFiniteFormat) -> Result<String> {
+fn print(ty: &CqlType, value: Option<&[u8]>, format: Format) -> Result<String> {
     let meter = Meter::unlimited();
-    let mut writer = JsonWriter { non_finite, ..JsonWriter::new(&meter) };
+    let mut writer = JsonWriter { format, ..JsonWriter::new(&meter) };
     writer.value(ty, value)?;
     Ok(writer.finish())
 }
@@ -76,14 +76,14 @@ fn escape(text: &str) -> String {
 /// fails if a value is malformed or exceeds a limit.
 pub struct JsonWriter<'a> {
     out: String,
-    non_finite: NonFiniteFormat,
+    format: Format,
     meter: &'a Meter,
 }
 
 impl<'a> JsonWriter<'a> {
     /// Creates a writer that formats like [`to_json`].
     pub fn new(meter: &'a Meter) -> JsonWriter<'a> {
-        JsonWriter { out: String::new(), non_finite: NonFiniteFormat::Null, meter }
+        JsonWriter { out: String::new(), format: Format::Cassandra, meter }
     }
 
     /// Returns the text.
@@ -233,7 +233,7 @@ impl<'a> JsonWriter<'a> {
             }
             value => {
                 let mut text = String::new();
-                write_scalar(&value, self.non_finite, &mut text);
+                write_scalar(&value, self.format, &mut text);
                 self.raw(&text)
             }
         }
@@ -246,7 +246,7 @@ fn has_nested_map_keys(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Map(key, _) if key.any(&is_map)))
 }
 
-fn write_scalar(value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
+fn write_scalar(value: &Value, format: Format, out: &mut String) {
     match value {
         Value::Boolean(value) => out.push_str(&value.to_string()),
         Value::Tinyint(value) => out.push_str(&value.to_string()),
@@ -256,10 +256,10 @@ fn write_scalar(value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
         Value::Varint(value) => out.push_str(&value.to_string()),
         Value::Decimal(value) => out.push_str(&value.to_string()),
         Value::Float(value) if !value.is_finite() => {
-            write_non_finite(&java_float(*value), non_finite, out);
+            write_non_finite(&java_float(*value), format, out);
         }
         Value::Double(value) if !value.is_finite() => {
-            write_non_finite(&java_double(*value), non_finite, out);
+            write_non_finite(&java_double(*value), format, out);
         }
         Value::Float(value) => out.push_str(&java_float(*value)),
         Value::Double(value) => out.push_str(&java_double(*value)),
@@ -268,6 +268,10 @@ fn write_scalar(value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
         Value::Timestamp(value) => out.push_str(&quote(&print_timestamp_json(*value))),
         Value::Timeuuid(value) | Value::Uuid(value) => out.push_str(&quote(&print_uuid(value))),
         Value::Inet(value) => out.push_str(&quote(&print_inet(value))),
+        // Cassandra prints a zero duration as an empty string, which it cannot read back.
+        Value::Duration(value) if format == Format::Lossless && *value == Default::default() => {
+            out.push_str("\"0s\"");
+        }
         Value::Duration(value) => out.push_str(&quote(&value.to_string())),
         Value::Null => out.push_str("null"),
         // Empty values are empty strings.
@@ -275,10 +279,10 @@ fn write_scalar(value: &Value, non_finite: NonFiniteFormat, out: &mut String) {
     }
 }
 
-fn write_non_finite(name: &str, non_finite: NonFiniteFormat, out: &mut String) {
-    match non_finite {
-        NonFiniteFormat::Null => out.push_str("null"),
-        NonFiniteFormat::String => out.push_str(&quote(name)),
+fn write_non_finite(name: &str, format: Format, out: &mut String) {
+    match format {
+        Format::Cassandra => out.push_str("null"),
+        Format::Lossless => out.push_str(&quote(name)),
     }
 }
 
@@ -296,5 +300,13 @@ mod tests {
         assert_eq!(to_json_with_nan(&ty, Some(&bytes)).unwrap(), text);
         let plain = to_json(&ty, Some(&bytes)).unwrap();
         assert_eq!(plain, r#"{"null": [null, null, null, 1.5]}"#);
+    }
+
+    #[test]
+    fn zero_duration_reads_back() {
+        let ty = CqlType::List(Box::new(CqlType::Duration));
+        let bytes = from_json(&ty, &parse_json(r#"["0s", "1h"]"#).unwrap()).unwrap().unwrap();
+        assert_eq!(to_json_with_nan(&ty, Some(&bytes)).unwrap(), r#"["0s", "1h"]"#);
+        assert_eq!(to_json(&ty, Some(&bytes)).unwrap(), r#"["", "1h"]"#);
     }
 }
