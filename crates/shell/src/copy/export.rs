@@ -59,17 +59,21 @@ pub(super) fn run(
     table.selected.retain(|name| !command.options.skip_columns.contains(name));
     let options = &command.options;
     let path = command.file.as_deref().map(expand_home);
-    let mut out = open_output(session, &table, options, path.as_deref())?;
     let (mut events, ranges) = spawn_workers(session, &table, options);
+    // An export that cannot read the table must not replace an earlier file.
+    let mut event = next_event(session, &mut events)?;
+    if let Some(WorkerEvent::Failed(failure)) = event {
+        return Err(failure);
+    }
+    let mut out = open_output(session, &table, options, path.as_deref())?;
     let show_progress = path.is_some() && std::io::stderr().is_terminal();
     let total_ranges = Some(ranges as u64);
     let mut progress =
         Progress::new(show_progress, total_ranges, session.now(), options.report_interval);
     let mut rows = 0;
     let mut ranges_done = 0;
-    while rows < options.rows_max {
-        let Some(event) = next_event(session, &mut events)? else { break };
-        match event {
+    while let Some(current) = event.take() {
+        match current {
             WorkerEvent::Rows(count, mut records) => {
                 let remaining = options.rows_max - rows;
                 if count > remaining {
@@ -83,6 +87,9 @@ pub(super) fn run(
             WorkerEvent::Failed(failure) => return Err(failure),
         }
         progress.update(session.now(), rows, ranges_done);
+        if rows < options.rows_max {
+            event = next_event(session, &mut events)?;
+        }
     }
     out.finish()?;
     let summary = progress.finish(session.now(), rows, "exported");
