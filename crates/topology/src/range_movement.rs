@@ -588,6 +588,11 @@ pub(crate) async fn drain_writes(
     context: &TopologyContext,
     coordinator: &Coordinator,
 ) -> Result<()> {
-    context.tasks.sleep(coordinator.close().unwrap_or_default()).await?;
+    let Some(drain_time) = coordinator.close() else { return Ok(()) };
+    tracing::info!(
+        seconds = drain_time.as_secs(),
+        "waiting for writes in flight, by the longest recent write timeout; a restart ends the wait"
+    );
+    context.tasks.sleep(drain_time).await?;
     Ok(())
 }
