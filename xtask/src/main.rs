@@ -52,13 +52,21 @@ fn run(arguments: &[&str]) -> io::Result<bool> {
             print_steps("Release steps", dist::STEPS);
             print_benchmarks()
         }
-        ["ci", names @ ..] => runner::run(&steps::select(CI, names)?, ci_jobs()?, &[]),
+        ["ci", names @ ..] => run_ci(names),
         // Several of these measure latency.
         ["extended", names @ ..] => runner::run(&steps::select(EXTENDED, names)?, 1, &[]),
         ["bench", rest @ ..] => Ok(runner::command("benches/run").args(rest).status()?.success()),
         ["dist", rest @ ..] => dist::run(rest, &caller_dir),
         [other, ..] => Err(io::Error::other(format!("unknown command '{other}'\n\n{USAGE}"))),
     }
+}
+
+fn run_ci(names: &[&str]) -> io::Result<bool> {
+    // Cargo keeps the artifacts of each wrapper apart, so none of these has escaped the lints.
+    // Every step needs the variable to find them.
+    let wrapper = std::path::absolute("xtask/rustc-clippy")?;
+    let variables = [("RUSTC_WORKSPACE_WRAPPER", wrapper.as_os_str())];
+    runner::run(&steps::select(CI, names)?, ci_jobs()?, &variables)
 }
 
 fn ci_jobs() -> io::Result<usize> {

@@ -23,13 +23,6 @@ pub(crate) const CI: &[Step] = &[
         commands: &["cargo fmt --all --check"],
     },
     Step {
-        name: "lints",
-        summary: "Clippy",
-        needs: &[],
-        after: &["format"],
-        commands: &["cargo clippy --workspace --all-targets --locked -- -D warnings"],
-    },
-    Step {
         name: "dependencies",
         summary: "Licences, bans and sources of the dependencies",
         needs: &[],
@@ -49,15 +42,13 @@ pub(crate) const CI: &[Step] = &[
     },
     Step {
         name: "build",
-        summary: "The binary and the tests, for all later steps",
+        summary: "Compiles and lints the binary and the tests, for all later steps",
         needs: &[],
-        after: &["lints"],
+        after: &["format"],
         commands: &[
             // The container image needs a static binary.
             "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
-            "cargo test --workspace --locked --no-run",
-            // Selecting a test target gives the dependencies the same features as above.
-            "cargo build --workspace --locked --bins --test tidy",
+            "cargo build --workspace --all-targets --locked --keep-going",
         ],
     },
     Step {
@@ -173,6 +164,8 @@ pub(crate) const CI: &[Step] = &[
         needs: &[],
         after: &["s3", "privileged"],
         commands: &[
+            // The extended suite `features` lints it.
+            "unset RUSTC_WORKSPACE_WRAPPER",
             "cargo check --package helenus-driver --no-default-features --features embedded --locked",
         ],
     },
