@@ -163,6 +163,28 @@ fn invalid_configuration_is_rejected_whole() {
 }
 
 #[test]
+fn rejected_values_reveal_no_credentials() {
+    let dir = TempDir::new();
+    let (node, _) = start(&dir, "", &[]);
+    let cases = [
+        ("backup.url = 's3://key:s3cret@bucket/a'", "backup.url: <redacted> is not"),
+        ("backup.url = 's3://key:a/s3cret@bucket'", "backup.url: "),
+        ("backup.url = 's3://bucket/a?token=s3cret'", "backup.url: "),
+        ("tracing.otlp_endpoint = 'https://user:s3cret@host'", "tracing.otlp_endpoint: "),
+        ("backup.interval = 's3://key:s3cret@bucket'", "backup.interval: "),
+        ("'cluster.secret=s3cret' = true", "unknown key"),
+    ];
+    for (mistake, expected) in cases {
+        write_config(&dir, mistake);
+        let (code, _, error) = helenus(dir.path(), &["reloadconfig"]);
+        assert!(code == 1 && error.contains(&format!("helenus.toml:1: {expected}")), "{error}");
+        assert!(!error.contains("s3cret"), "{error}");
+    }
+    wait_until("the log", || node.log().matches("reload failed").count() == cases.len());
+    assert!(!node.log().contains("s3cret"));
+}
+
+#[test]
 fn configuration_in_a_pipe_is_refused() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
     command.args(["config", "--config", "/dev/stdin"]).stdin(std::process::Stdio::piped());

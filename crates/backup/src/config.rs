@@ -41,7 +41,7 @@ impl BackupConfig {
 }
 
 const URL: Custom<String> = Custom {
-    valid_values: "an absolute path, s3://BUCKET/PREFIX, or empty",
+    valid_values: "an absolute path, s3://BUCKET/PREFIX without credentials, or empty",
     parse: |text| (text.is_empty() || BackupUrl::parse(text).is_ok()).then(|| text.to_owned()),
     show: String::clone,
 };

@@ -9,7 +9,7 @@ use super::units::{format_duration, format_size, parse_duration, parse_number, p
 const AUTO: &str = "auto";
 const DISABLED: &str = "-1";
 /// Displayed in place of a secret.
-const REDACTED: &str = "<redacted>";
+pub(super) const REDACTED: &str = "<redacted>";
 
 /// The text form and the valid values of a key of type `T`.
 pub trait Format<T> {

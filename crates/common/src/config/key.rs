@@ -1,5 +1,6 @@
 //! The declaration of a key, and access to the keys of a section by name.
 
+use super::format::REDACTED;
 use super::{ConfigError, Format, Section};
 use crate::suggest::edit_distance;
 
@@ -106,10 +107,22 @@ pub(super) struct Key<'a> {
 impl Key<'_> {
     pub(super) fn set(&mut self, text: &str) -> Result<(), String> {
         if self.value.set(text).is_none() {
-            return Err(format!("{}: '{text}' is not {}", self.name, self.value.valid_values()));
+            let value = quote(text);
+            return Err(format!("{}: {value} is not {}", self.name, self.value.valid_values()));
         }
         Ok(())
     }
+}
+
+/// Quotes rejected input for an error message, unless it may contain credentials.
+///
+/// Rejected input has no known structure, so no part of it is shown if it has the punctuation of a
+/// URL or an assignment. The key does not matter, because a URL may be given to the wrong one.
+fn quote(text: &str) -> String {
+    if text.contains([':', '@', '?', '=']) {
+        return REDACTED.to_owned();
+    }
+    format!("'{text}'")
 }
 
 /// The keys of a [`Section`], which read and write its fields by name.
@@ -125,7 +138,8 @@ impl<'a> Keys<'a> {
         let Some(index) = self.keys.iter().position(|key| key.name == name) else {
             let nearest = self.keys.iter().min_by_key(|key| edit_distance(key.name, name));
             let nearest = nearest.map_or("", |key| key.name);
-            return Err(format!("unknown key '{name}'; the closest match is '{nearest}'"));
+            let name = quote(name);
+            return Err(format!("unknown key {name}; the closest match is '{nearest}'"));
         };
         Ok(&mut self.keys[index])
     }
