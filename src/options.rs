@@ -59,35 +59,39 @@ impl ServeOptions {
     pub(super) fn config(&self) -> Result<(Config, Vec<String>), OptionsError> {
         let mut config =
             if self.ephemeral { ephemeral::default_config() } else { Config::for_server() };
+        let mut keys = config.keys();
         if let Some(file) = &self.config {
             let name = file.display().to_string();
             let text = read_text(file).map_err(|error| OptionsError::Read(file.clone(), error))?;
-            config.keys().set_file(&name, &text)?;
+            keys.set_file(&name, &text)?;
         }
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value)));
         let mut warnings = Vec::new();
         if let Ok(levels) = std::env::var("RUST_LOG")
             && !levels.is_empty()
-            && let Err(error) = config.set("log.level", &levels)
+            && let Err(error) = keys.set("log.level", &levels)
         {
             warnings.push(format!("ignoring environment variable RUST_LOG: {error}"));
         }
         // The environment of a test describes other nodes, such as those of the application.
         if !self.ephemeral {
-            warnings.extend(config.keys().set_environment(variables)?);
+            warnings.extend(keys.set_environment(variables)?);
         }
         for option in &self.set {
-            config.keys().set_option(option)?;
+            keys.set_option(option)?;
         }
         for (option, key, value) in [
             ("--listen", "listen.address", &self.listen),
             ("--cql-port", "listen.native_transport_port", &self.cql_port),
         ] {
             if let Some(value) = value {
-                config.set(key, value).map_err(|reason| OptionsError::Flag { option, reason })?;
+                keys.set_from(option.to_owned(), key, value)?;
             }
         }
+        let sources = keys.into_sources();
+        let inconsistent =
+            |reason: String| OptionsError::Inconsistent { reason: sources.annotate(&reason) };
         if let Ok(level) = std::env::var(SUPPORTED_LEVEL_VARIABLE) {
             config.supported_level = level.parse().map_err(|_| OptionsError::Flag {
                 option: SUPPORTED_LEVEL_VARIABLE,
@@ -98,14 +102,9 @@ impl ServeOptions {
             config.data_dir.clone_from(dir);
         }
         if self.ephemeral {
-            ephemeral::check_config(&config)
-                .map_err(|reason| OptionsError::Inconsistent { reason })?;
+            ephemeral::check_config(&config).map_err(inconsistent)?;
         }
-        config
-            .clone()
-            .sized_for(memory_bytes())
-            .validate()
-            .map_err(|reason| OptionsError::Inconsistent { reason })?;
+        config.clone().sized_for(memory_bytes()).validate().map_err(inconsistent)?;
         Ok((config, warnings))
     }
 }

@@ -163,6 +163,32 @@ fn invalid_configuration_is_rejected_whole() {
 }
 
 #[test]
+fn conflicting_keys_are_reported_with_their_sources() {
+    let dir = TempDir::new();
+    let (_node, _) = start(&dir, "", &["memtable.heap_space=64MiB"]);
+    for (key, value) in [
+        ("guardrails.batch_size_fail_threshold", "1KiB"),
+        ("guardrails.batch_size_warn_threshold", "1MiB"),
+        ("audit.data_access", "all"),
+        ("tls.client", "required"),
+        ("cluster.previous_secret", "a long enough secret"),
+        ("encryption.previous_key_file", "/key"),
+        ("limits.bytes_in_flight", "64MiB"),
+    ] {
+        write_config(&dir, &format!("rack = 'rack1'\n{key} = '{value}'"));
+        let (code, _, error) = helenus(dir.path(), &["reloadconfig"]);
+        assert!(code == 1 && error.contains(&format!("helenus.toml:2 sets {key}")), "{error}");
+        assert!(!error.contains("sets rack"), "{error}");
+    }
+
+    // The command line overrides the first line.
+    write_config(&dir, "memtable.heap_space = '1GiB'\nmemtable.flush_size = '128MiB'");
+    let (_, _, error) = helenus(dir.path(), &["reloadconfig"]);
+    assert!(error.contains("helenus.toml:2 sets memtable.flush_size"), "{error}");
+    assert!(error.contains("--set sets memtable.heap_space"), "{error}");
+}
+
+#[test]
 fn rejected_values_reveal_no_credentials() {
     let dir = TempDir::new();
     let (node, _) = start(&dir, "", &[]);

@@ -17,7 +17,7 @@ mod tls;
 pub mod units;
 
 pub use format::{AutoSize, Format, Secret};
-pub use key::{Declaration, Keys, MutableNested, Nested, key};
+pub use key::{Declaration, Keys, MutableNested, Nested, Sources, key};
 pub use live::Live;
 pub use settings::{ChangedKey, ReloadReport, Settings};
 pub use tls::{InternodeTlsMode, NODE_IDENTITY, TlsConfig, TlsMode};

@@ -135,7 +135,8 @@ impl Config {
     ///
     /// # Errors
     ///
-    /// Returns a message that names the conflicting keys.
+    /// Returns a message with the full names of the conflicting keys, by which
+    /// [`Sources`](helenus_common::config::Sources) finds their lines.
     pub fn validate(&self) -> Result<(), String> {
         if !(1..=FEATURE_LEVEL).contains(&self.supported_level) {
             return Err(format!("the supported feature level must be from 1 to {FEATURE_LEVEL}"));

@@ -18,43 +18,49 @@ impl Keys<'_> {
     ///
     /// Returns a [`ConfigError`] with the file name, line number and expected value.
     pub fn set_file(&mut self, file: &str, text: &str) -> Result<(), ConfigError> {
-        let error_at = |offset: usize, message: String| {
+        let location = |offset: usize| {
             let line = text.get(..offset).map_or(1, |prefix| prefix.matches('\n').count() + 1);
-            ConfigError { location: format!("{file}:{line}"), message }
+            format!("{file}:{line}")
         };
-        let table = DeTable::parse(text).map_err(|error| {
-            error_at(error.span().map_or(0, |span| span.start), error.message().to_string())
+        let table = DeTable::parse(text).map_err(|error| ConfigError {
+            location: location(error.span().map_or(0, |span| span.start)),
+            message: error.message().to_string(),
         })?;
         for (name, value) in table.get_ref() {
             let DeValue::Table(section) = value.get_ref() else {
-                self.set_value(name.get_ref(), value)
-                    .map_err(|message| error_at(name.span().start, message))?;
+                self.set_value(location(name.span().start), name.get_ref(), value)?;
                 continue;
             };
             for (key, value) in section {
-                self.set_value(&format!("{}.{}", name.get_ref(), key.get_ref()), value)
-                    .map_err(|message| error_at(key.span().start, message))?;
+                let name = format!("{}.{}", name.get_ref(), key.get_ref());
+                self.set_value(location(key.span().start), &name, value)?;
             }
         }
         Ok(())
     }
 
-    fn set_value(&mut self, name: &str, value: &Spanned<DeValue<'_>>) -> Result<(), String> {
-        let key = self.by_name(name)?;
+    fn set_value(
+        &mut self,
+        location: String,
+        name: &str,
+        value: &Spanned<DeValue<'_>>,
+    ) -> Result<(), ConfigError> {
         let text = match value.get_ref() {
             DeValue::String(text) => text.to_string(),
             DeValue::Integer(number) if number.radix() == 10 => number.as_str().to_string(),
             DeValue::Float(number) => number.as_str().to_string(),
             DeValue::Boolean(value) => value.to_string(),
             other => {
-                return Err(format!(
-                    "{name}: {} is not {}",
-                    other.type_str(),
-                    key.value.valid_values()
-                ));
+                let message = match self.by_name(name) {
+                    Ok(key) => {
+                        format!("{name}: {} is not {}", other.type_str(), key.value.valid_values())
+                    }
+                    Err(message) => message,
+                };
+                return Err(ConfigError { location, message });
             }
         };
-        key.set(&text)
+        self.set_from(location, name, &text)
     }
 
     /// Renders this configuration as a TOML file, with the description, valid range and default of

@@ -31,7 +31,7 @@ impl<F> Declaration<F> {
     {
         let Declaration { name, format, is_mutable } = self;
         let value = Box::new(Field { format, field });
-        keys.keys.push(Key { name, help: help.to_owned(), is_mutable, value });
+        keys.keys.push(Key { name, help: help.to_owned(), is_mutable, value, location: None });
     }
 }
 
@@ -102,6 +102,8 @@ pub(super) struct Key<'a> {
     pub(super) help: String,
     pub(super) is_mutable: bool,
     pub(super) value: Box<dyn Value + 'a>,
+    /// The file and line, option or variable that last set the key since it was bound.
+    location: Option<String>,
 }
 
 impl Key<'_> {
@@ -154,6 +156,24 @@ impl<'a> Keys<'a> {
         self.by_name(key)?.set(value)
     }
 
+    /// Like [`Self::set`], and records `location` as the source of the value.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::set`].
+    pub fn set_from(
+        &mut self,
+        location: String,
+        key: &str,
+        value: &str,
+    ) -> Result<(), ConfigError> {
+        let error = |message| ConfigError { location: location.clone(), message };
+        let key = self.by_name(key).map_err(error)?;
+        key.set(value).map_err(error)?;
+        key.location = Some(location);
+        Ok(())
+    }
+
     /// Applies a `--set key=value` option.
     ///
     /// # Errors
@@ -164,7 +184,7 @@ impl<'a> Keys<'a> {
         let Some((key, value)) = option.split_once('=') else {
             return Err(ConfigError { location, message: "expected key=value".into() });
         };
-        self.set(key.trim(), value.trim()).map_err(|message| ConfigError { location, message })
+        self.set_from(location, key.trim(), value.trim())
     }
 
     /// Applies environment variables: `HELENUS_SECTION_NAME` sets `section.name`.
@@ -201,7 +221,7 @@ impl<'a> Keys<'a> {
                 warnings.push(format!("ignoring {location}, which is a service link"));
                 continue;
             }
-            self.set(key.name, &value).map_err(|message| ConfigError { location, message })?;
+            self.set_from(location, key.name, &value)?;
         }
         Ok(warnings)
     }
@@ -209,6 +229,11 @@ impl<'a> Keys<'a> {
     /// Returns every key with its formatted value. Secrets are redacted.
     pub fn values(&self) -> Vec<(&'static str, String)> {
         self.keys.iter().map(|key| (key.name, key.value.show())).collect()
+    }
+
+    /// Returns where the keys have been set.
+    pub fn into_sources(self) -> Sources {
+        Sources(self.keys.into_iter().filter_map(|key| Some((key.name, key.location?))).collect())
     }
 
     /// Records that the keys of one field contradict each other.
@@ -223,5 +248,23 @@ impl<'a> Keys<'a> {
     /// Returns the first message given to [`Self::add_conflict`].
     pub fn check_conflicts(self) -> Result<(), String> {
         self.conflicts.into_iter().next().map_or(Ok(()), Err)
+    }
+}
+
+/// The name of each key that has been set, with its file and line, option or variable.
+pub struct Sources(Vec<(&'static str, String)>);
+
+impl Sources {
+    /// Appends to `message` the source of each key that it mentions by its full name.
+    #[must_use]
+    pub fn annotate(&self, message: &str) -> String {
+        let is_separator = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '.' | '_');
+        let mut annotated = message.to_owned();
+        for (name, location) in &self.0 {
+            if message.split(is_separator).any(|word| word == *name) {
+                annotated.push_str(&format!("; {location} sets {name}"));
+            }
+        }
+        annotated
     }
 }

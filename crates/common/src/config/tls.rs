@@ -59,9 +59,8 @@ impl TlsConfig {
     pub fn validate(&self) -> Result<(), &'static str> {
         let has_internode_tls = self.internode != InternodeTlsMode::Disabled;
         if self.is_enabled() && (self.certificate_file.is_none() || self.key_file.is_none()) {
-            return Err(
-                "TLS requires tls.certificate_file and tls.key_file; `helenus cert` creates them",
-            );
+            return Err("tls.client, tls.http and tls.internode require tls.certificate_file and \
+                 tls.key_file, which `helenus cert` creates");
         }
         if has_internode_tls && self.ca_file.is_none() {
             return Err("tls.internode requires tls.ca_file");

@@ -125,7 +125,8 @@ impl ClusterSecretConfig {
             return Err("set only one of cluster.previous_secret and cluster.previous_secret_file");
         }
         if has_previous && !self.is_set() {
-            return Err("a previous secret requires cluster.secret or cluster.secret_file");
+            return Err("cluster.previous_secret and cluster.previous_secret_file require \
+                        cluster.secret or cluster.secret_file");
         }
         if !self.is_required && !self.is_set() {
             return Err(

@@ -45,7 +45,8 @@ impl EncryptionConfig {
         let has_previous = self.previous_key_file.is_some() || self.previous_key_command.is_some();
         if has_previous && !has_key {
             return Err(
-                "a previous master key requires encryption.key_file or encryption.key_command",
+                "encryption.previous_key_file and encryption.previous_key_command require \
+                 encryption.key_file or encryption.key_command",
             );
         }
         Ok(())

@@ -110,8 +110,9 @@ impl<W: Format<u64> + 'static, F: Format<u64> + 'static> ThresholdKeys<W, F> {
         let name = self.warn_name.trim_start_matches("guardrails.");
         let relation = if self.is_minimum { "greater" } else { "lower" };
         Err(format!(
-            "guardrails: The warn threshold {warn} for {name} should be {relation} than the fail \
-             threshold {fail}"
+            "{} conflicts with {}: The warn threshold {warn} for {name} should be {relation} than \
+             the fail threshold {fail}",
+            self.warn_name, self.fail_name
         ))
     }
 }
