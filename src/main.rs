@@ -30,6 +30,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use helenus_common::{CQL_VERSION, RELEASE_VERSION};
 use options::ServeOptions;
+use serve::Startup;
 
 const SERVE_HELP: &str = "Prints one line when it is ready for clients. SIGTERM and Ctrl-C trigger a graceful \
     shutdown, and SIGHUP reloads the configuration. Logs go to standard error, as text on a \
@@ -136,6 +137,8 @@ fn main() -> ExitCode {
         Ok(arguments) => arguments,
         Err(message) => return usage_error(&message),
     };
+    // Parsing takes milliseconds, during which SIGHUP must not end a server.
+    let startup = serve::is_requested(&arguments).then(Startup::begin);
     let matches = manual::group_commands(Cli::command()).try_get_matches_from(arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -147,7 +150,7 @@ fn main() -> ExitCode {
     };
     match cli.command.unwrap_or(Command::Serve(cli.serve)) {
         Command::Serve(options) => {
-            let tuning = allocator::tune_for(options::memory_bytes());
+            let Startup { tuning, reload_requested } = startup.unwrap_or_else(Startup::begin);
             let (config, mut warnings) = match options.config() {
                 Ok(loaded) => loaded,
                 Err(message) => return usage_error(&message),
@@ -158,7 +161,7 @@ fn main() -> ExitCode {
                      MIMALLOC_PURGE_DELAY=10 and MIMALLOC_ARENA_MAX_OBJECT_SIZE=8MiB"
                 ));
             }
-            report(serve::run(options, &config, &warnings))
+            report(serve::run(options, &config, &warnings, reload_requested))
         }
         Command::Shell(options) => helenus_shell::run(&options, embedded::open),
         Command::Demo(options) => match demo::run(&options) {

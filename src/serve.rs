@@ -1,5 +1,6 @@
 //! `helenus serve`: runs a node until it receives a shutdown signal.
 
+use std::ffi::OsString;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::ControlFlow;
@@ -19,6 +20,7 @@ use helenus_platform::runtime::{
     Supervisor, TaskPanic, TokioRuntime, reload_signal, request_shutdown, set_shutdown_timeout,
     shutdown_signal,
 };
+use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use helenus_admin::AdminSocket;
@@ -27,6 +29,7 @@ use helenus_console::HttpServer;
 use helenus_node::config::Config;
 use helenus_node::{Node, OpenError, Platform, ServerHandle, ShutdownReason};
 
+use crate::allocator;
 use crate::ephemeral::{BoundPorts, Ephemeral, EphemeralDisk, EphemeralError};
 use crate::init_scripts::{InitScriptError, InitScripts};
 use crate::logging;
@@ -74,6 +77,28 @@ pub(super) enum ServeError {
     Shutdown(OpenError),
 }
 
+/// Returns whether the command line selects `helenus serve`, which is also the default command.
+pub(super) fn is_requested(arguments: &[OsString]) -> bool {
+    let Some(first) = arguments.get(1) else { return true };
+    first == "serve" || first.as_encoded_bytes().starts_with(b"-")
+}
+
+/// The results of the steps that precede the parsing of the command line.
+pub(super) struct Startup {
+    pub(super) tuning: io::Result<()>,
+    /// Notified on SIGHUP.
+    pub(super) reload_requested: io::Result<Arc<Signal>>,
+}
+
+impl Startup {
+    /// Tunes the allocator and installs the handler of SIGHUP.
+    pub(super) fn begin() -> Startup {
+        // Tuning may execute the program again, which would remove the handler.
+        let tuning = allocator::tune_for(memory_bytes());
+        Startup { tuning, reload_requested: reload_signal() }
+    }
+}
+
 /// Runs a node until SIGTERM or SIGINT, then shuts it down gracefully. `config` is the result of
 /// `options`, which SIGHUP evaluates again.
 ///
@@ -86,12 +111,13 @@ pub(super) fn run(
     options: ServeOptions,
     config: &Config,
     warnings: &[String],
+    reload_requested: io::Result<Arc<Signal>>,
 ) -> Result<(), ServeError> {
     let ephemeral = options.ephemeral.then(Ephemeral::enter).transpose()?;
-    // Install the signal handlers before anything that can block, including the first log line.
+    // Install the stop handlers before anything that can block, including the first log line.
     set_shutdown_timeout(config.shutdown_timeout);
     drop(stop_signal()?);
-    let reload_requested = reload_signal().map_err(ServeError::Signals)?;
+    let reload_requested = reload_requested.map_err(ServeError::Signals)?;
     let log_filter = logging::init(&config.log.level.to_string());
     for warning in warnings.iter() {
         tracing::warn!("{warning}");

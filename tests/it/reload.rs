@@ -9,6 +9,7 @@ use cql_lite::wire::{
 };
 use helenus_client::raw::RawClient;
 use helenus_launcher::{Node, TempDir, command, free_address};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::TestCluster;
@@ -283,6 +284,21 @@ fn audit_log_is_switched_and_filtered() {
         ("enableauditlog", 1),
     ] {
         assert_eq!(records.matches(text).count(), count, "{text}: {records}");
+    }
+}
+
+#[test]
+fn sighup_is_handled_before_the_command_line_is_parsed() {
+    // The usage error quotes the flag, so the process blocks until the pipe is read.
+    let flag = format!("--{}", "x".repeat(100_000));
+    for arguments in [vec!["serve", flag.as_str()], vec![flag.as_str()]] {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
+        command.args(arguments).stderr(std::process::Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stderr.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        kill_process(Pid::from_child(&child), Signal::HUP).unwrap();
+        let status = child.wait_with_output().unwrap().status;
+        assert_eq!(status.code(), Some(2), "{status}");
     }
 }
 
