@@ -55,6 +55,12 @@ pub(super) fn apply(
         Action::RemoveField(index) => {
             writer.set_element(&field_path(*index), None, &TermValue::Null)
         }
+        // Whether the index is in bounds depends on the stored list.
+        Action::SetIndex(index, term) if reads.is_skipped => {
+            list_index(evaluate(index)?)?;
+            let TermValue::Bytes(value) = evaluate(term)? else { return Ok(()) };
+            context.guard.check_element(column, &value)
+        }
         Action::SetIndex(index, term) => {
             let elements = reads.cells(scope, column.id, writer.row)?;
             let path = list_path(&elements, evaluate(index)?, "set an element on a list")?;
@@ -62,6 +68,7 @@ pub(super) fn apply(
         }
         Action::RemoveIndex(index) => match evaluate(index)? {
             TermValue::Unset => Ok(()),
+            index if reads.is_skipped => list_index(index).map(drop),
             index => {
                 let elements = reads.cells(scope, column.id, writer.row)?;
                 let path = list_path(&elements, index, "delete an element from a list")?;
@@ -221,20 +228,24 @@ fn field_path(index: usize) -> Vec<u8> {
     path::field(u16::try_from(index).unwrap_or(u16::MAX))
 }
 
+fn list_index(index: TermValue<'_>) -> Result<i64> {
+    match index {
+        TermValue::Bytes(bytes) if bytes.is_empty() => {
+            Err(Error::invalid("Invalid empty value for list index"))
+        }
+        TermValue::Bytes(bytes) => Ok(to_i64(&bytes)),
+        TermValue::Null => Err(Error::invalid("Invalid null value for list index")),
+        TermValue::Unset => Err(Error::invalid("Invalid unset value for list index")),
+    }
+}
+
 /// Returns the cell path of the list element at `index`.
 fn list_path<'e>(
     elements: &'e [(Vec<u8>, Vec<u8>)],
     index: TermValue<'_>,
     operation: &str,
 ) -> Result<&'e [u8]> {
-    let index = match index {
-        TermValue::Bytes(bytes) if bytes.is_empty() => {
-            return Err(Error::invalid("Invalid empty value for list index"));
-        }
-        TermValue::Bytes(bytes) => to_i64(&bytes),
-        TermValue::Null => return Err(Error::invalid("Invalid null value for list index")),
-        TermValue::Unset => return Err(Error::invalid("Invalid unset value for list index")),
-    };
+    let index = list_index(index)?;
     if elements.is_empty() {
         return Err(Error::invalid(format!("Attempted to {operation} which is null")));
     }

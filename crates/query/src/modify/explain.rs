@@ -32,7 +32,10 @@ impl WriteRequest<'_> {
         let write_type = self.write_type();
         let mut mutations = None;
         if self.requires_read() && write_type != WriteType::Counter {
-            self.bind_update(write_type)?;
+            let (_, update) = self.bind_update(write_type)?;
+            for warning in update.validate(self.timestamp, self.request.meter)? {
+                writer.warn(warning);
+            }
         } else {
             mutations = Some(self.build_mutations(writer)?);
         }

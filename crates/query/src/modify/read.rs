@@ -17,11 +17,18 @@ const MERGED_BYTES_MAX: usize = 32 << 20;
 pub(crate) struct ReadSet<'a> {
     rows: Option<&'a SelectedRows>,
     merged_bytes: usize,
+    /// Whether the read was skipped, because the mutations are built only to validate their values.
+    pub(super) is_skipped: bool,
 }
 
 impl<'a> ReadSet<'a> {
     pub(crate) fn new(rows: &'a SelectedRows) -> ReadSet<'a> {
-        ReadSet { rows: Some(rows), merged_bytes: 0 }
+        ReadSet { rows: Some(rows), merged_bytes: 0, is_skipped: false }
+    }
+
+    /// Returns a set whose rows are unknown. Mutations that are built from it must be discarded.
+    pub(super) fn skipped() -> ReadSet<'a> {
+        ReadSet { is_skipped: true, ..ReadSet::default() }
     }
 
     /// Returns the encoded row, or the static row if `scope` has no position.

@@ -70,13 +70,33 @@ impl Update for Modification {
 impl Modification {
     fn evaluate(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
         let meter = &self.meter().holding(rows.bytes());
-        let services = &*self.services;
-        let is_conditional = self.conditional_key.is_some();
-        if is_conditional && !self.conditions_satisfied(rows, meter)? {
+        if self.conditional_key.is_some() && !self.conditions_satisfied(rows, meter)? {
             return Ok((Vec::new(), Evaluation::ConditionFailed));
         }
+        let (mutations, warnings) = self.build_mutations(ReadSet::new(rows), timestamp, meter)?;
+        Ok((mutations, Evaluation::Applied { warnings }))
+    }
+
+    /// Evaluates the conditions, and the new values as if the conditions held, without stored rows.
+    /// Returns the warnings.
+    pub(super) fn validate(&self, timestamp: i64, meter: &Meter) -> Result<Vec<String>> {
+        if self.conditional_key.is_some() {
+            self.conditions_satisfied(&SelectedRows::default(), meter)?;
+        }
+        let (_, warnings) = self.build_mutations(ReadSet::skipped(), timestamp, meter)?;
+        Ok(warnings)
+    }
+
+    /// Returns the encoded mutations and the warnings.
+    fn build_mutations(
+        &self,
+        mut reads: ReadSet<'_>,
+        timestamp: i64,
+        meter: &Meter,
+    ) -> Result<(Vec<Vec<u8>>, Vec<String>)> {
+        let services = &*self.services;
+        let is_conditional = self.conditional_key.is_some();
         let guard = ValueGuard::new(&services.guardrails);
-        let mut reads = ReadSet::new(rows);
         let mut mutations = MutationSet::default();
         let list_operations = Cell::new(0);
         let list_operations = is_conditional.then_some(&list_operations);
@@ -96,7 +116,7 @@ impl Modification {
             warn_if_zero_gc_grace(self.batch, &tables, &mut warn);
         }
         warnings.extend(guard.into_warnings());
-        Ok((encoded, Evaluation::Applied { warnings }))
+        Ok((encoded, warnings))
     }
 }
 

@@ -82,6 +82,7 @@ fn writes_are_described_and_not_applied() {
         INSERT INTO t (k, a, b) VALUES (2, 2, 3) IF NOT EXISTS => paxos: SERIAL: this node is
         UPDATE t SET s = 1 WHERE k = 1 => rows: the static row$
         UPDATE t SET l[0] = 2 WHERE k = 1 AND a = 1 AND b = 1 => read: the stored rows are read
+        DELETE l[0] FROM t WHERE k = 1 AND a = 1 AND b = 1 IF n = 5 => read: the conditions are
         UPDATE hits SET n = n + 1 WHERE k = 1 => counter: this node reads its shard
         DELETE FROM t WHERE k = 1 => rows: all rows (partition tombstone)$
         DELETE FROM t WHERE k = 1 AND a >= 1 => rows: a >= 1 (range tombstone)$
@@ -126,6 +127,12 @@ fn invalid_statements_fail_with_their_own_error() {
         "SELECT * FROM explain ORDER BY x ANN OF [1, 0]",
         "INSERT INTO t (k, a, b) VALUES (1, 1, 1) USING TTL -1",
         "DELETE FROM t WHERE k IN (1, 2) AND a = 1 AND b = 1 IF EXISTS",
+        "INSERT INTO t (k, a, b) VALUES (1, 1, 1) IF NOT EXISTS USING TTL -1",
+        "UPDATE t SET m[null] = 1 WHERE k = 1 AND a = 1 AND b = 1 IF n = null",
+        "UPDATE t SET n = 1 WHERE k = 1 AND a = 1 AND b = 1 IF n > null",
+        "UPDATE t SET n = 1 WHERE k = 1 AND a = 1 AND b = 1 IF l[-1] = 1",
+        "UPDATE t SET l[null] = 1 WHERE k = 1 AND a = 1 AND b = 1",
+        "DELETE l[null] FROM t WHERE k = 1 AND a = 1 AND b = 1",
     ] {
         let error = node.run(&format!("EXPLAIN {statement}")).unwrap_err();
         assert_eq!(error, node.run(statement).unwrap_err());
