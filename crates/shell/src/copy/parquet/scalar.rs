@@ -233,9 +233,13 @@ fn from_double(value: f64, ty: &CqlType) -> Result<Vec<u8>> {
 
 /// Converts a decimal whose unscaled value is in big-endian two's complement.
 fn from_decimal(unscaled: &[u8], scale: i32, ty: &CqlType) -> Result<Vec<u8>> {
+    if unscaled.len() > DECIMAL_BYTES_MAX {
+        return Err(FileError::Corrupt("a decimal has too many digits"));
+    }
     let serialized = [scale.to_be_bytes().as_slice(), unscaled].concat();
-    let decimal = Decimal::from_bytes(&serialized).filter(|_| unscaled.len() <= DECIMAL_BYTES_MAX);
-    let decimal = decimal.ok_or(FileError::Corrupt("a decimal has too many digits"))?;
+    let Some(decimal) = Decimal::from_bytes(&serialized) else {
+        return Err(FileError::Corrupt("a decimal is malformed"));
+    };
     match ty {
         CqlType::Decimal => Ok(decimal.to_bytes()),
         CqlType::Float | CqlType::Double => from_double(decimal.to_f64(), ty),

@@ -197,7 +197,10 @@ fn bind_value(field: &Type, ty: &CqlType, position: Position) -> Result<Node> {
             || entry.name() == format!("{}_tuple", field.name());
         return bind_list(entry, is_element, ty, position);
     }
-    let (CqlType::Map(key_type, value_type), [key, value]) = (ty, children(entry)) else {
+    let CqlType::Map(key_type, value_type) = ty else {
+        return Err(mismatch(field, ty));
+    };
+    let [key, value] = children(entry) else {
         return Err(mismatch(field, ty));
     };
     let inner = position.in_entry();
