@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use cql_lite::wire::ProtocolVersion;
 use helenus_backup::manifest::{Manifest, SNAPSHOT_FILE_NAME};
+use helenus_client::raw::RawClient;
 use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::FEATURE_LEVEL;
@@ -22,6 +24,7 @@ use serde::Deserialize;
 
 use crate::admin::{helenus, helenus_ok};
 use crate::cluster::TestCluster;
+use crate::demo::wait_until;
 
 const CREATE_KEYSPACE: &str =
     "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}";
@@ -275,6 +278,68 @@ fn newer_backup_is_refused_untouched() {
         assert!(error.contains("use Helenus 7.1.0 or later"), "{error}");
     }
     assert!(read_files(&repository) == before);
+}
+
+/// Starts a node whose upgrade is not finalized.
+fn start_upgraded(dir: &TempDir, settings: &[&str]) -> (Node, RawClient) {
+    open_embedded(&dir.path().join("data"), FEATURE_LEVEL - 1).unwrap().close().unwrap();
+    let node = Node::start(dir.path(), settings);
+    let client = RawClient::open(node.address, ProtocolVersion::V5, false);
+    (node, client)
+}
+
+/// Returns a moment after all earlier requests and before all later ones.
+fn moment() -> String {
+    std::thread::sleep(Duration::from_millis(5));
+    let moment = jiff::Timestamp::now();
+    std::thread::sleep(Duration::from_millis(5));
+    format!("{moment:.3}")
+}
+
+#[test]
+fn newer_archive_is_refused_untouched() {
+    let source_dir = TempDir::new();
+    let repository = source_dir.path().join("backup");
+    let url = repository.display().to_string();
+    let url_setting = format!("backup.url={url}");
+    let settings = [url_setting.as_str(), "backup.archive_interval=200ms"];
+    let (source, mut client) = start_upgraded(&source_dir, &settings);
+    client.run(CREATE_KEYSPACE);
+    client.run("CREATE TABLE k.t (a int PRIMARY KEY)");
+    let first_backup = || {
+        let (_, list, _) = helenus(source_dir.path(), &["backup", "list", &url, "--json"]);
+        serde_json::from_str::<serde_json::Value>(&list).unwrap_or_default()[0].clone()
+    };
+    wait_until("the scheduled backup", || first_backup()["name"].is_string());
+    let name = first_backup()["name"].as_str().unwrap().to_owned();
+    client.run("INSERT INTO k.t (a) VALUES (1)");
+    let before = moment();
+    helenus_ok(source_dir.path(), &["finalizeupgrade"]);
+    client.run("INSERT INTO k.t (a) VALUES (2)");
+    let after = moment();
+    wait_until("the window", || {
+        first_backup()["restorable_until"].as_str() >= Some(after.as_str())
+    });
+    source.kill();
+
+    let dir = TempDir::new();
+    let (_target, mut client) = start_upgraded(&dir, &[]);
+    let restore = |at: &str| {
+        helenus(dir.path(), &["restore", &url, "--backup", &name, "--at", at, "--replace"])
+    };
+    let (code, _, error) = restore(&before);
+    assert_eq!(code, 0, "{error}");
+    let files = read_files(&repository);
+    let (code, _, error) = restore(&after);
+    let release = RequiredLevel::new(FEATURE_LEVEL).release.unwrap();
+    assert!(code == 1 && error.contains(&format!("Helenus {release} or later")), "{error}");
+    assert_eq!(client.rows("SELECT a FROM k.t").iter().count(), 1);
+    assert!(read_files(&repository) == files);
+
+    helenus_ok(dir.path(), &["finalizeupgrade"]);
+    let (code, _, error) = restore(&after);
+    assert_eq!(code, 0, "{error}");
+    assert_eq!(client.rows("SELECT a FROM k.t").iter().count(), 2);
 }
 
 #[test]

@@ -66,7 +66,8 @@ pub struct UnsupportedLevel {
     pub supported: u32,
 }
 
-fn describe_release(release: Option<&str>) -> String {
+/// Names the releases that support a level, given the first of them.
+pub fn describe_release(release: Option<&str>) -> String {
     match release {
         Some(release) => format!("Helenus {release} or later"),
         None => "a newer release".to_owned(),

@@ -1,4 +1,5 @@
-//! The changes to the schema, the roles and the ring, with their times, for a point-in-time restore.
+//! The changes to the schema, the roles, the ring and the feature level, with their times, for a
+//! point-in-time restore.
 
 use std::collections::VecDeque;
 
@@ -6,6 +7,7 @@ use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
 use crate::change::Change;
+use crate::feature_level::RequiredLevel;
 use crate::raft::Entry;
 use crate::state::ClusterState;
 
@@ -34,6 +36,16 @@ impl HistoryEvent {
     pub fn is_bulk_load(&self) -> bool {
         self.changes.iter().any(|change| matches!(change, Change::ResetRepairHistory { .. }))
     }
+
+    /// Returns the feature level that the event activates, if any.
+    pub fn required_level(&self) -> Option<RequiredLevel> {
+        self.changes.iter().find_map(|change| match change {
+            Change::FeatureLevel(level, release) => {
+                Some(RequiredLevel { level: *level, release: release.clone() })
+            }
+            _ => None,
+        })
+    }
 }
 
 /// Returns whether `change` belongs in a [`HistoryEvent`].
@@ -43,6 +55,7 @@ pub(crate) fn is_historic(change: &Change) -> bool {
         Change::Schema(_)
             | Change::Role(_)
             | Change::PutMember(_)
+            | Change::FeatureLevel(..)
             | Change::ReplicationChangeComplete { .. }
             | Change::TransitionComplete { .. }
             | Change::ResetRepairHistory { .. }

@@ -307,8 +307,10 @@ impl Worker<'_> {
     async fn upload_history(&mut self) {
         let history = self.context.metadata.history();
         let events = history.events();
-        let follows =
-            |first: &HistoryEvent, next: &HistoryEvent| next.previous_epoch == first.epoch;
+        // A new feature level ends an object, so that an older release can decode that event.
+        let follows = |first: &HistoryEvent, next: &HistoryEvent| {
+            next.previous_epoch == first.epoch && first.required_level().is_none()
+        };
         for sequence in events.chunk_by(follows) {
             let (Some(first), Some(last)) = (sequence.first(), sequence.last()) else { continue };
             let name = HistoryName {

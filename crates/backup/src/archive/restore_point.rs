@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::types::text::print_timestamp_iso;
+use helenus_cluster::feature_level::{RequiredLevel, describe_release};
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
 use helenus_platform::checksum::Crc32;
@@ -107,6 +108,8 @@ pub(crate) async fn open(
             }
             Err(error) => return Err(error),
         };
+        // This precedes the window, which ends at the first event that this release cannot decode.
+        check_level(timeline, &manifest, at_micros, context.metadata.state().feature_level)?;
         let Some(window) = timeline.window(&manifest)? else { continue };
         if !(window.first..=window.last).contains(&at_micros) {
             windows.push(window);
@@ -128,6 +131,30 @@ pub(crate) async fn open(
         message += ". To use a backup of another cluster, name it with --backup";
     }
     Err(BackupError::Rejected(message))
+}
+
+/// Fails if the archived cluster rose above `cluster_level` between its backup and `at_micros`.
+fn check_level(
+    timeline: &Timeline,
+    manifest: &Manifest,
+    at_micros: i64,
+    cluster_level: u32,
+) -> Result<()> {
+    let Some(base) = &manifest.archive else { return Ok(()) };
+    let events = timeline.events_after(base);
+    for event in events.iter().rev().filter(|event| event.wall_micros <= at_micros) {
+        let Some(RequiredLevel { level, release }) = event.required_level() else { continue };
+        if level > cluster_level {
+            return Err(BackupError::Rejected(format!(
+                "the commit log archive is at feature level {level} since {}, but the cluster is at \
+                 level {cluster_level}: restore an earlier moment, or upgrade every node to {} and \
+                 run `helenus finalizeupgrade`. Nothing was changed",
+                format_time(event.wall_micros),
+                describe_release(release.as_deref())
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Describes a moment that none of `windows` contains.
