@@ -141,6 +141,30 @@ fn password_files_may_have_a_byte_order_mark() {
 }
 
 #[test]
+fn denied_export_keeps_the_existing_file() {
+    let dir = TempDir::new();
+    let settings =
+        ["auth.authenticator=password", "auth.bcrypt_cost=4", "auth.superuser_password=password"];
+    let fixture = Fixture { node: Node::start(dir.path(), &settings), dir };
+    fixture.write("password", "password");
+    let run_as = |role: &str, script: &str| {
+        fixture.shell(&["--username", role, "--password-file", "password", "-e", script], b"")
+    };
+    let setup = format!(
+        "CREATE KEYSPACE k WITH replication = {{'class': 'SimpleStrategy', 'replication_factor': 1}}; \
+         CREATE TABLE k.t {TABLE}; INSERT INTO k.t (k, v) VALUES ('a', '1'); \
+         CREATE ROLE guest WITH LOGIN = true AND PASSWORD = 'password'; COPY k.t TO 'o.csv'"
+    );
+    let (is_success, _, errors) = run_as("cassandra", &setup);
+    assert!(is_success, "{errors}");
+
+    let (is_success, _, errors) = run_as("guest", "COPY k.t TO 'o.csv'");
+    assert!(!is_success && errors.contains("no SELECT permission"), "{errors}");
+    let content = std::fs::read_to_string(fixture.dir.path().join("o.csv")).unwrap();
+    assert_eq!(content.trim_end(), "a,1");
+}
+
+#[test]
 fn standard_csv_has_an_option_and_a_warning() {
     let fixture = Fixture::new(TABLE);
     let expected = ["a=say \"hi\"", "b=C:\\dir\\new"];
