@@ -334,9 +334,10 @@ fn parse_and_plan(
     if let Some(trace) = trace {
         trace.event("Preparing statement");
     }
-    let mut signature = Signature::default();
-    let plan = plan_statement(schema, keyspace, statement, &shared_text, &mut signature, meter)?;
-    let Signature { markers, key_indexes, columns, has_changeable_columns } = signature;
+    let signature = Signature::default();
+    let mut planner = Planner { schema, keyspace, text: &shared_text, meter, signature };
+    let plan = planner.plan_statement(statement)?;
+    let Signature { markers, key_indexes, columns, has_changeable_columns } = planner.signature;
     let id = statement_id(keyspace, text);
     Ok(Prepared {
         id,
@@ -358,110 +359,128 @@ fn parse_and_plan(
     })
 }
 
-fn plan_statement(
-    schema: &Schema,
-    keyspace: Option<&str>,
-    statement: Statement,
-    text: &Arc<str>,
-    signature: &mut Signature,
-    meter: &Meter,
-) -> Result<Plan> {
-    let plan = match statement {
-        Statement::Select(select) => {
-            prepare_select(schema, keyspace, &select, text, signature, meter)?
-        }
-        Statement::Insert(insert) => prepare_modification(
-            schema,
-            keyspace,
-            &Modification::Insert(*insert),
-            signature,
-            meter,
-        )?,
-        Statement::Update(update) => prepare_modification(
-            schema,
-            keyspace,
-            &Modification::Update(*update),
-            signature,
-            meter,
-        )?,
-        Statement::Delete(delete) => prepare_modification(
-            schema,
-            keyspace,
-            &Modification::Delete(*delete),
-            signature,
-            meter,
-        )?,
-        Statement::Use(name) => Plan::Use(name.name),
-        Statement::Truncate(name) => {
-            let table = find_table(schema, keyspace, &name)?;
-            if table.source == TableSource::Virtual {
-                let hint = crate::system_auth::modification_hint(&table);
-                return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
-            }
-            if table.cdc_base_name().is_some() {
-                return Err(crate::ddl::cdc_table_error(&table));
-            }
-            Plan::Truncate(table)
-        }
-        Statement::Batch(batch) => prepare_batch(schema, keyspace, batch, signature, meter)?,
-        Statement::Describe(describe) => Plan::Describe(describe),
-        Statement::Explain(statement) => {
-            prepare_explain(schema, keyspace, *statement, text, signature, meter)?
-        }
-        statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
-        statement => Plan::Ddl(Box::new(statement)),
-    };
-    Ok(plan)
+/// Plans one statement, and collects its signature.
+struct Planner<'a> {
+    schema: &'a Schema,
+    keyspace: Option<&'a str>,
+    text: &'a Arc<str>,
+    meter: &'a Meter,
+    signature: Signature,
 }
 
-fn prepare_select(
-    schema: &Schema,
-    keyspace: Option<&str>,
-    select: &ast::Select,
-    text: &Arc<str>,
-    signature: &mut Signature,
-    meter: &Meter,
-) -> Result<Plan> {
-    let table = find_table(schema, keyspace, &select.table)?;
-    let mut compiler = new_compiler(schema, &table, meter)?;
-    let plan = select::prepare(&mut compiler, &table, select, text)?;
-    signature.key_indexes = compiler.markers.key_indexes(&table);
-    signature.markers = marker_specs(compiler.markers)?;
-    signature.has_changeable_columns =
-        select.selection == Selection::All || plan.columns.iter().any(|column| has_udt(&column.ty));
-    signature.columns = Some(plan.columns.clone());
-    Ok(Plan::Select(Arc::new(plan)))
-}
+impl Planner<'_> {
+    fn plan_statement(&mut self, statement: Statement) -> Result<Plan> {
+        let plan = match statement {
+            Statement::Select(select) => self.prepare_select(&select)?,
+            Statement::Insert(insert) => {
+                self.prepare_modification(&Modification::Insert(*insert))?
+            }
+            Statement::Update(update) => {
+                self.prepare_modification(&Modification::Update(*update))?
+            }
+            Statement::Delete(delete) => {
+                self.prepare_modification(&Modification::Delete(*delete))?
+            }
+            Statement::Use(name) => Plan::Use(name.name),
+            Statement::Truncate(name) => {
+                let table = find_table(self.schema, self.keyspace, &name)?;
+                if table.source == TableSource::Virtual {
+                    let hint = crate::system_auth::modification_hint(&table);
+                    return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
+                }
+                if table.cdc_base_name().is_some() {
+                    return Err(crate::ddl::cdc_table_error(&table));
+                }
+                Plan::Truncate(table)
+            }
+            Statement::Batch(batch) => self.prepare_batch(batch)?,
+            Statement::Describe(describe) => Plan::Describe(describe),
+            Statement::Explain(statement) => self.prepare_explain(*statement)?,
+            statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
+            statement => Plan::Ddl(Box::new(statement)),
+        };
+        Ok(plan)
+    }
 
-/// Plans `EXPLAIN statement`. A `SELECT` that is valid only with `ALLOW FILTERING` is planned with
-/// it.
-fn prepare_explain(
-    schema: &Schema,
-    keyspace: Option<&str>,
-    statement: Statement,
-    text: &Arc<str>,
-    signature: &mut Signature,
-    meter: &Meter,
-) -> Result<Plan> {
-    let mut filtering_error = None;
-    let plan = match statement {
-        Statement::Select(mut select) if !select.allow_filtering => {
-            match prepare_select(schema, keyspace, &select, text, signature, meter) {
-                Ok(plan) => plan,
-                Err(error) => {
-                    select.allow_filtering = true;
-                    let retry = prepare_select(schema, keyspace, &select, text, signature, meter);
-                    let Ok(plan) = retry else { return Err(error) };
-                    filtering_error = Some(error);
-                    plan
+    fn prepare_select(&mut self, select: &ast::Select) -> Result<Plan> {
+        let table = find_table(self.schema, self.keyspace, &select.table)?;
+        let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+        let plan = select::prepare(&mut compiler, &table, select, self.text)?;
+        self.signature.key_indexes = compiler.markers.key_indexes(&table);
+        self.signature.markers = marker_specs(compiler.markers)?;
+        self.signature.has_changeable_columns = select.selection == Selection::All
+            || plan.columns.iter().any(|column| has_udt(&column.ty));
+        self.signature.columns = Some(plan.columns.clone());
+        Ok(Plan::Select(Arc::new(plan)))
+    }
+
+    /// Plans `EXPLAIN statement`. A `SELECT` that is valid only with `ALLOW FILTERING` is planned with
+    /// it.
+    fn prepare_explain(&mut self, statement: Statement) -> Result<Plan> {
+        let mut filtering_error = None;
+        let plan = match statement {
+            Statement::Select(mut select) if !select.allow_filtering => {
+                match self.prepare_select(&select) {
+                    Ok(plan) => plan,
+                    Err(error) => {
+                        select.allow_filtering = true;
+                        let retry = self.prepare_select(&select);
+                        let Ok(plan) = retry else { return Err(error) };
+                        filtering_error = Some(error);
+                        plan
+                    }
                 }
             }
+            statement => self.plan_statement(statement)?,
+        };
+        self.signature.columns = Some(explain::columns());
+        self.signature.has_changeable_columns = false;
+        Ok(Plan::Explain(Box::new(ExplainPlan { plan, filtering_error })))
+    }
+
+    fn prepare_modification(&mut self, statement: &Modification) -> Result<Plan> {
+        let table = find_table(self.schema, self.keyspace, table_name(statement))?;
+        let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+        let plan = plan_modification(&mut compiler, &table, statement)?;
+        self.signature.key_indexes = compiler.markers.key_indexes(&table);
+        self.signature.markers = marker_specs(compiler.markers)?;
+        Ok(Plan::Modify(Arc::new(plan)))
+    }
+
+    fn prepare_batch(&mut self, batch: ast::Batch) -> Result<Plan> {
+        let mut batch_markers = Markers::default();
+        let mut statements = Vec::with_capacity(batch.statements.len());
+        for statement in &batch.statements {
+            let table = find_table(self.schema, self.keyspace, table_name(statement))?;
+            let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+            compiler.markers = batch_markers;
+            statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
+            batch_markers = compiler.markers;
         }
-        statement => plan_statement(schema, keyspace, statement, text, signature, meter)?,
-    };
-    signature.columns = Some(explain::columns());
-    signature.has_changeable_columns = false;
-    Ok(Plan::Explain(Box::new(ExplainPlan { plan, filtering_error })))
+        let mut compiler = TermCompiler::new(self.schema, "[batch]", "[batch]", self.meter);
+        compiler.markers = batch_markers;
+        let (timestamp, ttl) = compile_attributes(&mut compiler, &batch.attributes)?;
+        if ttl.is_some() {
+            return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
+        }
+        let kind = match batch.kind {
+            ast::BatchKind::Logged => BatchKind::Logged,
+            ast::BatchKind::Unlogged => BatchKind::Unlogged,
+            ast::BatchKind::Counter => BatchKind::Counter,
+        };
+        let plans: Vec<&ModifyPlan> = statements.iter().map(|plan| &**plan).collect();
+        check_batch(kind, &plans, timestamp.is_some())?;
+        // Drivers take the routing keyspace from the markers, so all markers must belong to one table.
+        // A marker for the batch timestamp belongs to no table.
+        if let Some((first, rest)) = plans.split_first()
+            && timestamp.as_ref().is_none_or(|term| term.marker().is_none())
+            && rest.iter().all(|plan| plan.table.id == first.table.id)
+        {
+            self.signature.key_indexes = compiler.markers.key_indexes(&first.table);
+        }
+        self.signature.markers = compiler.markers.finish()?;
+        Ok(Plan::Batch(BatchPlan { kind, timestamp, statements }))
+    }
 }
 
 /// Creates the compiler of a statement on `table`. Every plan has a slot for each of its columns.
@@ -516,68 +535,12 @@ pub(crate) fn find_table(
     }
 }
 
-fn prepare_modification(
-    schema: &Schema,
-    keyspace: Option<&str>,
-    statement: &Modification,
-    signature: &mut Signature,
-    meter: &Meter,
-) -> Result<Plan> {
-    let table = find_table(schema, keyspace, table_name(statement))?;
-    let mut compiler = new_compiler(schema, &table, meter)?;
-    let plan = plan_modification(&mut compiler, &table, statement)?;
-    signature.key_indexes = compiler.markers.key_indexes(&table);
-    signature.markers = marker_specs(compiler.markers)?;
-    Ok(Plan::Modify(Arc::new(plan)))
-}
-
 fn table_name(statement: &Modification) -> &ast::QualifiedName {
     match statement {
         Modification::Insert(insert) => &insert.table,
         Modification::Update(update) => &update.table,
         Modification::Delete(delete) => &delete.table,
     }
-}
-
-fn prepare_batch(
-    schema: &Schema,
-    keyspace: Option<&str>,
-    batch: ast::Batch,
-    signature: &mut Signature,
-    meter: &Meter,
-) -> Result<Plan> {
-    let mut batch_markers = Markers::default();
-    let mut statements = Vec::with_capacity(batch.statements.len());
-    for statement in &batch.statements {
-        let table = find_table(schema, keyspace, table_name(statement))?;
-        let mut compiler = new_compiler(schema, &table, meter)?;
-        compiler.markers = batch_markers;
-        statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
-        batch_markers = compiler.markers;
-    }
-    let mut compiler = TermCompiler::new(schema, "[batch]", "[batch]", meter);
-    compiler.markers = batch_markers;
-    let (timestamp, ttl) = compile_attributes(&mut compiler, &batch.attributes)?;
-    if ttl.is_some() {
-        return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
-    }
-    let kind = match batch.kind {
-        ast::BatchKind::Logged => BatchKind::Logged,
-        ast::BatchKind::Unlogged => BatchKind::Unlogged,
-        ast::BatchKind::Counter => BatchKind::Counter,
-    };
-    let plans: Vec<&ModifyPlan> = statements.iter().map(|plan| &**plan).collect();
-    check_batch(kind, &plans, timestamp.is_some())?;
-    // Drivers take the routing keyspace from the markers, so all markers must belong to one table.
-    // A marker for the batch timestamp belongs to no table.
-    if let Some((first, rest)) = plans.split_first()
-        && timestamp.as_ref().is_none_or(|term| term.marker().is_none())
-        && rest.iter().all(|plan| plan.table.id == first.table.id)
-    {
-        signature.key_indexes = compiler.markers.key_indexes(&first.table);
-    }
-    signature.markers = compiler.markers.finish()?;
-    Ok(Plan::Batch(BatchPlan { kind, timestamp, statements }))
 }
 
 /// Plans an INSERT, UPDATE or DELETE.
