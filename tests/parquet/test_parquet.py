@@ -217,22 +217,10 @@ def test_rejected_rows_are_written_as_json(shell):
     assert shell.rows() == [{"k": 1, "v": "\n\n"}, {"k": 2, "v": "b"}]
 
 
-@pytest.mark.parametrize("ty", ["bigint", "boolean", "double", "float", "int", "timestamp", "timeuuid", "uuid"])
-def test_zero_length_value_is_exported_as_null(shell, ty):
-    shell.run(f"""CREATE TABLE t (k int PRIMARY KEY, v {ty}, p tuple<{ty}, int>);
-        INSERT INTO t (k, v, p) VALUES (1, blobAs{ty}(0x), (blobAs{ty}(0x), 2));
-        COPY t TO 'out.parquet'""")
-    assert pq.read_table("out.parquet").to_pylist() == [{"k": 1, "v": None, "p": {"_1": None, "_2": 2}}]
-
-
-def test_zero_length_element_fails_the_export(shell):
-    shell.run("CREATE TABLE t (k int PRIMARY KEY, v list<int>); INSERT INTO t (k, v) VALUES (1, [blobAsInt(0x)])")
+def test_zero_length_number_fails_the_export(shell):
+    shell.run("CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t (k, v) VALUES (1, blobAsInt(0x))")
     assert "column v: Parquet cannot represent" in shell.fail("COPY t TO 'out.parquet'")
     assert "truncated" in shell.fail("COPY t FROM 'out.parquet'")
-
-
-def test_json_lines_preserves_a_zero_length_number(shell):
-    shell.run("CREATE TABLE t (k int PRIMARY KEY, v int); INSERT INTO t (k, v) VALUES (1, blobAsInt(0x))")
     shell.run("COPY t TO 'out.jsonl.gz'; TRUNCATE t; COPY t FROM 'out.jsonl.gz'")
     assert gzip.decompress(Path("out.jsonl.gz").read_bytes()) == b'{"k": 1, "v": ""}\n'
     assert shell.rows(columns="k, intAsBlob(v) AS v") == [{"k": 1, "v": "0x"}]

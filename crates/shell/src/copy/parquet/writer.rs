@@ -126,44 +126,17 @@ impl Output for ParquetWriter {
     }
 }
 
-/// Like [`shred_value`], for an optional field.
-///
-/// A fixed-size Parquet type has no zero-length value, so that is written as null.
+/// Appends a value to the leaves of `node`. `repetition` is the level of its first entry in each.
 fn shred(
     node: &Node,
     value: Option<&[u8]>,
     repetition: i16,
     leaves: &mut [LeafBuffer],
 ) -> Result<()> {
-    let Some(bytes) = value.filter(|bytes| !bytes.is_empty() || !is_fixed_size(&node.ty)) else {
+    let Some(bytes) = value else {
         push_levels(node, node.definition - 1, repetition, leaves);
         return Ok(());
     };
-    shred_value(node, bytes, repetition, leaves)
-}
-
-/// Returns whether `ty` allows a zero-length value, but is exported as a type of a fixed size.
-fn is_fixed_size(ty: &CqlType) -> bool {
-    matches!(
-        ty,
-        CqlType::Boolean
-            | CqlType::Int
-            | CqlType::Bigint
-            | CqlType::Float
-            | CqlType::Double
-            | CqlType::Timestamp
-            | CqlType::Uuid
-            | CqlType::Timeuuid
-    )
-}
-
-/// Appends a value to the leaves of `node`. `repetition` is the level of its first entry in each.
-fn shred_value(
-    node: &Node,
-    bytes: &[u8],
-    repetition: i16,
-    leaves: &mut [LeafBuffer],
-) -> Result<()> {
     match &node.shape {
         Shape::Leaf(_) => {
             push_levels(node, node.definition, repetition, leaves);
@@ -181,7 +154,7 @@ fn shred_value(
             for (index, entry) in elements.chunks(children.len()).enumerate() {
                 let repetition = if index == 0 { repetition } else { *next_repetition };
                 for (child, element) in children.iter().zip(entry) {
-                    shred_value(child, element, repetition, leaves)?;
+                    shred(child, Some(*element), repetition, leaves)?;
                 }
             }
         }
