@@ -336,6 +336,7 @@ impl ClusterState {
         }
     }
 
+    #[inline(never)] // As for `encoding::decode`.
     fn apply_changes(&self, epoch: u64, changes: &[Change]) -> Result<ClusterState, StateError> {
         let mut new_state = ClusterState { epoch, ..self.clone() };
         let schema_delta = schema_changes(changes);
@@ -619,6 +620,7 @@ impl ClusterState {
     }
 
     /// Encodes the state as `docs/format/metadata-log.md` specifies. Equal states have equal bytes.
+    #[inline(never)] // As for `encoding::decode`.
     pub fn encode(&self) -> Bytes {
         let mut changes: Vec<Change> =
             self.schema.as_changes().into_iter().map(Change::from).collect();
@@ -661,6 +663,7 @@ impl ClusterState {
     /// # Errors
     ///
     /// Fails if the bytes are malformed or have an unsupported format version.
+    #[inline(never)] // As for `encoding::decode`.
     pub fn decode(bytes: &[u8], epoch: u64) -> Result<ClusterState, StateError> {
         let encoded = EncodedState::read(bytes)?;
         let mut state =

@@ -57,6 +57,7 @@ pub fn encode<T: Encode<()> + ?Sized>(value: &T) -> Vec<u8> {
 /// # Panics
 ///
 /// If the value's encoder fails. Do not encode a `Path` or a `SystemTime`, whose encoders can.
+#[inline(never)] // As for `decode`.
 pub fn encode_into<T: Encode<()> + ?Sized>(value: &T, out: &mut Vec<u8>) {
     let result = value.encode(&mut Encoder::new(out), &mut ());
     assert!(result.is_ok(), "encoding to memory failed: {result:?}");
@@ -67,6 +68,9 @@ pub fn encode_into<T: Encode<()> + ?Sized>(value: &T, out: &mut Vec<u8>) {
 /// # Errors
 ///
 /// If the input is malformed, is nested more than 64 levels deep or continues after the value.
+// Link-time optimization inlines every function that has one caller. A derived decoder is so large
+// that its caller can then take LLVM's vectorizer longer than the rest of the build.
+#[inline(never)]
 pub fn decode<'b, T: Decode<'b, ()>>(input: &'b [u8]) -> Result<T, DecodeError> {
     check_structure(&mut Decoder::new(input), 0, usize::MAX)?;
     let mut decoder = Decoder::new(input);
