@@ -43,7 +43,8 @@ pub use index::{
 pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use mask::ColumnMask;
 pub use options::{
-    Caching, MAX_TTL_SECONDS, PreviousGrace, ReadRepair, RowsCached, TableOptions, TombstoneGc,
+    Caching, MAX_TTL_SECONDS, NativeProperties, PreviousGrace, ReadRepair, RowsCached,
+    TableOptions, TombstoneGc,
 };
 pub use properties::{Properties, Property};
 pub use table::{DroppedColumn, Table, TableSource};

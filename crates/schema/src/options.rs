@@ -5,6 +5,7 @@
 
 mod compaction;
 mod compression;
+mod foreign;
 mod parse;
 mod speculative;
 
@@ -15,6 +16,7 @@ use minicbor::{Decode, Encode};
 
 use crate::cdc::CdcRole;
 
+pub use foreign::NativeProperties;
 pub use parse::MAX_TTL_SECONDS;
 
 /// The `rows_per_partition` caching sub-option.

@@ -58,6 +58,18 @@ impl Properties {
         }
     }
 
+    pub(crate) fn get(&self, name: &str) -> Option<&Property> {
+        self.0.get(name)
+    }
+
+    /// Returns the entries of a property, if it is present and is a map.
+    pub(crate) fn map_mut(&mut self, name: &str) -> Option<&mut BTreeMap<String, String>> {
+        match self.0.get_mut(name)? {
+            Property::Map(map) => Some(map),
+            Property::Text(_) => None,
+        }
+    }
+
     /// Returns a property as a string.
     pub fn text(&self, name: &str) -> Result<Option<&str>> {
         match self.0.get(name) {

@@ -8,7 +8,8 @@ use crate::guardrails::definition::{DefinitionGuard, check_drop_keyspace};
 use helenus_cluster::ring::StrategyError;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::{
-    Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Properties, Schema, system,
+    Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, NativeProperties, Properties,
+    Schema, system,
 };
 
 use super::{DdlContext, DdlPlan, check_modifiable, properties, replication};
@@ -25,7 +26,8 @@ pub(super) fn create(
         // Unlike other statements, this one needs no permission on the keyspace itself.
         check_modifiable(schema, name).map_err(|error| Error::invalid(error.message))?;
     }
-    let specified_properties = parse_properties(&statement.properties)?;
+    let NativeProperties { properties: specified_properties, mut warnings } =
+        parse_properties(&statement.properties)?;
     let Some(map) = specified_properties.map("replication")? else {
         return Err(Error::invalid("Missing mandatory option 'replication'"));
     };
@@ -50,7 +52,8 @@ pub(super) fn create(
         options,
     });
     let plan = DdlPlan::keyspace(change, SchemaChangeKind::Created, name);
-    Ok(DdlPlan { warnings: guard.into_warnings(), ..plan })
+    warnings.extend(guard.into_warnings());
+    Ok(DdlPlan { warnings, ..plan })
 }
 
 pub(super) fn alter(
@@ -62,7 +65,8 @@ pub(super) fn alter(
     if !system::is_replicated(name) {
         check_modifiable(schema, name)?;
     }
-    let specified_properties = parse_properties(&statement.properties)?;
+    let NativeProperties { properties: specified_properties, mut warnings } =
+        parse_properties(&statement.properties)?;
     let Some(keyspace) = schema.keyspace(name) else {
         return handle_missing_keyspace(name, statement.if_exists);
     };
@@ -80,7 +84,7 @@ pub(super) fn alter(
         options,
     });
     let plan = DdlPlan::keyspace(change, SchemaChangeKind::Updated, name);
-    let mut warnings = guard.into_warnings();
+    warnings.extend(guard.into_warnings());
     if name == "system_auth" {
         let warning = "The replication of system_auth has no effect: every node stores all roles";
         warnings.push(warning.to_owned());
@@ -104,8 +108,9 @@ pub(super) fn drop(
 }
 
 /// Applies the checks that do not depend on whether the keyspace exists.
-fn parse_properties(list: &[Property]) -> Result<Properties> {
-    let specified_properties = properties(list)?;
+fn parse_properties(list: &[Property]) -> Result<NativeProperties> {
+    let native = NativeProperties::of_keyspace(&properties(list)?)?;
+    let specified_properties = &native.properties;
     specified_properties.check_names(&PROPERTY_NAMES)?;
     if specified_properties
         .map("replication")?
@@ -113,7 +118,7 @@ fn parse_properties(list: &[Property]) -> Result<Properties> {
     {
         return Err(StrategyError::MissingClass.into());
     }
-    Ok(specified_properties)
+    Ok(native)
 }
 
 fn handle_missing_keyspace(name: &str, if_exists: bool) -> Result<DdlPlan> {

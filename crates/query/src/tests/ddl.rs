@@ -106,6 +106,38 @@ fn legacy_options_map_to_their_replacements() {
 }
 
 #[test]
+fn options_of_other_servers_are_ignored_or_replaced() {
+    let options = |clause: &str| {
+        let node = TestNode::with_keyspace();
+        node.run(&format!("CREATE TABLE t (k int PRIMARY KEY) WITH {clause}")).unwrap();
+        node.services.metadata.schema().table("ks", "t").unwrap().options.clone()
+    };
+    let none = "comment = ''";
+    for (foreign, native) in [
+        ("transactional_mode = 'OFF' AND transactional_migration_from = 'none'", none),
+        ("fast_path = {'size': 1} AND auto_repair = {'priority': 1}", none),
+        ("paxos_grace_seconds = 60 AND tablets = {'min_tablet_count': 8}", none),
+        ("per_partition_rate_limit = {'max_reads_per_second': 100}", none),
+        ("caching = {'enabled': true, 'keys': 'NONE'}", "caching = {'keys': 'NONE'}"),
+        (
+            "tombstone_gc = {'mode': 'timeout', 'propagation_delay_in_seconds': 3600}",
+            "tombstone_gc = {'mode': 'timeout'}",
+        ),
+        (
+            "compaction = {'class': 'IncrementalCompactionStrategy', 'sstable_size_in_mb': 500, \
+             'space_amplification_goal': 1.5, 'min_threshold': 6}",
+            "compaction = {'class': 'SizeTieredCompactionStrategy', 'min_threshold': 6}",
+        ),
+        (
+            "compression = {'sstable_compression': 'ZstdWithDictsCompressor'}",
+            "compression = {'class': 'ZstdCompressor'}",
+        ),
+    ] {
+        assert_eq!(options(foreign), options(native), "{foreign}");
+    }
+}
+
+#[test]
 fn missing_features_are_reported_as_unsupported() {
     let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v text, e vector<float, 1>)").unwrap();

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cql_lite::types::text::parse_hex;
 
 use super::{
-    Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc, compaction, compression,
-    speculative,
+    Caching, NativeProperties, ReadRepair, RowsCached, TableOptions, TombstoneGc, compaction,
+    compression, speculative,
 };
 use crate::Property;
 use crate::cdc::TTL_SECONDS_DEFAULT;
@@ -18,9 +18,6 @@ pub const MAX_TTL_SECONDS: i32 = 20 * 365 * 24 * 3600;
 
 /// Lower rates would need more bits per key than a bloom filter supports.
 const BLOOM_FP_CHANCE_MIN: f64 = 6.71e-5;
-
-/// Options that Cassandra 4.0 removed. They are validated and ignored, with a warning.
-const OBSOLETE_OPTIONS: [&str; 2] = ["dclocal_read_repair_chance", "read_repair_chance"];
 
 /// The memtable configurations that Cassandra ships with. Helenus has one implementation.
 const MEMTABLES: [&str; 3] = ["default", "skiplist", "trie"];
@@ -63,10 +60,8 @@ impl TableOptions {
 
     /// Applies `properties` on top of these options and validates the result.
     pub fn with_properties(mut self, properties: &Properties) -> Result<TableOptions> {
-        properties.check_names(&[Self::NAMES.as_slice(), &OBSOLETE_OPTIONS].concat())?;
-        for name in OBSOLETE_OPTIONS {
-            properties.double(name)?.map_or(Ok(()), |chance| check_probability(name, chance))?;
-        }
+        let properties = &NativeProperties::of_table(properties)?.properties;
+        properties.check_names(&Self::NAMES)?;
         self.set_scalars(properties)?;
         match properties.map("cdc") {
             Ok(Some(map)) => self.set_cdc(map)?,
@@ -199,9 +194,9 @@ impl TableOptions {
                 names.push(name.to_owned());
             }
         }
-        let obsolete = OBSOLETE_OPTIONS.iter().filter(|name| changed.has(name));
-        let mut warnings: Vec<String> =
-            obsolete.map(|name| format!("Ignoring obsolete table option {name}")).collect();
+        // An invalid option has already been rejected.
+        let native = NativeProperties::of_table(changed);
+        let mut warnings = native.map(|native| native.warnings).unwrap_or_default();
         for (option, current, default, is_ignored, warning) in [
             (
                 "compaction",
@@ -267,7 +262,7 @@ fn parse_extension(name: &str, text: &str) -> Result<Vec<u8>> {
     })
 }
 
-fn check_probability(name: &str, value: f64) -> Result<()> {
+pub(super) fn check_probability(name: &str, value: f64) -> Result<()> {
     if !(0.0..=1.0).contains(&value) {
         return Err(invalid_option(format!(
             "{name} must be larger than or equal to 0 and smaller than or equal to 1.0 \
@@ -277,7 +272,7 @@ fn check_probability(name: &str, value: f64) -> Result<()> {
     Ok(())
 }
 
-fn check_at_least(name: &str, value: i32, min: i32) -> Result<()> {
+pub(super) fn check_at_least(name: &str, value: i32, min: i32) -> Result<()> {
     if value < min {
         return Err(invalid_option(format!(
             "{name} must be greater than or equal to {min} (got {value})"

@@ -1,0 +1,191 @@
+//! Options of other servers: Cassandra 3, Cassandra 6 and ScyllaDB.
+//!
+//! Their schemas must load unchanged, so these options are validated and then removed or replaced,
+//! with a warning. None is stored. An option that promises a behaviour, such as transactions, is
+//! rejected instead.
+
+use std::collections::BTreeMap;
+
+use super::parse::{check_at_least, check_probability};
+use crate::error::{Result, invalid_option};
+use crate::properties::{Properties, Property};
+
+/// ScyllaDB's variants of the compressors. Helenus trains no dictionaries.
+const DICTIONARY_COMPRESSORS: [(&str, &str); 2] =
+    [("LZ4WithDictsCompressor", "LZ4Compressor"), ("ZstdWithDictsCompressor", "ZstdCompressor")];
+
+/// The properties of a statement, without those of other servers.
+#[derive(Debug)]
+pub struct NativeProperties {
+    /// The remaining properties, which have not been validated.
+    pub properties: Properties,
+    /// One warning for each option that was ignored or replaced. Cassandra 6's `DESCRIBE` prints
+    /// its defaults for every keyspace and table, so those have none.
+    pub warnings: Vec<String>,
+}
+
+impl NativeProperties {
+    /// Translates the properties of `CREATE KEYSPACE` or `ALTER KEYSPACE`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another server's option has an invalid value.
+    pub fn of_keyspace(properties: &Properties) -> Result<NativeProperties> {
+        let mut native = NativeProperties { properties: properties.clone(), warnings: Vec::new() };
+        native.remove_fast_path(&["simple", "up"])?;
+        native.remove_scylla_map("tablets")?;
+        Ok(native)
+    }
+
+    /// Translates the properties of `CREATE TABLE` or `ALTER TABLE`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another server's option has an invalid value, or turns on transactions.
+    pub fn of_table(properties: &Properties) -> Result<NativeProperties> {
+        let mut native = NativeProperties { properties: properties.clone(), warnings: Vec::new() };
+        // Cassandra 3.
+        native.remove_read_repair_chance("dclocal_read_repair_chance")?;
+        native.remove_read_repair_chance("read_repair_chance")?;
+        // Cassandra 6.
+        native.remove_auto_repair()?;
+        native.remove_fast_path(&["keyspace", "simple", "up"])?;
+        native.require_default("transactional_mode", "off")?;
+        native.require_default("transactional_migration_from", "none")?;
+        // ScyllaDB.
+        native.remove_paxos_grace_seconds()?;
+        native.remove_scylla_map("per_partition_rate_limit")?;
+        native.remove_scylla_map("tablets")?;
+        native.remove_scylla_suboption("caching", "enabled");
+        native.remove_scylla_suboption("tombstone_gc", "propagation_delay_in_seconds");
+        native.replace_incremental_compaction();
+        native.replace_dictionary_compressor();
+        Ok(native)
+    }
+
+    fn ignore(&mut self, origin: &str, name: &str) {
+        self.properties.remove(name);
+        self.warnings.push(format!("Ignoring {origin} option {name}"));
+    }
+
+    fn remove_read_repair_chance(&mut self, name: &str) -> Result<()> {
+        if let Some(chance) = self.properties.double(name)? {
+            check_probability(name, chance)?;
+            self.ignore("obsolete table", name);
+        }
+        Ok(())
+    }
+
+    fn remove_auto_repair(&mut self) -> Result<()> {
+        let Some(map) = self.properties.map("auto_repair")? else { return Ok(()) };
+        for (name, value) in map {
+            let is_valid = match name.as_str() {
+                "full_enabled" | "incremental_enabled" | "preview_repaired_enabled" => {
+                    value.to_lowercase().parse::<bool>().is_ok()
+                }
+                "priority" => value.parse::<i32>().is_ok(),
+                _ => false,
+            };
+            if !is_valid {
+                return Err(invalid_option(format!(
+                    "Invalid auto_repair sub-option '{name}': '{value}'. 'priority' takes an \
+                     integer; 'full_enabled', 'incremental_enabled' and \
+                     'preview_repaired_enabled' take a boolean"
+                )));
+            }
+        }
+        self.ignore("Cassandra 6's", "auto_repair");
+        Ok(())
+    }
+
+    /// The first of `strategies` is the default.
+    fn remove_fast_path(&mut self, strategies: &[&str]) -> Result<()> {
+        let is_valid = match self.properties.get("fast_path") {
+            None => return Ok(()),
+            Some(Property::Text(text)) if text.eq_ignore_ascii_case(strategies[0]) => {
+                self.properties.remove("fast_path");
+                return Ok(());
+            }
+            Some(Property::Text(text)) => strategies.contains(&text.to_lowercase().as_str()),
+            Some(Property::Map(map)) => map.contains_key("size"),
+        };
+        if !is_valid {
+            return Err(invalid_option(format!(
+                "fast_path must be '{}' or a map with a 'size'",
+                strategies.join("', '")
+            )));
+        }
+        self.ignore("Cassandra 6's", "fast_path");
+        Ok(())
+    }
+
+    fn require_default(&mut self, name: &str, default: &str) -> Result<()> {
+        if let Some(value) = self.properties.text(name)?
+            && !value.eq_ignore_ascii_case(default)
+        {
+            return Err(invalid_option(format!(
+                "{name} = '{value}' is not supported by Helenus; use '{default}'"
+            )));
+        }
+        self.properties.remove(name);
+        Ok(())
+    }
+
+    fn remove_paxos_grace_seconds(&mut self) -> Result<()> {
+        let name = "paxos_grace_seconds";
+        if let Some(seconds) = self.properties.int(name)? {
+            check_at_least(name, seconds, 0)?;
+            self.ignore("ScyllaDB's", name);
+        }
+        Ok(())
+    }
+
+    fn remove_scylla_map(&mut self, name: &str) -> Result<()> {
+        if self.properties.map(name)?.is_some() {
+            self.ignore("ScyllaDB's", name);
+        }
+        Ok(())
+    }
+
+    fn remove_scylla_suboption(&mut self, option: &str, name: &str) {
+        let Some(map) = self.properties.map_mut(option) else { return };
+        if map.remove(name).is_some() {
+            self.warnings.push(format!("Ignoring ScyllaDB's option {option}.{name}"));
+        }
+    }
+
+    /// ScyllaDB's incremental strategy is size-tiered compaction over runs of small SSTables.
+    fn replace_incremental_compaction(&mut self) {
+        let Some(map) = self.properties.map_mut("compaction") else { return };
+        let classes = ("IncrementalCompactionStrategy", "SizeTieredCompactionStrategy");
+        let Some(warning) = replace_class(map, "class", classes) else { return };
+        self.warnings.push(warning);
+        self.remove_scylla_suboption("compaction", "space_amplification_goal");
+        self.remove_scylla_suboption("compaction", "sstable_size_in_mb");
+    }
+
+    fn replace_dictionary_compressor(&mut self) {
+        let Some(map) = self.properties.map_mut("compression") else { return };
+        for key in ["class", "sstable_compression"] {
+            for classes in DICTIONARY_COMPRESSORS {
+                if let Some(warning) = replace_class(map, key, classes) {
+                    self.warnings.push(warning);
+                }
+            }
+        }
+    }
+}
+
+/// Replaces the class under `key` if it is `foreign`, in any package, and then returns a warning.
+fn replace_class(
+    map: &mut BTreeMap<String, String>,
+    key: &str,
+    (foreign, native): (&str, &str),
+) -> Option<String> {
+    let class = map.get_mut(key)?;
+    if class.rsplit('.').next() != Some(foreign) {
+        return None;
+    }
+    *class = native.to_owned();
+    Some(format!("Using {native} in place of ScyllaDB's {foreign}"))
+}
