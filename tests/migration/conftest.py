@@ -30,11 +30,13 @@ def connect(address):
 
 
 @contextlib.contextmanager
-def run_cassandra(directory, address, seed, *settings, is_small=True):
+def run_cassandra(directory, address, seed, *settings, is_small=True, version=None):
     """Runs a Cassandra node. The optimizing compiler and a large heap pay off only with much data."""
     # JMX listens on 127.0.0.1, outside the subnet.
     jmx_port = free_port()
     environment = {"JAVA_OPTIONS": f"-Dcassandra.jmx.local.port={jmx_port}"}
+    if version:
+        environment["CASSANDRA_VERSION"] = version
     if is_small:
         environment["HEAP"] = "1G"
         environment["JAVA_OPTIONS"] += " -XX:TieredStopAtLevel=1"

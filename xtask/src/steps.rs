@@ -369,7 +369,7 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "migration",
-        summary: "Migration of a million rows, and import from three nodes",
+        summary: "Migration of a million rows and from Cassandra 6, and import from three nodes",
         needs: &["packages", "build"],
         after: &[],
         commands: &["tests/migration/run target/release/helenus --extended"],

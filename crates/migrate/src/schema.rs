@@ -18,8 +18,15 @@ use super::{MigrateError, MigrateOptions, Result, Sessions};
 /// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
 /// purged, the copy could resurrect the data that it deleted.
 const SUSPENDED_GC_GRACE: i32 = i32::MAX;
-const SYSTEM_KEYSPACES: [&str; 5] =
-    ["system", "system_auth", "system_distributed", "system_schema", "system_traces"];
+const SYSTEM_KEYSPACES: [&str; 7] = [
+    "system",
+    "system_accord",
+    "system_auth",
+    "system_cluster_metadata",
+    "system_distributed",
+    "system_schema",
+    "system_traces",
+];
 
 /// Applies DDL to a schema in memory.
 struct Planner<'a> {
