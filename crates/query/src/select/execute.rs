@@ -76,6 +76,8 @@ pub(super) struct BoundSelect {
 
 impl BoundSelect {
     /// Evaluates and validates `plan` without reading. `writer` receives only warnings.
+    // `EXPLAIN` is a second caller. Unless this function and its steps are inlined, every read copies
+    // their large results.
     #[inline(always)]
     pub(super) fn new(
         request: &Request<'_>,
@@ -854,6 +856,7 @@ pub(super) fn limit_value(
     }
 }
 
+#[inline(always)]
 fn evaluate_limits(
     plan: &SelectPlan,
     services: &Services,
@@ -943,6 +946,7 @@ fn check_top_k(
     Ok(consistency)
 }
 
+#[inline(always)]
 fn new_progress(
     plan: &SelectPlan,
     limits: SelectLimits,
@@ -996,6 +1000,7 @@ fn new_progress(
 }
 
 /// Applies the guardrails on `IN` restrictions.
+#[inline(always)]
 fn check_in_guardrails(
     plan: &SelectPlan,
     guardrails: &GuardrailConfig,
@@ -1028,6 +1033,7 @@ fn check_in_guardrails(
 }
 
 /// Builds the storage read command.
+#[inline(always)]
 fn read_command(
     plan: &SelectPlan,
     now_seconds: i64,
