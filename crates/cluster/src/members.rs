@@ -12,13 +12,17 @@ use super::raft;
 use super::ring::{self, MEMBERS_MAX, NAME_BYTES_MAX, Ring, RingError, TOKENS_MAX};
 
 /// The highest feature level (disk and wire formats) that this build supports.
-pub const FEATURE_LEVEL: u32 = 2;
+pub const FEATURE_LEVEL: u32 = 3;
 /// The feature level from which coordinators request partial aggregates from other nodes.
 pub const PARTIAL_AGGREGATES_LEVEL: u32 = 2;
 /// The feature level from which tables can have a change log.
 pub const CDC_LEVEL: u32 = 2;
 /// The feature level from which files can be encrypted.
 pub const ENCRYPTION_LEVEL: u32 = 2;
+/// The feature level from which tables can have materialized views.
+pub const VIEWS_LEVEL: u32 = 3;
+/// The feature level of compact tables, composite types, and the CQL of Cassandra 6 and ScyllaDB.
+pub const EXTENDED_CQL_LEVEL: u32 = 3;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 

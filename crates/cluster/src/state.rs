@@ -209,6 +209,24 @@ impl ClusterState {
         Ok(changes)
     }
 
+    /// Checks that the cluster may use something that feature level `level` introduces. `feature`
+    /// completes the sentence "Cannot use …".
+    ///
+    /// # Errors
+    ///
+    /// Returns an invalid request error that names the remedy if the cluster's level is lower.
+    #[inline]
+    pub fn require_level(&self, level: u32, feature: &str) -> Result<(), Error> {
+        if self.feature_level >= level {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "Cannot use {feature} until the upgrade is finalized: the cluster is at feature level \
+             {}, and this needs {level}. Upgrade every node, then run `helenus finalizeupgrade`",
+            self.feature_level
+        )))
+    }
+
     /// Returns the feature level that every member must support.
     pub fn required_level(&self) -> RequiredLevel {
         RequiredLevel { level: self.feature_level, release: self.feature_release.clone() }
