@@ -58,6 +58,10 @@ pub enum InjectedFault {
     StallChangePublisher,
     /// A table gets a change log although the cluster is below the feature level of CDC.
     UseLevelBeforeFinalization,
+    /// A coordinator writes a base row before its view pointers.
+    BaseRowBeforePointer,
+    /// The sweep of a view deletes pointers that are newer than its fence.
+    SweepBeforeFence,
 }
 
 thread_local! {
