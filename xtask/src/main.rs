@@ -3,6 +3,7 @@
 #![expect(clippy::disallowed_methods, reason = "not part of the database")]
 
 mod dist;
+mod failed_tests;
 mod runner;
 mod steps;
 mod test_timeout;

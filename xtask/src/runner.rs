@@ -6,6 +6,7 @@ use std::io::{self, BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::failed_tests;
 use crate::steps::Step;
 use crate::test_timeout::{SlowTests, TEST_TIMEOUT};
 
@@ -62,6 +63,9 @@ pub(crate) fn run(steps: &[&Step], jobs: usize, variables: &[(&str, &OsStr)]) ->
             }
             finished.push(result);
         }
+    }
+    for result in finished.iter().filter(|result| result.failure.is_some()) {
+        print_failed_tests(result.step)?;
     }
     print_summary(&finished, &waiting, started_at.elapsed());
     Ok(waiting.is_empty() && finished.iter().all(|step| step.failure.is_none()))
@@ -170,6 +174,14 @@ fn print_log_end(step: &Step) -> io::Result<()> {
     let log = String::from_utf8_lossy(&log);
     let skipped_lines = log.lines().count().saturating_sub(FAILURE_LINES);
     for line in log.lines().skip(skipped_lines) {
+        println!("    {line}");
+    }
+    Ok(())
+}
+
+fn print_failed_tests(step: &Step) -> io::Result<()> {
+    let log = std::fs::read(log_path(step))?;
+    for line in failed_tests::excerpts(&String::from_utf8_lossy(&log)) {
         println!("    {line}");
     }
     Ok(())
