@@ -125,8 +125,8 @@ impl RepairHistory {
     /// that is still needed shows up as a difference in the data that it shadows, and must then
     /// be transferred.
     pub fn purge_horizon(&self, table: &Table, first: Token, last: Token, now: i64) -> i64 {
-        let past_grace = now.saturating_sub(i64::from(table.options.gc_grace_seconds));
-        if !table.options.purge_requires_repair() {
+        let past_grace = now.saturating_sub(table.purge_delay_seconds());
+        if !table.purge_requires_repair() {
             return past_grace;
         }
         let newest = self.times.values(table.id, (first, last)).filter_map(|(.., time)| time).max();

@@ -313,6 +313,7 @@ impl Planner<'_> {
             next_column_id: 1,
             counter: false,
             source: TableSource::Stored,
+            view: None,
         };
         for (index, (name, ty)) in columns.into_iter().enumerate() {
             let (kind, position) = match index.cmp(&partition_key_len) {

@@ -22,6 +22,9 @@ pub enum SchemaError {
     /// A change refers to a keyspace that the schema does not contain.
     #[error("schema change refers to unknown keyspace '{0}'")]
     UnknownKeyspace(String),
+    /// A change leaves a materialized view without its base table or one of its key columns.
+    #[error("Materialized view {0} would no longer match its base table. Drop the view first")]
+    InvalidView(String),
 }
 
 pub(crate) type Result<T> = std::result::Result<T, SchemaError>;
@@ -38,6 +41,7 @@ impl From<SchemaError> for Error {
             | SchemaError::UnknownProperty(_)
             | SchemaError::MalformedProperty(_) => Error::syntax(message),
             SchemaError::InvalidOption(_) => Error::config(message),
+            SchemaError::InvalidView(_) => Error::invalid(message),
             SchemaError::UnknownKeyspace(_) => Error::server(message),
         }
     }

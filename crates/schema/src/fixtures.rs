@@ -45,6 +45,7 @@ pub fn sample_table() -> Table {
         next_column_id: 9,
         counter: false,
         source: TableSource::Stored,
+        view: None,
     };
     let map = CqlType::Map(Box::new(CqlType::Text), Box::new(CqlType::Udt(sample_type())));
     table.insert_column(column(1, "k", CqlType::Int, ColumnKind::PartitionKey, 0));

@@ -23,6 +23,7 @@ mod table;
 mod tests;
 mod totals;
 pub mod type_codec;
+mod view;
 
 use std::sync::Arc;
 
@@ -32,6 +33,7 @@ use helenus_storage::persistent_map::PersistentMap;
 
 use error::Result;
 use totals::Totals;
+use view::Views;
 
 pub use change::{Change, KeyspaceDefinition};
 pub use column::{Column, ColumnKind};
@@ -48,6 +50,7 @@ pub use options::{
 };
 pub use properties::{Properties, Property};
 pub use table::{DroppedColumn, Table, TableSource};
+pub use view::{RowKey, View, ViewMapping, ViewOperator, ViewRestriction};
 
 /// Lower ids are reserved for system keyspaces.
 pub const FIRST_USER_KEYSPACE_ID: u32 = 64;
@@ -68,6 +71,7 @@ pub struct Schema {
     next_table_id: u32,
     keyspace_names: PersistentMap<KeyspaceId, Arc<str>>,
     captured_tables: PersistentMap<TableId, Arc<Table>>,
+    views: Arc<Views>,
     totals: Totals,
 }
 
@@ -89,6 +93,7 @@ impl Schema {
             next_table_id: FIRST_USER_TABLE_ID,
             keyspace_names: PersistentMap::new(),
             captured_tables: PersistentMap::new(),
+            views: Arc::default(),
             totals: Totals::default(),
         }
     }
@@ -191,6 +196,10 @@ impl Schema {
 
     /// Returns the snapshot that results from applying the changes of the metadata entry at
     /// `epoch`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a keyspace is unknown, or if the result has a view that does not match its base.
     pub fn apply_all(&self, changes: &[Change], epoch: u64) -> Result<Schema> {
         let mut next = self.clone();
         for change in changes {
@@ -198,6 +207,7 @@ impl Schema {
         }
         next.epoch = epoch;
         next.update_derived_fields(self);
+        next.views = Arc::new(self.views.updated(&self.tables, &next)?);
         Ok(next)
     }
 
@@ -266,8 +276,10 @@ impl Schema {
                 continue;
             }
             changes.extend(keyspace.types.values().map(|udt| Change::PutType(Arc::clone(udt))));
-            changes.extend(keyspace.tables.values().map(|t| Change::PutTable(Arc::clone(t))));
+            let tables = keyspace.tables.values().filter(|table| !table.is_view());
+            changes.extend(tables.map(|table| Change::PutTable(Arc::clone(table))));
         }
+        changes.extend(self.views().map(|view| Change::PutTable(Arc::clone(view))));
         changes
     }
 

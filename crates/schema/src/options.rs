@@ -240,7 +240,7 @@ impl TableOptions {
 
     /// Returns whether tombstones in ranges with several replicas are kept until a repair has
     /// covered them.
-    pub fn purge_requires_repair(&self) -> bool {
+    pub(super) fn purge_requires_repair(&self) -> bool {
         self.tombstone_gc == TombstoneGc::Repair
             || compaction::engine_options(&self.compaction).only_purge_repaired
     }

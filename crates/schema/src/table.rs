@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use helenus_common::encoding;
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use minicbor::{Decode, Encode};
 
@@ -9,6 +10,7 @@ use super::column::{Column, ColumnKind};
 use super::index::Index;
 use super::mask::ColumnMask;
 use super::options::TableOptions;
+use super::view::View;
 
 /// The source of a table's rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -82,6 +84,9 @@ pub struct Table {
     /// Whether the table is stored or virtual.
     #[n(14)]
     pub source: TableSource,
+    /// The definition, if this is a materialized view. Requires feature level 3.
+    #[cbor(n(15), decode_with = "encoding::strict")]
+    pub view: Option<View>,
 }
 
 impl Table {
@@ -116,6 +121,11 @@ impl Table {
     /// regular columns, each sorted by name.
     pub fn columns(&self) -> impl Iterator<Item = &Column> {
         self.partition_key.iter().chain(&self.clustering).chain(&self.statics).chain(&self.regulars)
+    }
+
+    /// Returns the columns of the partition key and then those of the clustering key.
+    pub fn primary_key(&self) -> impl Iterator<Item = &Column> {
+        self.partition_key.iter().chain(&self.clustering)
     }
 
     /// Returns the masked columns in `SELECT *` order.
@@ -163,6 +173,18 @@ impl Table {
         self.columns().any(|c| c.ty.references_udt(keyspace, name))
     }
 
+    /// Returns the age in seconds at which a tombstone may be purged. A view needs no grace period,
+    /// because a resurrected pointer is harmless.
+    pub fn purge_delay_seconds(&self) -> i64 {
+        if self.is_view() { 0 } else { i64::from(self.options.gc_grace_seconds) }
+    }
+
+    /// Returns whether tombstones in ranges with several replicas are kept until a repair has
+    /// covered them.
+    pub fn purge_requires_repair(&self) -> bool {
+        !self.is_view() && self.options.purge_requires_repair()
+    }
+
     /// Returns the storage engine's configuration for this table.
     pub fn engine_options(&self) -> helenus_storage::TableOptions {
         let column_ids: BTreeSet<ColumnId> = self.columns().map(|column| column.id).collect();
@@ -175,7 +197,9 @@ impl Table {
         let dropped_columns = DroppedColumns::new(drops);
         let name = Some(format!("{}.{}", self.keyspace, self.name).into());
         let indexes = self.indexes.iter().filter_map(|index| index.engine_options(self)).collect();
-        let options = self.options.engine_options();
+        let mut options = self.options.engine_options();
+        options.gc_grace_seconds = self.purge_delay_seconds();
+        options.compaction.only_purge_repaired = self.purge_requires_repair();
         helenus_storage::TableOptions { name, dropped_columns, indexes, ..options }
     }
 

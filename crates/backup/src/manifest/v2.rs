@@ -193,6 +193,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         next_column_id,
         counter: flags & FLAG_COUNTER != 0,
         source,
+        view: None,
     };
     for column in columns {
         table.insert_column(column);

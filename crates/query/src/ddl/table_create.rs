@@ -81,6 +81,7 @@ pub(super) fn create(
         next_column_id: FIRST_COLUMN_ID,
         counter: is_counter_table,
         source: TableSource::Stored,
+        view: None,
     };
     let mut warnings = guard.into_warnings();
     warnings.extend(table.options.warnings(&table_properties));

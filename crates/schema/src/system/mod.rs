@@ -101,6 +101,7 @@ fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table 
         next_column_id,
         counter: false,
         source: TableSource::Virtual,
+        view: None,
     }
 }
 

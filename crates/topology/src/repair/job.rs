@@ -96,8 +96,8 @@ impl RepairJob {
             let repaired_at = job.repaired_at(state);
             for table in job.tables.iter().filter_map(|id| state.schema.table_by_id(id)) {
                 // A replica may have purged a tombstone that the others never received.
-                let past_grace = now.saturating_sub(i64::from(table.options.gc_grace_seconds));
-                if !table.options.purge_requires_repair() && repaired_at < Some(past_grace) {
+                let past_grace = now.saturating_sub(table.purge_delay_seconds());
+                if !table.purge_requires_repair() && repaired_at < Some(past_grace) {
                     tables.insert(table.id);
                 }
             }

@@ -1,0 +1,489 @@
+//! Materialized views: their definitions, and the mapping between their keys and the base table's.
+//!
+//! A view is a stored [`Table`] whose columns have the ids of the base table's. Its stored rows are
+//! only *pointers*: the view's primary key and a row marker (docs/views.md).
+//!
+//! Some types have equal values with different bytes, such as the decimals `1.0` and `1.00`.
+//! Partition keys compare bytes and clustering positions compare values, so a column that moves
+//! from one to the other needs care:
+//!
+//! - A base clustering column has its canonical form in the view's partition key. Any write to a
+//!   row may change the form that the base table returns, without writing a pointer.
+//! - If a base partition key column is not canonical in the view's position, the position gets one
+//!   more component before its terminator: the base partition key, as a blob.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use cql_lite::types::key::clustering::{self, ClusteringReader, KeyColumn};
+use cql_lite::types::key::{KeyReader, decode_component, encode_component, needs_original_key};
+use cql_lite::types::order::{compare, equal};
+use cql_lite::types::{CqlType, partition_key, serialization};
+use helenus_common::encoding;
+use helenus_common::error::{Error, Result};
+use helenus_storage::model::position::POSITION_BYTES_MAX;
+use helenus_storage::model::{ColumnId, TableId};
+use helenus_storage::persistent_map::PersistentMap;
+use minicbor::bytes::ByteVec;
+use minicbor::{Decode, Encode};
+
+use crate::{Column, Schema, SchemaError, Table};
+
+/// The part of a materialized view's definition that an ordinary table lacks.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct View {
+    /// The name of the base table, in the same keyspace. A restore assigns new ids.
+    #[n(0)]
+    pub base: String,
+    /// Whether the view was defined with `SELECT *`, and so gains the base table's new columns.
+    #[n(1)]
+    pub includes_all_columns: bool,
+    /// The `WHERE` clause, as `DESCRIBE` prints it.
+    #[n(2)]
+    pub where_clause: String,
+    /// The relations of the `WHERE` clause other than `IS NOT NULL`. A row must satisfy all.
+    #[cbor(n(3), decode_with = "encoding::strict")]
+    pub restrictions: Vec<ViewRestriction>,
+}
+
+/// A relation on primary key columns of the base table, with its terms evaluated.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct ViewRestriction {
+    /// One column, or the columns of a multi-column relation.
+    #[n(0)]
+    pub columns: Vec<ColumnId>,
+    /// The operator.
+    #[n(1)]
+    pub operator: ViewOperator,
+    /// The right-hand sides, each with a serialized value per column. The relation holds if it
+    /// holds for one of them, so `IN` is `=` with several.
+    #[n(2)]
+    pub operands: Vec<Vec<ByteVec>>,
+    /// Whether a row must fail the test instead, as for `!=` and `NOT IN`.
+    #[n(3)]
+    pub is_negated: bool,
+}
+
+/// The operator of a [`ViewRestriction`]. Tuples compare by value, whatever the clustering order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum ViewOperator {
+    /// `=` or `IN`
+    #[n(0)]
+    Equal,
+    /// `<`
+    #[n(1)]
+    Less,
+    /// `<=`
+    #[n(2)]
+    LessOrEqual,
+    /// `>`
+    #[n(3)]
+    Greater,
+    /// `>=`
+    #[n(4)]
+    GreaterOrEqual,
+    /// `CONTAINS`, on a frozen collection.
+    #[n(5)]
+    Contains,
+    /// `CONTAINS KEY`, on a frozen map.
+    #[n(6)]
+    ContainsKey,
+}
+
+impl ViewRestriction {
+    /// Tests the types and values of the restricted columns.
+    fn matches(&self, values: &[(&CqlType, &[u8])]) -> Result<bool> {
+        for operand in &self.operands {
+            let pairs = values.iter().zip(operand);
+            let mut orderings = pairs.map(|((ty, value), operand)| compare(ty, value, operand));
+            let mut ordering =
+                || orderings.find(|ordering| ordering.is_ne()).unwrap_or(std::cmp::Ordering::Equal);
+            let holds = match self.operator {
+                ViewOperator::Equal => ordering().is_eq(),
+                ViewOperator::Less => ordering().is_lt(),
+                ViewOperator::LessOrEqual => ordering().is_le(),
+                ViewOperator::Greater => ordering().is_gt(),
+                ViewOperator::GreaterOrEqual => ordering().is_ge(),
+                ViewOperator::Contains | ViewOperator::ContainsKey => {
+                    self.contains(values, operand)?
+                }
+            };
+            if holds {
+                return Ok(!self.is_negated);
+            }
+        }
+        Ok(self.is_negated)
+    }
+
+    fn contains(&self, values: &[(&CqlType, &[u8])], operand: &[ByteVec]) -> Result<bool> {
+        let ([(ty, collection)], [operand]) = (values, operand) else {
+            return Err(Error::server("a view's CONTAINS restriction must have one column"));
+        };
+        if collection.is_empty() {
+            return Ok(false);
+        }
+        match ty.unfrozen() {
+            CqlType::List(element_type) | CqlType::Set(element_type) => {
+                let elements = serialization::nullable_list_elements(collection)?;
+                Ok(elements.iter().flatten().any(|element| equal(element_type, element, operand)))
+            }
+            CqlType::Map(key_type, value_type) => {
+                let entries = serialization::map_entries(collection)?;
+                if self.operator == ViewOperator::ContainsKey {
+                    return Ok(entries.iter().any(|(key, _)| equal(key_type, key, operand)));
+                }
+                Ok(entries.iter().any(|(_, value)| equal(value_type, value, operand)))
+            }
+            _ => Err(Error::server("a view's CONTAINS restriction must be on a collection")),
+        }
+    }
+}
+
+/// The primary key of a row, as the storage engine encodes it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RowKey {
+    /// The serialized partition key, without its token.
+    pub partition: Vec<u8>,
+    /// The row's position, including its terminator.
+    pub clustering: Vec<u8>,
+}
+
+/// Converts between the primary keys of a view and of its base table.
+///
+/// A base row matches a pointer if it is live and its [`view_key`](Self::view_key) is the pointer's
+/// key.
+#[derive(Debug)]
+pub struct ViewMapping {
+    /// The view.
+    pub view: Arc<Table>,
+    /// Its base table.
+    pub base: Arc<Table>,
+    key_column: Option<Column>,
+    /// For each primary key column of the view, its index among the *base values*: those of the
+    /// base table's primary key columns, and then that of `key_column`.
+    sources: Vec<usize>,
+    /// Each restriction, with the indexes of its columns among the base values.
+    restrictions: Vec<(ViewRestriction, Vec<usize>)>,
+}
+
+impl ViewMapping {
+    /// Returns `None` unless `view` is a view whose primary key consists of that of `base` and at
+    /// most one of its regular columns.
+    pub fn new(view: Arc<Table>, base: Arc<Table>) -> Option<ViewMapping> {
+        let key_len = base.primary_key().count();
+        let key_index = |id: ColumnId| base.primary_key().position(|column| column.id == id);
+        let mut key_column = None;
+        let mut sources = Vec::new();
+        for column in view.primary_key() {
+            let source = key_index(column.id).unwrap_or(key_len);
+            if sources.contains(&source) {
+                return None;
+            }
+            if source == key_len {
+                key_column = Some(base.regulars.iter().find(|c| c.id == column.id)?.clone());
+            }
+            sources.push(source);
+        }
+        if sources.len() != key_len + usize::from(key_column.is_some()) {
+            return None;
+        }
+        let mut restrictions = Vec::new();
+        for restriction in &view.view.as_ref()?.restrictions {
+            let indexes = restriction.columns.iter().map(|id| key_index(*id));
+            restrictions.push((restriction.clone(), indexes.collect::<Option<_>>()?));
+        }
+        Some(ViewMapping { view, base, key_column, sources, restrictions })
+    }
+
+    /// Returns the base table's regular column in the view's primary key, if there is one.
+    pub fn key_column(&self) -> Option<&Column> {
+        self.key_column.as_ref()
+    }
+
+    /// Returns the key of a base row's pointer, or `None` if the row is not in the view.
+    /// `key_value` is the live value of [`Self::key_column`].
+    ///
+    /// As in Cassandra, the partition key is empty if it consists of one empty value.
+    ///
+    /// # Errors
+    ///
+    /// An invalid request if the key is too long, and a server error if the base key is malformed.
+    pub fn view_key(
+        &self,
+        base_partition_key: &[u8],
+        base_clustering: &[u8],
+        key_value: Option<&[u8]>,
+    ) -> Result<Option<RowKey>> {
+        if self.key_column.is_some() && key_value.is_none() {
+            return Ok(None);
+        }
+        let clustering_values = decode_clustering(&self.base, base_clustering, None)?;
+        let Some(values) = self.base_values(base_partition_key, &clustering_values, key_value)?
+        else {
+            return Ok(None);
+        };
+        for (restriction, indexes) in &self.restrictions {
+            let restricted: Vec<_> = select(&values, indexes).collect();
+            if !restriction.matches(&restricted)? {
+                return Ok(None);
+            }
+        }
+
+        let (partition_sources, clustering_sources) = self.split_sources();
+        let components: Vec<_> = select(&values, partition_sources).map(|(_, v)| v).collect();
+        let partition = partition_key::compose(&components).map_err(|_| self.too_long_error())?;
+
+        let mut position = Vec::new();
+        let mut needs_base_key = false;
+        let columns = self.view.clustering.iter().zip(clustering_sources);
+        for ((column, source), (ty, value)) in columns.zip(select(&values, clustering_sources)) {
+            if value.len() > partition_key::PARTITION_KEY_BYTES_MAX {
+                return Err(self.too_long_error());
+            }
+            encode_component(ty, Some(value), column.descending, &mut position)?;
+            needs_base_key |=
+                *source < self.base.partition_key.len() && needs_original_key(ty, value);
+        }
+        if needs_base_key {
+            encode_component(&CqlType::Blob, Some(base_partition_key), false, &mut position)?;
+        }
+        position.push(clustering::ROW);
+        if position.len() > POSITION_BYTES_MAX {
+            return Err(self.too_long_error());
+        }
+        Ok(Some(RowKey { partition, clustering: position }))
+    }
+
+    /// Returns the key of the base row that a pointer refers to.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pointer's key is malformed.
+    pub fn base_key(&self, view_partition_key: &[u8], view_clustering: &[u8]) -> Result<RowKey> {
+        let mut reader = ClusteringReader::new(view_clustering, None)?;
+        let clustering_values = read_clustering(&self.view, &mut reader)?;
+        let components = split_partition_key(&self.view, view_partition_key)?;
+        let view_values = components.into_iter().map(Some);
+        let view_values = view_values.chain(clustering_values.iter().map(Option::as_deref));
+        let mut values = vec![None; self.sources.len()];
+        for (source, value) in self.sources.iter().zip(view_values) {
+            if let Some(slot) = values.get_mut(*source) {
+                *slot = value;
+            }
+        }
+
+        let mut values = values.into_iter();
+        let components: Vec<_> =
+            values.by_ref().take(self.base.partition_key.len()).flatten().collect();
+        let mut partition = Vec::new();
+        if reader.at_end() {
+            partition = partition_key::compose(&components).map_err(|_| self.too_long_error())?;
+        } else {
+            reader.next(KeyColumn { ty: &CqlType::Blob, descending: false }, &mut partition)?;
+        }
+        let mut position = Vec::new();
+        for (column, value) in self.base.clustering.iter().zip(values) {
+            encode_component(&column.ty, value, column.descending, &mut position)?;
+        }
+        position.push(clustering::ROW);
+        Ok(RowKey { partition, clustering: position })
+    }
+
+    /// Returns the original key of the view's row for a base row: the client's form of the view's
+    /// clustering values, if one of them is not canonical. Pointers do not store it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the base key is malformed.
+    pub fn original_key(
+        &self,
+        base_partition_key: &[u8],
+        base_clustering: &[u8],
+        base_original_key: Option<&[u8]>,
+        key_value: Option<&[u8]>,
+    ) -> Result<Option<Vec<u8>>> {
+        let clustering_values = decode_clustering(&self.base, base_clustering, base_original_key)?;
+        let values = self.base_values(base_partition_key, &clustering_values, key_value)?;
+        let values = values.unwrap_or_default();
+        let values: Vec<_> =
+            select(&values, self.split_sources().1).map(|(_, value)| Some(value)).collect();
+        let columns: Vec<_> = self.view.clustering.iter().map(key_column).collect();
+        Ok(clustering::original_key(&columns, &values))
+    }
+
+    /// Returns the partition that holds the pointers for a partition key given by a client, or
+    /// `None` if it is that key itself. See the module's documentation.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the key is malformed.
+    pub fn canonical_partition_key(&self, view_partition_key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let first_clustering = self.base.partition_key.len();
+        let base_clustering = first_clustering..first_clustering + self.base.clustering.len();
+        let components = split_partition_key(&self.view, view_partition_key)?;
+        let columns = self.view.partition_key.iter().zip(&self.sources);
+        let mut canonical = Vec::new();
+        for ((column, source), component) in columns.zip(components) {
+            if !base_clustering.contains(source) || !needs_original_key(&column.ty, component) {
+                canonical.push(component.to_vec());
+                continue;
+            }
+            let mut encoded = Vec::new();
+            encode_component(&column.ty, Some(component), false, &mut encoded)?;
+            let mut value = Vec::new();
+            decode_component(&column.ty, &mut KeyReader::new(&encoded, false), &mut value)?;
+            canonical.push(value);
+        }
+        let components: Vec<_> = canonical.iter().map(Vec::as_slice).collect();
+        let key = partition_key::compose(&components).map_err(|_| self.too_long_error())?;
+        Ok((key != view_partition_key).then_some(key))
+    }
+
+    /// Returns the base values with their types, or `None` if one is null.
+    fn base_values<'a>(
+        &'a self,
+        base_partition_key: &'a [u8],
+        clustering_values: &'a [Option<Vec<u8>>],
+        key_value: Option<&'a [u8]>,
+    ) -> Result<Option<Vec<TypedValue<'a>>>> {
+        let components = split_partition_key(&self.base, base_partition_key)?;
+        let values = components.into_iter().map(Some);
+        let values =
+            values.chain(clustering_values.iter().map(Option::as_deref)).chain([key_value]);
+        let columns = self.base.primary_key().chain(&self.key_column);
+        Ok(columns.zip(values).map(|(column, value)| Some((&column.ty, value?))).collect())
+    }
+
+    /// Returns the sources of the view's partition key and of its clustering key.
+    fn split_sources(&self) -> (&[usize], &[usize]) {
+        self.sources.split_at(self.view.partition_key.len())
+    }
+
+    fn too_long_error(&self) -> Error {
+        Error::invalid(format!(
+            "The row's key in materialized view {}.{} is longer than maximum of {} bytes. Write a \
+             shorter value, or drop the view",
+            self.view.keyspace,
+            self.view.name,
+            partition_key::PARTITION_KEY_BYTES_MAX
+        ))
+    }
+}
+
+type TypedValue<'a> = (&'a CqlType, &'a [u8]);
+
+fn select<'a>(
+    values: &'a [TypedValue<'a>],
+    indexes: &'a [usize],
+) -> impl Iterator<Item = TypedValue<'a>> {
+    indexes.iter().filter_map(|index| values.get(*index).copied())
+}
+
+fn key_column(column: &Column) -> KeyColumn<'_> {
+    KeyColumn { ty: &column.ty, descending: column.descending }
+}
+
+fn split_partition_key<'a>(table: &Table, key: &'a [u8]) -> Result<Vec<&'a [u8]>> {
+    partition_key::split(key, table.partition_key.len())
+        .map_err(|error| Error::server(format!("{}.{}: {error}", table.keyspace, table.name)))
+}
+
+fn decode_clustering(
+    table: &Table,
+    position: &[u8],
+    original_key: Option<&[u8]>,
+) -> Result<Vec<Option<Vec<u8>>>> {
+    read_clustering(table, &mut ClusteringReader::new(position, original_key)?)
+}
+
+fn read_clustering(
+    table: &Table,
+    reader: &mut ClusteringReader<'_>,
+) -> Result<Vec<Option<Vec<u8>>>> {
+    let mut values = Vec::with_capacity(table.clustering.len());
+    for column in &table.clustering {
+        let mut value = Vec::new();
+        let is_present = reader.next(key_column(column), &mut value)?;
+        values.push(is_present.then_some(value));
+    }
+    Ok(values)
+}
+
+/// The mappings of all views in a schema.
+#[derive(Debug, Default)]
+pub(crate) struct Views {
+    by_id: BTreeMap<TableId, Arc<ViewMapping>>,
+    by_base: BTreeMap<TableId, Vec<Arc<ViewMapping>>>,
+}
+
+impl Views {
+    /// Derives the views of `schema`, given that `self` describes the tables `old`.
+    pub(crate) fn updated(
+        &self,
+        old: &PersistentMap<TableId, Arc<Table>>,
+        schema: &Schema,
+    ) -> crate::error::Result<Views> {
+        let mut ids: Vec<TableId> = self.by_id.keys().copied().collect();
+        for entry in schema.tables.changes_since(old) {
+            if entry.new.is_some_and(|table| table.is_view()) {
+                ids.push(*entry.key);
+            }
+        }
+        ids.sort_unstable();
+        ids.dedup();
+
+        let mut views = Views::default();
+        for view in ids.into_iter().filter_map(|id| schema.table_by_id(id)) {
+            let Some(mapping) = self.mapping_in(schema, view) else {
+                return Err(SchemaError::InvalidView(format!("{}.{}", view.keyspace, view.name)));
+            };
+            views.by_base.entry(mapping.base.id).or_default().push(Arc::clone(&mapping));
+            views.by_id.insert(view.id, mapping);
+        }
+        Ok(views)
+    }
+
+    fn mapping_in(&self, schema: &Schema, view: &Arc<Table>) -> Option<Arc<ViewMapping>> {
+        let base = schema.table(&view.keyspace, &view.view.as_ref()?.base)?;
+        if let Some(old) = self.by_id.get(&view.id)
+            && Arc::ptr_eq(&old.view, view)
+            && Arc::ptr_eq(&old.base, base)
+        {
+            return Some(Arc::clone(old));
+        }
+        ViewMapping::new(Arc::clone(view), Arc::clone(base)).map(Arc::new)
+    }
+}
+
+impl Table {
+    /// Returns whether this is a materialized view.
+    #[inline]
+    pub fn is_view(&self) -> bool {
+        self.view.is_some()
+    }
+}
+
+impl Schema {
+    /// Returns whether any keyspace has a materialized view.
+    #[inline]
+    pub fn has_views(&self) -> bool {
+        !self.views.by_id.is_empty()
+    }
+
+    /// Iterates over the materialized views, in the order of their ids.
+    pub fn views(&self) -> impl Iterator<Item = &Arc<Table>> {
+        self.views.by_id.values().map(|mapping| &mapping.view)
+    }
+
+    /// Returns the views of a table, in the order of their ids.
+    pub fn views_of(&self, base: TableId) -> &[Arc<ViewMapping>] {
+        self.views.by_base.get(&base).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns the mapping of a view, or `None` for any other table.
+    pub fn view_mapping(&self, view: TableId) -> Option<&Arc<ViewMapping>> {
+        self.views.by_id.get(&view)
+    }
+}
