@@ -187,6 +187,17 @@ pub enum Change {
     /// Replaces the wrapped data keys. The new list includes every earlier key.
     #[n(61)]
     DataKeys(#[n(0)] DataKeys),
+    /// Sets the [fence](crate::views) of materialized views to this entry's epoch.
+    #[n(70)]
+    FenceViews {
+        /// The views. Those that no longer exist are ignored.
+        #[n(0)]
+        views: Vec<TableId>,
+        /// The lowest timestamp of later pointers, in microseconds since the Unix epoch. It never
+        /// lowers that of an earlier fence.
+        #[n(1)]
+        micros: i64,
+    },
 }
 
 impl From<helenus_schema::Change> for Change {

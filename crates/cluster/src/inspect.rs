@@ -12,7 +12,7 @@ use super::error::StateError;
 use super::identity::{Identity, IdentityError};
 use super::metadata_log::{self, MetadataLogError};
 use super::raft::{Config, Snapshot};
-use super::state::snapshot_changes;
+use super::state::{snapshot_changes, snapshot_views};
 use helenus_schema::Table;
 
 /// Describes the identity of the data directory `dir`.
@@ -58,6 +58,9 @@ pub fn metadata(
         emit(&format!("  state at epoch {base}, term {term}, {bytes} bytes"));
         describe_config(config, emit);
         describe_changes(snapshot_changes(state), emit);
+        for (view, view_state) in snapshot_views(state).unwrap_or_default() {
+            emit(&format!("    view {view:?}: {view_state:?}"));
+        }
         return Ok(());
     }
     for entry in &contents.entries {
@@ -132,6 +135,9 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
             for key in &keys.0 {
                 emit(&format!("    data key {}, wrapped by master key {}", key.id(), key.master()));
             }
+        }
+        Change::FenceViews { views, micros } => {
+            emit(&format!("    fence views {views:?} at {micros} µs"));
         }
         Change::FeatureLevel(level, _) => emit(&format!("    feature level {level}")),
         Change::StreamingComplete { host, ring_epoch } => {

@@ -38,3 +38,4 @@ pub mod table_set;
 pub mod token_steps;
 mod topology_snapshot;
 pub mod transport;
+pub mod views;

@@ -28,6 +28,7 @@ mod replace;
 mod rollback;
 mod shared;
 mod survey;
+mod write_gate;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -51,6 +52,7 @@ use self::apply::ApplyWorker;
 use self::propose::{AGREEMENT_TIMEOUT, Agreement, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::RaftDriver;
 use self::shared::{Inner, Input, Result};
+use self::write_gate::WriteGate;
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
 use super::feature_level::RequiredLevel;
@@ -66,6 +68,7 @@ pub use self::finalize::Finalization;
 pub use self::join::{JoinResponse, join};
 pub use self::propose::ChangeOutcome;
 pub use self::shared::{Applier, MetadataContext, RaftStatus};
+pub use self::write_gate::WritePermit;
 pub use super::transport::JoinRequest;
 
 const INBOX_CAPACITY: usize = 1024;
@@ -184,6 +187,7 @@ impl Metadata {
             state = new_state;
         }
         let raft_status = RaftStatus { role: Role::Follower, term: 0, leader: None };
+        let state = Arc::new(state);
         Ok(Self {
             inner: Arc::new(Inner {
                 cluster_id,
@@ -191,7 +195,8 @@ impl Metadata {
                 clock,
                 context: OnceLock::new(),
                 failure: OnceLock::new(),
-                state: ArcSwap::from_pointee(state),
+                write_gate: WriteGate::new(state.clone()),
+                state: ArcSwap::new(state),
                 raft_status: ArcSwap::from_pointee(raft_status),
                 changed: Signal::new(),
                 history,
@@ -451,6 +456,13 @@ impl Metadata {
     #[inline]
     pub fn borrow_state(&self) -> impl std::ops::Deref<Target = Arc<ClusterState>> + use<> {
         self.inner.state.load()
+    }
+
+    /// Returns the state against which a local write must check the view fences. No later fence is
+    /// published until the permit is dropped.
+    #[inline]
+    pub fn write_permit(&self) -> WritePermit {
+        self.inner.write_gate.enter()
     }
 
     /// Returns the current roles.

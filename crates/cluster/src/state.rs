@@ -28,6 +28,7 @@ use super::replica_repairs::ReplicaRepairs;
 use super::ring::Ring;
 use super::suspension::SkippedRanges;
 use super::topology_snapshot::TopologySnapshot;
+use super::views::{ViewState, ViewStates};
 use helenus_schema::{Schema, Table, TableSource, system};
 
 const STATE_VERSION: u8 = 5;
@@ -90,6 +91,8 @@ pub struct ClusterState {
     pub replica_repairs: Arc<ReplicaRepairs>,
     /// The keys of encryption at rest.
     pub encryption: Arc<EncryptionState>,
+    /// The state of each materialized view.
+    pub(crate) views: ViewStates,
     /// The bound of each keyspace's last Paxos repair.
     paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
     /// The epoch of each table's last truncation.
@@ -131,6 +134,7 @@ impl ClusterState {
             history_epoch: 0,
             replica_repairs: Arc::default(),
             encryption: Arc::default(),
+            views: ViewStates::default(),
             paxos_repairs: Arc::default(),
             truncation_epochs: Arc::default(),
             recent_proposals: Arc::default(),
@@ -138,10 +142,14 @@ impl ClusterState {
     }
 
     /// Returns the epoch that a peer must reach to serve a request based on this state: that of the
-    /// last schema or placement change. Later entries may not reach a peer while there is no
-    /// leader, and must not delay requests.
+    /// last schema change, placement change or view fence. Later entries may not reach a peer while
+    /// there is no leader, and must not delay requests.
     pub fn required_epoch(&self) -> u64 {
-        self.schema.epoch.max(self.ring_epoch).max(self.ownership_epoch)
+        self.schema
+            .epoch
+            .max(self.ring_epoch)
+            .max(self.ownership_epoch)
+            .max(self.view_fence_epoch())
     }
 
     /// Returns whether `host` has reported that it finished streaming for the current ring and, if
@@ -363,6 +371,7 @@ impl ClusterState {
         }
         new_state.roles = self.next_roles(changes)?;
         EncryptionState::apply(&mut new_state.encryption, changes, epoch);
+        new_state.views.apply(&self.schema, &new_state.schema, changes, epoch);
         for change in &schema_delta {
             if let helenus_schema::Change::Truncate { table } = change
                 && new_state.schema.table_by_id(*table).is_some()
@@ -437,7 +446,7 @@ impl ClusterState {
                     Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
                 }
                 Change::MasterKey { .. } | Change::DataKeys(_) => {}
-                Change::Schema(_) | Change::Role(_) => {}
+                Change::Schema(_) | Change::Role(_) | Change::FenceViews { .. } => {}
             }
         }
         if !schema_delta.is_empty() {
@@ -670,6 +679,7 @@ impl ClusterState {
             transition: self.transition.as_deref().cloned(),
             changes,
             history_epoch: (self.history_epoch > 0).then_some(self.history_epoch),
+            views: self.views.encoded(),
         };
         let mut bytes = vec![STATE_VERSION];
         encoding::encode_into(&encoded, &mut bytes);
@@ -700,6 +710,7 @@ impl ClusterState {
         state.ring_epoch = encoded.ring_epoch;
         state.ownership_epoch = encoded.ownership_epoch;
         state.transition = encoded.transition.map(Arc::new);
+        state.views = ViewStates::new(encoded.views.unwrap_or_default());
         Ok(state)
     }
 }
@@ -724,6 +735,11 @@ fn completed_replication_changes(changes: &[Change]) -> Vec<KeyspaceId> {
 /// Returns the changes that rebuild an encoded state from empty.
 pub(super) fn snapshot_changes(bytes: &[u8]) -> Result<Vec<Change>, StateError> {
     EncodedState::read(bytes).map(|encoded| encoded.changes)
+}
+
+/// Returns the views of an encoded state.
+pub(super) fn snapshot_views(bytes: &[u8]) -> Result<BTreeMap<TableId, ViewState>, StateError> {
+    EncodedState::read(bytes).map(|encoded| encoded.views.unwrap_or_default())
 }
 
 /// The serialized fields of a [`ClusterState`].
@@ -753,6 +769,8 @@ struct EncodedState {
     changes: Vec<Change>,
     #[n(11)]
     history_epoch: Option<u64>,
+    #[n(12)]
+    views: Option<BTreeMap<TableId, ViewState>>,
 }
 
 impl EncodedState {

@@ -182,6 +182,7 @@ impl ApplyWorker {
             self.inner.schema_changed_at.store(now, Ordering::Relaxed);
         }
         let new_state = Arc::new(new_state);
+        self.inner.write_gate.advance(new_state.clone());
         self.inner.state.store(new_state.clone());
         self.applier.on_published(old_state, &new_state);
     }

@@ -20,6 +20,7 @@ use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
+use super::write_gate::WriteGate;
 use crate::change::ProposalId;
 use crate::config::MetadataConfig;
 use crate::error::MetadataError;
@@ -168,6 +169,7 @@ pub(super) struct Inner {
     pub(super) failure: OnceLock<MetadataError>,
     // Internally synchronized.
     pub(super) state: ArcSwap<ClusterState>,
+    pub(super) write_gate: WriteGate,
     /// Written by the Raft driver.
     pub(super) raft_status: ArcSwap<RaftStatus>,
     /// Notified when a state is published, the Raft status changes, a failure occurs or the node
