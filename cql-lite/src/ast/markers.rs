@@ -1,10 +1,10 @@
 //! Collects a statement's bind markers in source order.
 
 use super::{
-    AssignmentOperation, Attribute, Attributes, BindMarker, ColumnDefinition, ColumnMask,
-    ConditionPart, Delete, DeleteTarget, IfClause, InValues, Insert, InsertSource, JsonValue,
-    Modification, PathStep, Predicate, Relation, RelationTarget, Select, Selection, Selector,
-    Statement, TableAlteration, Term, Update,
+    AssignmentOperation, Attribute, Attributes, BindMarker, ColumnConstraint, ColumnDefinition,
+    ColumnMask, ConditionPart, Delete, DeleteTarget, IfClause, InValues, Insert, InsertSource,
+    JsonValue, Modification, PathStep, Predicate, Relation, RelationTarget, Select, Selection,
+    Selector, Statement, TableAlteration, Term, Update,
 };
 
 impl Statement {
@@ -43,6 +43,7 @@ impl<'a> MarkerCollector<'a> {
             Statement::AlterTable(alter) => match &alter.alteration {
                 TableAlteration::Add { columns, .. } => self.columns(columns),
                 TableAlteration::Mask { mask: Some(mask), .. } => self.mask(mask),
+                TableAlteration::Check { constraints, .. } => self.constraints(constraints),
                 _ => {}
             },
             Statement::CreateView(create) => {
@@ -117,8 +118,23 @@ impl<'a> MarkerCollector<'a> {
     }
 
     fn columns(&mut self, columns: &'a [ColumnDefinition]) {
-        for mask in columns.iter().filter_map(|column| column.mask.as_ref()) {
-            self.mask(mask);
+        for column in columns {
+            if let Some(mask) = &column.mask {
+                self.mask(mask);
+            }
+            self.constraints(&column.constraints);
+        }
+    }
+
+    fn constraints(&mut self, constraints: &'a [ColumnConstraint]) {
+        for constraint in constraints {
+            match constraint {
+                ColumnConstraint::Compare { value, .. }
+                | ColumnConstraint::Function { comparison: Some((_, value)), .. } => {
+                    self.term(value);
+                }
+                ColumnConstraint::NotNull | ColumnConstraint::Function { .. } => {}
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 //! an error can refer to carry a [`Position`], which is ignored in equality comparisons. `Display`
 //! writes CQL that parses back to an equal tree.
 
+mod annotation;
 mod auth;
 mod describe;
 mod markers;
@@ -18,6 +19,7 @@ mod table;
 mod term;
 mod type_name;
 
+pub use annotation::*;
 pub use auth::*;
 pub use describe::*;
 pub use modify::*;
@@ -55,6 +57,8 @@ pub enum Statement {
     DropKeyspace(DropKeyspace),
     /// `CREATE TABLE`
     CreateTable(Box<CreateTable>),
+    /// `CREATE TABLE … LIKE`
+    CreateTableLike(Box<CreateTableLike>),
     /// `ALTER TABLE`
     AlterTable(Box<AlterTable>),
     /// `DROP TABLE`
@@ -87,6 +91,8 @@ pub enum Statement {
     CreateAggregate(Box<CreateAggregate>),
     /// `DROP AGGREGATE`
     DropAggregate(DropFunction),
+    /// `COMMENT ON` or `SECURITY LABEL ON`
+    Annotate(Box<Annotate>),
     /// `CREATE ROLE`
     CreateRole(CreateRole),
     /// `ALTER ROLE`

@@ -1,7 +1,8 @@
 //! Tables and materialized views: CREATE, ALTER, and their properties.
 
 use super::{
-    Direction, Identifier, Literal, Position, QualifiedName, Relation, Selection, Term, TypeName,
+    CompareOperator, Direction, Identifier, Literal, Position, QualifiedName, Relation, Selection,
+    Term, TypeName,
 };
 
 /// A `name = value` pair in a WITH clause.
@@ -49,7 +50,33 @@ pub struct CreateTable {
     pub options: Vec<TableOption>,
 }
 
-/// `name type [STATIC] [MASKED WITH …] [PRIMARY KEY]`
+/// `CREATE TABLE … LIKE …`
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreateTableLike {
+    /// `IF NOT EXISTS`
+    pub if_not_exists: bool,
+    /// The new table.
+    pub table: QualifiedName,
+    /// The table whose definition is copied.
+    pub source: QualifiedName,
+    /// The optional parts of the definition that the WITH clause names.
+    pub parts: Vec<CopiedPart>,
+    /// The properties that replace those of the source.
+    pub properties: Vec<Property>,
+}
+
+/// A part of a table's definition that `CREATE TABLE … LIKE` copies only on request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CopiedPart {
+    /// `INDEXES`
+    Indexes,
+    /// `COMMENTS`
+    Comments,
+    /// `SECURITY LABELS`
+    SecurityLabels,
+}
+
+/// `name type [STATIC] [NOT NULL] [MASKED WITH …] [CHECK …] [PRIMARY KEY]`
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ColumnDefinition {
     /// The column.
@@ -58,10 +85,39 @@ pub struct ColumnDefinition {
     pub type_name: TypeName,
     /// `STATIC`
     pub is_static: bool,
+    /// `NOT NULL` outside the `CHECK` clause; not allowed in ALTER TABLE.
+    pub not_null: bool,
     /// `MASKED WITH …`
     pub mask: Option<ColumnMask>,
+    /// The `CHECK` clause; empty if there is none.
+    pub constraints: Vec<ColumnConstraint>,
     /// `PRIMARY KEY`; not allowed in ALTER TABLE.
     pub primary_key: bool,
+}
+
+/// One conjunct of a `CHECK` clause.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ColumnConstraint {
+    /// `NOT NULL`
+    NotNull,
+    /// `column < value`
+    Compare {
+        /// The column.
+        column: Identifier,
+        /// The operator.
+        operator: CompareOperator,
+        /// The right-hand side.
+        value: Term,
+    },
+    /// `JSON`, `JSON()` or `LENGTH() < value`
+    Function {
+        /// The function, which applies to the column implicitly.
+        name: Identifier,
+        /// The explicit arguments.
+        arguments: Vec<Literal>,
+        /// The operator and right-hand side, if any.
+        comparison: Option<(CompareOperator, Term)>,
+    },
 }
 
 /// `MASKED WITH function(…)`
@@ -131,6 +187,15 @@ pub enum TableAlteration {
         column: Identifier,
         /// The new mask.
         mask: Option<ColumnMask>,
+    },
+    /// `ALTER [IF EXISTS] column CHECK …`, or `DROP CHECK` if there are no constraints.
+    Check {
+        /// `IF EXISTS` before the column's name.
+        if_exists: bool,
+        /// The column.
+        column: Identifier,
+        /// The constraints that replace the column's.
+        constraints: Vec<ColumnConstraint>,
     },
     /// `ADD [IF NOT EXISTS] a int` or `ADD (a int, b text)`
     Add {

@@ -197,6 +197,22 @@ impl<'a> Parser<'a> {
         matched
     }
 
+    /// Returns whether the token `distance` positions after the next one is the unquoted identifier
+    /// `word`. A word that has a meaning in only one place need not be a keyword.
+    pub(super) fn nth_at_word(&mut self, distance: usize, word: &str) -> bool {
+        let token = self.peek_at(distance);
+        token.kind == TokenKind::Identifier && token.source(self.input()).eq_ignore_ascii_case(word)
+    }
+
+    /// Consumes the next token if it is the unquoted identifier `word`.
+    pub(super) fn eat_word(&mut self, word: &str) -> bool {
+        let matched = self.nth_at_word(0, word);
+        if matched {
+            self.advance();
+        }
+        matched
+    }
+
     /// Consumes a token of `kind`, or fails.
     pub(super) fn expect(&mut self, kind: impl Into<TokenKind>) -> ParseResult<Token> {
         let kind = kind.into();

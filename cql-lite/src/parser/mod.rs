@@ -8,7 +8,9 @@
 
 #![deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used)]
 
+mod annotation;
 mod auth;
+mod constraint;
 mod cursor;
 mod describe;
 mod error;

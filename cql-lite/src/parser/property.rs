@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    Direction, Literal, Position, Property, PropertyMap, PropertyValue, TableOption, Term,
+    CopiedPart, Direction, Literal, Position, Property, PropertyMap, PropertyValue, TableOption,
+    Term,
 };
 use crate::lexer::{Keyword, Symbol};
 
@@ -104,6 +105,39 @@ impl Parser<'_> {
             }
             parser.property(&mut seen).map(TableOption::Property)
         })
+    }
+
+    /// Parses the optional WITH clause of `CREATE TABLE … LIKE`.
+    pub(super) fn copy_options(&mut self) -> ParseResult<(Vec<CopiedPart>, Vec<Property>)> {
+        let mut parts = Vec::new();
+        let mut properties = Vec::new();
+        let mut seen = SeenNames::new();
+        let mut has_more = self.eat(Keyword::With);
+        while has_more {
+            match self.copied_part() {
+                Some(part) => parts.push(part),
+                None => properties.push(self.property(&mut seen)?),
+            }
+            has_more = self.eat(Keyword::And);
+        }
+        Ok((parts, properties))
+    }
+
+    fn copied_part(&mut self) -> Option<CopiedPart> {
+        if self.nth_at(1, Symbol::Equal) {
+            return None;
+        }
+        if self.eat_word("indexes") {
+            return Some(CopiedPart::Indexes);
+        }
+        if self.eat_word("comments") {
+            return Some(CopiedPart::Comments);
+        }
+        if self.nth_at_word(1, "labels") && self.eat_word("security") {
+            self.advance();
+            return Some(CopiedPart::SecurityLabels);
+        }
+        None
     }
 
     fn compact_storage(&mut self, is_view: bool, position: Position) -> ParseResult<TableOption> {

@@ -217,7 +217,7 @@ impl Parser<'_> {
     }
 
     /// Consumes a comparison operator if one is next.
-    fn compare_operator(&mut self) -> Option<CompareOperator> {
+    pub(super) fn compare_operator(&mut self) -> Option<CompareOperator> {
         let TokenKind::Symbol(symbol) = self.peek().kind else { return None };
         let operator = compare_operator(symbol)?;
         self.advance();

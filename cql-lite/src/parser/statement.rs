@@ -12,6 +12,9 @@ impl Parser<'_> {
             if is_explain(&first, self.input()) {
                 return self.explain();
             }
+            if self.at_annotation() {
+                return self.annotate().map(Box::new).map(Statement::Annotate);
+            }
             return self.no_viable_alternative();
         };
         match keyword {
@@ -77,7 +80,7 @@ impl Parser<'_> {
             }
             Keyword::Table | Keyword::ColumnFamily => {
                 self.skip_then_expect(&[keyword])?;
-                self.create_table().map(Box::new).map(Statement::CreateTable)
+                self.create_table()
             }
             Keyword::Type => {
                 self.skip_then_expect(&[keyword])?;

@@ -2,16 +2,22 @@
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, PrimaryKey,
-    TableAlteration,
+    AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateTableLike, CreateView,
+    PrimaryKey, Statement, TableAlteration,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
 impl Parser<'_> {
     /// Parses the rest of `CREATE TABLE`.
-    pub(super) fn create_table(&mut self) -> ParseResult<CreateTable> {
+    pub(super) fn create_table(&mut self) -> ParseResult<Statement> {
         let if_not_exists = self.if_not_exists()?;
         let table = self.table_name()?;
+        if self.eat(Keyword::Like) {
+            let source = self.table_name()?;
+            let (parts, properties) = self.copy_options()?;
+            let create = CreateTableLike { if_not_exists, table, source, parts, properties };
+            return Ok(Statement::CreateTableLike(Box::new(create)));
+        }
         let mut columns = Vec::new();
         let mut primary_keys = Vec::new();
         self.expect(Symbol::OpenParen)?;
@@ -19,7 +25,7 @@ impl Parser<'_> {
             if self.at(Keyword::Primary) {
                 primary_keys.push(self.primary_key()?);
             } else {
-                let mut column = self.column_definition()?;
+                let mut column = self.column_definition(true)?;
                 column.primary_key = self.eat_keywords(&[Keyword::Primary, Keyword::Key])?;
                 columns.push(column);
             }
@@ -34,16 +40,27 @@ impl Parser<'_> {
         }
         self.expect(Symbol::CloseParen)?;
         let options = self.table_options(false)?;
-        Ok(CreateTable { if_not_exists, table, columns, primary_keys, options })
+        let create = CreateTable { if_not_exists, table, columns, primary_keys, options };
+        Ok(Statement::CreateTable(Box::new(create)))
     }
 
-    /// `name type [STATIC] [MASKED WITH …]`
-    fn column_definition(&mut self) -> ParseResult<ColumnDefinition> {
+    /// `name type [STATIC] [NOT NULL] [MASKED WITH …] [CHECK …]`
+    fn column_definition(&mut self, allows_not_null: bool) -> ParseResult<ColumnDefinition> {
         let name = self.identifier()?;
         let type_name = self.type_name()?;
         let is_static = self.eat(Keyword::Static);
+        let not_null = allows_not_null && self.eat_keywords(&[Keyword::Not, Keyword::Null])?;
         let mask = if self.at(Keyword::Masked) { Some(self.column_mask()?) } else { None };
-        Ok(ColumnDefinition { name, type_name, is_static, mask, primary_key: false })
+        let constraints = self.column_constraints()?;
+        Ok(ColumnDefinition {
+            name,
+            type_name,
+            is_static,
+            not_null,
+            mask,
+            constraints,
+            primary_key: false,
+        })
     }
 
     fn column_mask(&mut self) -> ParseResult<ColumnMask> {
@@ -111,6 +128,15 @@ impl Parser<'_> {
             self.advance();
             return Ok(TableAlteration::ColumnType { column, type_name: self.type_name()? });
         }
+        if self.at(Keyword::Drop) && self.nth_at_word(1, "check") {
+            self.advance();
+            self.advance();
+            return Ok(TableAlteration::Check { if_exists, column, constraints: Vec::new() });
+        }
+        let constraints = self.column_constraints()?;
+        if !constraints.is_empty() {
+            return Ok(TableAlteration::Check { if_exists, column, constraints });
+        }
         let mask = if self.eat_keywords(&[Keyword::Drop, Keyword::Masked])? {
             None
         } else if self.at(Keyword::Masked) {
@@ -125,11 +151,11 @@ impl Parser<'_> {
         self.advance();
         let if_not_exists = self.if_not_exists()?;
         let columns = if self.eat(Symbol::OpenParen) {
-            let columns = self.comma_separated(Self::column_definition)?;
+            let columns = self.comma_separated(|parser| parser.column_definition(false))?;
             self.expect(Symbol::CloseParen)?;
             columns
         } else {
-            vec![self.column_definition()?]
+            vec![self.column_definition(false)?]
         };
         Ok(TableAlteration::Add { if_not_exists, columns })
     }

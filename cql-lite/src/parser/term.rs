@@ -78,7 +78,7 @@ impl Parser<'_> {
         Ok(Term::Negate(Box::new(Negate { operand: self.simple_term()?, position })))
     }
 
-    fn simple_term(&mut self) -> ParseResult<Term> {
+    pub(super) fn simple_term(&mut self) -> ParseResult<Term> {
         let next = self.peek();
         if let Some(literal) = self.literal() {
             return Ok(Term::Literal(literal));

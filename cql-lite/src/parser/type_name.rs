@@ -50,6 +50,7 @@ impl Parser<'_> {
     fn may_follow_type(&mut self) -> bool {
         match self.peek_at(1).kind {
             TokenKind::End => true,
+            TokenKind::Identifier => self.nth_at_word(1, "check"),
             TokenKind::Symbol(symbol) => matches!(
                 symbol,
                 Symbol::Comma | Symbol::CloseParen | Symbol::Greater | Symbol::Semicolon
@@ -57,6 +58,7 @@ impl Parser<'_> {
             TokenKind::Keyword(keyword) => matches!(
                 keyword,
                 Keyword::Static
+                    | Keyword::Not
                     | Keyword::Masked
                     | Keyword::Primary
                     | Keyword::Language

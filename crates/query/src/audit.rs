@@ -1,6 +1,6 @@
 //! Classification of statements for the audit log.
 
-use cql_lite::ast::{Identifier, QualifiedName, Statement};
+use cql_lite::ast::{AnnotationTarget, Identifier, QualifiedName, Statement};
 use helenus_auth::audit::Category;
 use helenus_schema::Table;
 
@@ -53,6 +53,14 @@ fn ddl_target<'a>(
         Statement::AlterKeyspace(alter) => (Some(alter.keyspace.as_str()), None),
         Statement::DropKeyspace(drop) => (Some(drop.keyspace.as_str()), None),
         Statement::CreateTable(create) => table(&create.table),
+        Statement::CreateTableLike(create) => table(&create.table),
+        Statement::Annotate(annotate) => match &annotate.target {
+            AnnotationTarget::Keyspace(name) => (Some(name.as_str()), None),
+            AnnotationTarget::Table(name) | AnnotationTarget::Column(name, _) => table(name),
+            AnnotationTarget::Type(name) | AnnotationTarget::Field(name, _) => {
+                (keyspace(name), None)
+            }
+        },
         Statement::AlterTable(alter) => table(&alter.table),
         Statement::DropTable(drop) => table(&drop.name),
         Statement::CreateIndex(create) => table(&create.table),

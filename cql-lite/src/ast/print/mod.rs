@@ -3,6 +3,7 @@
 //! The guarantee covers only trees that the parser can produce. For example, a sum cannot be
 //! printed as the operand of a product, because parentheses would make it a tuple.
 
+mod annotation;
 mod auth;
 mod modify;
 mod schema;
@@ -118,6 +119,7 @@ impl Display for Statement {
             Statement::AlterKeyspace(alter) => alter.fmt(f),
             Statement::DropKeyspace(drop) => drop.fmt(f),
             Statement::CreateTable(create) => create.fmt(f),
+            Statement::CreateTableLike(create) => create.fmt(f),
             Statement::AlterTable(alter) => alter.fmt(f),
             Statement::DropTable(drop) => schema::write_drop(f, "TABLE", drop),
             Statement::CreateType(create) => create.fmt(f),
@@ -134,6 +136,7 @@ impl Display for Statement {
             Statement::DropFunction(drop) => schema::write_drop_routine(f, "FUNCTION", drop),
             Statement::CreateAggregate(create) => create.fmt(f),
             Statement::DropAggregate(drop) => schema::write_drop_routine(f, "AGGREGATE", drop),
+            Statement::Annotate(annotate) => annotate.fmt(f),
             Statement::CreateRole(create) => create.fmt(f),
             Statement::AlterRole(alter) => alter.fmt(f),
             Statement::DropRole(drop) => auth::write_drop(f, "ROLE", drop),

@@ -5,8 +5,9 @@ use std::fmt::{Display, Formatter, Result};
 use super::term::{write_enclosed, write_entries, write_where_clause};
 use super::{write_if, write_separated, write_separated_by};
 use crate::ast::{
-    AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, PrimaryKey,
-    Property, PropertyMap, PropertyValue, TableAlteration, TableOption,
+    AlterTable, AlterView, ColumnConstraint, ColumnDefinition, ColumnMask, CopiedPart, CreateTable,
+    CreateTableLike, CreateView, PrimaryKey, Property, PropertyMap, PropertyValue, TableAlteration,
+    TableOption,
 };
 
 impl Display for Property {
@@ -66,13 +67,56 @@ impl Display for CreateTable {
     }
 }
 
+impl Display for CreateTableLike {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        f.write_str("CREATE TABLE ")?;
+        write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
+        write!(f, "{} LIKE {}", self.table, self.source)?;
+        let parts = self.parts.iter().map(ToString::to_string);
+        let properties = self.properties.iter().map(ToString::to_string);
+        write_with_clause(f, &parts.chain(properties).collect::<Vec<_>>())
+    }
+}
+
+impl Display for CopiedPart {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        f.write_str(match self {
+            CopiedPart::Indexes => "INDEXES",
+            CopiedPart::Comments => "COMMENTS",
+            CopiedPart::SecurityLabels => "SECURITY LABELS",
+        })
+    }
+}
+
+impl Display for ColumnConstraint {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        match self {
+            ColumnConstraint::NotNull => f.write_str("NOT NULL"),
+            ColumnConstraint::Compare { column, operator, value } => {
+                write!(f, "{column} {} {value}", operator.symbol())
+            }
+            ColumnConstraint::Function { name, arguments, comparison } => {
+                name.fmt(f)?;
+                write_enclosed(f, "(", arguments, ")")?;
+                match comparison {
+                    Some((operator, value)) => write!(f, " {} {value}", operator.symbol()),
+                    None => Ok(()),
+                }
+            }
+        }
+    }
+}
+
 impl Display for ColumnDefinition {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "{} {}", self.name, self.type_name)?;
         write_if(f, self.is_static, " STATIC")?;
+        write_if(f, self.not_null, " NOT NULL")?;
         if let Some(mask) = &self.mask {
             write!(f, " {mask}")?;
         }
+        write_if(f, !self.constraints.is_empty(), " CHECK ")?;
+        write_separated(f, &self.constraints, " AND ")?;
         write_if(f, self.primary_key, " PRIMARY KEY")
     }
 }
@@ -123,6 +167,15 @@ impl Display for TableAlteration {
                     Some(mask) => write!(f, "{column} {mask}"),
                     None => write!(f, "{column} DROP MASKED"),
                 }
+            }
+            TableAlteration::Check { if_exists, column, constraints } => {
+                f.write_str("ALTER ")?;
+                write_if(f, *if_exists, "IF EXISTS ")?;
+                if constraints.is_empty() {
+                    return write!(f, "{column} DROP CHECK");
+                }
+                write!(f, "{column} CHECK ")?;
+                write_separated(f, constraints, " AND ")
             }
             TableAlteration::Add { if_not_exists, columns } => {
                 f.write_str("ADD ")?;

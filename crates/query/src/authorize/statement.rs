@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast::{QualifiedName, Statement};
+use cql_lite::ast::{AnnotationTarget, QualifiedName, Statement};
 use helenus_auth::{Permission, Resource};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
@@ -192,6 +192,19 @@ impl Authorizer<'_> {
             S::AlterKeyspace(alter) => (Alter, Resource::Keyspace(alter.keyspace.name.clone())),
             S::DropKeyspace(drop) => (Drop, Resource::Keyspace(drop.keyspace.name.clone())),
             S::CreateTable(create) => (Create, Resource::AllTables(keyspace(&create.table)?)),
+            S::CreateTableLike(create) => {
+                self.require(Permission::Select, &table(&create.source)?)?;
+                (Create, Resource::AllTables(keyspace(&create.table)?))
+            }
+            S::Annotate(annotate) => match &annotate.target {
+                AnnotationTarget::Keyspace(name) => (Alter, Resource::Keyspace(name.name.clone())),
+                AnnotationTarget::Table(name) | AnnotationTarget::Column(name, _) => {
+                    (Alter, table(name)?)
+                }
+                AnnotationTarget::Type(name) | AnnotationTarget::Field(name, _) => {
+                    (Alter, Resource::AllTables(keyspace(name)?))
+                }
+            },
             S::AlterTable(alter) => (Alter, table(&alter.table)?),
             S::DropTable(drop) => (Drop, table(&drop.name)?),
             S::CreateType(create) => (Create, Resource::AllTables(keyspace(&create.name)?)),

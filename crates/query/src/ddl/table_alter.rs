@@ -50,6 +50,7 @@ pub(super) fn alter(
                 set_mask(schema, context, &mut table, column.as_str(), mask.as_ref())?;
             }
         }
+        TableAlteration::Check { .. } => return Err(Error::unsupported("CHECK")),
         TableAlteration::Add { if_not_exists, columns } => {
             for column in columns {
                 context.meter.charge(SHIFT_COST * table.column_count())?;

@@ -244,6 +244,8 @@ impl<'a> Planner<'a> {
             | S::AlterKeyspace(_)
             | S::DropKeyspace(_)
             | S::CreateTable(_)
+            | S::CreateTableLike(_)
+            | S::Annotate(_)
             | S::AlterTable(_)
             | S::DropTable(_)
             | S::CreateType(_)

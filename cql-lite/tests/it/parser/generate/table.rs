@@ -1,16 +1,17 @@
 //! Generators for table and materialized view statements.
 
 use cql_lite::ast::{
-    AlterTable, AlterView, ColumnDefinition, ColumnMask, CreateTable, CreateView, Direction, Drop,
-    Identifier, Position, PrimaryKey, Property, PropertyMap, PropertyValue, Statement,
-    TableAlteration, TableOption,
+    AlterTable, AlterView, Annotate, AnnotationKind, AnnotationTarget, ColumnConstraint,
+    ColumnDefinition, ColumnMask, CompareOperator, CopiedPart, CreateTable, CreateTableLike,
+    CreateView, Direction, Drop, Identifier, Position, PrimaryKey, Property, PropertyMap,
+    PropertyValue, Statement, TableAlteration, TableOption, Term,
 };
 
 use super::Generator;
 
 impl Generator<'_> {
     pub(super) fn table_statement(&mut self) -> Statement {
-        match self.choose_below(6) {
+        match self.choose_below(8) {
             0 | 1 => Statement::CreateTable(Box::new(self.create_table())),
             2 => Statement::AlterTable(Box::new(AlterTable {
                 if_exists: self.flag(),
@@ -31,6 +32,20 @@ impl Generator<'_> {
                 view: self.qualified(),
                 properties: self.properties(1),
             }),
+            5 => Statement::CreateTableLike(Box::new(CreateTableLike {
+                if_not_exists: self.flag(),
+                table: self.qualified(),
+                source: self.qualified(),
+                parts: self.repeat(0, |generator| {
+                    generator.one_of(&[
+                        CopiedPart::Indexes,
+                        CopiedPart::Comments,
+                        CopiedPart::SecurityLabels,
+                    ])
+                }),
+                properties: self.properties(0),
+            })),
+            6 => Statement::Annotate(Box::new(self.annotate())),
             _ => {
                 let drop = Drop { if_exists: self.flag(), name: self.qualified() };
                 if self.flag() { Statement::DropTable(drop) } else { Statement::DropView(drop) }
@@ -84,6 +99,7 @@ impl Generator<'_> {
         let mut columns = self.repeat(1, Self::column);
         if let Some(column) = columns.first_mut() {
             column.primary_key = self.flag();
+            column.not_null = self.flag();
         }
         let primary_keys = self.repeat(0, Self::primary_key);
         let options = self.table_options(false);
@@ -95,9 +111,38 @@ impl Generator<'_> {
             name: self.name(),
             type_name: self.type_name(),
             is_static: self.flag(),
+            not_null: false,
             mask: self.option(Self::mask),
+            constraints: self.repeat(0, Self::constraint),
             primary_key: false,
         }
+    }
+
+    fn constraint(&mut self) -> ColumnConstraint {
+        let operator = self.one_of(&[CompareOperator::Less, CompareOperator::NotEqual]);
+        let value = Term::Literal(self.literal());
+        match self.choose_below(3) {
+            0 => ColumnConstraint::NotNull,
+            1 => ColumnConstraint::Compare { column: self.name(), operator, value },
+            _ => ColumnConstraint::Function {
+                name: self.name(),
+                arguments: self.repeat(0, Self::literal),
+                comparison: self.flag().then_some((operator, value)),
+            },
+        }
+    }
+
+    fn annotate(&mut self) -> Annotate {
+        let kind = self.one_of(&[AnnotationKind::Comment, AnnotationKind::SecurityLabel]);
+        let provider = self.option(Self::name).filter(|_| kind == AnnotationKind::SecurityLabel);
+        let target = match self.choose_below(4) {
+            0 => AnnotationTarget::Keyspace(self.name()),
+            1 => AnnotationTarget::Table(self.qualified()),
+            2 => AnnotationTarget::Column(self.qualified(), self.name()),
+            _ => AnnotationTarget::Field(self.qualified(), self.name()),
+        };
+        let text = self.option(|generator| generator.literal().text);
+        Annotate { kind, provider, target, text }
     }
 
     fn mask(&mut self) -> ColumnMask {
@@ -115,7 +160,7 @@ impl Generator<'_> {
     }
 
     fn table_alteration(&mut self) -> TableAlteration {
-        match self.choose_below(7) {
+        match self.choose_below(8) {
             0 => TableAlteration::Add {
                 if_not_exists: self.flag(),
                 columns: self.repeat(1, Self::column),
@@ -132,6 +177,11 @@ impl Generator<'_> {
                 if_exists: self.flag(),
                 column: self.name(),
                 mask: self.option(Self::mask),
+            },
+            6 => TableAlteration::Check {
+                if_exists: self.flag(),
+                column: self.name(),
+                constraints: self.repeat(0, Self::constraint),
             },
             _ => TableAlteration::ColumnType { column: self.name(), type_name: self.type_name() },
         }
