@@ -20,6 +20,7 @@ use super::operation::TopologyOperation;
 use super::repair_history::FullRepair;
 use super::suspension::SkippedRanges;
 use super::table_set::TableSet;
+use super::view_build::BuildChange;
 
 const PAYLOAD_VERSION: u8 = 3;
 
@@ -198,6 +199,9 @@ pub enum Change {
         #[n(1)]
         micros: i64,
     },
+    /// A change to the [build state](crate::view_build) of materialized views.
+    #[n(71)]
+    ViewBuild(#[n(0)] BuildChange),
 }
 
 impl From<helenus_schema::Change> for Change {

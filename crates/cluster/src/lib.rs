@@ -38,4 +38,5 @@ pub mod table_set;
 pub mod token_steps;
 mod topology_snapshot;
 pub mod transport;
+pub mod view_build;
 pub mod views;

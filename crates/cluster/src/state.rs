@@ -28,6 +28,7 @@ use super::replica_repairs::ReplicaRepairs;
 use super::ring::Ring;
 use super::suspension::SkippedRanges;
 use super::topology_snapshot::TopologySnapshot;
+use super::view_build::ViewBuilds;
 use super::views::{ViewState, ViewStates};
 use helenus_schema::{Schema, Table, TableSource, system};
 
@@ -93,6 +94,8 @@ pub struct ClusterState {
     pub encryption: Arc<EncryptionState>,
     /// The state of each materialized view.
     pub(crate) views: ViewStates,
+    /// Which views are built, and the progress of their scans.
+    pub(crate) view_builds: Arc<ViewBuilds>,
     /// The bound of each keyspace's last Paxos repair.
     paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
     /// The epoch of each table's last truncation.
@@ -135,6 +138,7 @@ impl ClusterState {
             replica_repairs: Arc::default(),
             encryption: Arc::default(),
             views: ViewStates::default(),
+            view_builds: Arc::default(),
             paxos_repairs: Arc::default(),
             truncation_epochs: Arc::default(),
             recent_proposals: Arc::default(),
@@ -316,6 +320,7 @@ impl ClusterState {
         checkpoints.invalidate(&self.topology(), &new_state.topology(), &new_state.operations);
         new_state.checkpoints = Arc::new(checkpoints);
         new_state.prune_receivers();
+        new_state.advance_view_builds(self, changes);
         let mut recent_proposals = VecDeque::clone(&self.recent_proposals);
         recent_proposals.push_back((epoch, id));
         while recent_proposals.len() > RECENT_PROPOSALS_MAX {
@@ -445,7 +450,7 @@ impl ClusterState {
                     let bound = new_state.paxos_repaired(*keyspace).max(*ballot);
                     Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
                 }
-                Change::MasterKey { .. } | Change::DataKeys(_) => {}
+                Change::MasterKey { .. } | Change::DataKeys(_) | Change::ViewBuild(_) => {}
                 Change::Schema(_) | Change::Role(_) | Change::FenceViews { .. } => {}
             }
         }
@@ -611,6 +616,8 @@ impl ClusterState {
         state.replica_repairs = Arc::default();
         state.transition = None;
         state.lost_members = Arc::default();
+        // One member's pointers do not cover its base rows.
+        state.view_builds = Arc::default();
         Ok(state)
     }
 
@@ -680,6 +687,7 @@ impl ClusterState {
             changes,
             history_epoch: (self.history_epoch > 0).then_some(self.history_epoch),
             views: self.views.encoded(),
+            view_builds: self.view_builds.encoded(),
         };
         let mut bytes = vec![STATE_VERSION];
         encoding::encode_into(&encoded, &mut bytes);
@@ -711,6 +719,7 @@ impl ClusterState {
         state.ownership_epoch = encoded.ownership_epoch;
         state.transition = encoded.transition.map(Arc::new);
         state.views = ViewStates::new(encoded.views.unwrap_or_default());
+        state.view_builds = Arc::new(encoded.view_builds.unwrap_or_default());
         Ok(state)
     }
 }
@@ -771,6 +780,8 @@ struct EncodedState {
     history_epoch: Option<u64>,
     #[n(12)]
     views: Option<BTreeMap<TableId, ViewState>>,
+    #[n(13)]
+    view_builds: Option<ViewBuilds>,
 }
 
 impl EncodedState {

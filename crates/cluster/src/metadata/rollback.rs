@@ -35,7 +35,8 @@ pub(super) async fn catch_up(inner: &Inner, seen_epoch: u64) -> Result<()> {
     // The node may have lost hints for any member.
     let plan = |state: &ClusterState| -> Result<Vec<Change>> {
         let hosts = state.members.active().map(|member| member.host_id);
-        Ok(hosts.map(|host| Change::RepairNeeded { host, at }).collect())
+        let repairs = hosts.map(|host| Change::RepairNeeded { host, at });
+        Ok(repairs.chain(state.refill_views()).collect())
     };
     let commit = pin!(proposer.commit(COMMIT_TIMEOUT, plan));
     let (result, _) = select(commit, pin!(resume_voting)).await.factor_first();
