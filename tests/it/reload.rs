@@ -289,9 +289,9 @@ fn audit_log_is_switched_and_filtered() {
 
 #[test]
 fn sighup_is_handled_before_the_command_line_is_parsed() {
-    // The usage error quotes the flag, so the process blocks until the pipe is read.
-    let flag = format!("--{}", "x".repeat(100_000));
-    for arguments in [vec!["serve", flag.as_str()], vec![flag.as_str()]] {
+    // The usage error quotes the value, so the process blocks until the pipe is read.
+    let port = "x".repeat(100_000);
+    for arguments in [vec!["serve", "--cql-port", &port], vec!["--cql-port", &port]] {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
         command.args(arguments).stderr(std::process::Stdio::piped());
         let mut child = command.spawn().unwrap();
