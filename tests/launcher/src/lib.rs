@@ -4,7 +4,8 @@
 #![expect(clippy::disallowed_methods, reason = "black-box tests bypass the platform traits")]
 
 use std::io::{BufRead, BufReader};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::ops::Range;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -79,9 +80,37 @@ pub fn with_serve_arguments(
     command
 }
 
-/// Returns a loopback address whose port is unused.
+/// Ports below the range from which the kernel serves outgoing connections and binds to port 0.
+/// Any process could be given a port of that range before a node listens on it.
+const TEST_PORTS: Range<u16> = 10_000..16_000;
+const PORTS_PER_BLOCK: u16 = 200;
+
+/// Returns a loopback address whose port is unused, and that no other test receives.
 pub fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut unused = UNUSED.lock();
+    loop {
+        let Some(port) = unused.next() else {
+            *unused = reserve_ports();
+            continue;
+        };
+        // A probe that listened could outlive this call in a child that another thread is spawning.
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        if TcpStream::connect(address).is_err() {
+            return address;
+        }
+    }
+}
+
+/// Reserves a block of ports until this process exits, by holding the UDP port at its start.
+fn reserve_ports() -> Range<u16> {
+    for first in TEST_PORTS.step_by(usize::from(PORTS_PER_BLOCK)) {
+        if let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) {
+            Box::leak(Box::new(reservation));
+            return first..first + PORTS_PER_BLOCK;
+        }
+    }
+    panic!("other test processes have reserved all of the ports {TEST_PORTS:?}")
 }
 
 impl Node {
