@@ -18,17 +18,19 @@ pub struct BlockList {
     /// Each block with its file, and with the index file if it is one.
     blocks: Vec<(Arc<SsTable>, BlockRef, Option<Arc<IndexFile>>)>,
     admission: Admission,
+    is_for_scan: bool,
 }
 
 impl BlockList {
-    pub(super) fn set_admission(&mut self, admission: Admission) {
+    pub(super) fn set_reader(&mut self, admission: Admission, is_scan: bool) {
         self.admission = admission;
+        self.is_for_scan = is_scan;
     }
 
     /// Returns whether a scan needs the blocks: a range read without an index that has already
     /// exhausted a budget.
     pub fn is_for_scan(&self) -> bool {
-        self.admission == Admission::Scan
+        self.is_for_scan
     }
 
     /// Returns the number of blocks.

@@ -34,6 +34,8 @@ pub struct ReadCommand {
     pub tombstones_max: u64,
     /// Narrows the rows within the partitions and slices.
     pub selection: RowSelection,
+    /// The read neither adds blocks to the block cache nor affects its eviction order.
+    pub bypass_cache: bool,
 }
 
 impl ReadCommand {
@@ -50,6 +52,7 @@ impl ReadCommand {
             distinct: false,
             tombstones_max: u64::MAX,
             selection: RowSelection::All,
+            bypass_cache: false,
         }
     }
 

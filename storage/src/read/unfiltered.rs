@@ -258,7 +258,8 @@ impl UnfilteredIterator {
         budget: &mut Budget,
         context: &ReadContext<'_>,
     ) -> Result<ReadStatus> {
-        let admission = self.state.scan.as_ref().map_or(Admission::Lookup, |scan| scan.admission);
+        let usual = self.state.scan.as_ref().map_or(Admission::Lookup, |scan| scan.admission);
+        let admission = if command.bypass_cache { Admission::Bypass } else { usual };
         let blocks = PinnedAccess::new(&self.pinned, context.cache, admission);
         let mut missing = BlockList::default();
         let mut has_advanced = false;
@@ -273,7 +274,9 @@ impl UnfilteredIterator {
         }
         match &mut outcome {
             Ok(ReadStatus::Yield) => self.state.detect_scan(command),
-            Ok(ReadStatus::NeedsBlocks(blocks)) => blocks.set_admission(admission),
+            Ok(ReadStatus::NeedsBlocks(blocks)) => {
+                blocks.set_reader(admission, usual == Admission::Scan)
+            }
             _ => self.pinned.release_memory(),
         }
         outcome

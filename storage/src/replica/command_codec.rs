@@ -4,7 +4,7 @@
 //! u8      version: 1
 //! varint  table id
 //! u8      flags: 01 REVERSED  02 DISTINCT  08 SOME_COLUMNS  10 FROM  20 FILTER
-//!         40 LISTED (others: 0)
+//!         40 LISTED  80 BYPASS_CACHE (others: 0)
 //! zigzag  now
 //! varint  rows_per_partition_max; varint tombstones_max; varint rows_max; varint bytes_max;
 //!         varint work_max
@@ -53,6 +53,8 @@ const SOME_COLUMNS: u8 = 0x08;
 const FROM: u8 = 0x10;
 const FILTER: u8 = 0x20;
 const LISTED: u8 = 0x40;
+/// Since feature level 3.
+const BYPASS_CACHE: u8 = 0x80;
 
 const ONE: u8 = 1;
 const MANY: u8 = 2;
@@ -86,7 +88,8 @@ impl ReplicaCommand {
                 | flag(columns.is_some(), SOME_COLUMNS)
                 | flag(self.resume_from.is_some(), FROM)
                 | flag(matches!(read.selection, RowSelection::Filter(_)), FILTER)
-                | flag(matches!(read.selection, RowSelection::Listed(_)), LISTED),
+                | flag(matches!(read.selection, RowSelection::Listed(_)), LISTED)
+                | flag(read.bypass_cache, BYPASS_CACHE),
         );
         out.put_zigzag(read.now);
         out.put_varint(u64::from(read.rows_per_partition_max));
@@ -232,7 +235,9 @@ impl Decoder<'_> {
         }
         let table = TableId(self.u32("invalid table id")?);
         let flags = self.reader.u8()?;
-        if flags & !(REVERSED | DISTINCT | SOME_COLUMNS | FROM | FILTER | LISTED) != 0 {
+        if flags & !(REVERSED | DISTINCT | SOME_COLUMNS | FROM | FILTER | LISTED | BYPASS_CACHE)
+            != 0
+        {
             return Err(self.reader.error("unknown replica command flags").into());
         }
         let now = self.reader.zigzag()?;
@@ -252,6 +257,7 @@ impl Decoder<'_> {
             distinct: flags & DISTINCT != 0,
             tombstones_max,
             selection: RowSelection::All,
+            bypass_cache: flags & BYPASS_CACHE != 0,
         };
         read.selection = match flags & (FILTER | LISTED) {
             0 => RowSelection::All,

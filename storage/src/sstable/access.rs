@@ -103,7 +103,7 @@ impl BlockAccess for CacheAccess<'_> {
         }
         let cached = match self.admission {
             Admission::Lookup => self.cache.get(block),
-            Admission::Scan => self.cache.peek(block),
+            Admission::Scan | Admission::Bypass => self.cache.peek(block),
         };
         if let Some(cached) = cached {
             return Ok(cached);

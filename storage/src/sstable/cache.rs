@@ -32,6 +32,8 @@ pub(crate) enum Admission {
     Lookup,
     /// Data blocks only fill free space, and hits are not recorded.
     Scan,
+    /// No block is added, and hits are not recorded.
+    Bypass,
 }
 
 /// A size-bounded cache of decoded blocks.
@@ -98,10 +100,15 @@ impl BlockCache {
 
     /// Inserts a block that a read has loaded, if `admission` allows it.
     pub(crate) fn admit(&self, block_ref: BlockRef, block: &Arc<Block>, admission: Admission) {
-        if admission == Admission::Lookup
-            || block.index().is_ok()
-            || self.used_bytes() < self.capacity_bytes() / 100 * SCAN_FILL_PERCENT
-        {
+        let is_admitted = match admission {
+            Admission::Lookup => true,
+            Admission::Scan => {
+                block.index().is_ok()
+                    || self.used_bytes() < self.capacity_bytes() / 100 * SCAN_FILL_PERCENT
+            }
+            Admission::Bypass => false,
+        };
+        if is_admitted {
             self.insert(block_ref, block.clone());
         }
     }

@@ -1085,5 +1085,6 @@ fn read_command(
         distinct: plan.distinct,
         tombstones_max,
         selection: RowSelection::All,
+        bypass_cache: false,
     })
 }
