@@ -19,6 +19,9 @@ pub struct RequestContext {
     /// A client request starts without a deadline (`Duration::MAX`), because each of its phases has
     /// a timeout of its own. The coordinator applies those with [`Self::with_deadline`].
     pub deadline: Duration,
+    /// The statement's `USING TIMEOUT`, which replaces the configured timeouts. See
+    /// [`Self::timeout_or`].
+    pub timeout: Option<Duration>,
     /// How long the client's driver waits by default, if that is known to be short.
     pub driver_timeout: Option<Duration>,
     /// When this node received the request, in microseconds since the Unix epoch.
@@ -40,6 +43,7 @@ impl RequestContext {
     pub fn new(timestamp_micros: i64) -> RequestContext {
         RequestContext {
             deadline: Duration::MAX,
+            timeout: None,
             driver_timeout: None,
             timestamp_micros,
             origin: None,
@@ -60,6 +64,13 @@ impl RequestContext {
     #[inline]
     pub fn is_expensive(&self) -> bool {
         self.class == WorkClass::Expensive
+    }
+
+    /// Returns the timeout of a phase of the request, which is `configured` unless the statement
+    /// has its own.
+    #[inline]
+    pub fn timeout_or(&self, configured: Duration) -> Duration {
+        self.timeout.unwrap_or(configured)
     }
 
     /// Returns the context for a phase of the request that must end by `deadline`.
