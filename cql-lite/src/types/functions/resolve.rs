@@ -1,7 +1,10 @@
 //! Overload resolution by function name and argument types.
 
 use super::arithmetic::{self, Operator};
-use super::{ScalarFunction, blobs, cast, collections, floor, json, masks, math, time, vectors};
+use super::{
+    ScalarFunction, blobs, cast, collections, floor, format, json, length, masks, math, time,
+    vectors,
+};
 use crate::ast::LiteralKind;
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
@@ -93,6 +96,15 @@ pub fn resolve(
             };
             return Ok(Some(json::from_json_function(name, ty)));
         }
+        "octet_length" => {
+            let [argument] = expect_arguments(name, arguments)?;
+            return Ok(Some(length::octet_length(require_type(name, argument)?)));
+        }
+        "length" => {
+            return select_overload(name, &[length::length()], arguments, receiver).map(Some);
+        }
+        "format_bytes" => return format::resolve(format::Quantity::Bytes, arguments).map(Some),
+        "format_time" => return format::resolve(format::Quantity::Time, arguments).map(Some),
         _ if name.starts_with("mask_") => return masks::resolve(name, arguments, receiver),
         _ if name.starts_with("similarity_") => return resolve_similarity(name, arguments),
         _ => {}
