@@ -38,6 +38,7 @@ impl<'a> MarkerCollector<'a> {
                     }
                 }
             }
+            Statement::Truncate(truncate) => self.terms(truncate.timeout.iter()),
             Statement::Explain(statement) => self.statement(statement),
             Statement::CreateTable(create) => self.columns(&create.columns),
             Statement::AlterTable(alter) => match &alter.alteration {
@@ -63,6 +64,7 @@ impl<'a> MarkerCollector<'a> {
         self.terms(select.per_partition_limit.iter());
         self.terms(select.limit.iter());
         self.terms(select.scan_limit.iter().map(|limit| limit.term()));
+        self.terms(select.timeout.iter());
     }
 
     fn selection(&mut self, selection: &'a Selection) {
@@ -112,7 +114,9 @@ impl<'a> MarkerCollector<'a> {
     fn attributes(&mut self, attributes: &'a Attributes) {
         for attribute in &attributes.list {
             match attribute {
-                Attribute::Timestamp(term) | Attribute::Ttl(term) => self.term(term),
+                Attribute::Timestamp(term) | Attribute::Ttl(term) | Attribute::Timeout(term) => {
+                    self.term(term)
+                }
             }
         }
     }
@@ -161,10 +165,14 @@ impl<'a> MarkerCollector<'a> {
             Predicate::Compare { value, .. }
             | Predicate::Contains(value)
             | Predicate::ContainsKey(value)
+            | Predicate::NotContains(value)
+            | Predicate::NotContainsKey(value)
             | Predicate::Like(value) => self.term(value),
             Predicate::Between { low, high } => self.terms([low, high]),
-            Predicate::In(InValues::Marker(marker)) => self.0.push(marker),
-            Predicate::In(InValues::List(values)) => self.terms(values),
+            Predicate::In(values) | Predicate::NotIn(values) => match values {
+                InValues::Marker(marker) => self.0.push(marker),
+                InValues::List(terms) => self.terms(terms),
+            },
             Predicate::IsNotNull => {}
         }
     }

@@ -48,7 +48,7 @@ pub enum Statement {
     /// `USE keyspace`
     Use(Identifier),
     /// `TRUNCATE [TABLE] table`
-    Truncate(QualifiedName),
+    Truncate(Box<Truncate>),
     /// `CREATE KEYSPACE`
     CreateKeyspace(CreateKeyspace),
     /// `ALTER KEYSPACE`

@@ -1,4 +1,4 @@
-//! INSERT, UPDATE, DELETE, BATCH.
+//! INSERT, UPDATE, DELETE, BATCH and TRUNCATE.
 
 use super::{BindMarker, Identifier, IfClause, Literal, QualifiedName, Relation, Term};
 
@@ -9,13 +9,15 @@ pub struct Attributes {
     pub list: Vec<Attribute>,
 }
 
-/// A `USING` attribute. Its value is an integer literal or a bind marker.
+/// A `USING` attribute. Its value is a literal or a bind marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Attribute {
     /// `TIMESTAMP term`
     Timestamp(Term),
     /// `TTL term`; not allowed in DELETE.
     Ttl(Term),
+    /// `TIMEOUT term`, an extension of ScyllaDB.
+    Timeout(Term),
 }
 
 impl Attributes {
@@ -23,7 +25,7 @@ impl Attributes {
     pub fn timestamp(&self) -> Option<&Term> {
         self.list.iter().rev().find_map(|attribute| match attribute {
             Attribute::Timestamp(term) => Some(term),
-            Attribute::Ttl(_) => None,
+            Attribute::Ttl(_) | Attribute::Timeout(_) => None,
         })
     }
 
@@ -31,7 +33,15 @@ impl Attributes {
     pub fn ttl(&self) -> Option<&Term> {
         self.list.iter().rev().find_map(|attribute| match attribute {
             Attribute::Ttl(term) => Some(term),
-            Attribute::Timestamp(_) => None,
+            Attribute::Timestamp(_) | Attribute::Timeout(_) => None,
+        })
+    }
+
+    /// Returns the effective `TIMEOUT`, if any.
+    pub fn timeout(&self) -> Option<&Term> {
+        self.list.iter().rev().find_map(|attribute| match attribute {
+            Attribute::Timeout(term) => Some(term),
+            Attribute::Timestamp(_) | Attribute::Ttl(_) => None,
         })
     }
 
@@ -150,7 +160,7 @@ pub struct Delete {
     pub targets: Vec<DeleteTarget>,
     /// The table.
     pub table: QualifiedName,
-    /// `USING TIMESTAMP …`
+    /// `USING TIMESTAMP … AND TIMEOUT …`, each at most once.
     pub attributes: Attributes,
     /// The WHERE clause; at least one relation.
     pub relations: Vec<Relation>,
@@ -211,4 +221,13 @@ pub enum Modification {
     Update(Update),
     /// DELETE
     Delete(Delete),
+}
+
+/// `TRUNCATE …`
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Truncate {
+    /// The table.
+    pub table: QualifiedName,
+    /// `USING TIMEOUT`, an extension of ScyllaDB: a literal or a bind marker.
+    pub timeout: Option<Term>,
 }

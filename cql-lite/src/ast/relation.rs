@@ -45,8 +45,8 @@ pub enum RelationTarget {
         /// The key.
         key: Term,
     },
-    /// `(a, b, …)`: only with [`Predicate::Compare`], [`Predicate::In`] and
-    /// [`Predicate::Between`], whose terms are then tuples or bind markers.
+    /// `(a, b, …)`: only with [`Predicate::Compare`], [`Predicate::In`], [`Predicate::NotIn`]
+    /// and [`Predicate::Between`], whose terms are then tuples or bind markers.
     Tuple {
         /// The columns; at least one.
         columns: Vec<Identifier>,
@@ -99,6 +99,12 @@ pub enum Predicate {
     Contains(Term),
     /// `CONTAINS KEY term`
     ContainsKey(Term),
+    /// `NOT IN (a, b, …)` or `NOT IN ?`
+    NotIn(InValues),
+    /// `NOT CONTAINS term`
+    NotContains(Term),
+    /// `NOT CONTAINS KEY term`
+    NotContainsKey(Term),
     /// `LIKE term`
     Like(Term),
     /// `IS NOT NULL`
@@ -152,7 +158,7 @@ pub struct Condition {
     pub column: Identifier,
     /// The part of the column that is tested.
     pub part: ConditionPart,
-    /// The test. Never LIKE, BETWEEN or IS NOT NULL; CONTAINS applies only to a whole column.
+    /// The test. A comparison or IN, or CONTAINS on a whole column.
     pub predicate: Predicate,
 }
 

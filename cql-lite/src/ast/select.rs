@@ -27,8 +27,16 @@ pub struct Select {
     pub limit: Option<Term>,
     /// `ALLOW FILTERING`
     pub allow_filtering: bool,
-    /// `USING …`, which only follows `ALLOW FILTERING`.
+    /// `WITH included_indexes = {…}`
+    pub included_indexes: Option<Vec<QualifiedName>>,
+    /// `WITH excluded_indexes = {…}`
+    pub excluded_indexes: Option<Vec<QualifiedName>>,
+    /// `BYPASS CACHE`, an extension of ScyllaDB.
+    pub bypass_cache: bool,
+    /// `USING SAMPLE …` or `USING TIME LIMIT …`, only with `ALLOW FILTERING`.
     pub scan_limit: Option<ScanLimit>,
+    /// `USING TIMEOUT`, an extension of ScyllaDB: a literal or a bind marker.
+    pub timeout: Option<Term>,
 }
 
 /// Restricts an aggregate query to a random part of its token range. Not part of Cassandra's CQL.

@@ -1,4 +1,4 @@
-//! INSERT, UPDATE, DELETE, BATCH.
+//! INSERT, UPDATE, DELETE, BATCH and TRUNCATE.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
     Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal, LiteralKind, Modification,
-    Term, Update,
+    Term, Truncate, Update,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -76,9 +76,49 @@ impl Parser<'_> {
             if parser.eat(Keyword::Ttl) {
                 return parser.integer_or_marker().map(Attribute::Ttl);
             }
+            if parser.nth_at_word(0, "timeout") {
+                parser.advance();
+                return parser.literal_or_marker().map(Attribute::Timeout);
+            }
             parser.no_viable_alternative()
         })?;
         Ok(Attributes { list })
+    }
+
+    /// Parses the optional `USING` clause of a DELETE.
+    fn delete_attributes(&mut self) -> ParseResult<Attributes> {
+        let mut list = Vec::new();
+        if let Some(timeout) = self.timeout_after(Keyword::Using)? {
+            list.push(Attribute::Timeout(timeout));
+            if self.eat_keywords(&[Keyword::And, Keyword::Timestamp])? {
+                list.push(Attribute::Timestamp(self.integer_or_marker()?));
+            }
+        } else if self.eat_keywords(&[Keyword::Using, Keyword::Timestamp])? {
+            list.push(Attribute::Timestamp(self.integer_or_marker()?));
+            list.extend(self.timeout_after(Keyword::And)?.map(Attribute::Timeout));
+        }
+        Ok(Attributes { list })
+    }
+
+    /// Parses `keyword TIMEOUT value`, if that is next.
+    pub(super) fn timeout_after(&mut self, keyword: Keyword) -> ParseResult<Option<Term>> {
+        if !self.at(keyword) || !self.nth_at_word(1, "timeout") {
+            return Ok(None);
+        }
+        self.advance();
+        self.advance();
+        self.literal_or_marker().map(Some)
+    }
+
+    /// Parses `TRUNCATE …`, starting at the keyword.
+    pub(super) fn truncate(&mut self) -> ParseResult<Truncate> {
+        self.advance();
+        if self.at(Keyword::Table) || self.at(Keyword::ColumnFamily) {
+            self.advance();
+        }
+        let table = self.table_name()?;
+        let timeout = self.timeout_after(Keyword::Using)?;
+        Ok(Truncate { table, timeout })
     }
 
     /// Parses `UPDATE …`, starting at the keyword.
@@ -220,10 +260,7 @@ impl Parser<'_> {
         };
         self.expect(Keyword::From)?;
         let table = self.table_name()?;
-        let mut attributes = Attributes::default();
-        if self.eat_keywords(&[Keyword::Using, Keyword::Timestamp])? {
-            attributes.list.push(Attribute::Timestamp(self.integer_or_marker()?));
-        }
+        let attributes = self.delete_attributes()?;
         self.expect(Keyword::Where)?;
         let relations = self.relations()?;
         let condition = self.if_clause()?;

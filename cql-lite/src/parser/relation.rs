@@ -78,6 +78,9 @@ impl Parser<'_> {
         }
         let begins_predicate = match self.peek_at(1).kind {
             TokenKind::Symbol(symbol) => compare_operator(symbol).is_some(),
+            TokenKind::Keyword(Keyword::Not) => {
+                self.nth_at(2, Keyword::In) || self.nth_at(2, Keyword::Contains)
+            }
             TokenKind::Keyword(keyword) => matches!(
                 keyword,
                 Keyword::In | Keyword::Contains | Keyword::Like | Keyword::Between | Keyword::Is
@@ -99,6 +102,7 @@ impl Parser<'_> {
         match self.advance().kind {
             TokenKind::Keyword(Keyword::Like) => Ok(Predicate::Like(self.term()?)),
             TokenKind::Keyword(Keyword::Between) => self.between(Self::term),
+            TokenKind::Keyword(Keyword::Not) => self.negated_predicate(),
             _ => {
                 self.expect_all(&[Keyword::Not, Keyword::Null])?;
                 Ok(Predicate::IsNotNull)
@@ -115,14 +119,29 @@ impl Parser<'_> {
             return self.in_values().map(|values| Some(Predicate::In(values)));
         }
         if self.eat(Keyword::Contains) {
-            let is_contains_key = self.at(Keyword::Key) && !self.nth_at(1, Symbol::Dot);
-            if is_contains_key {
-                self.advance();
+            if self.eat_contains_key() {
                 return Ok(Some(Predicate::ContainsKey(self.term()?)));
             }
             return Ok(Some(Predicate::Contains(self.term()?)));
         }
         Ok(None)
+    }
+
+    /// Parses the IN or CONTAINS predicate after NOT.
+    fn negated_predicate(&mut self) -> ParseResult<Predicate> {
+        if self.eat(Keyword::In) {
+            return self.in_values().map(Predicate::NotIn);
+        }
+        self.expect(Keyword::Contains)?;
+        if self.eat_contains_key() {
+            return self.term().map(Predicate::NotContainsKey);
+        }
+        self.term().map(Predicate::NotContains)
+    }
+
+    /// Consumes the KEY after CONTAINS, unless it is the keyspace of a function.
+    fn eat_contains_key(&mut self) -> bool {
+        !self.nth_at(1, Symbol::Dot) && self.eat(Keyword::Key)
     }
 
     /// Parses the bounds after BETWEEN.
@@ -171,6 +190,8 @@ impl Parser<'_> {
         let target = RelationTarget::Tuple { columns, position };
         let predicate = if self.eat(Keyword::In) {
             Predicate::In(self.tuple_in_values()?)
+        } else if self.eat_keywords(&[Keyword::Not, Keyword::In])? {
+            Predicate::NotIn(self.tuple_in_values()?)
         } else if self.eat(Keyword::Between) {
             self.between(Self::tuple_or_marker)?
         } else {

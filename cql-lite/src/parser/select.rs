@@ -35,7 +35,11 @@ impl Parser<'_> {
             per_partition_limit: None,
             limit: None,
             allow_filtering: false,
+            included_indexes: None,
+            excluded_indexes: None,
+            bypass_cache: false,
             scan_limit: None,
+            timeout: None,
         };
         let checkpoint = self.checkpoint();
         self.ordering_and_limits(&mut select, true)?;
@@ -45,10 +49,62 @@ impl Parser<'_> {
             self.restore(checkpoint);
             self.ordering_and_limits(&mut select, false)?;
         }
-        if select.allow_filtering && self.eat(Keyword::Using) {
+        if self.eat(Keyword::With) {
+            self.and_separated(|parser| parser.index_hint(&mut select))?;
+        }
+        if self.at_bypass_cache() {
+            self.advance();
+            self.advance();
+            select.bypass_cache = true;
+        }
+        select.timeout = self.timeout_after(Keyword::Using)?;
+        if select.timeout.is_none() && select.allow_filtering && self.eat(Keyword::Using) {
             select.scan_limit = Some(self.scan_limit()?);
+            select.timeout = self.timeout_after(Keyword::And)?;
         }
         Ok(select)
+    }
+
+    fn at_bypass_cache(&mut self) -> bool {
+        self.nth_at_word(0, "bypass") && self.nth_at_word(1, "cache")
+    }
+
+    /// Returns whether a final clause of SELECT that Cassandra 5 lacks is next.
+    pub(super) fn at_select_extension(&mut self) -> bool {
+        match self.peek().kind {
+            TokenKind::Keyword(Keyword::Using) => self.nth_at_word(1, "timeout"),
+            TokenKind::Keyword(Keyword::With) => {
+                self.nth_at_word(1, "included_indexes") || self.nth_at_word(1, "excluded_indexes")
+            }
+            _ => self.at_bypass_cache(),
+        }
+    }
+
+    /// Parses `included_indexes = {…}` or `excluded_indexes = {…}`.
+    fn index_hint(&mut self, select: &mut Select) -> ParseResult<()> {
+        let property = self.identifier()?;
+        let name = property.as_str();
+        let hint = match name {
+            "included_indexes" => &mut select.included_indexes,
+            "excluded_indexes" => &mut select.excluded_indexes,
+            _ => {
+                return self
+                    .semantic_error(property.position, format!("Unknown property '{name}'"));
+            }
+        };
+        if hint.is_some() {
+            let message = format!("Multiple definitions for property '{name}'");
+            return self.semantic_error(property.position, message);
+        }
+        self.expect(Symbol::Equal)?;
+        self.expect(Symbol::OpenBrace)?;
+        let mut indexes = Vec::new();
+        if !self.at(Symbol::CloseBrace) {
+            indexes = self.comma_separated(Self::index_name)?;
+        }
+        self.expect(Symbol::CloseBrace)?;
+        *hint = Some(indexes);
+        Ok(())
     }
 
     /// Parses the clauses from `ORDER BY` to `ALLOW FILTERING`.
@@ -70,19 +126,13 @@ impl Parser<'_> {
     fn scan_limit(&mut self) -> ParseResult<ScanLimit> {
         let limit = if self.eat_keywords(&[Keyword::Time, Keyword::Limit])? {
             ScanLimit::Time
-        } else if self.peek().source(self.input()).eq_ignore_ascii_case("sample") {
+        } else if self.nth_at_word(0, "sample") {
             self.advance();
             ScanLimit::Sample
         } else {
-            return self.mismatch("SAMPLE or TIME LIMIT");
+            return self.mismatch("SAMPLE, TIME LIMIT or TIMEOUT");
         };
-        if let Some(marker) = self.marker()? {
-            return Ok(limit(Term::Marker(marker)));
-        }
-        match self.literal() {
-            Some(literal) => Ok(limit(Term::Literal(literal))),
-            None => self.no_viable_alternative(),
-        }
+        self.literal_or_marker().map(limit)
     }
 
     /// Consumes `JSON` or `DISTINCT`, unless the following token shows that it is a column name.
@@ -321,6 +371,7 @@ impl Parser<'_> {
                 symbol,
                 Symbol::OpenParen | Symbol::OpenBracket | Symbol::OpenBrace | Symbol::Question
             ),
+            _ if self.at_bypass_cache() => false,
             kind => Self::begins_literal(kind) || Self::is_identifier(kind),
         }
     }

@@ -27,13 +27,7 @@ impl Parser<'_> {
                 self.advance();
                 self.keyspace_name().map(Statement::Use)
             }
-            Keyword::Truncate => {
-                self.advance();
-                if self.at(Keyword::Table) || self.at(Keyword::ColumnFamily) {
-                    self.advance();
-                }
-                self.table_name().map(Statement::Truncate)
-            }
+            Keyword::Truncate => self.truncate().map(Box::new).map(Statement::Truncate),
             Keyword::Create => self.create(),
             Keyword::Alter => self.alter(),
             Keyword::Drop => self.drop_statement(),

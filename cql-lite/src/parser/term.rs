@@ -24,6 +24,7 @@ impl Parser<'_> {
                 TokenKind::Symbol(Symbol::Plus) => ArithmeticOperator::Add,
                 TokenKind::Symbol(Symbol::Minus) => ArithmeticOperator::Subtract,
                 kind if may_follow_term(kind) => return Ok(None),
+                _ if parser.at_select_extension() => return Ok(None),
                 _ => return parser.no_viable_alternative(),
             };
             if stop_before_column && operator == ArithmeticOperator::Add && parser.column_follows()
@@ -161,6 +162,17 @@ impl Parser<'_> {
             return Ok(Term::Literal(literal));
         }
         self.no_viable_alternative()
+    }
+
+    /// Parses a constant of any type or a bind marker.
+    pub(super) fn literal_or_marker(&mut self) -> ParseResult<Term> {
+        if let Some(marker) = self.marker()? {
+            return Ok(Term::Marker(marker));
+        }
+        match self.literal() {
+            Some(literal) => Ok(Term::Literal(literal)),
+            None => self.no_viable_alternative(),
+        }
     }
 
     /// Parses a possibly empty list of terms, starting at the opening bracket.

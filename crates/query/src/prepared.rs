@@ -382,8 +382,8 @@ impl Planner<'_> {
                 self.prepare_modification(&Modification::Delete(*delete))?
             }
             Statement::Use(name) => Plan::Use(name.name),
-            Statement::Truncate(name) => {
-                let table = find_table(self.schema, self.keyspace, &name)?;
+            Statement::Truncate(truncate) => {
+                let table = find_table(self.schema, self.keyspace, &truncate.table)?;
                 if table.source == TableSource::Virtual {
                     let hint = crate::system_auth::modification_hint(&table);
                     return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));

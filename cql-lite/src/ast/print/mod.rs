@@ -114,7 +114,7 @@ impl Display for Statement {
             Statement::Delete(delete) => delete.fmt(f),
             Statement::Batch(batch) => batch.fmt(f),
             Statement::Use(keyspace) => write!(f, "USE {keyspace}"),
-            Statement::Truncate(table) => write!(f, "TRUNCATE TABLE {table}"),
+            Statement::Truncate(truncate) => truncate.fmt(f),
             Statement::CreateKeyspace(create) => create.fmt(f),
             Statement::AlterKeyspace(alter) => alter.fmt(f),
             Statement::DropKeyspace(drop) => drop.fmt(f),

@@ -1,4 +1,4 @@
-//! INSERT, UPDATE, DELETE, BATCH.
+//! INSERT, UPDATE, DELETE, BATCH and TRUNCATE.
 
 use std::fmt::{Display, Formatter, Result};
 
@@ -6,7 +6,7 @@ use super::term::{write_enclosed, write_where_clause};
 use super::{write_if, write_separated};
 use crate::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
-    IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification, Update,
+    IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification, Truncate, Update,
 };
 
 impl Display for Attributes {
@@ -24,6 +24,7 @@ impl Display for Attribute {
         match self {
             Attribute::Timestamp(term) => write!(f, "TIMESTAMP {term}"),
             Attribute::Ttl(term) => write!(f, "TTL {term}"),
+            Attribute::Timeout(term) => write!(f, "TIMEOUT {term}"),
         }
     }
 }
@@ -129,6 +130,16 @@ impl Display for Modification {
             Modification::Insert(insert) => insert.fmt(f),
             Modification::Update(update) => update.fmt(f),
             Modification::Delete(delete) => delete.fmt(f),
+        }
+    }
+}
+
+impl Display for Truncate {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "TRUNCATE TABLE {}", self.table)?;
+        match &self.timeout {
+            Some(timeout) => write!(f, " USING TIMEOUT {timeout}"),
+            None => Ok(()),
         }
     }
 }

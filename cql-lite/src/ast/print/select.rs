@@ -31,11 +31,24 @@ impl Display for Select {
             write!(f, " LIMIT {limit}")?;
         }
         write_if(f, self.allow_filtering, " ALLOW FILTERING")?;
-        match &self.scan_limit {
-            Some(ScanLimit::Sample(fraction)) => write!(f, " USING SAMPLE {fraction}"),
-            Some(ScanLimit::Time(duration)) => write!(f, " USING TIME LIMIT {duration}"),
-            None => Ok(()),
+        if let Some(indexes) = &self.included_indexes {
+            write_enclosed(f, " WITH included_indexes = {", indexes, "}")?;
         }
+        if let Some(indexes) = &self.excluded_indexes {
+            f.write_str(if self.included_indexes.is_some() { " AND" } else { " WITH" })?;
+            write_enclosed(f, " excluded_indexes = {", indexes, "}")?;
+        }
+        write_if(f, self.bypass_cache, " BYPASS CACHE")?;
+        match &self.scan_limit {
+            Some(ScanLimit::Sample(fraction)) => write!(f, " USING SAMPLE {fraction}")?,
+            Some(ScanLimit::Time(duration)) => write!(f, " USING TIME LIMIT {duration}")?,
+            None => {}
+        }
+        if let Some(timeout) = &self.timeout {
+            f.write_str(if self.scan_limit.is_some() { " AND" } else { " USING" })?;
+            write!(f, " TIMEOUT {timeout}")?;
+        }
+        Ok(())
     }
 }
 

@@ -111,12 +111,23 @@ impl Display for Predicate {
         match self {
             Predicate::Compare { operator, value } => write!(f, "{} {value}", operator.symbol()),
             Predicate::Between { low, high } => write!(f, "BETWEEN {low} AND {high}"),
-            Predicate::In(InValues::Marker(marker)) => write!(f, "IN {marker}"),
-            Predicate::In(InValues::List(values)) => write_enclosed(f, "IN (", values, ")"),
+            Predicate::In(values) => write!(f, "IN {values}"),
             Predicate::Contains(value) => write!(f, "CONTAINS {value}"),
             Predicate::ContainsKey(value) => write!(f, "CONTAINS KEY {value}"),
+            Predicate::NotIn(values) => write!(f, "NOT IN {values}"),
+            Predicate::NotContains(value) => write!(f, "NOT CONTAINS {value}"),
+            Predicate::NotContainsKey(value) => write!(f, "NOT CONTAINS KEY {value}"),
             Predicate::Like(value) => write!(f, "LIKE {value}"),
             Predicate::IsNotNull => f.write_str("IS NOT NULL"),
+        }
+    }
+}
+
+impl Display for InValues {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        match self {
+            InValues::Marker(marker) => marker.fmt(f),
+            InValues::List(values) => write_enclosed(f, "(", values, ")"),
         }
     }
 }

@@ -145,7 +145,12 @@ fn compile_condition(
             let receiver = element_receiver(column, true)?;
             ConditionPredicate::ContainsKey(compiler.compile(term, &receiver)?)
         }
-        Predicate::Between { .. } | Predicate::Like(_) | Predicate::IsNotNull => {
+        Predicate::Between { .. }
+        | Predicate::NotIn(_)
+        | Predicate::NotContains(_)
+        | Predicate::NotContainsKey(_)
+        | Predicate::Like(_)
+        | Predicate::IsNotNull => {
             return Err(Error::invalid("Unsupported operator in a condition"));
         }
     };

@@ -76,6 +76,9 @@ pub(crate) fn compile_attributes(
                 let receiver = Receiver::new("[timestamp]", CqlType::Bigint);
                 timestamp = Some(compiler.compile(term, &receiver)?);
             }
+            ast::Attribute::Timeout(_) => {
+                return Err(Error::invalid("USING TIMEOUT is not supported"));
+            }
             ast::Attribute::Ttl(term) => {
                 ttl = Some(compiler.compile(term, &Receiver::new("[ttl]", CqlType::Int))?);
             }

@@ -145,6 +145,9 @@ fn operator_name(predicate: &Predicate) -> &'static str {
         Predicate::In(_) => "IN",
         Predicate::Contains(_) => "CONTAINS",
         Predicate::ContainsKey(_) => "CONTAINS KEY",
+        Predicate::NotIn(_) => "NOT IN",
+        Predicate::NotContains(_) => "NOT CONTAINS",
+        Predicate::NotContainsKey(_) => "NOT CONTAINS KEY",
         Predicate::Like(_) => "LIKE",
         Predicate::IsNotNull => "IS NOT",
     }

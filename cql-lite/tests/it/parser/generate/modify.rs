@@ -3,7 +3,7 @@
 use cql_lite::ast::{
     Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Condition,
     ConditionPart, Delete, DeleteTarget, IfClause, Insert, InsertSource, JsonDefault, JsonValue,
-    Modification, Predicate, Statement, Update,
+    Modification, Predicate, Statement, Truncate, Update,
 };
 
 use super::Generator;
@@ -23,17 +23,19 @@ impl Generator<'_> {
                     _ => Modification::Delete(generator.delete()),
                 }),
             }),
-            4 => Statement::Truncate(self.qualified()),
+            4 => Statement::Truncate(Box::new(Truncate {
+                table: self.qualified(),
+                timeout: self.option(Self::integer_or_marker),
+            })),
             _ => Statement::Use(self.name()),
         }
     }
 
     fn attributes(&mut self) -> Attributes {
         let list = self.repeat(0, |generator| {
-            if generator.flag() {
-                return Attribute::Ttl(generator.integer_or_marker());
-            }
-            Attribute::Timestamp(generator.integer_or_marker())
+            let attribute =
+                generator.one_of(&[Attribute::Timestamp, Attribute::Ttl, Attribute::Timeout]);
+            attribute(generator.integer_or_marker())
         });
         Attributes { list }
     }
@@ -91,9 +93,10 @@ impl Generator<'_> {
             _ => DeleteTarget::Field { column: generator.name(), field: generator.name() },
         });
         let table = self.qualified();
-        let timestamp = self.option(Self::integer_or_marker);
-        let attributes =
-            Attributes { list: timestamp.map(Attribute::Timestamp).into_iter().collect() };
+        let mut attributes = Attributes::default();
+        for attribute in [Attribute::Timestamp, Attribute::Timeout] {
+            attributes.list.extend(self.option(Self::integer_or_marker).map(attribute));
+        }
         let relations = self.repeat(1, Self::relation);
         Delete { targets, table, attributes, relations, condition: self.condition() }
     }
@@ -112,7 +115,7 @@ impl Generator<'_> {
                 let predicate = match generator.choose_below(4) {
                     2 if part == ConditionPart::Whole => Predicate::Contains(generator.term()),
                     3 if part == ConditionPart::Whole => Predicate::ContainsKey(generator.term()),
-                    1 => generator.in_values(Self::term),
+                    1 => Predicate::In(generator.in_values(Self::term)),
                     _ => generator.compare(Self::term),
                 };
                 Condition { column, part, predicate }

@@ -44,9 +44,13 @@ impl Generator<'_> {
             per_partition_limit: self.option(Self::integer_or_marker),
             limit: self.option(Self::integer_or_marker),
             allow_filtering,
+            included_indexes: self.option(|generator| generator.repeat(0, Self::qualified)),
+            excluded_indexes: self.option(|generator| generator.repeat(0, Self::qualified)),
+            bypass_cache: self.flag(),
             scan_limit: (allow_filtering && self.flag()).then(|| {
                 self.one_of(&[ScanLimit::Sample, ScanLimit::Time])(self.integer_or_marker())
             }),
+            timeout: self.option(Self::integer_or_marker),
         }
     }
 

@@ -143,12 +143,17 @@ impl Generator<'_> {
         Predicate::Compare { operator: self.one_of(&COMPARISONS), value: value(self) }
     }
 
-    pub(super) fn in_values(&mut self, value: fn(&mut Self) -> Term) -> Predicate {
-        Predicate::In(if self.flag() {
+    pub(super) fn in_values(&mut self, value: fn(&mut Self) -> Term) -> InValues {
+        if self.flag() {
             InValues::Marker(self.marker())
         } else {
             InValues::List(self.repeat(0, value))
-        })
+        }
+    }
+
+    fn in_or_not_in(&mut self, value: fn(&mut Self) -> Term) -> Predicate {
+        let predicate = self.one_of(&[Predicate::In, Predicate::NotIn]);
+        predicate(self.in_values(value))
     }
 
     fn between(&mut self, value: fn(&mut Self) -> Term) -> Predicate {
@@ -172,13 +177,15 @@ impl Generator<'_> {
         let (target, predicate) = match self.choose_below(5) {
             0 | 1 => {
                 let column = RelationTarget::Column(self.name());
-                let predicate = match self.choose_below(7) {
+                let predicate = match self.choose_below(9) {
                     0 => self.compare(Self::term),
                     1 => self.between(Self::term),
-                    2 => self.in_values(Self::term),
+                    2 => self.in_or_not_in(Self::term),
                     3 => Predicate::Contains(self.term()),
                     4 => Predicate::ContainsKey(self.term()),
                     5 => Predicate::Like(self.term()),
+                    6 => Predicate::NotContains(self.term()),
+                    7 => Predicate::NotContainsKey(self.term()),
                     _ => Predicate::IsNotNull,
                 };
                 (column, predicate)
@@ -191,8 +198,8 @@ impl Generator<'_> {
                 let columns = self.repeat(1, Self::name);
                 let predicate = match self.choose_below(4) {
                     0 => self.compare(Self::tuple_or_marker),
-                    1 => self.in_values(Self::tuple),
-                    2 => self.in_values(Self::marker_term),
+                    1 => self.in_or_not_in(Self::tuple),
+                    2 => self.in_or_not_in(Self::marker_term),
                     _ => self.between(Self::tuple_or_marker),
                 };
                 (RelationTarget::Tuple { columns, position }, predicate)
