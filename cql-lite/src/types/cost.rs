@@ -23,6 +23,8 @@ pub fn component_count(ty: &CqlType) -> usize {
         CqlType::Udt(udt) => {
             1 + udt.fields.iter().map(|(_, ty)| component_count(ty)).sum::<usize>()
         }
+        // Parsing the class names in a dynamic composite is as slow as this many components.
+        CqlType::Legacy(_) => 16,
         _ => 1,
     }
 }

@@ -47,6 +47,7 @@ fn write_unfrozen(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         CqlType::Udt(udt) => f.write_str(&maybe_quote_type(&udt.name)),
         CqlType::Frozen(inner) => write_frozen(inner, f),
         CqlType::Custom(class) => write!(f, "'{class}'"),
+        CqlType::Legacy(legacy) => write!(f, "'{}'", legacy.class),
         native => f.write_str(native_name(native)),
     }
 }

@@ -22,6 +22,7 @@ pub mod error;
 mod fixed;
 pub mod functions;
 pub mod key;
+pub mod legacy;
 pub mod names;
 pub mod normalize;
 pub mod order;
@@ -103,6 +104,8 @@ pub enum CqlType {
     Empty,
     /// A custom type, identified by its Java class name.
     Custom(String),
+    /// A type from before CQL, such as `CompositeType(…)`. Its components are not `children`.
+    Legacy(Arc<legacy::LegacyType>),
 }
 
 /// A user-defined type with the definitions of its fields.
@@ -243,6 +246,11 @@ impl CqlType {
         self.any(&|ty| matches!(ty, CqlType::Counter))
     }
 
+    /// Returns whether this type is or contains a [legacy type](legacy).
+    pub fn contains_legacy_type(&self) -> bool {
+        self.any(&|ty| matches!(ty, CqlType::Legacy(_)))
+    }
+
     /// Returns whether this type is or contains the UDT `keyspace.name`.
     pub fn references_udt(&self, keyspace: &str, name: &str) -> bool {
         self.any(&|ty| match ty {
@@ -314,7 +322,12 @@ impl CqlType {
     pub fn is_empty_meaningful(&self) -> bool {
         matches!(
             self,
-            CqlType::Ascii | CqlType::Text | CqlType::Blob | CqlType::Empty | CqlType::Custom(_)
+            CqlType::Ascii
+                | CqlType::Text
+                | CqlType::Blob
+                | CqlType::Empty
+                | CqlType::Custom(_)
+                | CqlType::Legacy(_)
         )
     }
 

@@ -9,6 +9,7 @@ use std::cmp::Ordering;
 use num_bigint::BigInt;
 
 use super::decimal::Decimal;
+use super::key::encode_component;
 use super::{CqlType, fixed, serialization};
 
 /// Compares two serialized values of type `ty`.
@@ -83,10 +84,24 @@ fn compare_non_empty(ty: &CqlType, a: &[u8], b: &[u8]) -> Option<Ordering> {
                 .find(|o| o.is_ne())
                 .unwrap_or(Ordering::Equal)
         }
+        CqlType::Legacy(_) => compare_keys(ty, a, b),
         // Cassandra also compares ascii, text, blob, inet, date and time as bytes. Durations have
         // no order, but their bytes still determine equality.
         _ => a.cmp(b),
     })
+}
+
+/// Compares by the key encoding. Values that have none sort after all others, by their bytes.
+#[cold]
+fn compare_keys(ty: &CqlType, a: &[u8], b: &[u8]) -> Ordering {
+    let sort_key = |bytes: &[u8]| {
+        let mut key = Vec::new();
+        match encode_component(ty, Some(bytes), false, &mut key) {
+            Ok(()) => (false, key),
+            Err(_) => (true, bytes.to_vec()),
+        }
+    };
+    sort_key(a).cmp(&sort_key(b))
 }
 
 /// Java's `Double.compareTo`: -0.0 sorts before 0.0, and NaN sorts last and equals itself.

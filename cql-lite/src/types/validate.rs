@@ -90,6 +90,7 @@ fn validate_scalar(ty: &CqlType, bytes: &[u8]) -> Result<()> {
             Err(ValueError::invalid(format!("UUID should be 16 or 0 bytes ({length})")))
         }
         CqlType::Timeuuid => validate_timeuuid(bytes),
+        CqlType::Legacy(legacy) => legacy.validate(bytes),
         CqlType::Empty if length > 0 => {
             Err(ValueError::invalid("EmptyType only accept empty values"))
         }

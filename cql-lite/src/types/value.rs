@@ -115,6 +115,8 @@ pub(super) fn decode_result(ty: &CqlType, bytes: &[u8]) -> Result<Value> {
             Value::Vector(decoded.collect::<Result<_>>()?)
         }
         CqlType::Frozen(inner) => decode_result(inner, bytes)?,
+        // A hexadecimal constant can store any bytes, as in Cassandra.
+        CqlType::Legacy(_) => Value::Blob(bytes.to_vec()),
         scalar => {
             validate::validate(scalar, bytes)?;
             decode_scalar(scalar, bytes)
@@ -233,7 +235,10 @@ fn encode_scalar(value: &Value, ty: &CqlType) -> Option<Vec<u8>> {
     Some(match (value, ty) {
         (Value::Ascii(text), CqlType::Ascii | CqlType::Text) => text.clone().into_bytes(),
         (Value::Text(text), CqlType::Ascii | CqlType::Text) => text.clone().into_bytes(),
-        (Value::Blob(bytes), CqlType::Blob | CqlType::Custom(_) | CqlType::Empty) => bytes.clone(),
+        (
+            Value::Blob(bytes),
+            CqlType::Blob | CqlType::Custom(_) | CqlType::Legacy(_) | CqlType::Empty,
+        ) => bytes.clone(),
         (Value::Boolean(value), CqlType::Boolean) => vec![u8::from(*value)],
         (Value::Tinyint(value), CqlType::Tinyint) => vec![*value as u8],
         (Value::Smallint(value), CqlType::Smallint) => fixed::from_i16(*value),

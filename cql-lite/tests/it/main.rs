@@ -7,4 +7,5 @@ mod types_aggregates;
 mod types_functions;
 mod types_gen;
 mod types_key;
+mod types_legacy;
 mod types_text;

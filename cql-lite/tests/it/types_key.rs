@@ -25,8 +25,15 @@ fn decoded(ty: &CqlType, key: &[u8], descending: bool) -> (Option<Vec<u8>>, usiz
     (present.then_some(out), key.len() - source.rest().len())
 }
 
-fn apply_direction(order: Ordering, descending: bool) -> Ordering {
-    if descending { order.reverse() } else { order }
+/// Compares two values of a clustering column. Null sorts first in both directions.
+fn compare_in_column(
+    ty: &CqlType,
+    a: Option<&[u8]>,
+    b: Option<&[u8]>,
+    descending: bool,
+) -> Ordering {
+    let order = compare_nullable(ty, a, b);
+    if descending && a.is_some() && b.is_some() { order.reverse() } else { order }
 }
 
 /// Generates a type and two nullable values of it.
@@ -65,7 +72,7 @@ proptest! {
     #[test]
     fn byte_order_is_cql_order((ty, a, b) in pair(), descending: bool) {
         let (a, b) = (a.as_deref(), b.as_deref());
-        let expected = apply_direction(compare_nullable(&ty, a, b), descending);
+        let expected = compare_in_column(&ty, a, b, descending);
         let (key_a, key_b) = (component(&ty, a, descending), component(&ty, b, descending));
         prop_assert_eq!(key_a.cmp(&key_b), expected, "{}: {:?} {:?}", ty, key_a, key_b);
         // Components are prefix-free, so later components cannot affect the order.
@@ -105,7 +112,7 @@ proptest! {
         let compare_first = |count: usize| {
             let pairs = columns.iter().zip(a.iter().zip(&b)).take(count);
             pairs.fold(Ordering::Equal, |order, (c, (a, b))| {
-                order.then_with(|| apply_direction(compare_nullable(c.ty, *a, *b), c.descending))
+                order.then_with(|| compare_in_column(c.ty, *a, *b, c.descending))
             })
         };
         let row = clustering::row(&columns, &a).unwrap();

@@ -10,7 +10,7 @@
 //! 36 user-defined                 udt
 //! 37 vector                       type, varint dimensions
 //! 38 empty                        nothing
-//! 40 custom                       text (Java class name)
+//! 40 custom or legacy             text (Java class name)
 //! udt:   text keyspace, text name, varint count, then per field: text name, type
 //! text:  varint length, UTF-8
 //! ```
@@ -21,6 +21,7 @@
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
+use cql_lite::wire::class_name;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 /// Maximum length of a name or option value.
@@ -130,6 +131,10 @@ pub(super) fn put_type(out: &mut Vec<u8>, ty: &CqlType) {
             out.put_u8(CUSTOM);
             put_text(out, class);
         }
+        CqlType::Legacy(legacy) => {
+            out.put_u8(CUSTOM);
+            put_text(out, &legacy.class);
+        }
         native => {
             let tag = NATIVE_TYPES.iter().position(|ty| ty == native);
             out.put_u8(tag.and_then(|tag| u8::try_from(tag).ok()).unwrap_or(EMPTY));
@@ -190,7 +195,13 @@ fn read_type_at_depth(reader: &mut Reader<'_>, depth: usize) -> DecodeResult<Cql
             CqlType::Vector(element, dimensions)
         }
         EMPTY => CqlType::Empty,
-        CUSTOM => CqlType::Custom(read_text(reader)?),
+        CUSTOM => {
+            let class = read_text(reader)?;
+            match class_name::parse(&class) {
+                Some(legacy @ CqlType::Legacy(_)) => legacy,
+                _ => CqlType::Custom(class),
+            }
+        }
         _ => return Err(error),
     })
 }

@@ -40,7 +40,9 @@ fn column_type(ty: &CqlType, frozen: bool) -> ColumnType<'static> {
         CqlType::Ascii => NativeType::Ascii,
         CqlType::Bigint => NativeType::BigInt,
         // Custom types and the empty type are exposed as opaque bytes.
-        CqlType::Blob | CqlType::Empty | CqlType::Custom(_) => NativeType::Blob,
+        CqlType::Blob | CqlType::Empty | CqlType::Custom(_) | CqlType::Legacy(_) => {
+            NativeType::Blob
+        }
         CqlType::Boolean => NativeType::Boolean,
         CqlType::Counter => NativeType::Counter,
         CqlType::Date => NativeType::Date,

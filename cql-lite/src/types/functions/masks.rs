@@ -219,7 +219,7 @@ fn default_mask(ty: &CqlType) -> Result<Vec<u8>> {
             out
         }
         CqlType::Frozen(inner) => default_mask(inner)?,
-        CqlType::Blob | CqlType::Empty | CqlType::Custom(_) => Vec::new(),
+        CqlType::Blob | CqlType::Empty | CqlType::Custom(_) | CqlType::Legacy(_) => Vec::new(),
     })
 }
 

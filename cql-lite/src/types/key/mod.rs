@@ -9,8 +9,9 @@
 //! 30 | body       any other value
 //! ```
 //!
-//! In a descending column, every byte of the component is inverted. Components are self-delimiting,
-//! so they are concatenated without separators. The bodies are:
+//! In a descending column, every byte of the component is inverted, except that null sorts first in
+//! both directions, as in Cassandra. Components are self-delimiting, so they are concatenated
+//! without separators. The bodies are:
 //!
 //! ```text
 //! tinyint smallint int bigint timestamp   big-endian, sign bit flipped
@@ -26,6 +27,7 @@
 //! map                                     components of key, value, key, value …; then 00
 //! tuple UDT                               components without trailing nulls; then 00
 //! vector                                  components of the elements
+//! composites and other legacy types       see `legacy`
 //! ```
 //!
 //! 00 sorts before every marker, so a list sorts before any longer list that it is a prefix of.
@@ -41,6 +43,7 @@
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 pub mod clustering;
+mod legacy;
 mod nested;
 mod number;
 pub mod path;
@@ -53,6 +56,8 @@ pub use source::KeyReader;
 
 /// The marker of a null component.
 pub const NULL: u8 = 0x10;
+/// A null component, as a reader of a descending column sees it.
+const INVERTED_NULL: u8 = !NULL;
 /// The marker of an empty component.
 pub const EMPTY: u8 = 0x20;
 /// The marker that precedes the body of any other component.
@@ -71,7 +76,10 @@ pub fn encode_component(
 ) -> Result<()> {
     let start = out.len();
     match value {
-        None => out.push(NULL),
+        None => {
+            out.push(NULL);
+            return Ok(());
+        }
         Some([]) => out.push(EMPTY),
         Some(bytes) => {
             out.push(VALUE);
@@ -96,7 +104,7 @@ pub fn decode_component(
     out: &mut Vec<u8>,
 ) -> Result<bool> {
     match source.byte()? {
-        NULL => Ok(false),
+        NULL | INVERTED_NULL => Ok(false),
         EMPTY => Ok(true),
         VALUE => decode_body(ty, source, out).map(|()| true),
         other => Err(ValueError::corrupt(format!("invalid key component marker {other:#04x}"))),
@@ -134,7 +142,8 @@ fn has_noncanonical_forms(ty: &CqlType) -> bool {
         | CqlType::Varint
         | CqlType::Decimal
         | CqlType::Tuple(_)
-        | CqlType::Udt(_) => true,
+        | CqlType::Udt(_)
+        | CqlType::Legacy(_) => true,
         // Element lengths can be encoded in more bytes than necessary.
         CqlType::Vector(element, _) => element.fixed_length().is_none(),
         _ => false,
@@ -155,6 +164,7 @@ fn encode_body(ty: &CqlType, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
             Ok(())
         }
         CqlType::Decimal => number::encode_decimal(bytes, out),
+        CqlType::Legacy(ty) => legacy::encode(ty, bytes, out),
         CqlType::Duration | CqlType::Counter => {
             Err(ValueError::invalid(format!("type {ty} has no order and cannot be part of a key")))
         }
@@ -175,6 +185,7 @@ fn decode_body(ty: &CqlType, source: &mut KeyReader<'_>, out: &mut Vec<u8>) -> R
         | CqlType::Vector(..) => nested::decode(ty, source, out),
         CqlType::Varint => number::decode_varint(source, out),
         CqlType::Decimal => number::decode_decimal(source, out),
+        CqlType::Legacy(ty) => legacy::decode(ty, source, out),
         scalar => scalar::decode(scalar, source, out),
     }
 }

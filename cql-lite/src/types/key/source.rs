@@ -25,6 +25,13 @@ impl<'a> KeyReader<'a> {
         self.rest
     }
 
+    /// Toggles the inversion if `reversed`, to enter or leave a reversed component of a composite.
+    pub(super) fn invert_if(&mut self, reversed: bool) {
+        if reversed {
+            self.mask = !self.mask;
+        }
+    }
+
     /// Reads one byte.
     pub(super) fn byte(&mut self) -> Result<u8> {
         let (first, rest) = self.rest.split_first().ok_or_else(truncated)?;

@@ -14,7 +14,7 @@ pub fn accepts_constant(kind: LiteralKind, ty: &CqlType) -> bool {
     use CqlType::*;
     match ty {
         // Cassandra delegates validation of the text to the custom type.
-        Custom(_) => true,
+        Custom(_) | Legacy(_) => true,
         _ => match kind {
             LiteralKind::String => matches!(ty, Ascii | Text | Inet | Date | Time | Timestamp),
             LiteralKind::Integer => {

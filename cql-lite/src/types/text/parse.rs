@@ -82,6 +82,7 @@ fn parse_other(ty: &CqlType, text: &str) -> Result<Vec<u8>> {
             Ok(uuid.to_vec())
         }
         CqlType::Frozen(inner) => parse(inner, text),
+        CqlType::Legacy(legacy) => legacy.parse(text),
         _ => parse_hex(text)
             .ok_or_else(|| ValueError::invalid(format!("cannot parse '{text}' as hex bytes"))),
     }

@@ -203,6 +203,10 @@ fn read_scalar(ty: &CqlType, json: &Json) -> Result<Vec<u8>> {
             _ => Err(type_mismatch("a long or a datestring representation of a date value", json)),
         },
         CqlType::Blob | CqlType::Custom(_) | CqlType::Empty => read_blob(json),
+        CqlType::Legacy(legacy) => match json {
+            Json::String(text) if !text.starts_with("0x") => legacy.parse(text),
+            _ => read_blob(json),
+        },
         _ => {
             let description = match ty {
                 CqlType::Ascii => "an ascii string",

@@ -142,6 +142,9 @@ impl<'a> JsonWriter<'a> {
             }
             CqlType::Map(key, value) => self.map(key, value, bytes)?,
             CqlType::Udt(udt) => self.udt(udt, bytes)?,
+            CqlType::Legacy(legacy) if legacy.scalar_type().is_some() && bytes.len() == 16 => {
+                self.string(&legacy.to_text(bytes)?)?;
+            }
             scalar => self.scalar(scalar, bytes)?,
         }
         self.meter.release(temporary_bytes);
