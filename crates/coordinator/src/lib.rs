@@ -20,6 +20,7 @@ mod timeouts;
 mod timestamps;
 mod truncate;
 mod update;
+pub mod views;
 mod write;
 mod write_order;
 

@@ -17,6 +17,7 @@ use super::read::ReadServices;
 use super::timestamps::TimestampGenerator;
 use crate::config::Timeouts;
 use crate::timeouts::ReplacedTimeouts;
+use crate::views::{StalePartitions, ViewReadMetrics};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
@@ -61,6 +62,8 @@ pub struct CoordinatorServices {
     pub write_queue: WriteWaitQueue,
     /// This node's internode address, reported as the failed replica when a local read fails.
     pub address: SocketAddr,
+    /// Metrics of reads of materialized views.
+    pub view_read_metrics: ViewReadMetrics,
 }
 
 /// Executes client requests against their replicas.
@@ -89,6 +92,8 @@ pub struct Coordinator {
     pub(super) has_deferred_writes: AtomicBool,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
+    pub(super) view_read_metrics: ViewReadMetrics,
+    pub(super) stale_partitions: StalePartitions,
     /// `None` on a standalone node.
     peers: Option<Peers>,
 }
@@ -126,6 +131,8 @@ impl Coordinator {
             write_queue: services.write_queue,
             has_deferred_writes: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
+            view_read_metrics: services.view_read_metrics,
+            stale_partitions: StalePartitions::default(),
             peers,
         }
     }
@@ -134,6 +141,11 @@ impl Coordinator {
     #[inline]
     pub fn write_bytes_max(&self) -> usize {
         self.replica.engine().write_bytes_max()
+    }
+
+    /// Returns the view partitions in which this coordinator's reads have met many stale pointers.
+    pub fn stale_partitions(&self) -> &StalePartitions {
+        &self.stale_partitions
     }
 
     /// Returns the peer services, or `None` on a standalone node.

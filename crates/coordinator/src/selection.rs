@@ -317,7 +317,7 @@ impl RowSelection {
 }
 
 /// Returns the range containing only the row at `position`.
-fn row_range(position: &[u8]) -> PositionRange {
+pub(crate) fn row_range(position: &[u8]) -> PositionRange {
     let components = position.split_last().map_or(&[][..], |(_, components)| components);
     PositionRange::for_prefix(components)
 }

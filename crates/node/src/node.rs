@@ -288,6 +288,7 @@ impl Node {
             timestamps: store.timestamps.clone(),
             counter_id: store.counter_id.clone(),
             address: addresses.internode,
+            view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(&registry),
         };
         let (coordinator, replication) = match membership.messaging() {
             None => (Arc::new(Coordinator::new(coordinator_services, config.timeouts, None)), None),

@@ -16,15 +16,25 @@ pub(super) struct ConcurrencyFactor {
     pub(super) rows_emitted: u64,
     /// Subreads completed so far.
     pub(super) subreads_completed: u64,
+    /// The number of subreads, if the read is known to need all of them.
+    pub(super) subreads_needed: Option<usize>,
 }
 
 impl ConcurrencyFactor {
     pub(super) fn new(page_rows: u64) -> ConcurrencyFactor {
-        ConcurrencyFactor { page_rows: page_rows.max(1), rows_emitted: 0, subreads_completed: 0 }
+        ConcurrencyFactor {
+            page_rows: page_rows.max(1),
+            rows_emitted: 0,
+            subreads_completed: 0,
+            subreads_needed: None,
+        }
     }
 
     /// Returns the number of subreads to prefetch beyond the active one.
     pub(super) fn prefetch_count(&self) -> usize {
+        if let Some(needed) = self.subreads_needed {
+            return needed.clamp(1, CONCURRENT_SUBREADS_MAX) - 1;
+        }
         if self.subreads_completed == 0 {
             return 0;
         }

@@ -1,13 +1,14 @@
 //! A read from replicas: runs its subreads in order and awaits read repairs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use helenus_storage::model::{LogPosition, PartitionKey, RowRef, Slice};
+use helenus_storage::read::RowList;
 use helenus_storage::replica::{PagingPosition, PartitionProgress};
-use helenus_storage::{Budget, Flow, ReadStatus, RecentWrites, Sink};
+use helenus_storage::{Budget, Flow, ReadStatus, RecentWrites, RowSelection, Sink};
 
 use super::concurrency::ConcurrencyFactor;
 use super::context::ReadContext;
@@ -75,6 +76,20 @@ impl ReplicatedRead {
             partition_state: PartitionState::Ended,
             read_repairs: ReadRepairs::default(),
             wake_at: None,
+        }
+    }
+
+    /// Gives each subread of listed partitions its own part of `list`. All rows are wanted, so the
+    /// subreads run concurrently from the start.
+    #[inline(never)]
+    pub(super) fn distribute_rows(&mut self, list: &RowList) {
+        let subreads = self.remaining_subreads.as_mut_slice();
+        self.concurrency.subreads_needed = Some(subreads.len());
+        for Subread { command, .. } in subreads {
+            let keys: BTreeSet<&PartitionKey> = command.partitions.keys().iter().collect();
+            let rows = list.rows.iter().filter(|row| keys.contains(&row.partition));
+            let list = RowList { rows: rows.cloned().collect(), end: None };
+            command.selection = RowSelection::Listed(Arc::new(list));
         }
     }
 

@@ -27,6 +27,7 @@ use super::{Planner, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::paxos::message::Partition;
 use crate::paxos::{Proposer, QuorumPages, TransactionKind};
 use crate::requests::Coordinator;
+use crate::views::ViewRead;
 
 /// The size of a replica page for an expensive request, which evaluates a whole page without
 /// yielding.
@@ -91,6 +92,8 @@ enum Source {
     Replicas(Box<ReplicatedRead>),
     /// A serial read that waits for its Paxos rounds.
     Paxos(BoxFuture<'static, Result<Box<ReplicatedRead>>>),
+    /// A materialized view, which consists of further reads.
+    View(Box<ViewRead>),
 }
 
 impl Read {
@@ -105,6 +108,17 @@ impl Read {
             pending_error: None,
             _span: None,
         }
+    }
+
+    /// Wraps the read of a materialized view.
+    pub(crate) fn view(
+        keyspace: KeyspaceId,
+        consistency: Consistency,
+        command: ReadCommand,
+        read: Box<ViewRead>,
+    ) -> Read {
+        let source = Source::View(read);
+        Read { keyspace, consistency, command, source, pending_error: None, _span: None }
     }
 
     /// Passes live rows to `sink`. Returns `Pending` if replica responses are outstanding.
@@ -143,6 +157,7 @@ impl Read {
                 status.map_err(|error| error.into_error(self.consistency))
             }
             Source::Paxos(_) => Ok(Poll::Pending),
+            Source::View(read) => read.try_read(&self.command, sink, budget),
         }
     }
 
@@ -152,6 +167,7 @@ impl Read {
             Source::Local(_) => {}
             Source::Point(read) => read.readable().await,
             Source::Replicas(read) => read.readable().await,
+            Source::View(read) => read.readable().await,
             Source::Paxos(rounds) => match rounds.await {
                 Ok(read) => self.source = Source::Replicas(read),
                 Err(error) => {
@@ -166,6 +182,10 @@ impl Read {
     pub(super) fn fetch(&mut self, coordinator: &Coordinator, blocks: BlockList) {
         if let Source::Local(cursor) = &mut self.source {
             self.pending_error = coordinator.replica.fetch(blocks, cursor).err().map(Error::from);
+        } else if let Source::View(view) = &mut self.source
+            && let Some(read) = view.active_read()
+        {
+            read.fetch(coordinator, blocks);
         }
     }
 
@@ -190,6 +210,7 @@ impl Read {
             Source::Point(read) => read.stats.tombstones,
             Source::Replicas(read) => read.tombstones(),
             Source::Paxos(_) => 0,
+            Source::View(read) => read.tombstones(),
         }
     }
 
@@ -200,6 +221,7 @@ impl Read {
             Source::Point(read) => read.stats.scanned,
             Source::Replicas(read) => read.scanned(),
             Source::Paxos(_) => ScanCounts::default(),
+            Source::View(read) => read.scanned(),
         }
     }
 
@@ -216,6 +238,7 @@ impl Read {
             Source::Point(read) => read.should_pause = true,
             Source::Replicas(read) => read.pause(),
             Source::Paxos(_) => {}
+            Source::View(read) => read.pause(),
         }
     }
 
@@ -226,6 +249,7 @@ impl Read {
             Source::Local(cursor) => cursor.paused_at()?,
             Source::Replicas(read) => read.paused_at()?.clone(),
             Source::Point(_) | Source::Paxos(_) => return None,
+            Source::View(read) => return read.paused_at(),
         };
         let position = paused_at.last_position(self.command.reversed);
         Some((paused_at.key, position))
@@ -234,12 +258,20 @@ impl Read {
     /// Returns whether this node's engine serves the read directly. Such a read has no deadline of
     /// its own.
     pub fn is_local(&self) -> bool {
-        matches!(self.source, Source::Local(_))
+        match &self.source {
+            Source::Local(_) => true,
+            Source::View(read) => read.is_local(),
+            Source::Point(_) | Source::Replicas(_) | Source::Paxos(_) => false,
+        }
     }
 
     /// Returns whether replicas have returned a page that did not complete the read.
     pub fn has_continued(&self) -> bool {
-        matches!(&self.source, Source::Replicas(read) if read.has_continued())
+        match &self.source {
+            Source::Replicas(read) => read.has_continued(),
+            Source::View(read) => read.has_continued(),
+            Source::Local(_) | Source::Point(_) | Source::Paxos(_) => false,
+        }
     }
 
     /// Resets the tombstone count, as if a new page had started.
@@ -249,6 +281,7 @@ impl Read {
             Source::Point(read) => read.stats.tombstones = 0,
             Source::Replicas(read) => read.begin_page(),
             Source::Paxos(_) => {}
+            Source::View(read) => read.begin_page(),
         }
     }
 
@@ -259,6 +292,7 @@ impl Read {
             Source::Point(read) => read.stats.newest_position,
             Source::Replicas(read) => read.hold_until(),
             Source::Paxos(_) => LogPosition::START,
+            Source::View(read) => read.newest_position(),
         }
     }
 
@@ -269,6 +303,7 @@ impl Read {
             Source::Point(_) => self.command.partitions.keys().first(),
             Source::Replicas(read) => read.partition(),
             Source::Paxos(_) => None,
+            Source::View(read) => read.partition(),
         }
     }
 }
@@ -283,6 +318,8 @@ pub fn remove_filter_for_paxos(command: &mut ReadCommand, consistency: Consisten
 
 impl Coordinator {
     /// Plans a read. No request is sent before the first call to [`Read::try_read`].
+    ///
+    /// It yields the stored rows, so those of a materialized view need [`Self::read_view`].
     ///
     /// # Errors
     ///
@@ -508,10 +545,14 @@ impl Coordinator {
             tracker,
             deferred: params.deferred,
         };
-        Ok(Box::new(ReplicatedRead::new(peers.reads.clone(), plan.subreads, options)))
+        let mut read = Box::new(ReplicatedRead::new(peers.reads.clone(), plan.subreads, options));
+        if let RowSelection::Listed(list) = &command.selection {
+            read.distribute_rows(list);
+        }
+        Ok(read)
     }
 
-    fn read_timeout(&self, command: &ReadCommand) -> Duration {
+    pub(crate) fn read_timeout(&self, command: &ReadCommand) -> Duration {
         match &command.partitions {
             Partitions::Range { .. } => self.timeouts.range,
             Partitions::Single(_) | Partitions::Many(_) => self.timeouts.read,

@@ -33,6 +33,7 @@ use helenus_common::error::{Error, Result};
 use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
+use helenus_coordinator::views::ViewReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_replica::{Workers, WriteWaitQueue, storage_error};
 use helenus_schema::{Change, Schema, Table};
@@ -193,6 +194,7 @@ impl TestNode {
             timestamps: timestamps.clone(),
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
+            view_read_metrics: ViewReadMetrics::new(&Default::default()),
         };
         let locator = coordinator_services.locator.clone();
         let workers = coordinator_services.workers.clone();

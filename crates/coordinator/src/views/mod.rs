@@ -1,0 +1,15 @@
+//! Materialized views: the pointers that writes store, and the reads that follow them.
+
+mod aliases;
+mod base_read;
+mod pointer_read;
+mod read;
+mod reader;
+mod stale_partitions;
+mod sweep_reads;
+
+pub use pointer_read::{Pointer, ViewPosition};
+pub(crate) use read::ViewRead;
+pub use reader::ViewReadMetrics;
+pub use stale_partitions::StalePartitions;
+pub use sweep_reads::PointerPage;

@@ -1,0 +1,84 @@
+//! What the reads of a view's pointers and of their base rows have in common.
+
+use std::sync::Arc;
+use std::task::Poll;
+
+use cql_lite::wire::Consistency;
+use helenus_common::context::RequestContext;
+use helenus_common::error::Result;
+use helenus_schema::ViewMapping;
+use helenus_storage::model::KeyspaceId;
+use helenus_storage::{Budget, ReadStatus, Sink};
+use helenus_telemetry::{Counter, Registry};
+
+use crate::read::{Read, ReadParams};
+use crate::requests::Coordinator;
+
+/// Metrics of the clients' reads of materialized views.
+#[derive(Debug)]
+pub struct ViewReadMetrics {
+    /// Pointers whose base rows were fetched.
+    pub pointers: Arc<Counter>,
+    /// Those among them whose base row did not match.
+    pub stale_pointers: Arc<Counter>,
+}
+
+impl ViewReadMetrics {
+    /// Registers the metrics.
+    pub fn new(registry: &Registry) -> ViewReadMetrics {
+        let counter = |name, help| registry.counter(name, help, Vec::new());
+        ViewReadMetrics {
+            pointers: counter(
+                "helenus_view_pointers_read_total",
+                "Pointers whose base rows this coordinator fetched for reads of views.",
+            ),
+            stale_pointers: counter(
+                "helenus_view_stale_pointers_read_total",
+                "Pointers that reads of views skipped because their base row did not match.",
+            ),
+        }
+    }
+}
+
+/// The view and the request that a sequence of reads serves.
+pub(super) struct ViewReader {
+    pub(super) coordinator: Arc<Coordinator>,
+    pub(super) request: RequestContext,
+    pub(super) mapping: Arc<ViewMapping>,
+    pub(super) keyspace: KeyspaceId,
+    pub(super) consistency: Consistency,
+}
+
+impl ViewReader {
+    /// Returns the consistency level without Paxos. No pointer is a Paxos value: it is on a quorum
+    /// before its base row is proposed.
+    pub(super) fn plain_consistency(&self) -> Consistency {
+        match self.consistency {
+            Consistency::Serial => Consistency::Quorum,
+            Consistency::LocalSerial => Consistency::LocalQuorum,
+            consistency => consistency,
+        }
+    }
+
+    /// Like [`Read::try_read`], but lets other replicas take over a local read that fails, or that
+    /// needs the disk before it has found a row.
+    pub(super) fn try_read(
+        &self,
+        read: &mut Read,
+        params: ReadParams<'_>,
+        has_rows: bool,
+        sink: &mut dyn Sink,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let status = read.try_read(&self.coordinator, sink, budget);
+        let is_blocked = matches!(status, Ok(Poll::Ready(ReadStatus::NeedsBlocks(_))))
+            && !has_rows
+            && !read.is_range_read();
+        if (is_blocked || status.is_err())
+            && self.coordinator.fail_over(&self.request, read, params)?
+        {
+            return read.try_read(&self.coordinator, sink, budget);
+        }
+        status
+    }
+}

@@ -1,0 +1,168 @@
+//! The reads with which a sweep finds stale pointers. They also work on a view that is not built.
+
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use cql_lite::wire::Consistency;
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+use helenus_schema::ViewMapping;
+use helenus_storage::model::ColumnSet;
+use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
+
+use super::base_read::{BaseRead, BaseReadOptions, with_key_column};
+use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerRead, ViewPosition};
+use super::reader::ViewReader;
+use crate::read::{Read, ReadTask};
+use crate::requests::Coordinator;
+
+/// A page of a view's pointers.
+#[derive(Debug)]
+pub struct PointerPage {
+    /// At most 512 pointers, in the view's order. Tombstones can leave any page empty.
+    pub pointers: Vec<Pointer>,
+    /// The place after which the next page starts, or `None` after the last page.
+    pub next: Option<ViewPosition>,
+}
+
+impl Coordinator {
+    /// Reads a page of the pointers in `partitions` of a view, after `from`, which must be the
+    /// [`PointerPage::next`] of the same partitions.
+    ///
+    /// # Errors
+    ///
+    /// Fails like any read, also if the view has been dropped.
+    pub async fn read_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mapping: &Arc<ViewMapping>,
+        partitions: Partitions,
+        from: Option<&ViewPosition>,
+        consistency: Consistency,
+    ) -> Result<PointerPage> {
+        let reader = self.sweep_reader(context, mapping, consistency)?;
+        let now = context.timestamp_micros.div_euclid(1_000_000);
+        let command = ReadCommand::new(mapping.view.id, partitions, now);
+        let timeout = self.read_timeout(&command);
+        let read = PointerRead::new(&reader, command, from, BATCH_POINTERS_MAX, false, false)?;
+        let pause_at = self.clock.monotonic() + timeout / 2;
+        let task = Box::new(PointerTask { read, pause_at });
+        let status = Poll::Ready(ReadStatus::Yield);
+        let mut task = self.complete_read(context, task, status, &mut ()).await?;
+
+        let (pointers, end) = task.read.finish();
+        let next = match end {
+            BatchEnd::Full => pointers.last().map(|last| ViewPosition {
+                partition: last.partition.clone(),
+                position: Some(last.position.clone()),
+            }),
+            BatchEnd::Paused(position) => Some(position),
+            BatchEnd::Complete => None,
+        };
+        Ok(PointerPage { pointers, next })
+    }
+
+    /// Returns those `pointers` of one [`PointerPage`] whose base row does not match at `now`, in
+    /// seconds since the Unix epoch.
+    ///
+    /// As in every read, whatever the table's `read_repair` option, the base rows are on enough
+    /// replicas for `consistency` when this returns. This node's copy is durable.
+    ///
+    /// # Errors
+    ///
+    /// Fails like any read, also if the base table has been dropped.
+    pub async fn find_stale_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mapping: &Arc<ViewMapping>,
+        pointers: Vec<Pointer>,
+        consistency: Consistency,
+        now: i64,
+    ) -> Result<Vec<Pointer>> {
+        if pointers.is_empty() {
+            return Ok(pointers);
+        }
+        let reader = self.sweep_reader(context, mapping, consistency)?;
+        let columns = &with_key_column(&reader, &ColumnSet::new([]));
+        // A matching row holds only a value that is also in its pointer's key.
+        let bytes_max = usize::MAX;
+        let options = BaseReadOptions {
+            consistency,
+            columns,
+            now,
+            bypass_cache: false,
+            bytes_max,
+            deferred: false,
+        };
+        let task = Box::new(BaseRead::new(&reader, pointers.into_iter(), &options)?);
+        let status = Poll::Ready(ReadStatus::Yield);
+        let task = self.complete_read(context, task, status, &mut ()).await?;
+        // A crash must not undo a write because of which a pointer is deleted.
+        self.replica.wait_until_durable(task.read.newest_position()).await?;
+
+        let stale = task.rows.pointers.into_iter().filter(|(_, row)| row.is_none());
+        Ok(stale.map(|(pointer, _)| pointer).collect())
+    }
+
+    fn sweep_reader(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mapping: &Arc<ViewMapping>,
+        consistency: Consistency,
+    ) -> Result<Arc<ViewReader>> {
+        let schema = self.metadata.schema();
+        let name = &mapping.view.keyspace;
+        let Some(keyspace) = schema.keyspace(name) else {
+            return Err(Error::invalid(format!("Keyspace {name} no longer exists")));
+        };
+        Ok(Arc::new(ViewReader {
+            coordinator: Arc::clone(self),
+            request: context.clone(),
+            mapping: Arc::clone(mapping),
+            keyspace: keyspace.id,
+            consistency,
+        }))
+    }
+}
+
+struct PointerTask {
+    read: PointerRead,
+    /// When to end the page even if it is not full, on the monotonic clock.
+    pause_at: Duration,
+}
+
+impl ReadTask<()> for Box<PointerTask> {
+    fn read(&mut self) -> Option<&mut Read> {
+        Some(&mut self.read.read)
+    }
+
+    fn advance(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        _: &RequestContext,
+        (): &mut (),
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        if coordinator.clock.monotonic() >= self.pause_at {
+            self.read.read.pause();
+        }
+        self.read.try_read(budget)
+    }
+}
+
+impl ReadTask<()> for Box<BaseRead> {
+    fn read(&mut self) -> Option<&mut Read> {
+        Some(&mut self.read)
+    }
+
+    fn advance(
+        &mut self,
+        _: &Arc<Coordinator>,
+        _: &RequestContext,
+        (): &mut (),
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        self.try_read(budget)
+    }
+}
