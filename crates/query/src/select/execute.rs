@@ -10,7 +10,8 @@ use cql_lite::wire::{Consistency, ResponseWriter};
 use helenus_platform::codec::Reader;
 use helenus_platform::meter::Meter;
 use helenus_storage::model::{
-    LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice, Token,
+    KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionKey, PositionRange, Slice,
+    Token,
 };
 use helenus_storage::read::{NearestNeighbors, RowFilter};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
@@ -143,6 +144,24 @@ impl BoundSelect {
     }
 }
 
+impl SelectPlan {
+    /// Plans the read of a stored table or materialized view.
+    #[inline(always)]
+    pub(super) fn open_read(
+        &self,
+        services: &Services,
+        context: &RequestContext,
+        keyspace: KeyspaceId,
+        command: ReadCommand,
+        params: ReadParams<'_>,
+    ) -> Result<Read> {
+        if self.table.is_view() {
+            return services.coordinator.read_view(context, keyspace, command, params);
+        }
+        services.coordinator.read(context, keyspace, command, params)
+    }
+}
+
 /// An executing `SELECT`.
 pub(crate) struct SelectExecution {
     plan: Arc<SelectPlan>,
@@ -202,7 +221,7 @@ impl SelectExecution {
                 sample_partitions(services, &command);
                 let keyspace = request.keyspace_id(&plan.table)?;
                 let params = read_params(plan, &progress, consistency, page_size);
-                RowSource::Stored(services.coordinator.read(context, keyspace, command, params)?)
+                RowSource::Stored(plan.open_read(services, context, keyspace, command, params)?)
             }
         };
         warn_about_aggregation(plan, writer);

@@ -62,7 +62,9 @@ pub(crate) fn explain(
     remove_filter_for_paxos(&mut bound.command, bound.consistency);
     // Slices do not affect the route, and each subread would copy them.
     let slices = std::mem::take(&mut bound.command.slices);
-    let is_pushed_down = matches!(bound.command.selection, RowSelection::Filter(_));
+    // The replicas of a view hold no cells to filter.
+    let is_pushed_down =
+        matches!(bound.command.selection, RowSelection::Filter(_)) && !plan.table.is_view();
     let mut indexed = Vec::new();
     let mut unindexed = Vec::new();
     for filter in &plan.restrictions.filters {
@@ -85,6 +87,7 @@ pub(crate) fn explain(
         explainer.push_route(&placement, out)?;
     }
     explainer.push_slices(&slices, out)?;
+    explainer.push_base(out);
     explainer.push_filters(is_pushed_down, out);
     explainer.push_result(&environment, out)?;
     if is_stored {
@@ -172,6 +175,7 @@ impl SelectExplainer<'_> {
         self.request.meter.charge(ROUTING_COST * command.partitions.keys().len())?;
         out.push_consistency(consistency, &placement.block_for(consistency));
         if consistency.is_serial()
+            && !self.plan.table.is_view()
             && let Some(key) = command.partitions.keys().first()
         {
             let partition = Partition { keyspace, table: command.table, key: key.clone() };
@@ -241,6 +245,21 @@ impl SelectExplainer<'_> {
             out.push("order", format!("{} ({order})", columns.join(", ")));
         }
         Ok(())
+    }
+
+    /// Says where the rows of a materialized view come from.
+    fn push_base(&self, out: &mut Explanation) {
+        let table = &self.plan.table;
+        let Some(view) = &table.view else { return };
+        let base = format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&view.base));
+        let mut text = format!("the view holds only keys; each row is read from {base}");
+        if self.bound.consistency.is_serial() && !self.is_range_read() {
+            text.push_str(", after completing its transactions");
+        }
+        out.push("base", text);
+        if let Err(error) = self.request.services.coordinator.check_view_built(table.id) {
+            out.push("rejected", error.message);
+        }
     }
 
     fn push_filters(&self, is_pushed_down: bool, out: &mut Explanation) {
@@ -322,7 +341,7 @@ impl SelectExplainer<'_> {
             return;
         }
         out.push("advice", "the rows that a filter discards are still read, whatever the LIMIT");
-        if self.is_range_read() {
+        if self.is_range_read() && !table.is_view() {
             let suggestions = self.unindexed.iter().take(LISTED_MAX);
             for statement in suggestions.filter_map(|filter| filter.suggest_index(table)) {
                 out.push("advice", format!("if few rows match: {statement}"));

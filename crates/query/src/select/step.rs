@@ -143,7 +143,8 @@ impl Step {
         if is_replica && self.query.filter.as_ref().is_some_and(|f| f.lookups().is_empty()) {
             command.selection = RowSelection::All;
         }
-        let read = coordinator.read(context, self.keyspace, command, self.read_params())?;
+        let params = self.read_params();
+        let read = self.query.plan.open_read(services, context, self.keyspace, command, params)?;
         let mut aggregator = Aggregator::new(Arc::clone(&self.query), self.resume.clone());
         aggregator.rows_max = self.rows_max;
         aggregator.bytes_max = STEP_BYTES;
