@@ -11,8 +11,13 @@ use helenus_launcher::{Node, TempDir};
 /// Returns every recorded case with the path of its file.
 fn recorded_cases() -> Vec<(String, Case)> {
     let mut cases = Vec::new();
-    for entry in fs::read_dir("tests/conformance/cases").unwrap() {
-        let path = entry.unwrap().path().display().to_string();
+    let directories = ["tests/conformance/cases", "tests/conformance/cases/cassandra-6"];
+    for entry in directories.into_iter().flat_map(|directory| fs::read_dir(directory).unwrap()) {
+        let path = entry.unwrap().path();
+        if directories.iter().any(|directory| path.as_os_str() == *directory) {
+            continue;
+        }
+        let path = path.display().to_string();
         let parsed = case::parse(&fs::read_to_string(&path).unwrap());
         let parsed = parsed.unwrap_or_else(|error| panic!("{path}: {error}"));
         cases.extend(parsed.into_iter().map(|case| (path.clone(), case)));

@@ -281,6 +281,7 @@ pub(crate) const EXTENDED: &[Step] = &[
         after: &[],
         commands: &[
             "tests/conformance/run verify",
+            "CASSANDRA_VERSION=6.0-alpha2 tests/conformance/run verify",
             "differential=\"tests/conformance/run differential --seed $(date +%s)\"",
             "$differential --statements 10000",
             "NODES=3 $differential --module lwt --statements 3000",
