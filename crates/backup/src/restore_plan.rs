@@ -145,7 +145,7 @@ impl RestorePlan {
                 planner.warn_of_other_tables(keyspace, &target);
             }
         }
-        let changes = state.with_cdc_changes(planner.plan.changes, random);
+        let changes = state.with_derived_changes(planner.plan.changes, random);
         let changes = changes.or_else(|error| rejected(error.message))?;
         Ok(RestorePlan { changes, ..planner.plan })
     }

@@ -187,22 +187,29 @@ impl ClusterState {
         self.truncation_epochs.get(&table).copied().unwrap_or(0)
     }
 
-    /// Adds the changes to CDC tables that `changes` imply; see [`Schema::with_cdc_changes`].
+    /// Adds the changes to derived tables that `changes` imply; see
+    /// [`Schema::with_derived_changes`].
     ///
     /// # Errors
     ///
-    /// Fails on a name conflict, or if the changes enable CDC below its feature level.
-    pub fn with_cdc_changes(
+    /// Fails on a name conflict, or if the changes enable CDC or create a view below its
+    /// feature level.
+    pub fn with_derived_changes(
         &self,
         changes: Vec<helenus_schema::Change>,
         random: &dyn Random,
     ) -> Result<Vec<helenus_schema::Change>, Error> {
         #[cfg(feature = "fault-injection")]
         if helenus_common::fault_injection::InjectedFault::UseLevelBeforeFinalization.is_active() {
-            return Ok(self.schema.with_cdc_changes(changes, random)?);
+            return Ok(self.schema.with_derived_changes(changes, random)?);
+        }
+        for change in &changes {
+            if matches!(change, helenus_schema::Change::PutTable(table) if table.is_view()) {
+                self.require_level(crate::members::VIEWS_LEVEL, "materialized views")?;
+            }
         }
         if self.feature_level >= CDC_LEVEL {
-            return Ok(self.schema.with_cdc_changes(changes, random)?);
+            return Ok(self.schema.with_derived_changes(changes, random)?);
         }
         for change in &changes {
             let helenus_schema::Change::PutTable(table) = change else { continue };

@@ -126,11 +126,11 @@ impl<'a> Authorizer<'a> {
             && !self.granted_on(table).contains(Permission::Unmask)
     }
 
-    /// Returns the permissions that have been granted on a user table, without allocating. A change
-    /// log has those of its base table.
+    /// Returns the permissions that have been granted on a user table, without allocating. A derived
+    /// table has those of its base table.
     #[inline]
     fn granted_on(&self, table: &Table) -> PermissionSet {
-        let name = table.cdc_base_name().unwrap_or(&table.name);
+        let name = table.base_name().unwrap_or(&table.name);
         let on_table = |privileges: &Privileges| privileges.on_table(&table.keyspace, name);
         self.privileges.map(on_table).unwrap_or_default()
     }

@@ -119,6 +119,12 @@ config_section! {
             "guardrails.columns_per_table_fail_threshold",
             COUNT,
         ),
+        /// Number of materialized views of a table.
+        materialized_views_per_table: Threshold = Threshold::OFF => maximum(
+            "guardrails.materialized_views_per_table_warn_threshold",
+            "guardrails.materialized_views_per_table_fail_threshold",
+            COUNT,
+        ),
         /// Number of fields in a user-defined type.
         fields_per_udt: Threshold = Threshold::OFF => maximum(
             "guardrails.fields_per_udt_warn_threshold",

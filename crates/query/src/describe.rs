@@ -114,7 +114,8 @@ fn keyspace_element(keyspace: &Keyspace, with_statement: bool) -> Element {
 fn table_element(table: &Table, statement: Option<String>) -> Element {
     let keyspace = maybe_quote(&table.keyspace);
     let name = maybe_quote(&table.name);
-    Element { keyspace, kind: "table", name, statement }
+    let kind = if table.is_view() { "materialized_view" } else { "table" };
+    Element { keyspace, kind, name, statement }
 }
 
 fn index_element(table: &Table, index: &Index) -> Element {
@@ -155,22 +156,32 @@ fn types_in_dependency_order(keyspace: &Keyspace) -> Vec<&Arc<UdtType>> {
     ordered
 }
 
-/// Appends a table and its indexes.
-fn describe_table(table: &Table, with_internals: bool, out: &mut Vec<Element>) {
+/// Appends a table, its indexes and its views.
+fn describe_table(schema: &Schema, table: &Table, with_internals: bool, out: &mut Vec<Element>) {
     out.push(table_element(table, Some(table.create_statement(with_internals))));
     let mut indexes: Vec<&Index> = table.indexes.iter().collect();
     // Cassandra's order ignores case.
     indexes.sort_by_cached_key(|index| index.name.to_ascii_lowercase());
     out.extend(indexes.into_iter().map(|index| index_element(table, index)));
+    let mut views: Vec<_> = schema.views_of(table.id).iter().map(|mapping| &mapping.view).collect();
+    views.sort_by_cached_key(|view| view.name.to_ascii_lowercase());
+    for view in views {
+        out.push(table_element(view, Some(view.create_statement(with_internals))));
+    }
 }
 
-/// Appends a keyspace and all of its types, tables and indexes.
-fn describe_keyspace(keyspace: &Keyspace, with_internals: bool, out: &mut Vec<Element>) {
+/// Appends a keyspace and all of its types, tables, indexes and views.
+fn describe_keyspace(
+    schema: &Schema,
+    keyspace: &Keyspace,
+    with_internals: bool,
+    out: &mut Vec<Element>,
+) {
     out.push(keyspace_element(keyspace, true));
     out.extend(types_in_dependency_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
-    // The `cdc` option of their base table recreates the CDC tables.
-    for table in keyspace.tables.values().filter(|table| !table.is_cdc_table()) {
-        describe_table(table, with_internals, out);
+    // The `cdc` option of their base table recreates the CDC tables, and views follow their base.
+    for table in keyspace.tables.values().filter(|table| !table.is_derived()) {
+        describe_table(schema, table, with_internals, out);
     }
 }
 
@@ -178,7 +189,7 @@ fn describe_keyspace(keyspace: &Keyspace, with_internals: bool, out: &mut Vec<El
 pub fn schema_script(schema: &Schema) -> String {
     let mut elements = Vec::new();
     for keyspace in schema.keyspaces().values().filter(|keyspace| !is_system(keyspace)) {
-        describe_keyspace(keyspace, true, &mut elements);
+        describe_keyspace(schema, keyspace, true, &mut elements);
     }
     elements.into_iter().filter_map(|element| element.statement).fold(
         String::new(),
@@ -230,7 +241,8 @@ fn describe_elements(
         }
         DescribeTarget::Tables => {
             for keyspace in keyspaces_in_scope()? {
-                out.extend(keyspace.tables.values().map(|table| table_element(table, None)));
+                let tables = keyspace.tables.values().filter(|table| !table.is_view());
+                out.extend(tables.map(|table| table_element(table, None)));
             }
             return Ok((out, true));
         }
@@ -247,7 +259,7 @@ fn describe_elements(
         DescribeTarget::Schema { full } => {
             for keyspace in schema.keyspaces().values() {
                 if *full || !is_system(keyspace) {
-                    describe_keyspace(keyspace, with_internals, &mut out);
+                    describe_keyspace(schema, keyspace, with_internals, &mut out);
                 }
             }
         }
@@ -260,15 +272,20 @@ fn describe_elements(
             if *only {
                 out.push(keyspace_element(keyspace, true));
             } else {
-                describe_keyspace(keyspace, with_internals, &mut out);
+                describe_keyspace(schema, keyspace, with_internals, &mut out);
             }
         }
         DescribeTarget::Table(name) => {
             let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
-            let table = keyspace.tables.get(name.name.as_str()).ok_or_else(|| {
+            let table = keyspace.tables.get(name.name.as_str()).filter(|table| !table.is_view());
+            let table = table.ok_or_else(|| {
                 not_found("Table", name, &format!("keyspace '{}'", keyspace.name))
             })?;
-            describe_table(table, with_internals, &mut out);
+            describe_table(schema, table, with_internals, &mut out);
+        }
+        DescribeTarget::View(name) => {
+            let view = find_view(resolve_keyspace(schema, current_keyspace, name)?, name)?;
+            describe_table(schema, view, with_internals, &mut out);
         }
         DescribeTarget::Index(name) => {
             let keyspace = resolve_keyspace(schema, current_keyspace, name)?;
@@ -294,6 +311,11 @@ fn describe_elements(
     Ok((out, false))
 }
 
+fn find_view<'s>(keyspace: &'s Keyspace, name: &QualifiedName) -> Result<&'s Arc<Table>> {
+    let view = keyspace.tables.get(name.name.as_str()).filter(|table| table.is_view());
+    view.ok_or_else(|| not_found("Materialized view", name, &format!("'{}'", keyspace.name)))
+}
+
 fn not_found(kind: &str, name: &QualifiedName, scope: &str) -> Error {
     Error::invalid(format!("{kind} '{}' not found in {scope}", name.name.as_str()))
 }
@@ -305,7 +327,6 @@ fn unsupported_target_error(
     target: &DescribeTarget,
 ) -> Result<Error> {
     let (kind, name) = match target {
-        DescribeTarget::View(name) => ("Materialized view", name),
         DescribeTarget::Function(name) => ("User defined function", name),
         DescribeTarget::Aggregate(name) => ("User defined aggregate", name),
         _ => return Ok(Error::invalid("unsupported DESCRIBE target")),
@@ -314,7 +335,7 @@ fn unsupported_target_error(
     Ok(not_found(kind, name, &format!("'{}'", keyspace.name)))
 }
 
-/// Handles `DESCRIBE name`, where the name may be a keyspace, a table or an index.
+/// Handles `DESCRIBE name`, where the name may be a keyspace, a table, a view or an index.
 fn describe_by_name(
     schema: &Schema,
     current_keyspace: Option<&str>,
@@ -327,7 +348,7 @@ fn describe_by_name(
         Some(keyspace) => keyspace.as_str(),
         None => {
             if let Some(keyspace) = schema.keyspace(object_name) {
-                describe_keyspace(keyspace, with_internals, out);
+                describe_keyspace(schema, keyspace, with_internals, out);
                 return Ok(());
             }
             current_keyspace.unwrap_or(object_name)
@@ -335,7 +356,7 @@ fn describe_by_name(
     };
     let keyspace = find_keyspace(schema, keyspace)?;
     if let Some(table) = keyspace.tables.get(object_name) {
-        describe_table(table, with_internals, out);
+        describe_table(schema, table, with_internals, out);
         return Ok(());
     }
     let (table, index) = keyspace.index(object_name).ok_or_else(|| {

@@ -18,7 +18,7 @@ use helenus_request_stats::{RequestTables, StatementStats};
 use helenus_schema::{Schema, Table, TableSource};
 use helenus_telemetry::{OperationType, Span};
 
-use super::ddl::resolve_keyspace;
+use super::ddl::{DirectChange, check_no_markers, check_not_derived, resolve_keyspace};
 use super::explain::{self, ExplainPlan};
 use super::modify::{
     ModifyPlan, check_batch, compile_attributes, prepare_delete, prepare_insert, prepare_update,
@@ -388,14 +388,16 @@ impl Planner<'_> {
                     let hint = crate::system_auth::modification_hint(&table);
                     return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
                 }
-                if table.cdc_base_name().is_some() {
-                    return Err(crate::ddl::cdc_table_error(&table));
-                }
+                check_not_derived(&table, DirectChange::Truncate)?;
                 Plan::Truncate(table)
             }
             Statement::Batch(batch) => self.prepare_batch(batch)?,
             Statement::Describe(describe) => Plan::Describe(describe),
             Statement::Explain(statement) => self.prepare_explain(*statement)?,
+            statement @ Statement::CreateView(_) => {
+                check_no_markers(&statement)?;
+                Plan::Ddl(Box::new(statement))
+            }
             statement if is_role_statement(&statement) => Plan::Role(Box::new(statement)),
             statement => Plan::Ddl(Box::new(statement)),
         };
@@ -557,9 +559,7 @@ pub(crate) fn plan_modification(
             crate::system_auth::modification_hint(table)
         )));
     }
-    if table.cdc_base_name().is_some() {
-        return Err(crate::ddl::cdc_table_error(table));
-    }
+    check_not_derived(table, DirectChange::Modify)?;
     match statement {
         Modification::Insert(insert) => prepare_insert(compiler, table, insert),
         Modification::Update(update) => prepare_update(compiler, table, update),

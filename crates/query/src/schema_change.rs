@@ -59,8 +59,7 @@ impl SchemaChange {
                         meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                     };
                     let plan = ddl::plan(&state.schema, &context, statement)?;
-                    ddl::check_cdc_tables(&state.schema, &plan)?;
-                    let changes = state.with_cdc_changes(plan.changes, &*services.random)?;
+                    let changes = state.with_derived_changes(plan.changes, &*services.random)?;
                     DdlPlan { changes, ..plan }
                 }
                 _ => DdlPlan::default(),

@@ -85,7 +85,7 @@ pub(crate) fn virtual_rows(
         "column_masks" => tables.map(|table| table.masks.len()).sum(),
         "indexes" => tables.map(|table| table.indexes.len()).sum(),
         "types" => selection.types().map(|udt| udt.fields.len()).sum(),
-        "tables" => SCHEMA_ROWS_PER_TABLE * tables.count(),
+        "tables" | "views" => SCHEMA_ROWS_PER_TABLE * tables.count(),
         _ => selection.keyspaces.len(),
     };
     request.meter.charge(SCHEMA_ROW_COST * rows)?;

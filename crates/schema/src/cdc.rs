@@ -3,18 +3,17 @@
 //! The log's columns follow ScyllaDB's CDC log. Tables refer to each other by name, since a restore
 //! assigns new ids.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use helenus_platform::random::Random;
-use helenus_storage::model::{ColumnId, TableId};
+use helenus_storage::model::ColumnId;
 use minicbor::{Decode, Encode};
 
+use crate::derived::Planner;
 use crate::error::{Result, invalid_option};
 use crate::{
     Change, Column, ColumnKind, ColumnMask, Properties, Property, Schema, Table, TableOptions,
-    TableSource, TombstoneGc,
+    TombstoneGc,
 };
 
 /// The default retention of a change log.
@@ -24,8 +23,8 @@ pub const SEGMENT_OFFSETS: u64 = 1 << 16;
 /// The table in each keyspace that stores the offsets of named consumers.
 pub const CONSUMERS_TABLE: &str = "cdc_consumers";
 
-const LOG_SUFFIX: &str = "_cdc_log";
-const STREAMS_SUFFIX: &str = "_cdc_streams";
+pub(crate) const LOG_SUFFIX: &str = "_cdc_log";
+pub(crate) const STREAMS_SUFFIX: &str = "_cdc_streams";
 const RESERVED_PREFIX: &str = "cdc$";
 const BASE_NAME_CHARS_MAX: usize = 222 - STREAMS_SUFFIX.len();
 /// Log and stream rows are never deleted, so the grace period only bounds the lifetime of hints.
@@ -115,16 +114,6 @@ impl Table {
     pub fn is_cdc_table(&self) -> bool {
         self.options.cdc_role.is_some() && !self.has_change_log()
     }
-
-    /// Returns the name of the base table, if this is its log or streams table.
-    #[inline]
-    pub fn cdc_base_name(&self) -> Option<&str> {
-        match self.options.cdc_role? {
-            CdcRole::Log => self.name.strip_suffix(LOG_SUFFIX),
-            CdcRole::Streams => self.name.strip_suffix(STREAMS_SUFFIX),
-            CdcRole::Base { .. } | CdcRole::Consumers => None,
-        }
-    }
 }
 
 impl Schema {
@@ -133,60 +122,12 @@ impl Schema {
         let table = |suffix| self.table(&base.keyspace, &format!("{}{suffix}", base.name));
         base.has_change_log().then_some([table(LOG_SUFFIX)?, table(STREAMS_SUFFIX)?])
     }
-
-    /// Adds the changes that create, alter and drop the CDC tables along with their base tables.
-    /// Changes to existing log and streams tables are replaced.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a table or column name conflicts with a derived one.
-    pub fn with_cdc_changes(
-        &self,
-        changes: Vec<Change>,
-        random: &dyn Random,
-    ) -> Result<Vec<Change>> {
-        let affects_cdc = |change: &Change| matches!(change, Change::PutTable(t) if t.options.cdc);
-        let uses_cdc = self.has_change_logs() || changes.iter().any(affects_cdc);
-        // The metadata log rejects types that are too large to process.
-        if !uses_cdc || !changes.iter().all(Change::has_encodable_types) {
-            return Ok(changes);
-        }
-        let mut schema = self.clone();
-        changes.iter().try_for_each(|change| schema.apply_change(change))?;
-        let mut planner = Planner { schema, random, changes: Vec::new() };
-        for change in changes {
-            match change {
-                Change::PutTable(table) if table.cdc_base_name().is_some() => {}
-                Change::PutTable(table) => planner.put_base(self, Arc::unwrap_or_clone(table))?,
-                Change::DropTable { id, .. } => {
-                    planner.changes.push(change);
-                    if let Some(base) = self.table_by_id(id) {
-                        planner.drop_log(self, base)?;
-                    }
-                }
-                change => planner.changes.push(change),
-            }
-        }
-        Ok(planner.changes)
-    }
-}
-
-struct Planner<'a> {
-    /// Includes the planned tables, to allocate ids and detect name conflicts.
-    schema: Schema,
-    random: &'a dyn Random,
-    changes: Vec<Change>,
 }
 
 impl Planner<'_> {
-    fn put(&mut self, table: Table) -> Result<()> {
-        let change = Change::PutTable(Arc::new(table));
-        self.schema.apply_change(&change)?;
-        self.changes.push(change);
-        Ok(())
-    }
-
-    fn drop_log(&mut self, previous: &Schema, base: &Table) -> Result<()> {
+    /// Drops the log and streams tables that `base` had before the changes.
+    pub(crate) fn drop_log(&mut self, base: &Table) -> Result<()> {
+        let previous = self.previous;
         for table in previous.change_log(base).into_iter().flatten() {
             let Table { keyspace, name, id, .. } = Table::clone(table);
             let change = Change::DropTable { keyspace, name, id };
@@ -199,11 +140,13 @@ impl Planner<'_> {
         Ok(())
     }
 
-    fn put_base(&mut self, previous: &Schema, mut base: Table) -> Result<()> {
+    /// Adds `base`, and creates, alters or drops its CDC tables.
+    pub(crate) fn put_base(&mut self, mut base: Table) -> Result<()> {
+        let previous = self.previous;
         let old_base = previous.table_by_id(base.id);
         if !base.options.cdc {
             if let Some(old_base) = old_base {
-                self.drop_log(previous, old_base)?;
+                self.drop_log(old_base)?;
             }
             base.options.cdc_role = None;
             return self.put(base);
@@ -297,24 +240,9 @@ impl Planner<'_> {
             )));
         }
         let comment = format!("Change data capture: {subject}");
-        let mut table = Table {
-            id: TableId(self.schema.next_table_id),
-            uuid: self.random.uuid_v4(),
-            keyspace: base.keyspace.clone(),
-            name,
-            partition_key: Vec::new(),
-            clustering: Vec::new(),
-            statics: Vec::new(),
-            regulars: Vec::new(),
-            options: TableOptions { cdc_role: Some(role), comment, ..TableOptions::default() },
-            indexes: Vec::new(),
-            masks: BTreeMap::new(),
-            dropped: BTreeMap::new(),
-            next_column_id: 1,
-            counter: false,
-            source: TableSource::Stored,
-            view: None,
-        };
+        let options = TableOptions { cdc_role: Some(role), comment, ..TableOptions::default() };
+        let id = self.schema.next_table_id();
+        let mut table = Table::new(id, self.random.uuid_v4(), &base.keyspace, &name, options);
         for (index, (name, ty)) in columns.into_iter().enumerate() {
             let (kind, position) = match index.cmp(&partition_key_len) {
                 std::cmp::Ordering::Less => (ColumnKind::PartitionKey, index),

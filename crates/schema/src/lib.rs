@@ -8,6 +8,7 @@ pub mod cdc;
 mod change;
 mod codec;
 mod column;
+mod derived;
 mod error;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;

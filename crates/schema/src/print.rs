@@ -9,6 +9,7 @@ use cql_lite::types::text::{hex, java_double, print_uuid};
 
 use super::{
     Column, ColumnKind, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions, TableSource,
+    View,
 };
 
 const LOCATOR_PACKAGE: &str = "org.apache.cassandra.locator.";
@@ -66,6 +67,11 @@ pub fn create_type(udt: &UdtType) -> String {
     )
 }
 
+fn column_names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
+    let names: Vec<String> = columns.into_iter().map(|column| maybe_quote(&column.name)).collect();
+    names.join(", ")
+}
+
 impl Table {
     fn column_definition(&self, column: &Column) -> String {
         let suffix = if column.kind == ColumnKind::Static { " static" } else { "" };
@@ -76,10 +82,13 @@ impl Table {
         format!("{} {}{suffix}{}", maybe_quote(&column.name), column.ty, mask.unwrap_or_default())
     }
 
-    /// Returns the `CREATE TABLE` statement. With `with_internals`, includes the table id and
-    /// statements that replay its column drops.
+    /// Returns the `CREATE TABLE` or `CREATE MATERIALIZED VIEW` statement. With `with_internals`,
+    /// includes the table id and statements that replay its column drops.
     pub fn create_statement(&self, with_internals: bool) -> String {
         let name = format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name));
+        if let Some(view) = &self.view {
+            return self.create_view_statement(&name, view, with_internals);
+        }
         // A key column may have been renamed to a dropped name, which cannot be declared twice.
         let is_listed = |dropped: &&DroppedColumn| {
             with_internals && self.column(&dropped.column.name).is_none_or(|c| !c.kind.is_key())
@@ -93,6 +102,36 @@ impl Table {
                  Structure, for reference:\nVIRTUAL TABLE {structure}comment = {comment};\n*/"
             );
         }
+        let clauses = self.format_clauses(with_internals);
+        let mut script = vec![format!("CREATE TABLE {structure}{};", clauses.join("\n    AND "))];
+        for DroppedColumn { column, dropped_at } in dropped {
+            let quoted = maybe_quote(&column.name);
+            script.push(format!("ALTER TABLE {name} DROP {quoted} USING TIMESTAMP {dropped_at};"));
+            if let Some(readded) = self.column_by_id(column.id) {
+                script.push(format!("ALTER TABLE {name} ADD {};", self.column_definition(readded)));
+            }
+        }
+        script.join("\n")
+    }
+
+    fn create_view_statement(&self, name: &str, view: &View, with_internals: bool) -> String {
+        let selection =
+            if view.includes_all_columns { "*".to_owned() } else { column_names(self.columns()) };
+        let mut clauses = self.format_clauses(with_internals);
+        clauses.retain(|clause| !clause.starts_with("default_time_to_live"));
+        format!(
+            "CREATE MATERIALIZED VIEW {name} AS\n    SELECT {selection}\n    FROM {}.{}\n    \
+             WHERE {}\n    {}\n WITH {};",
+            maybe_quote(&self.keyspace),
+            maybe_quote(&view.base),
+            view.where_clause,
+            self.format_primary_key(),
+            clauses.join("\n    AND ")
+        )
+    }
+
+    /// Formats the conjuncts of the `WITH` clause.
+    fn format_clauses(&self, with_internals: bool) -> Vec<String> {
         let mut clauses = Vec::new();
         if with_internals {
             clauses.push(format!("ID = {}", print_uuid(&self.uuid)));
@@ -106,15 +145,16 @@ impl Table {
             clauses.push(format!("CLUSTERING ORDER BY ({})", order.join(", ")));
         }
         clauses.extend(self.options.format_options());
-        let mut script = vec![format!("CREATE TABLE {structure}{};", clauses.join("\n    AND "))];
-        for DroppedColumn { column, dropped_at } in dropped {
-            let quoted = maybe_quote(&column.name);
-            script.push(format!("ALTER TABLE {name} DROP {quoted} USING TIMESTAMP {dropped_at};"));
-            if let Some(readded) = self.column_by_id(column.id) {
-                script.push(format!("ALTER TABLE {name} ADD {};", self.column_definition(readded)));
-            }
-        }
-        script.join("\n")
+        clauses
+    }
+
+    fn format_primary_key(&self) -> String {
+        let partition = match self.partition_key.as_slice() {
+            [column] => maybe_quote(&column.name),
+            components => format!("({})", column_names(components)),
+        };
+        let separator = if self.clustering.is_empty() { "" } else { ", " };
+        format!("PRIMARY KEY ({partition}{separator}{})", column_names(&self.clustering))
     }
 
     /// Formats one line per column. A single-column primary key is declared inline.
@@ -138,18 +178,7 @@ impl Table {
             })
             .collect();
         if !has_inline_key {
-            let names = |columns: &[Column]| -> String {
-                let names: Vec<String> =
-                    columns.iter().map(|column| maybe_quote(&column.name)).collect();
-                names.join(", ")
-            };
-            let partition = match self.partition_key.as_slice() {
-                [column] => maybe_quote(&column.name),
-                components => format!("({})", names(components)),
-            };
-            let separator = if self.clustering.is_empty() { "" } else { ", " };
-            let clustering = names(&self.clustering);
-            lines.push(format!("    PRIMARY KEY ({partition}{separator}{clustering})"));
+            lines.push(format!("    {}", self.format_primary_key()));
         }
         lines.join(",\n") + "\n"
     }

@@ -90,6 +90,34 @@ pub struct Table {
 }
 
 impl Table {
+    /// Creates a stored table without columns. Column ids start at 1.
+    pub fn new(
+        id: TableId,
+        uuid: [u8; 16],
+        keyspace: &str,
+        name: &str,
+        options: TableOptions,
+    ) -> Table {
+        Table {
+            id,
+            uuid,
+            keyspace: keyspace.to_owned(),
+            name: name.to_owned(),
+            partition_key: Vec::new(),
+            clustering: Vec::new(),
+            statics: Vec::new(),
+            regulars: Vec::new(),
+            options,
+            indexes: Vec::new(),
+            masks: BTreeMap::new(),
+            dropped: BTreeMap::new(),
+            next_column_id: 1,
+            counter: false,
+            source: TableSource::Stored,
+            view: None,
+        }
+    }
+
     /// Looks up a column by name.
     pub fn column(&self, name: &str) -> Option<&Column> {
         self.find_column(name).map(|(_, column)| column)

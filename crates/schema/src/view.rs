@@ -13,11 +13,13 @@
 //!   more component before its terminator: the base partition key, as a blob.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cql_lite::ast::{Relation, RelationTarget, Statement};
 use cql_lite::types::key::clustering::{self, ClusteringReader, KeyColumn};
 use cql_lite::types::key::{KeyReader, decode_component, encode_component, needs_original_key};
+use cql_lite::types::names::maybe_quote;
 use cql_lite::types::order::{compare, equal};
 use cql_lite::types::{CqlType, partition_key, serialization};
 use helenus_common::encoding;
@@ -90,6 +92,43 @@ pub enum ViewOperator {
     /// `CONTAINS KEY`, on a frozen map.
     #[n(6)]
     ContainsKey,
+    /// `LIKE 'text%'`
+    #[n(7)]
+    StartsWith,
+    /// `LIKE '%text'`
+    #[n(8)]
+    EndsWith,
+    /// `LIKE '%text%'`
+    #[n(9)]
+    HasSubstring,
+}
+
+impl View {
+    /// Formats a `WHERE` clause without its keyword. `rename` returns a column's new name, if any.
+    pub fn format_relations(
+        mut relations: Vec<Relation>,
+        rename: impl Fn(&str) -> Option<String>,
+    ) -> String {
+        for relation in &mut relations {
+            let Relation::Predicate { target, .. } = relation else { continue };
+            let columns = match target {
+                RelationTarget::Column(column) | RelationTarget::Element { column, .. } => {
+                    std::slice::from_mut(column)
+                }
+                RelationTarget::Tuple { columns, .. } | RelationTarget::Token { columns, .. } => {
+                    columns.as_mut_slice()
+                }
+            };
+            for column in columns {
+                if let Some(name) = rename(&column.name) {
+                    column.name = name;
+                }
+                column.quoted = maybe_quote(&column.name) != column.name;
+            }
+        }
+        let relations: Vec<String> = relations.iter().map(Relation::to_string).collect();
+        relations.join(" AND ")
+    }
 }
 
 impl ViewRestriction {
@@ -100,7 +139,13 @@ impl ViewRestriction {
             let mut orderings = pairs.map(|((ty, value), operand)| compare(ty, value, operand));
             let mut ordering =
                 || orderings.find(|ordering| ordering.is_ne()).unwrap_or(std::cmp::Ordering::Equal);
+            let mut texts = values.iter().zip(operand).map(|((_, value), text)| (*value, &**text));
             let holds = match self.operator {
+                ViewOperator::StartsWith => texts.all(|(value, text)| value.starts_with(text)),
+                ViewOperator::EndsWith => texts.all(|(value, text)| value.ends_with(text)),
+                ViewOperator::HasSubstring => {
+                    texts.all(|(value, text)| memchr::memmem::find(value, text).is_some())
+                }
                 ViewOperator::Equal => ordering().is_eq(),
                 ViewOperator::Less => ordering().is_lt(),
                 ViewOperator::LessOrEqual => ordering().is_le(),
@@ -436,9 +481,7 @@ impl Views {
 
         let mut views = Views::default();
         for view in ids.into_iter().filter_map(|id| schema.table_by_id(id)) {
-            let Some(mapping) = self.mapping_in(schema, view) else {
-                return Err(SchemaError::InvalidView(format!("{}.{}", view.keyspace, view.name)));
-            };
+            let mapping = self.mapping_in(schema, view).ok_or_else(|| view.invalid_view_error())?;
             views.by_base.entry(mapping.base.id).or_default().push(Arc::clone(&mapping));
             views.by_id.insert(view.id, mapping);
         }
@@ -446,7 +489,7 @@ impl Views {
     }
 
     fn mapping_in(&self, schema: &Schema, view: &Arc<Table>) -> Option<Arc<ViewMapping>> {
-        let base = schema.table(&view.keyspace, &view.view.as_ref()?.base)?;
+        let base = schema.base_of(view)?;
         if let Some(old) = self.by_id.get(&view.id)
             && Arc::ptr_eq(&old.view, view)
             && Arc::ptr_eq(&old.base, base)
@@ -462,6 +505,45 @@ impl Table {
     #[inline]
     pub fn is_view(&self) -> bool {
         self.view.is_some()
+    }
+
+    /// Returns this view with the current names, types and masks of the columns of `base`, and with
+    /// its new regular columns if the view selects `*`. Returns `None` if a key column is missing.
+    pub(crate) fn following_base(&self, base: &Table) -> Option<Table> {
+        let base_columns: BTreeMap<ColumnId, &Column> =
+            base.columns().map(|column| (column.id, column)).collect();
+        let mut view = self.clone();
+        let mut renames = BTreeMap::new();
+        for column in view.partition_key.iter_mut().chain(&mut view.clustering) {
+            let source = base_columns.get(&column.id)?;
+            column.ty = source.ty.clone();
+            if column.name != source.name {
+                let old_name = std::mem::replace(&mut column.name, source.name.clone());
+                renames.insert(old_name, source.name.clone());
+            }
+        }
+
+        let definition = view.view.as_mut()?;
+        if !renames.is_empty() {
+            let text = format!("SELECT * FROM t WHERE {}", definition.where_clause);
+            let Ok(Statement::Select(select)) = cql_lite::parse(&text) else { return None };
+            definition.where_clause =
+                View::format_relations(select.relations, |name| renames.get(name).cloned());
+        }
+        let includes_all_columns = definition.includes_all_columns;
+
+        let key: BTreeSet<ColumnId> = self.primary_key().map(|column| column.id).collect();
+        let regulars: BTreeSet<ColumnId> = self.regulars.iter().map(|column| column.id).collect();
+        let is_regular =
+            |id: &ColumnId| regulars.contains(id) || (includes_all_columns && !key.contains(id));
+        view.regulars = base.regulars.iter().filter(|c| is_regular(&c.id)).cloned().collect();
+        let masks = view.columns().filter_map(|c| Some((c.id, base.masks.get(&c.id)?.clone())));
+        view.masks = masks.collect();
+        Some(view)
+    }
+
+    pub(crate) fn invalid_view_error(&self) -> SchemaError {
+        SchemaError::InvalidView(format!("{}.{}", self.keyspace, self.name))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cql_lite::ast::{AnnotationTarget, QualifiedName, Statement};
+use cql_lite::ast::{self, AlterView, AnnotationTarget, QualifiedName, Statement};
 use helenus_auth::{Permission, Resource};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
@@ -33,7 +33,7 @@ pub(crate) fn authorize_batch(request: &Request<'_>, plans: &[&ModifyPlan]) -> R
 }
 
 fn table_resource(table: &Table) -> Resource {
-    Resource::Table(table.keyspace.clone(), table.cdc_base_name().unwrap_or(&table.name).to_owned())
+    Resource::Table(table.keyspace.clone(), table.base_name().unwrap_or(&table.name).to_owned())
 }
 
 impl Authorizer<'_> {
@@ -218,7 +218,16 @@ impl Authorizer<'_> {
                     None => return Ok(()),
                 }
             }
-            S::CreateView(create) => (Alter, table(&create.base_table)?),
+            S::CreateView(create) => (
+                Alter,
+                Resource::Table(keyspace(&create.view)?, create.base_table.name.name.clone()),
+            ),
+            S::AlterView(AlterView { view: name, .. }) | S::DropView(ast::Drop { name, .. }) => {
+                match schema.table(&keyspace(name)?, name.name.as_str()) {
+                    Some(view) if view.is_view() => (Alter, table_resource(view)),
+                    _ => return Ok(()),
+                }
+            }
             S::CreateFunction(create) => {
                 (Create, Resource::KeyspaceFunctions(keyspace(&create.name)?))
             }
@@ -229,9 +238,7 @@ impl Authorizer<'_> {
                 (Permission::Execute, functions)
             }
             // These need a permission only on an existing object, and none can exist.
-            S::AlterView(_) | S::DropView(_) | S::DropFunction(_) | S::DropAggregate(_) => {
-                return Ok(());
-            }
+            S::DropFunction(_) | S::DropAggregate(_) => return Ok(()),
             S::CreateTrigger(_) | S::DropTrigger(_) => {
                 return self.require_superuser("Only superusers are allowed to manage triggers");
             }

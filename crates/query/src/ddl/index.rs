@@ -14,6 +14,7 @@ use helenus_schema::{
     Schema, Table,
 };
 
+use super::derived::{DirectChange, check_not_derived};
 use super::index_options::{check_sai, check_sasi};
 use super::table_alter::full_name;
 use super::{
@@ -64,6 +65,7 @@ pub(super) fn create(
     if table.counter {
         return Err(Error::invalid("Secondary indexes on counter tables aren't supported"));
     }
+    check_not_derived(table, DirectChange::Index)?;
     let (column, target) = single_target(table, statement, &class)?;
     let name = name.map_or_else(
         || keyspace.available_index_name(table, &default_name(table, column)),
@@ -118,7 +120,7 @@ pub(crate) fn suggest_index(
     operator: IndexOperator,
 ) -> Option<String> {
     use IndexTarget::{Entries, Full, Keys, Simple, Values};
-    if table.counter || table.is_cdc_table() {
+    if table.counter || table.is_derived() {
         return None;
     }
     let is_suitable = |target: &IndexTarget| {

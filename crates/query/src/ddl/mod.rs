@@ -4,6 +4,7 @@
 //! The caller proposes the changes to the metadata log. If another entry commits first, it plans
 //! again against the newer schema (decision D6).
 
+mod derived;
 mod dropped_type;
 mod index;
 mod index_options;
@@ -15,8 +16,11 @@ mod table_create;
 mod table_drop;
 mod unsupported;
 mod user_type;
+mod view;
 
+pub(crate) use derived::{DirectChange, check_not_derived};
 pub(crate) use index::suggest_index;
+pub(crate) use view::check_no_markers;
 
 use std::collections::BTreeMap;
 
@@ -26,7 +30,7 @@ use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
-use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema, Table};
+use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema};
 
 use crate::config::GuardrailConfig;
 
@@ -116,35 +120,11 @@ pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) ->
         Statement::DropType(drop) => user_type::drop(schema, context, drop),
         Statement::CreateIndex(create) => index::create(schema, context, create),
         Statement::DropIndex(drop) => index::drop(schema, context, drop),
+        Statement::CreateView(create) => view::create(schema, context, create),
+        Statement::AlterView(alter) => view::alter(schema, context, alter),
+        Statement::DropView(drop) => view::drop(schema, context, drop),
         other => unsupported::plan(schema, context, other),
     }
-}
-
-/// Rejects a statement on a table that the server maintains for change data capture. The consumers
-/// table may be dropped once its keyspace has no change log.
-pub(crate) fn check_cdc_tables(schema: &Schema, plan: &DdlPlan) -> Result<()> {
-    let table = match plan.changes.first() {
-        Some(Change::PutTable(table)) => schema.table_by_id(table.id),
-        Some(Change::DropTable { keyspace, id, .. }) => {
-            let mut tables = existing_keyspace(schema, keyspace)?.tables.values();
-            let dropped = schema.table_by_id(*id).filter(|table| table.is_cdc_table());
-            if dropped.is_some() && !tables.any(|table| table.has_change_log()) {
-                return Ok(());
-            }
-            dropped
-        }
-        _ => None,
-    };
-    table.filter(|table| table.is_cdc_table()).map_or(Ok(()), |table| Err(cdc_table_error(table)))
-}
-
-/// Returns the error for an attempt to change a table of change data capture.
-pub(crate) fn cdc_table_error(table: &Table) -> Error {
-    let base = table.cdc_base_name().unwrap_or("the tables of its keyspace");
-    Error::invalid(format!(
-        "Table {}.{} is maintained by change data capture; use the cdc option of {base} instead",
-        table.keyspace, table.name
-    ))
 }
 
 /// Returns the keyspace of `name`, defaulting to the session's.

@@ -12,10 +12,12 @@ use crate::guardrails::definition::DefinitionGuard;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
+use super::derived::{DirectChange, check_not_derived};
 use super::dropped_type::{can_readd, without_user_types};
 use super::index::check_not_indexed;
 use super::mask::set_mask;
 use super::table_create::check_non_frozen_udt;
+use super::view::check_altered_base;
 use super::{DdlContext, DdlPlan, check_modifiable, properties, resolve_keyspace};
 
 /// The cost of moving a column when another is inserted or removed before it, in nanoseconds.
@@ -35,6 +37,7 @@ pub(super) fn alter(
         }
         return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
     };
+    check_not_derived(old_table, DirectChange::Alter)?;
     let mut table = Table::clone(old_table);
     let mut guard = DefinitionGuard::new(context.limits);
     let mut warnings = Vec::new();
@@ -88,6 +91,7 @@ pub(super) fn alter(
             warnings = table.options.warnings(&specified_properties);
         }
     }
+    check_altered_base(schema, old_table, &table)?;
     warnings.splice(0..0, guard.into_warnings());
     // Repeating the option creates the log of a table on which an older version has set it.
     let lacks_change_log = table.options.cdc && !table.has_change_log();

@@ -151,7 +151,10 @@ fn specified_properties(statement: &CreateTable) -> Result<Properties> {
     }))
 }
 
-fn table_uuid(table_properties: &Properties, context: &DdlContext<'_>) -> Result<[u8; 16]> {
+pub(super) fn table_uuid(
+    table_properties: &Properties,
+    context: &DdlContext<'_>,
+) -> Result<[u8; 16]> {
     let Some(text) = table_properties.text("id")? else { return Ok(context.uuid) };
     let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
     let hex = std::str::from_utf8(&digits).unwrap_or_default();
@@ -229,27 +232,33 @@ fn check_primary_key(
                 "Duplicate column '{column}' in PRIMARY KEY clause for table '{table}'"
             )));
         }
-        if ty.is_multi_cell() {
-            let kind = if ty.is_collection() { "collection" } else { "user-defined" };
-            return Err(Error::invalid(format!(
-                "Invalid non-frozen {kind} type {ty} for PRIMARY KEY column '{column}'"
-            )));
-        }
-        if ty.is_counter() {
-            return Err(Error::invalid(format!(
-                "counter type is not supported for PRIMARY KEY column '{column}'"
-            )));
-        }
-        if ty.contains_duration() {
-            return Err(Error::invalid(format!(
-                "duration type is not supported for PRIMARY KEY column '{column}'"
-            )));
-        }
+        check_key_type(column, ty)?;
         if statics.contains(column) {
             return Err(Error::invalid(format!(
                 "Static column '{column}' cannot be part of the PRIMARY KEY"
             )));
         }
+    }
+    Ok(())
+}
+
+/// Rejects a type that a primary key column cannot have.
+pub(super) fn check_key_type(column: &str, ty: &CqlType) -> Result<()> {
+    if ty.is_multi_cell() {
+        let kind = if ty.is_collection() { "collection" } else { "user-defined" };
+        return Err(Error::invalid(format!(
+            "Invalid non-frozen {kind} type {ty} for PRIMARY KEY column '{column}'"
+        )));
+    }
+    if ty.is_counter() {
+        return Err(Error::invalid(format!(
+            "counter type is not supported for PRIMARY KEY column '{column}'"
+        )));
+    }
+    if ty.contains_duration() {
+        return Err(Error::invalid(format!(
+            "duration type is not supported for PRIMARY KEY column '{column}'"
+        )));
     }
     Ok(())
 }
@@ -365,7 +374,7 @@ fn add_columns(
     }
 }
 
-fn check_name(keyspace: &str, name: &str) -> Result<()> {
+pub(super) fn check_name(keyspace: &str, name: &str) -> Result<()> {
     if is_valid_name(name, NAME_CHARS_MAX) {
         return Ok(());
     }

@@ -8,6 +8,7 @@ use crate::guardrails::definition::check_drop_table;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Schema};
 
+use super::derived::{DirectChange, check_not_derived};
 use super::{DdlContext, DdlPlan, check_modifiable, resolve_keyspace};
 
 pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
@@ -21,6 +22,20 @@ pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) 
         }
         return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
     };
+    // The consumers table may be dropped once its keyspace has no change log.
+    let is_unused = table.base_name().is_none()
+        && !schema.captured_tables().any(|captured| captured.keyspace == keyspace);
+    if !is_unused {
+        check_not_derived(table, DirectChange::Drop)?;
+    }
+    let views = schema.views_of(table.id);
+    if !views.is_empty() {
+        let names: Vec<&str> = views.iter().map(|mapping| mapping.view.name.as_str()).collect();
+        return Err(Error::invalid(format!(
+            "Cannot drop a table when materialized views still depend on it ({})",
+            names.join(", ")
+        )));
+    }
     let change =
         Change::DropTable { keyspace: keyspace.to_owned(), name: name.to_owned(), id: table.id };
     Ok(DdlPlan::table(change, SchemaChangeKind::Dropped, keyspace, name))

@@ -31,13 +31,6 @@ pub(super) fn plan(
         Statement::DropTrigger(drop) => {
             plan_for_missing_object(drop.if_exists, "DROP TRIGGER", &drop.table)
         }
-        Statement::CreateView(_) => Err(Error::unsupported("CREATE MATERIALIZED VIEW")),
-        Statement::DropView(drop) => {
-            plan_for_missing_object(drop.if_exists, "DROP MATERIALIZED VIEW", &drop.name)
-        }
-        Statement::AlterView(alter) => {
-            plan_for_missing_object(alter.if_exists, "ALTER MATERIALIZED VIEW", &alter.view)
-        }
         _ => Err(Error::server("the statement was wrongly planned as a schema change")),
     }
 }

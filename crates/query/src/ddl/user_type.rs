@@ -103,6 +103,9 @@ pub(super) fn alter(
     if new == **old_type {
         return Ok(DdlPlan::no_op());
     }
+    if matches!(statement.alteration, TypeAlteration::Rename { .. }) {
+        super::view::check_renamable_fields(keyspace, name)?;
+    }
     let mut guard = DefinitionGuard::new(context.limits);
     if let Some((field, ty)) = new.fields.get(old_type.fields.len()) {
         guard.check_fields(name, new.fields.len())?;
@@ -303,6 +306,7 @@ pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) 
     let tables: Vec<&str> = keyspace
         .tables
         .values()
+        .filter(|table| !table.is_view())
         .filter(|table| table.columns().any(|column| uses_type(&column.ty)))
         .map(|table| table.name.as_str())
         .collect();

@@ -3,7 +3,7 @@
 use cql_lite::types::CqlType;
 
 use helenus_common::error::Result;
-use helenus_schema::{Properties, Schema, TableOptions};
+use helenus_schema::{Properties, Schema, Table, TableOptions};
 
 use super::{Guardrail, Violation};
 use crate::config::GuardrailConfig;
@@ -11,6 +11,7 @@ use crate::config::GuardrailConfig;
 const KEYSPACES: Guardrail = Guardrail::new("keyspaces");
 const TABLES: Guardrail = Guardrail::new("tables");
 const COLUMNS: Guardrail = Guardrail::new("columns_per_table");
+const VIEWS: Guardrail = Guardrail::new("materialized_views_per_table");
 const FIELDS: Guardrail = Guardrail::new("fields_per_udt");
 const DIMENSIONS: Guardrail = Guardrail::new("vector_dimensions");
 const REPLICAS_MIN: Guardrail = Guardrail::new("minimum_replication_factor");
@@ -80,6 +81,30 @@ impl<'a> DefinitionGuard<'a> {
             ),
             Violation::Failure(threshold) => format!(
                 "Cannot have more than {threshold} tables, aborting the creation of table {name}"
+            ),
+        })?;
+        self.warnings.extend(warning);
+        Ok(())
+    }
+
+    /// Checks that `base`, which has `existing` views, may get another.
+    pub(crate) fn check_new_view(
+        &mut self,
+        base: &Table,
+        existing: usize,
+        name: &str,
+    ) -> Result<()> {
+        let count = existing as u64 + 1;
+        let subject = format!("{name} on table {}", base.name);
+        let limit = self.limits.materialized_views_per_table;
+        let warning = VIEWS.check_max(limit, count, |violation| match violation {
+            Violation::Warning(threshold) => format!(
+                "Creating materialized view {subject}, current number of views {count} exceeds \
+                 warning threshold of {threshold}."
+            ),
+            Violation::Failure(threshold) => format!(
+                "Tables cannot have more than {threshold} materialized views, aborting the \
+                 creation of materialized view {subject}"
             ),
         })?;
         self.warnings.extend(warning);

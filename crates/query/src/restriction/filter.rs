@@ -227,7 +227,7 @@ pub(super) fn evaluate_operand(
 }
 
 /// Splits a `LIKE` pattern into its kind and text. `%` is a wildcard only at either end.
-fn parse_pattern(pattern: &[u8]) -> Result<(LikeKind, &[u8])> {
+pub(super) fn parse_pattern(pattern: &[u8]) -> Result<(LikeKind, &[u8])> {
     let (kind, text) = match pattern {
         [b'%', text @ .., b'%'] => (LikeKind::Contains, text),
         [b'%', text @ ..] => (LikeKind::Suffix, text),

@@ -13,6 +13,7 @@ mod merge;
 mod nearest;
 mod relation;
 mod slices;
+mod view;
 
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::validate::validate;
@@ -29,6 +30,7 @@ pub(crate) use keys::{partition_keys, retain_within, token_range};
 pub(crate) use nearest::{AnnOrdering, check_vector, vector_components};
 pub(crate) use relation::find_column;
 pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
+pub(crate) use view::view_restrictions;
 
 /// Identifies a column by its kind and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

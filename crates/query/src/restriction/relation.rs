@@ -191,7 +191,7 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
 }
 
 /// Returns the receiver for a collection's key, or for its value or element.
-fn element_receiver(column: &Column, is_key: bool) -> Receiver {
+pub(super) fn element_receiver(column: &Column, is_key: bool) -> Receiver {
     let subject = if is_key { "key" } else { "value" };
     let ty = match column.ty.unfrozen() {
         CqlType::List(element) | CqlType::Set(element) => element,

@@ -191,7 +191,7 @@ pub(crate) fn creator_grants(
             Resource::Keyspace(keyspace.name.clone()),
             Resource::KeyspaceFunctions(keyspace.name.clone()),
         ],
-        PutTable(table) if table.is_cdc_table() => Vec::new(),
+        PutTable(table) if table.is_derived() => Vec::new(),
         PutTable(table) if state.schema.table_by_id(table.id).is_none() => {
             vec![Resource::Table(table.keyspace.clone(), table.name.clone())]
         }

@@ -144,9 +144,6 @@ fn missing_features_are_reported_as_unsupported() {
     for statement in [
         "CREATE TABLE x (k int PRIMARY KEY) WITH COMPACT STORAGE",
         "ALTER TABLE t DROP COMPACT STORAGE",
-        "CREATE MATERIALIZED VIEW m AS SELECT * FROM t WHERE k IS NOT NULL PRIMARY KEY (k)",
-        "ALTER MATERIALIZED VIEW m WITH comment = ''",
-        "DROP MATERIALIZED VIEW m",
         "CREATE FUNCTION f () CALLED ON NULL INPUT RETURNS int LANGUAGE java AS 'return 1;'",
         "DROP FUNCTION f",
         "CREATE AGGREGATE a (int) SFUNC f STYPE int",

@@ -92,7 +92,7 @@ const TABLES: &[&str] = &[
     "system_schema.triggers (keyspace_name text) (table_name text, trigger_name text) \
      options frozen<map<text,text>>",
     "system_schema.views (keyspace_name text) (view_name text) base_table_id uuid, \
-     base_table_name text, include_all_columns boolean, version int, where_clause text, $OPTIONS",
+     base_table_name text, include_all_columns boolean, where_clause text, $OPTIONS",
     "system_schema.indexes (keyspace_name text) (table_name text, index_name text) kind text, \
      options frozen<map<text,text>>",
     "system_schema.types (keyspace_name text) (type_name text) field_names frozen<list<text>>, \

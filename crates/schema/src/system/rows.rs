@@ -15,6 +15,7 @@ use super::values::{Cell, bigint, boolean, booleans, double, int, map, text, tex
 /// The definitions that a read of a schema table covers.
 #[derive(Debug)]
 pub struct SchemaSelection<'a> {
+    schema: &'a Schema,
     table: &'a Table,
     /// The selected keyspaces.
     pub keyspaces: Vec<&'a Keyspace>,
@@ -39,10 +40,10 @@ impl<'a> SchemaSelection<'a> {
         };
         let mut keyspaces = select(schema.keyspaces(), keyspaces);
         keyspaces.retain(|keyspace| (keyspace.kind == KeyspaceKind::Virtual) == is_virtual);
-        Some(SchemaSelection { table, keyspaces, names })
+        Some(SchemaSelection { schema, table, keyspaces, names })
     }
 
-    /// Iterates over the selected tables.
+    /// Iterates over the selected tables and views.
     pub fn tables(&self) -> impl Iterator<Item = &'a Table> {
         self.keyspaces.iter().flat_map(|keyspace| select(&keyspace.tables, self.names))
     }
@@ -58,7 +59,10 @@ impl<'a> SchemaSelection<'a> {
         let keyspaces = self.keyspaces.iter().copied();
         match (self.table.keyspace.as_str(), self.table.name.as_str()) {
             ("system_schema", "keyspaces") => keyspaces.map(keyspace_row).collect(),
-            ("system_schema", "tables") => self.tables().map(table_row).collect(),
+            ("system_schema", "tables") => {
+                self.tables().filter(|table| !table.is_view()).map(table_row).collect()
+            }
+            (_, "views") => self.tables().filter_map(|view| view_row(self.schema, view)).collect(),
             (_, "keyspaces") => keyspaces.map(|keyspace| vec![text(&keyspace.name)]).collect(),
             (_, "tables") => self.tables().map(virtual_table_row).collect(),
             (_, "columns") => column_rows(self.tables()),
@@ -98,6 +102,19 @@ fn table_row(table: &Table) -> Vec<Cell> {
     cells.insert("flags", texts(flags));
     cells.insert("id", uuid(table.uuid));
     [text(&table.keyspace), text(&table.name)].into_iter().chain(cells.into_values()).collect()
+}
+
+/// Returns `None` unless `table` is a view.
+fn view_row(schema: &Schema, table: &Table) -> Option<Vec<Cell>> {
+    let view = table.view.as_ref()?;
+    let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
+    cells.insert("base_table_id", uuid(schema.base_of(table)?.uuid));
+    cells.insert("base_table_name", text(&view.base));
+    cells.insert("id", uuid(table.uuid));
+    cells.insert("include_all_columns", boolean(view.includes_all_columns));
+    cells.insert("where_clause", text(&view.where_clause));
+    let key = [text(&table.keyspace), text(&table.name)];
+    Some(key.into_iter().chain(cells.into_values()).collect())
 }
 
 fn option_cells(options: &TableOptions) -> BTreeMap<&'static str, Cell> {

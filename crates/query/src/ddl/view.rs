@@ -1,0 +1,415 @@
+//! CREATE, ALTER and DROP MATERIALIZED VIEW. Checks run in Cassandra's order, so that the same error
+//! wins.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use cql_lite::ast::{
+    AlterView, CreateView, Direction, Drop, QualifiedName, Selection, Selector, Statement,
+    TableOption,
+};
+use cql_lite::wire::SchemaChangeKind;
+use helenus_common::error::{Error, ErrorKind, Result};
+use helenus_platform::random::SeededRandom;
+use helenus_schema::{
+    Change, Column, ColumnKind, Keyspace, KeyspaceKind, Schema, Table, TableOptions, View,
+};
+
+use super::table_create::{check_key_type, check_name, table_uuid};
+use super::{
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, properties, resolve_keyspace,
+};
+use crate::bindings::Bindings;
+use crate::guardrails::definition::DefinitionGuard;
+use crate::restriction::{find_column, view_restrictions};
+use crate::term::{Environment, TermCompiler};
+
+/// Maximum size of a view's `WHERE` clause, and of its values. Every write evaluates it.
+const WHERE_BYTES_MAX: usize = 32 << 10;
+
+const GC_GRACE_REASON: &str = "since this value is used to TTL undelivered updates. Setting \
+    gc_grace_seconds too low might cause undelivered updates to expire before being replayed.";
+
+/// Rejects bind markers in `CREATE MATERIALIZED VIEW`, which Cassandra does when it prepares it.
+pub(crate) fn check_no_markers(statement: &Statement) -> Result<()> {
+    if statement.bind_markers().is_empty() {
+        return Ok(());
+    }
+    Err(Error::invalid("Bind variables are not allowed in CREATE MATERIALIZED VIEW statements"))
+}
+
+pub(super) fn create(
+    schema: &Schema,
+    context: &DdlContext<'_>,
+    statement: &CreateView,
+) -> Result<DdlPlan> {
+    let keyspace = resolve_keyspace(&statement.view, context.keyspace)?;
+    let name = statement.view.name.as_str();
+    if resolve_keyspace(&statement.base_table, Some(keyspace))? != keyspace {
+        return Err(Error::invalid(
+            "Cannot create a materialized view on a table in a different keyspace",
+        ));
+    }
+    let order = clustering_order(statement)?;
+    check_modifiable(schema, keyspace)?;
+    let definition = existing_keyspace(schema, keyspace)?;
+    let base = base_table(definition, statement.base_table.name.as_str())?;
+    if let Some(existing) = definition.tables.get(name) {
+        return plan_for_existing(existing, statement.if_not_exists);
+    }
+    if base.counter {
+        return Err(Error::invalid("Materialized views are not supported on counter tables"));
+    }
+    let mut guard = DefinitionGuard::new(context.limits);
+    let mut specified = properties(statement.options.iter().filter_map(|option| match option {
+        TableOption::Property(property) => Some(property),
+        _ => None,
+    }))?;
+    guard.check_properties(&mut specified)?;
+    guard.check_new_view(base, schema.views_of(base.id).len(), name)?;
+    if base.options.gc_grace_seconds == 0 {
+        return Err(Error::invalid(format!(
+            "Cannot create materialized view '{name}' for base table '{}' with gc_grace_seconds of \
+             0, {GC_GRACE_REASON}",
+            base.name
+        )));
+    }
+
+    let selected = selected_columns(base, statement)?;
+    let key = primary_key(base, statement, &selected)?;
+    let clustering_names = statement.primary_key.clustering.iter().map(|name| name.as_str());
+    if !order.is_empty() && !order.iter().map(|(name, _)| *name).eq(clustering_names) {
+        return Err(Error::invalid(
+            "Clustering key columns must exactly match columns in CLUSTERING ORDER BY directive",
+        ));
+    }
+    check_covers_base_key(base, &key, name)?;
+    let view = view_definition(schema, context, base, &key, statement)?;
+    let options = TableOptions::new(&specified)?;
+    check_options(&options)?;
+    let mut warnings = guard.into_warnings();
+    warnings.extend(options.warnings(&specified));
+
+    let uuid = table_uuid(&specified, context)?;
+    let mut table = Table::new(schema.next_table_id(), uuid, keyspace, name, options);
+    table.view = Some(view);
+    add_columns(&mut table, statement, &selected, &key, &order);
+    check_name(keyspace, name)?;
+    let change = Change::PutTable(Arc::new(table));
+    Ok(DdlPlan { warnings, ..DdlPlan::table(change, SchemaChangeKind::Created, keyspace, name) })
+}
+
+pub(super) fn alter(
+    schema: &Schema,
+    context: &DdlContext<'_>,
+    statement: &AlterView,
+) -> Result<DdlPlan> {
+    let Some(old) = find_view(schema, context, &statement.view, statement.if_exists)? else {
+        return Ok(DdlPlan::no_op());
+    };
+    let mut guard = DefinitionGuard::new(context.limits);
+    let mut specified = properties(&statement.properties)?;
+    guard.check_properties(&mut specified)?;
+    if specified.has("id") {
+        return Err(Error::config("Cannot alter table id."));
+    }
+    let mut view = Table::clone(old);
+    view.options = view.options.with_properties(&specified)?;
+    if view.options.gc_grace_seconds == 0 {
+        return Err(Error::invalid(format!(
+            "Cannot alter gc_grace_seconds of a materialized view to 0, {GC_GRACE_REASON}"
+        )));
+    }
+    check_options(&view.options)?;
+    view.options.preserve_expiry(&old.options, context.now);
+    let mut warnings = guard.into_warnings();
+    warnings.extend(view.options.warnings(&specified));
+    if view == **old {
+        return Ok(DdlPlan { warnings, ..DdlPlan::no_op() });
+    }
+    let change = Change::PutTable(Arc::new(view));
+    let plan = DdlPlan::table(change, SchemaChangeKind::Updated, &old.keyspace, &old.name);
+    Ok(DdlPlan { warnings, ..plan })
+}
+
+pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
+    let Some(view) = find_view(schema, context, &statement.name, statement.if_exists)? else {
+        return Ok(DdlPlan::no_op());
+    };
+    let change =
+        Change::DropTable { keyspace: view.keyspace.clone(), name: view.name.clone(), id: view.id };
+    Ok(DdlPlan::table(change, SchemaChangeKind::Dropped, &view.keyspace, &view.name))
+}
+
+/// Rejects the changes that Cassandra does not allow on a table with views.
+pub(super) fn check_altered_base(schema: &Schema, old: &Table, new: &Table) -> Result<()> {
+    if schema.views_of(old.id).is_empty() {
+        return Ok(());
+    }
+    let mut non_key_columns = old.statics.iter().chain(&old.regulars);
+    if let Some(dropped) = non_key_columns.find(|column| new.column(&column.name).is_none()) {
+        return Err(Error::invalid(format!(
+            "Cannot drop column {} on base table {} with materialized views",
+            dropped.name, old.name
+        )));
+    }
+    if new.options.gc_grace_seconds == 0 {
+        return Err(Error::invalid(format!(
+            "Cannot alter gc_grace_seconds of the base table of a materialized view to 0, \
+             {GC_GRACE_REASON}"
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects renaming the fields of a type whose literals may occur in a view's `WHERE` clause.
+pub(super) fn check_renamable_fields(keyspace: &Keyspace, type_name: &str) -> Result<()> {
+    for table in keyspace.tables.values() {
+        let restrictions = table.view.iter().flat_map(|view| &view.restrictions);
+        let ids = restrictions.flat_map(|restriction| &restriction.columns);
+        let mut columns = ids.filter_map(|id| table.column_by_id(*id));
+        if let Some(column) = columns.find(|c| c.ty.references_udt(&keyspace.name, type_name)) {
+            return Err(Error::invalid(format!(
+                "Cannot rename the fields of type {0}.{type_name}: materialized view {0}.{1} \
+                 compares column {2} with a value of that type. Drop the view first",
+                keyspace.name, table.name, column.name
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` if the view does not exist and `if_exists` is set.
+fn find_view<'s>(
+    schema: &'s Schema,
+    context: &DdlContext<'_>,
+    name: &QualifiedName,
+    if_exists: bool,
+) -> Result<Option<&'s Arc<Table>>> {
+    let keyspace = resolve_keyspace(name, context.keyspace)?;
+    if schema.keyspace(keyspace).is_some_and(|keyspace| keyspace.kind != KeyspaceKind::User) {
+        return Err(Error::invalid(format!("System keyspace '{keyspace}' is not user-modifiable")));
+    }
+    check_modifiable(schema, keyspace)?;
+    let name = name.name.as_str();
+    let view = schema.table(keyspace, name).filter(|table| table.is_view());
+    if view.is_none() && !if_exists {
+        return Err(Error::invalid(format!("Materialized view '{keyspace}.{name}' doesn't exist")));
+    }
+    Ok(view)
+}
+
+fn base_table<'s>(keyspace: &'s Keyspace, name: &str) -> Result<&'s Table> {
+    let Some(base) = keyspace.tables.get(name) else {
+        return Err(Error::invalid(format!("Base table '{name}' doesn't exist")));
+    };
+    if base.is_derived() {
+        return Err(Error::invalid(format!(
+            "Cannot create a materialized view on '{name}', which is itself derived from {}",
+            base.base_name().unwrap_or("other tables")
+        )));
+    }
+    Ok(base)
+}
+
+fn plan_for_existing(existing: &Table, if_not_exists: bool) -> Result<DdlPlan> {
+    let Table { keyspace, name, .. } = existing;
+    if !existing.is_view() {
+        return Err(Error::invalid(format!(
+            "Cannot create materialized view '{name}' - a table with the same name already exists"
+        )));
+    }
+    if if_not_exists {
+        return Ok(DdlPlan::no_op());
+    }
+    Err(Error::new(
+        ErrorKind::AlreadyExists { keyspace: keyspace.clone(), table: name.clone() },
+        format!("Cannot add already existing table \"{name}\" to keyspace \"{keyspace}\""),
+    ))
+}
+
+/// Returns the columns of `CLUSTERING ORDER BY`, each with whether it is descending.
+fn clustering_order(statement: &CreateView) -> Result<Vec<(&str, bool)>> {
+    let mut order = Vec::new();
+    let mut names = BTreeSet::new();
+    for option in &statement.options {
+        let TableOption::ClusteringOrder { columns, .. } = option else { continue };
+        for (column, direction) in columns {
+            if !names.insert(column.as_str()) {
+                return Err(Error::invalid(format!(
+                    "Duplicate column '{}' in CLUSTERING ORDER BY clause for view '{}'",
+                    column.as_str(),
+                    statement.view.name.as_str()
+                )));
+            }
+            order.push((column.as_str(), *direction == Direction::Descending));
+        }
+    }
+    Ok(order)
+}
+
+/// Returns the distinct selected columns.
+fn selected_columns<'t>(base: &'t Table, statement: &CreateView) -> Result<Vec<&'t Column>> {
+    let mut columns: Vec<&Column> = Vec::new();
+    match &statement.selection {
+        Selection::All => columns.extend(base.columns()),
+        Selection::List(selectors) => {
+            for selected in selectors {
+                if let Some(alias) = &selected.alias {
+                    return Err(Error::invalid(format!(
+                        "Cannot use aliases when defining a materialized view (got {alias})"
+                    )));
+                }
+                let Selector::Column(name) = &selected.selector else {
+                    return Err(Error::invalid(format!(
+                        "Can only select columns by name when defining a materialized view (got {})",
+                        selected.selector
+                    )));
+                };
+                columns.push(find_column(base, name.as_str())?.1);
+            }
+        }
+    }
+    if let Some(column) = columns.iter().find(|column| column.kind == ColumnKind::Static) {
+        return Err(Error::invalid(format!(
+            "Cannot include static column '{}' in materialized view '{}'",
+            column.name,
+            statement.view.name.as_str()
+        )));
+    }
+    columns.sort_by_key(|column| column.id);
+    columns.dedup_by_key(|column| column.id);
+    Ok(columns)
+}
+
+/// Returns the base table's columns in the view's primary key. `selected` is sorted by id.
+fn primary_key<'t>(
+    base: &'t Table,
+    statement: &CreateView,
+    selected: &[&Column],
+) -> Result<Vec<&'t Column>> {
+    let view = statement.view.name.as_str();
+    let is_selected =
+        |column: &&Column| selected.binary_search_by_key(&column.id, |other| other.id).is_ok();
+    let mut key: Vec<&Column> = Vec::new();
+    let mut ids = BTreeSet::new();
+    for name in statement.primary_key.partition.iter().chain(&statement.primary_key.clustering) {
+        let name = name.as_str();
+        let Some(column) = base.column(name).filter(is_selected) else {
+            return Err(Error::invalid(format!(
+                "Unknown column '{name}' referenced in PRIMARY KEY for materialized view '{view}'"
+            )));
+        };
+        if !ids.insert(column.id) {
+            return Err(Error::invalid(format!(
+                "Duplicate column '{name}' in PRIMARY KEY clause for materialized view '{view}'"
+            )));
+        }
+        check_key_type(name, &column.ty)?;
+        key.push(column);
+    }
+    Ok(key)
+}
+
+/// Checks that a view row identifies one base row, and that a mutation determines its key.
+fn check_covers_base_key(base: &Table, key: &[&Column], view: &str) -> Result<()> {
+    let ids: BTreeSet<_> = key.iter().map(|column| column.id).collect();
+    let missing = base.primary_key().filter(|column| !ids.contains(&column.id));
+    let missing: Vec<&str> = missing.map(|column| column.name.as_str()).collect();
+    if !missing.is_empty() {
+        return Err(Error::invalid(format!(
+            "Cannot create materialized view '{view}' without primary key columns {} from base \
+             table '{}'",
+            missing.join(", "),
+            base.name
+        )));
+    }
+    let regulars = key.iter().filter(|column| !column.kind.is_key());
+    let regulars: Vec<&str> = regulars.map(|column| column.name.as_str()).collect();
+    if regulars.len() > 1 {
+        return Err(Error::invalid(format!(
+            "Cannot include more than one non-primary key column in materialized view primary key \
+             (got {})",
+            regulars.join(", ")
+        )));
+    }
+    Ok(())
+}
+
+fn view_definition(
+    schema: &Schema,
+    context: &DdlContext<'_>,
+    base: &Table,
+    key: &[&Column],
+    statement: &CreateView,
+) -> Result<View> {
+    let too_large = || {
+        Error::invalid(format!(
+            "The WHERE clause of materialized view '{}' exceeds {WHERE_BYTES_MAX} bytes",
+            statement.view.name.as_str()
+        ))
+    };
+    let where_clause = View::format_relations(statement.relations.clone(), |_| None);
+    if where_clause.len() > WHERE_BYTES_MAX {
+        return Err(too_large());
+    }
+    let mut compiler = TermCompiler::new(schema, &base.keyspace, &base.name, context.meter);
+    // Planning is a pure function of the context.
+    let random = &SeededRandom::new(u128::from_le_bytes(context.uuid) as u64);
+    let bindings = Bindings::EMPTY;
+    let environment = Environment::new(&bindings, context.now, random, context.meter);
+    let restrictions =
+        view_restrictions(&mut compiler, &environment, base, key, &statement.relations)?;
+    let values = restrictions.iter().flat_map(|restriction| &restriction.operands).flatten();
+    if values.map(|value| value.len()).sum::<usize>() > WHERE_BYTES_MAX {
+        return Err(too_large());
+    }
+    Ok(View {
+        base: base.name.clone(),
+        includes_all_columns: statement.selection == Selection::All,
+        where_clause,
+        restrictions,
+    })
+}
+
+fn check_options(options: &TableOptions) -> Result<()> {
+    if options.default_time_to_live != 0 {
+        return Err(Error::invalid(
+            "Cannot set default_time_to_live for a materialized view. Data in a materialized view \
+             always expire at the same time than the corresponding data in the parent table.",
+        ));
+    }
+    if options.cdc {
+        return Err(Error::invalid(
+            "Cannot enable cdc on a materialized view, which stores no values; enable it on the \
+             base table instead",
+        ));
+    }
+    Ok(())
+}
+
+/// Adds the selected columns with the base table's ids. [`Schema::with_derived_changes`] adds their
+/// masks.
+fn add_columns(
+    view: &mut Table,
+    statement: &CreateView,
+    selected: &[&Column],
+    key: &[&Column],
+    order: &[(&str, bool)],
+) {
+    let partition_key_len = statement.primary_key.partition.len();
+    for (index, column) in key.iter().enumerate() {
+        let (kind, position) = match index.checked_sub(partition_key_len) {
+            None => (ColumnKind::PartitionKey, index),
+            Some(position) => (ColumnKind::Clustering, position),
+        };
+        let descending = kind == ColumnKind::Clustering
+            && order.get(position).map_or(column.descending, |(_, descending)| *descending);
+        view.insert_column(Column { kind, position, descending, ..Column::clone(column) });
+    }
+    for column in selected {
+        if view.column(&column.name).is_none() {
+            view.insert_column(Column::clone(column));
+        }
+    }
+}
