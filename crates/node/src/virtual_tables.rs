@@ -10,6 +10,7 @@ mod indexes;
 mod peers;
 mod stats;
 mod traces;
+mod views;
 
 use std::sync::Arc;
 
@@ -78,6 +79,13 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system", "peers") => self.peers(schema),
             ("system", "peers_v2") => self.peers_v2(schema),
             ("system", "IndexInfo") => self.index_info(schema),
+            ("system", "built_views") => views::built_views(&self.metadata.state()),
+            ("system", "view_builds_in_progress") => {
+                views::builds_in_progress(&self.metadata.state())
+            }
+            ("system_distributed", "view_build_status") => {
+                views::build_status(&self.metadata.state())
+            }
             ("system", "size_estimates") => self.size_estimates(schema, &[None], key_filter),
             ("system", "table_estimates") => {
                 // With several data centers, Cassandra's local primary ranges are wider than these.
