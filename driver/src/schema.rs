@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::error::Result;
 use crate::session::Session;
 
-/// A snapshot of keyspaces, tables, columns and types.
+/// A snapshot of keyspaces, tables, views, columns and types.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Schema {
     /// The keyspaces by name, including system keyspaces.
@@ -24,11 +24,13 @@ pub struct Keyspace {
     pub durable_writes: bool,
     /// The tables by name.
     pub tables: BTreeMap<String, Table>,
+    /// The materialized views by name.
+    pub views: BTreeMap<String, Table>,
     /// The user-defined types by name, each with its field names and types in order.
     pub types: BTreeMap<String, Vec<(String, String)>>,
 }
 
-/// A table.
+/// A table or materialized view.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Table {
@@ -36,6 +38,8 @@ pub struct Table {
     pub keyspace: String,
     /// The table name.
     pub name: String,
+    /// The name of the base table, if this is a materialized view.
+    pub base_table: Option<String>,
     /// The table's `comment` option.
     pub comment: String,
     /// The columns: partition key, clustering columns, then the rest by name.
@@ -82,6 +86,12 @@ impl Schema {
         self.keyspace(keyspace)?.tables.get(name)
     }
 
+    /// Returns the materialized view called `name` in `keyspace`.
+    #[must_use]
+    pub fn view(&self, keyspace: &str, name: &str) -> Option<&Table> {
+        self.keyspace(keyspace)?.views.get(name)
+    }
+
     pub(crate) async fn read(session: &Session) -> Result<Self> {
         let mut schema = Schema::default();
         let select = "SELECT keyspace_name, replication, durable_writes \
@@ -107,13 +117,29 @@ impl Schema {
         for row in rows.iter::<(String, String, Option<String>)>()? {
             let (keyspace, name, comment) = row?;
             let comment = comment.unwrap_or_default();
-            let table = Table { keyspace, name, comment, columns: Vec::new() };
+            let table = Table { keyspace, name, base_table: None, comment, columns: Vec::new() };
             if let Some(keyspace) = schema.keyspaces.get_mut(&table.keyspace) {
                 keyspace.tables.insert(table.name.clone(), table);
             }
         }
+        schema.read_views(session).await?;
         schema.read_columns(session).await?;
         Ok(schema)
+    }
+
+    async fn read_views(&mut self, session: &Session) -> Result<()> {
+        let select =
+            "SELECT keyspace_name, view_name, base_table_name, comment FROM system_schema.views";
+        let rows = session.query(select, ()).await?;
+        for row in rows.iter::<(String, String, Option<String>, Option<String>)>()? {
+            let (keyspace, name, base_table, comment) = row?;
+            let comment = comment.unwrap_or_default();
+            let view = Table { keyspace, name, base_table, comment, columns: Vec::new() };
+            if let Some(keyspace) = self.keyspaces.get_mut(&view.keyspace) {
+                keyspace.views.insert(view.name.clone(), view);
+            }
+        }
+        Ok(())
     }
 
     async fn read_columns(&mut self, session: &Session) -> Result<()> {
@@ -130,8 +156,9 @@ impl Schema {
             (rank(a.kind), a_position, &a.name).cmp(&(rank(b.kind), b_position, &b.name))
         });
         for (keyspace, table, _, column) in columns {
-            let keyspace = self.keyspaces.get_mut(&keyspace);
-            if let Some(table) = keyspace.and_then(|keyspace| keyspace.tables.get_mut(&table)) {
+            let Some(keyspace) = self.keyspaces.get_mut(&keyspace) else { continue };
+            if let Some(table) = keyspace.tables.get_mut(&table).or(keyspace.views.get_mut(&table))
+            {
                 table.columns.push(column);
             }
         }

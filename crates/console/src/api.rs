@@ -224,7 +224,8 @@ struct DescribeRequest {
 async fn describe(caller: Caller, Json(request): Json<DescribeRequest>) -> Result<Json<Value>> {
     let quote = |name: String| format!("\"{}\"", name.replace('"', "\"\""));
     let text = match request.keyspace.zip(request.table) {
-        Some((keyspace, table)) => format!("DESCRIBE TABLE {}.{}", quote(keyspace), quote(table)),
+        // The name may be that of a materialized view.
+        Some((keyspace, table)) => format!("DESCRIBE {}.{}", quote(keyspace), quote(table)),
         None => "DESCRIBE TABLES".to_owned(),
     };
     Ok(Json(format_rows(&caller.rows(&text, QueryOptions::default()).await?)))

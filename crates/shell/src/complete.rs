@@ -299,6 +299,8 @@ impl CompletionContext<'_> {
             (Some("HELP"), _) => with_description(help::topics(), "topic"),
             (Some("LOGIN"), "LOGIN") => self.roles(),
             (Some("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT"), _) => Vec::new(),
+            (Some(_), "VIEW" | "EXISTS") if self.names_view() => self.views(),
+            (Some("CREATE"), "FROM") => self.tables(),
             (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
             (Some("COPY"), last) => self.copy_candidates(last),
             (Some(first @ ("GRANT" | "REVOKE" | "LIST")), last) => {
@@ -319,6 +321,9 @@ impl CompletionContext<'_> {
         if self.names_index() {
             return names(&keyspace.indexes, "index");
         }
+        if self.names_view() {
+            return names(&keyspace.views, "view");
+        }
         let mut members = names(keyspace.tables.keys(), "table");
         members.extend(names(keyspace.types.keys(), "type"));
         members
@@ -331,6 +336,16 @@ impl CompletionContext<'_> {
     /// Returns the tables of the current keyspace, followed by all keyspace names.
     fn tables(&self) -> Vec<Candidate> {
         self.qualifiable(|keyspace| names(keyspace.tables.keys(), "table"))
+    }
+
+    fn views(&self) -> Vec<Candidate> {
+        self.qualifiable(|keyspace| names(&keyspace.views, "view"))
+    }
+
+    /// Returns whether the statement alters, drops or describes a materialized view.
+    fn names_view(&self) -> bool {
+        !self.has_word("CREATE")
+            && self.words.get(1).is_some_and(|word| word.upper == "MATERIALIZED")
     }
 
     fn indexes(&self) -> Vec<Candidate> {
@@ -405,7 +420,7 @@ impl CompletionContext<'_> {
                 candidates
             }
             "KEYSPACE" | "ONLY" => self.keyspaces(),
-            "TABLE" | "VIEW" => self.tables(),
+            "TABLE" => self.tables(),
             "INDEX" => self.indexes(),
             "TYPE" => self.types(),
             _ => Vec::new(),
@@ -507,9 +522,7 @@ impl CompletionContext<'_> {
             ("CUSTOM", _) => keywords(["INDEX"]),
             ("MATERIALIZED", _) => keywords(["VIEW"]),
             ("KEYSPACE", _) if !self.has_word("CREATE") => self.keyspaces(),
-            ("TABLE" | "VIEW" | "ON", _) if !self.has_word("CREATE") || last == "ON" => {
-                self.tables()
-            }
+            ("TABLE" | "ON", _) if !self.has_word("CREATE") || last == "ON" => self.tables(),
             ("TYPE", _) if !self.has_word("CREATE") => self.types(),
             ("KEYSPACE" | "TABLE" | "TYPE", _) if self.has_word("CREATE") => {
                 keywords(["IF NOT EXISTS"])
@@ -655,6 +668,7 @@ mod tests {
         keyspace.tables.insert("users".to_owned(), columns);
         keyspace.types.insert("address".to_owned(), vec!["street".to_owned()]);
         keyspace.indexes.push("by_name".to_owned());
+        keyspace.views.insert("by_email".to_owned());
         let mut schema = Schema { roles: vec!["ann".to_owned()], ..Schema::default() };
         schema.keyspaces.insert("app".to_owned(), keyspace);
         schema.keyspaces.insert("system".to_owned(), Keyspace::default());
@@ -715,6 +729,8 @@ mod tests {
         assert_eq!(candidates_at("SELECT * FROM users ORDER BY name AN|"), ["ANN OF"]);
         assert_eq!(candidates_at("DROP INDEX IF EXISTS b|"), ["by_name"]);
         assert_eq!(candidates_at("DESC INDEX app.|"), ["by_name"]);
+        assert_eq!(candidates_at("DROP MATERIALIZED VIEW b|"), ["by_email"]);
+        assert_eq!(candidates_at("DESC MATERIALIZED VIEW app.|"), ["by_email"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! A client-side schema cache for completion, header colors and suggestions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::{CqlType, Value, decode};
 use cql_lite::wire::Rows;
@@ -39,6 +39,8 @@ pub(super) struct Column {
 pub(super) struct Keyspace {
     /// Tables and views with their columns: primary key first, then the rest by name.
     pub(super) tables: BTreeMap<String, Vec<Column>>,
+    /// The names of the materialized views.
+    pub(super) views: BTreeSet<String>,
     /// User-defined types, with the names of their fields.
     pub(super) types: BTreeMap<String, Vec<String>>,
     /// The names of the secondary indexes.
@@ -87,6 +89,12 @@ impl Schema {
         for row in query_text_rows(session, select, 2)? {
             if let Ok([keyspace, name]) = <[String; 2]>::try_from(row) {
                 schema.keyspaces.entry(keyspace).or_default().indexes.push(name);
+            }
+        }
+        let select = "SELECT keyspace_name, view_name FROM system_schema.views";
+        for row in query_text_rows(session, select, 2)? {
+            if let Ok([keyspace, name]) = <[String; 2]>::try_from(row) {
+                schema.keyspaces.entry(keyspace).or_default().views.insert(name);
             }
         }
         for keyspace in schema.keyspaces.values_mut() {
