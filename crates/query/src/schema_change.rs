@@ -100,6 +100,9 @@ fn plan_truncation(state: &ClusterState, table: &Table) -> Result<DdlPlan> {
     if state.schema.table_by_id(table.id).is_none() {
         return Err(Error::invalid(format!("table {} does not exist", table.name)));
     }
-    let changes = vec![helenus_schema::Change::Truncate { table: table.id }];
+    let mut changes = vec![helenus_schema::Change::Truncate { table: table.id }];
+    for mapping in state.schema.views_of(table.id) {
+        changes.push(helenus_schema::Change::Truncate { table: mapping.view.id });
+    }
     Ok(DdlPlan { changes, ..DdlPlan::default() })
 }

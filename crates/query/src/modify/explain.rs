@@ -76,6 +76,7 @@ impl WriteRequest<'_> {
             }
             _ => out.push("read", "none"),
         }
+        self.push_views(out);
         if self.batch.is_some() {
             let options = WriteOptions::new(consistency, write_type, mutation_count);
             let batchlog = match options.write_type {
@@ -87,6 +88,28 @@ impl WriteRequest<'_> {
             out.push("batchlog", batchlog);
         }
         Ok(())
+    }
+
+    /// Lists the materialized views that the request may add rows to. Deletions write no pointers.
+    fn push_views(&self, out: &mut Explanation) {
+        let schema = self.request.services.metadata.schema();
+        let mut views = BTreeMap::new();
+        for statement in self.statements {
+            if matches!(statement.plan.kind, ModifyKind::Delete) {
+                continue;
+            }
+            for mapping in schema.views_of(statement.plan.table.id) {
+                views.insert(mapping.view.id, &mapping.view);
+            }
+        }
+        for view in views.values().take(LISTED_MAX) {
+            let name = table_name(view);
+            out.push(
+                "view",
+                format!("{name}: a pointer is written first for each row that it gains"),
+            );
+        }
+        out.end_list("view", views.len());
     }
 
     /// Lists the statements with the rows that they write, and returns their partitions.
