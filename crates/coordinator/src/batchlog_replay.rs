@@ -99,7 +99,7 @@ impl BatchlogReplayer {
                 let mutations = replayable_mutations(&state, &batch, clock.wall_micros());
                 if let Some(mutations) = &mutations {
                     let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
-                    replay_mutations(&self.coordinator, &records, state.epoch, created_at).await?;
+                    replay_mutations(&self.coordinator, &records, state.epoch, &batch).await?;
                 } else {
                     tracing::warn!(created_at, "dropping logged batch older than gc_grace_seconds");
                 }
@@ -144,12 +144,15 @@ fn replayable_mutations(
     Some(batch.records.iter().filter_map(filter_record).collect())
 }
 
-/// Writes mutations at ANY, so each reaches a replica or is hinted.
+/// Writes mutations of `batch` at ANY, so each reaches a replica or is hinted.
+///
+/// Their view pointers were written before the batch was stored. After a fence, they are written
+/// again at QUORUM.
 async fn replay_mutations(
     coordinator: &Arc<Coordinator>,
     records: &[&[u8]],
     write_epoch: u64,
-    created_micros: i64,
+    batch: &Batch<'_>,
 ) -> Result<()> {
     if records.is_empty() {
         return Ok(());
@@ -157,8 +160,13 @@ async fn replay_mutations(
     let consistency = Consistency::Any;
     let kind = WriteType::UnloggedBatch;
     let options = WriteOptions::new(consistency, kind, records.len());
-    let options = WriteOptions { created_micros: Some(created_micros), ..options };
-    let context = RequestContext::new(created_micros);
+    let options = WriteOptions {
+        created_micros: Some(batch.created_micros),
+        pointer_epoch: batch.write_epoch,
+        pointer_quorum: Some(Consistency::Quorum),
+        ..options
+    };
+    let context = RequestContext::new(batch.created_micros);
     coordinator.write(&context, records, write_epoch, options)?.outcome().await.map(drop)
 }
 

@@ -18,6 +18,7 @@ use super::timestamps::TimestampGenerator;
 use crate::config::Timeouts;
 use crate::timeouts::ReplacedTimeouts;
 use crate::views::{StalePartitions, ViewReadMetrics};
+use crate::write::PointerMetrics;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
@@ -90,6 +91,7 @@ pub struct Coordinator {
     pub(super) write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred_writes: AtomicBool,
+    pub(super) pointer_metrics: PointerMetrics,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
     pub(super) view_read_metrics: ViewReadMetrics,
@@ -130,6 +132,7 @@ impl Coordinator {
             locator,
             write_queue: services.write_queue,
             has_deferred_writes: AtomicBool::new(false),
+            pointer_metrics: PointerMetrics::default(),
             is_closed: AtomicBool::new(false),
             view_read_metrics: services.view_read_metrics,
             stale_partitions: StalePartitions::default(),

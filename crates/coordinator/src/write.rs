@@ -7,6 +7,7 @@
 
 mod cross_dc;
 mod plan;
+mod pointer_write;
 mod response_handler;
 
 use std::future::poll_fn;
@@ -40,6 +41,7 @@ use helenus_replica::mutation_message::{self, MutationMessage};
 use cross_dc::CrossDcSender;
 use plan::WritePlan;
 pub use plan::WriteRoute;
+pub(crate) use pointer_write::PointerMetrics;
 use response_handler::{
     HandlerState, MUTATIONS_MAX, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
     WriteResponseHandler, encode_tag,
@@ -49,6 +51,10 @@ use response_handler::{
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of replanning attempts after ring changes.
 pub(super) const REPLAN_ATTEMPTS_MAX: u32 = 3;
+/// Maximum number of view fences after which a write is repeated. They need no ring change, so many
+/// can follow each other.
+const FENCES_MAX: u32 = 16;
+const FENCED_REPEATEDLY: &str = "the table's materialized views kept changing during the write";
 
 /// Options for a coordinated write.
 #[derive(Clone, Copy, Debug)]
@@ -66,11 +72,20 @@ pub struct WriteOptions {
     /// `LocalReplica::submit` for a local write, or [`Coordinator::end_turn`] otherwise. Valid only
     /// for blind writes.
     pub deferred: bool,
+    /// Whether the write depends on no prior read, and so can be ordered after a concurrent
+    /// truncation. `deferred` implies it.
+    pub is_blind: bool,
     /// For a Paxos commit, the ballot of the chosen proposal.
     pub paxos_ballot: Option<Ballot>,
     /// Whether to skip the previous replicas of an ownership transition. Valid only once no read
     /// can use them.
     pub skips_previous_replicas: bool,
+    /// An epoch at or after which the mutations' view pointers were planned and then written, or 0
+    /// for a new write.
+    pub pointer_epoch: u64,
+    /// A quorum level that pointers must reach as well if they are written again, because the write
+    /// takes effect even if it misses `consistency`.
+    pub pointer_quorum: Option<Consistency>,
 }
 
 impl WriteOptions {
@@ -91,9 +106,17 @@ impl WriteOptions {
             created_micros: None,
             request_micros: None,
             deferred: false,
+            is_blind: false,
             paxos_ballot: None,
             skips_previous_replicas: false,
+            pointer_epoch: 0,
+            pointer_quorum: None,
         }
+    }
+
+    /// Returns the options for a repetition that runs outside a connection turn.
+    fn outside_turn(self) -> WriteOptions {
+        WriteOptions { deferred: false, is_blind: self.is_blind || self.deferred, ..self }
     }
 }
 
@@ -121,12 +144,23 @@ impl WriteStart {
 enum StartError {
     /// Nothing was written, and the attempt may be repeated once a flush has freed space.
     MemtablesFull,
+    /// The attempt may be repeated once the view pointers have been written under this epoch or a
+    /// later one. It may have been applied locally.
+    NeedsPointers(u64),
     Other(Error),
 }
 
 impl StartError {
     fn is_memtable_full(&self) -> bool {
         matches!(self, StartError::MemtablesFull)
+    }
+
+    /// Applies [`to_indeterminate`] to an error that ends the write.
+    fn into_indeterminate(self, kind: WriteType, counts: ResponseCounts) -> StartError {
+        match self {
+            StartError::NeedsPointers(_) => self,
+            error => to_indeterminate(error.into(), kind, counts).into(),
+        }
     }
 }
 
@@ -140,6 +174,7 @@ impl From<ReplicaError> for StartError {
     fn from(error: ReplicaError) -> StartError {
         match error {
             ReplicaError::MemtablesFull => StartError::MemtablesFull,
+            ReplicaError::Fenced { fence_epoch, .. } => StartError::NeedsPointers(fence_epoch),
             error => StartError::Other(error.into()),
         }
     }
@@ -149,6 +184,10 @@ impl From<StartError> for Error {
     fn from(error: StartError) -> Error {
         match error {
             StartError::MemtablesFull => ReplicaError::MemtablesFull.into(),
+            StartError::NeedsPointers(epoch) => {
+                debug_assert!(false, "the caller writes the pointers");
+                Error::server(format!("a materialized view was fenced at epoch {epoch}"))
+            }
             StartError::Other(error) => error,
         }
     }
@@ -161,8 +200,8 @@ pub struct ReplicatedWrite(PendingWrite);
 
 enum PendingWrite {
     Replicas(Box<InFlightWrite>),
-    /// Driven by a future: a logged batch, a forwarded counter update, or a wait for memtable
-    /// space.
+    /// Driven by a future: a logged batch, a forwarded counter update, a write that follows its view
+    /// pointers, or a wait for memtable space.
     Delegated(BoxFuture<'static, Result<Option<LogPosition>>>),
 }
 
@@ -178,8 +217,8 @@ struct InFlightWrite {
     write_epoch: u64,
     /// Remaining replanning attempts.
     attempts_remaining: u32,
-    /// Whether the write does not depend on a prior read.
-    is_blind: bool,
+    /// The replanning attempts that view fences have caused. They count separately.
+    fences: u32,
 }
 
 impl std::fmt::Debug for ReplicatedWrite {
@@ -225,7 +264,7 @@ impl InFlightWrite {
                     self.handler.hints.wait_for_flush().await?;
                     return Ok(self.position);
                 }
-                ReplicationOutcome::StalePlan => match self.replan().await? {
+                ReplicationOutcome::StalePlan => match Box::pin(self.replan()).await? {
                     WriteStart::Local(position) => return Ok(Some(position)),
                     WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) => {
                         self = retry
@@ -254,7 +293,8 @@ impl InFlightWrite {
     /// Sends the write again using the current ring.
     async fn replan(&self) -> Result<WriteStart> {
         let metadata = &self.coordinator.metadata;
-        metadata.wait_for_epoch(self.placement_epoch + 1, CATCH_UP_TIMEOUT).await;
+        let is_newer = |state: &ClusterState| state.required_epoch() > self.placement_epoch;
+        self.coordinator.catch_up_until(&is_newer).await;
         let (payloads, is_truncated, counts) = {
             let mutations = &self.handler.lock().mutations;
             let payloads: Vec<_> =
@@ -263,11 +303,9 @@ impl InFlightWrite {
             (payloads, is_truncated, self.handler.response_counts(mutations))
         };
         let kind = self.options.write_type;
-        if self.attempts_remaining == 0 {
-            let reason = "the ring kept changing during the write";
-            return Err(indeterminate_error(reason, kind, counts));
-        }
-        if is_truncated && !self.is_blind {
+        let options =
+            WriteOptions { pointer_epoch: self.placement_epoch, ..self.options.outside_turn() };
+        if is_truncated && !options.is_blind {
             let reason = "a table was truncated while the write was in flight";
             return Err(indeterminate_error(reason, kind, counts));
         }
@@ -284,21 +322,22 @@ impl InFlightWrite {
             });
         }
         let records: Vec<&[u8]> = restamped.iter().map(Vec::as_slice).collect();
-        // This runs outside a connection turn.
-        let options = WriteOptions { deferred: false, ..self.options };
-        let write = || {
-            self.coordinator.write_to_replicas(
-                &self.handler.context,
-                &records,
-                write_epoch,
-                options,
-            )
-        };
-        let result = self.coordinator.await_memtable_space(&records, kind, write).await;
+        let is_fenced = metadata.state().has_view_fence_after(self.placement_epoch, &records);
+        if is_fenced && self.fences == FENCES_MAX {
+            return Err(indeterminate_error(FENCED_REPEATEDLY, kind, counts));
+        }
+        if !is_fenced && self.attempts_remaining == 0 {
+            let reason = "the ring kept changing during the write";
+            return Err(indeterminate_error(reason, kind, counts));
+        }
+        let context = &self.handler.context;
+        let write =
+            |options| self.coordinator.write_to_replicas(context, &records, write_epoch, options);
+        let result = self.coordinator.retry_write(context, &records, options, None, write).await;
         let mut result = result.map_err(|error| to_indeterminate(error, kind, counts))?;
         if let WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) = &mut result {
-            retry.attempts_remaining = self.attempts_remaining - 1;
-            retry.is_blind = self.is_blind;
+            retry.attempts_remaining = self.attempts_remaining - u32::from(!is_fenced);
+            retry.fences = self.fences + u32::from(is_fenced);
         }
         Ok(result)
     }
@@ -309,7 +348,8 @@ impl Coordinator {
     /// since then are discarded.
     ///
     /// If the memtables are full, waits up to the write timeout for a flush, so a client that
-    /// outpaces the disk gets backpressure rather than errors.
+    /// outpaces the disk gets backpressure rather than errors. The pointers of materialized views
+    /// are written first, and the mutations only if that succeeds.
     ///
     /// # Errors
     ///
@@ -342,10 +382,10 @@ impl Coordinator {
         }
         self.check_open()?;
         match self.try_write(context, records, write_epoch, options, &mut locks) {
-            Err(StartError::MemtablesFull) => {
-                Ok(self.write_with_backpressure(context, records, write_epoch, options, locks))
-            }
             Err(StartError::Other(error)) => Err(error),
+            Err(cause) => {
+                Ok(self.write_later(context, records, write_epoch, options, locks, &cause))
+            }
             Ok(write) => Ok(write),
         }
     }
@@ -414,12 +454,16 @@ impl Coordinator {
         state: &Arc<ClusterState>,
         records: &[&[u8]],
         write_epoch: u64,
-        options: WriteOptions,
+        mut options: WriteOptions,
         locks: &mut Option<PartitionGuard>,
     ) -> StartResult {
         if options.paxos_ballot.is_none() {
             self.check_capture_size(state, records, 0)?;
         }
+        if state.has_view_fence_after(options.pointer_epoch, records) {
+            return self.write_with_pointers(context, state, records, write_epoch, options, locks);
+        }
+        options.pointer_epoch = state.epoch;
         let is_logged = options.write_type == WriteType::Batch && records.len() > 1;
         if self.is_local_write(state, records, options.consistency)? {
             let position = self.append(context, records, write_epoch, options)?;
@@ -437,7 +481,7 @@ impl Coordinator {
                 })));
             }
             let retry = self.write_to_replicas(context, records, write_epoch, options);
-            return retry.map_err(|error| to_indeterminate(error.into(), kind, counts).into());
+            return retry.map_err(|error| error.into_indeterminate(kind, counts));
         }
         if options.write_type == WriteType::Cas {
             let ResponseCounts { consistency, block_for, .. } =
@@ -518,8 +562,10 @@ impl Coordinator {
             // Check availability first: a batch rejected as unavailable must never be replayed.
             let counts = coordinator.check_replicas(&state, &records, consistency)?;
             let logged_batch = batchlog.store(&context, &state, &records, write_epoch).await?;
-            let write = || coordinator.write_to_replicas(&context, &records, write_epoch, options);
-            let write_result = coordinator.await_memtable_space(&records, kind, write).await;
+            let write =
+                |options| coordinator.write_to_replicas(&context, &records, write_epoch, options);
+            let write_result =
+                coordinator.retry_write(&context, &records, options, None, write).await;
             drop(locks);
             // The batchlog replicas replay the batch regardless of any failure from here on.
             let write = write_result.map_err(|error| to_indeterminate(error, kind, counts))?;
@@ -566,6 +612,10 @@ impl Coordinator {
         options: WriteOptions,
     ) -> StartResult {
         let state = self.metadata.borrow_state();
+        // Replicas take the placement epoch as proof that the pointers follow every fence up to it.
+        if state.has_view_fence_after(options.pointer_epoch, records) {
+            return Err(StartError::NeedsPointers(state.epoch));
+        }
         let consistency = options.consistency;
         let mut mutations = PerMutation::with_capacity(records.len());
         let mut replica_sets = PerMutation::with_capacity(records.len());
@@ -627,7 +677,7 @@ impl Coordinator {
             return retry.map_err(|error| match position {
                 Some(_) => {
                     let counts = self.initial_response_counts(records, consistency);
-                    to_indeterminate(error.into(), options.write_type, counts).into()
+                    error.into_indeterminate(options.write_type, counts)
                 }
                 None => error,
             });
@@ -658,8 +708,7 @@ impl Coordinator {
             placement_epoch: state.epoch,
             write_epoch,
             attempts_remaining: REPLAN_ATTEMPTS_MAX,
-            // Only blind writes may be deferred, so a deferred write is known to be blind.
-            is_blind: options.deferred,
+            fences: 0,
         };
         Ok(WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(Box::new(in_flight)))))
     }
@@ -686,7 +735,8 @@ impl Coordinator {
             format!("Appending to commitlog: {} mutations, {bytes} bytes", records.len())
         });
         let _span = context.span("storage.write");
-        let origin = WriteOrigin::Coordinator { deferred: options.deferred };
+        let WriteOptions { deferred, pointer_epoch, .. } = options;
+        let origin = WriteOrigin::Coordinator { deferred, pointer_epoch };
         let position =
             self.replica.apply_with_ballot(records, options.paxos_ballot, write_epoch, origin)?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
@@ -786,44 +836,83 @@ impl Coordinator {
         }
     }
 
-    /// Writes once memtable space is available, holding `locks` until the local mutations are
+    /// Repeats an attempt that failed with `cause`, holding `locks` until the local mutations are
     /// applied.
     #[cold]
-    fn write_with_backpressure(
+    fn write_later(
         self: &Arc<Self>,
         context: &RequestContext,
         records: &[&[u8]],
         write_epoch: u64,
         options: WriteOptions,
         mut locks: Option<PartitionGuard>,
+        cause: &StartError,
     ) -> WriteStart {
+        let fence_epoch = match cause {
+            StartError::NeedsPointers(epoch) => Some(*epoch),
+            _ => None,
+        };
         let records: Vec<Bytes> =
             records.iter().map(|record| Bytes::copy_from_slice(record)).collect();
         let coordinator = self.clone();
         let context = context.clone();
-        // This runs outside a connection turn.
-        let options = WriteOptions { deferred: false, ..options };
+        let options = options.outside_turn();
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
             let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
-            let write =
-                || coordinator.try_write(&context, &records, write_epoch, options, &mut locks);
+            let write = |options| {
+                coordinator.try_write(&context, &records, write_epoch, options, &mut locks)
+            };
             let result =
-                coordinator.await_memtable_space(&records, options.write_type, write).await;
+                coordinator.retry_write(&context, &records, options, fence_epoch, write).await;
             drop(locks);
             result?.outcome().await
         }))
     }
 
-    /// Retries `write` until memtable space is available or the write timeout expires.
-    async fn await_memtable_space(
-        &self,
+    /// Retries `write` until memtable space is available or the write timeout expires, and writes
+    /// the view pointers whenever it needs them. With a `fence_epoch`, it needs them first.
+    async fn retry_write(
+        self: &Arc<Self>,
+        context: &RequestContext,
         records: &[&[u8]],
-        kind: WriteType,
-        write: impl FnMut() -> StartResult,
+        mut options: WriteOptions,
+        mut fence_epoch: Option<u64>,
+        mut write: impl FnMut(WriteOptions) -> StartResult,
     ) -> Result<WriteStart> {
         let bytes = records.iter().map(|record| record.len()).sum();
-        let deadline = self.clock.monotonic() + self.write_timeout(kind);
-        Ok(self.write_queue.retry(bytes, deadline, StartError::is_memtable_full, write).await?)
+        let WriteOptions { consistency, write_type: kind, .. } = options;
+        let counts = || self.initial_response_counts(records, consistency);
+        for _ in 0..FENCES_MAX {
+            if let Some(epoch) = fence_epoch {
+                let renewed = self.renew_pointers(context, records, options, epoch).await;
+                options.pointer_epoch =
+                    renewed.map_err(|error| to_indeterminate(error, kind, counts()))?;
+            }
+            let deadline = self.clock.monotonic() + self.write_timeout(kind);
+            let is_full = StartError::is_memtable_full;
+            match self.write_queue.retry(bytes, deadline, is_full, || write(options)).await {
+                Err(StartError::NeedsPointers(epoch)) => fence_epoch = Some(epoch),
+                Err(error) if fence_epoch.is_some() => {
+                    return Err(to_indeterminate(error.into(), kind, counts()));
+                }
+                result => return Ok(result?),
+            }
+        }
+        Err(indeterminate_error(FENCED_REPEATEDLY, kind, counts()))
+    }
+
+    /// Waits up to [`CATCH_UP_TIMEOUT`] for a state that a replica has already applied.
+    async fn catch_up_until(&self, is_reached: &(dyn Fn(&ClusterState) -> bool + Sync)) {
+        let deadline = self.clock.monotonic() + CATCH_UP_TIMEOUT;
+        loop {
+            let state = self.metadata.state();
+            let remaining = deadline.saturating_sub(self.clock.monotonic());
+            if is_reached(&state)
+                || self.metadata.wait_for_epoch(state.epoch + 1, remaining).await <= state.epoch
+            {
+                return;
+            }
+        }
     }
 }
 

@@ -306,6 +306,8 @@ impl Node {
             }
         };
 
+        coordinator.register_pointer_metrics(&registry);
+
         let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
             Recovery::LostWrites
         } else if store.may_have_lost_hints {

@@ -202,7 +202,7 @@ impl Replication {
         self.streams.register_verbs(verbs);
         tasks.spawn("health probes", self.reads.clone().run_probes(tasks.clone()));
         tasks.spawn("stream maintenance", self.streams.clone().run());
-        tasks.spawn_worker("helenus-hints", self.hints.clone().run());
+        tasks.spawn_worker("helenus-hints", self.hints.clone().run(self.coordinator.clone()));
         tasks.spawn_worker("helenus-stream", self.range_movements.clone().run());
         tasks.spawn_background("helenus-repair", self.repair.clone().run());
         self.corruption_recovery.start(tasks);

@@ -42,6 +42,16 @@ pub enum ReplicaError {
         /// The epoch of the ring change.
         ring_epoch: u64,
     },
+    /// Nothing was applied, because the write's view pointers predate a fence.
+    #[error(
+        "write was planned at epoch {pointer_epoch}, but a materialized view was fenced by epoch {fence_epoch}"
+    )]
+    Fenced {
+        /// The epoch at which the pointers were planned.
+        pointer_epoch: u64,
+        /// An epoch that includes the fence.
+        fence_epoch: u64,
+    },
     /// This node did not reach the request's epoch in time.
     #[error(
         "replica is at metadata epoch {current_epoch}, but the request requires epoch {required_epoch}"
@@ -96,6 +106,7 @@ impl ReplicaError {
             Self::Pool(error) => *error == PoolError::Full,
             Self::MemtablesFull
             | Self::StaleRing { .. }
+            | Self::Fenced { .. }
             | Self::EpochBehind { .. }
             | Self::Truncated(_)
             | Self::DeadlineExceeded => true,
@@ -136,7 +147,7 @@ impl ReplicaError {
             Self::MemtablesFull | Self::Pool(PoolError::Full) => failure::OVERLOADED,
             Self::Leaving | Self::Pool(PoolError::Closed) => failure::STOPPING,
             Self::Malformed { .. } => failure::MALFORMED,
-            Self::StaleRing { .. } => failure::STALE_RING,
+            Self::StaleRing { .. } | Self::Fenced { .. } => failure::STALE_RING,
             Self::EpochBehind { .. } => failure::EPOCH_BEHIND,
             Self::Truncated(_) => failure::TRUNCATED,
             Self::TooManyTombstones { .. } => failure::TOO_MANY_TOMBSTONES,

@@ -20,7 +20,7 @@ pub const OVERLOADED: u16 = Failure::FIRST_VERB_CODE + 3;
 pub const TOO_MANY_TOMBSTONES: u16 = Failure::FIRST_VERB_CODE + 4;
 /// The storage engine failed, for example on a corrupt file or a full disk.
 pub const ENGINE: u16 = Failure::FIRST_VERB_CODE + 5;
-/// The sender has not seen the latest ring change that this node has applied.
+/// The sender has not seen the latest ring change or view fence that this node has applied.
 pub const STALE_RING: u16 = Failure::FIRST_VERB_CODE + 6;
 /// This node has not reached the request's placement epoch.
 pub const EPOCH_BEHIND: u16 = Failure::FIRST_VERB_CODE + 7;

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_cluster::metadata::Metadata;
+use helenus_cluster::state::ClusterState;
 use helenus_internode::{CommitLog, Failure, Position};
 use helenus_platform::clock::Clock;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
@@ -31,6 +32,9 @@ use crate::workers::Workers;
 /// | `ReadRepair`  | ignored       | error         | skipped         | immediate        |
 /// | `Local`       | ignored       | n/a           | n/a             | as requested     |
 ///
+/// The first three are also rejected if they predate a [fence](helenus_cluster::views) of one of
+/// their tables' views. A read repair is not, because another replica already has its data.
+///
 /// After a deferred write, the caller must pass its position to [`LocalReplica::submit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOrigin {
@@ -39,6 +43,8 @@ pub enum WriteOrigin {
     Coordinator {
         /// Whether to defer the commit log write.
         deferred: bool,
+        /// Metadata epoch at which the write's view pointers were planned.
+        pointer_epoch: u64,
     },
     /// A write or read repair that a remote coordinator is waiting for.
     Peer {
@@ -70,9 +76,18 @@ impl WriteOrigin {
         }
     }
 
+    /// Returns the epoch up to which the write's view pointers follow all fences, if it needs any.
+    #[inline]
+    fn pointer_epoch(self) -> Option<u64> {
+        match self {
+            Self::Coordinator { pointer_epoch, .. } => Some(pointer_epoch),
+            _ => self.placement_epoch(),
+        }
+    }
+
     fn is_deferred(self) -> bool {
         match self {
-            Self::Coordinator { deferred } | Self::Local { deferred } => deferred,
+            Self::Coordinator { deferred, .. } | Self::Local { deferred } => deferred,
             Self::Peer { .. } | Self::Hint { .. } => true,
             Self::ReadRepair => false,
         }
@@ -202,7 +217,12 @@ impl LocalReplica {
         sources: Option<&[[u8; 16]]>,
     ) -> Result<LogPosition, ReplicaError> {
         self.engine.check_disk_space(sources.is_some()).map_err(ReplicaError::Write)?;
-        let may_capture = outbox::may_capture(&self.metadata.borrow_state(), mutations);
+        // The permit is held until the mutations are readable.
+        let permit = self.metadata.write_permit();
+        if permit.view_fence_epoch() > 0 && sources.is_none() {
+            check_fences(&permit, mutations, write_epoch, origin)?;
+        }
+        let may_capture = outbox::may_capture(&permit, mutations);
         #[cfg(feature = "fault-injection")]
         let may_capture = may_capture
             && !(matches!(origin, WriteOrigin::Hint { .. })
@@ -298,14 +318,8 @@ impl LocalReplica {
 
     /// Returns whether any of the mutations' tables was truncated after `write_epoch`.
     fn is_truncated(&self, mutations: &[&[u8]], write_epoch: u64) -> bool {
-        if write_epoch >= self.metadata.epoch() {
-            return false;
-        }
-        let state = self.metadata.state();
-        let mut parsed = mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok());
-        parsed.any(|mutation| {
-            mutation.tables().flatten().any(|u| state.truncated_at(u.table()) > write_epoch)
-        })
+        write_epoch < self.metadata.epoch()
+            && is_truncated_in(&self.metadata.state(), mutations, write_epoch)
     }
 
     /// Returns whether a write failed with `error` because this node's disk is full, has failed or
@@ -456,6 +470,31 @@ impl LocalReplica {
         let run_slice = |units| self.read_page(read, &mut Budget::new(units));
         Workers::run_in_slices(clock, run_slice, |status| matches!(status, Ok(ReadStatus::Yield)))
     }
+}
+
+/// Rejects a write whose view pointers predate a fence, since they may be missing or swept.
+#[inline(never)]
+fn check_fences(
+    state: &ClusterState,
+    mutations: &[&[u8]],
+    write_epoch: u64,
+    origin: WriteOrigin,
+) -> Result<(), ReplicaError> {
+    let Some(pointer_epoch) = origin.pointer_epoch() else { return Ok(()) };
+    if !state.has_view_fence_after(pointer_epoch, mutations) {
+        return Ok(());
+    }
+    if origin.reports_truncation() && is_truncated_in(state, mutations, write_epoch) {
+        return Err(ReplicaError::Truncated(write_epoch));
+    }
+    Err(ReplicaError::Fenced { pointer_epoch, fence_epoch: state.view_fence_epoch() })
+}
+
+fn is_truncated_in(state: &ClusterState, mutations: &[&[u8]], write_epoch: u64) -> bool {
+    let mut parsed = mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok());
+    parsed.any(|mutation| {
+        mutation.tables().flatten().any(|update| state.truncated_at(update.table()) > write_epoch)
+    })
 }
 
 impl CommitLog for LocalReplica {

@@ -3,6 +3,9 @@
 //! A write holds a [`WritePermit`] from the check until it is readable. Before the applier publishes
 //! a fence, it gives the new state to later permits and waits for the earlier ones. A read that is
 //! served after the fence therefore sees every write that the fence did not reject.
+//!
+//! While there are views, a change of the ring waits in the same way. A node that appends pointers
+//! together with their base rows can then rely on being their only replica.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -51,12 +54,14 @@ impl WriteGate {
         WritePermit(self.current.load())
     }
 
-    /// Gives `state` to later permits. If it has a new fence, blocks until all earlier permits have
-    /// been dropped.
+    /// Gives `state` to later permits. If it has a new fence, or views and a new ring, blocks until
+    /// all earlier permits have been dropped.
     pub(super) fn advance(&self, state: Arc<ClusterState>) {
         let mut receiver = self.receiver.lock();
         let previous = self.current.load_full();
-        if state.view_fence_epoch() <= previous.state.view_fence_epoch() {
+        let is_fence = state.view_fence_epoch() > previous.state.view_fence_epoch();
+        let moves_views = state.schema.has_views() && state.ring_epoch > previous.state.ring_epoch;
+        if !is_fence && !moves_views {
             let sender = previous.sender.clone();
             self.current.store(Arc::new(Generation { state, sender }));
             return;

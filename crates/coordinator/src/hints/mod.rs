@@ -10,6 +10,7 @@
 //! oldest file may be sent again.
 
 mod dispatch;
+mod fenced;
 mod flush_tracker;
 mod format;
 mod hint_window;

@@ -20,8 +20,9 @@ use super::hint_window::DowntimeTracker;
 use super::store::{
     AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintError, HintStore, NewHint,
 };
-use super::{redirect, transfer};
+use super::{fenced, redirect, transfer};
 use crate::error::CoordinatorError;
+use crate::requests::Coordinator;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
@@ -111,6 +112,8 @@ pub(super) struct InFlightBatch {
     pub(super) target: HostId,
     cursor: HintCursor,
     count: u64,
+    /// The hints among `count` that were not sent.
+    withheld: AtomicU64,
     remaining: AtomicU64,
     failed: AtomicBool,
 }
@@ -141,6 +144,12 @@ impl ResponseCallback for InFlightBatch {
 }
 
 impl InFlightBatch {
+    /// Stops expecting responses for `count` hints. The batch must still be open.
+    fn withhold(&self, count: u64) {
+        self.withheld.fetch_add(count, Ordering::SeqCst);
+        self.remaining.fetch_sub(count, Ordering::SeqCst);
+    }
+
     fn complete_one(&self) {
         if self.remaining.fetch_sub(1, Ordering::SeqCst) != 1 {
             return;
@@ -154,7 +163,7 @@ impl InFlightBatch {
         hints.delivery_results.lock().push(DeliveryResult {
             target,
             cursor,
-            hint_count: count,
+            hint_count: count - self.withheld.load(Ordering::SeqCst),
             succeeded,
         });
         hints.wakeup.notify_all();
@@ -241,7 +250,8 @@ impl Hints {
         })
     }
 
-    /// Stores a redirected hint, ignoring the hint window. Returns `false` if the store is full.
+    /// Stores a redirected or postponed hint, ignoring the hint window. Returns `false` if the store
+    /// is full.
     pub(super) fn store_redirected(&self, target: HostId, hint: &NewHint<'_>) -> bool {
         let is_stored = self.store.accept(target, hint, Duration::ZERO) == AcceptResult::Accepted;
         let counter = if is_stored { &self.stats.accepted } else { &self.stats.rejected };
@@ -374,8 +384,9 @@ impl Hints {
         self.context.tasks.is_stopping()
     }
 
-    /// Runs the worker until it is stopped. Blocks on disk I/O.
-    pub async fn run(self: Arc<Self>) {
+    /// Runs the worker until it is stopped. Blocks on disk I/O. `coordinator` writes the view
+    /// pointers that hints need.
+    pub async fn run(self: Arc<Self>, coordinator: Arc<Coordinator>) {
         let mut dispatch = HintDispatch::new(DispatchOptions::default());
         for target in self.store.backlog().keys() {
             dispatch.mark_has_hints(*target);
@@ -398,7 +409,7 @@ impl Hints {
             }
             self.process_delivery_results(&mut dispatch, now);
             for batch in dispatch.next_batches(now) {
-                self.send_batch(&mut dispatch, batch.target, batch.bytes_max, now);
+                self.send_batch(&coordinator, &mut dispatch, batch.target, batch.bytes_max, now);
             }
             self.round_ended.notify_all();
             let wake_time = dispatch.wake_at().map_or(next_flush, |time| time.min(next_flush));
@@ -467,6 +478,7 @@ impl Hints {
     /// Sends the next batch for `target`.
     fn send_batch(
         self: &Arc<Self>,
+        coordinator: &Arc<Coordinator>,
         dispatch: &mut HintDispatch,
         target: HostId,
         bytes_max: u64,
@@ -519,17 +531,47 @@ impl Hints {
             target,
             cursor: batch.cursor,
             count,
+            withheld: AtomicU64::new(0),
             // The extra count keeps the batch open until every hint is sent.
             remaining: AtomicU64::new(count + 1),
             failed: AtomicBool::new(false),
         });
         self.in_flight.fetch_add(count, Ordering::Relaxed);
         let address = Target { address: member.internode_address, host_id: Some(member.host_id) };
+        dispatch.on_sent(target, bytes, now);
+        if is_transfer || !batch.hints.iter().any(|hint| fenced::is_fenced(&state, hint)) {
+            return self.send_hints(batch.hints, &in_flight_batch, address, is_transfer, state);
+        }
+        let hints = self.clone();
+        let coordinator = coordinator.clone();
+        let delivery = async move {
+            let ready = fenced::write_pointers(&hints, &coordinator, &state, target, batch.hints);
+            let ready = ready.await;
+            in_flight_batch.failed.fetch_or(ready.is_none(), Ordering::SeqCst);
+            let ready = ready.unwrap_or_default();
+            in_flight_batch.withhold(count - ready.len() as u64);
+            hints.send_hints(ready, &in_flight_batch, address, false, state);
+        };
+        // A batch that is cancelled stays in the store.
+        let tasks = &self.context.tasks;
+        tasks.spawn("view pointers of hints", tasks.cancel_on_stop(Box::pin(delivery)));
+    }
+
+    /// Delivers, transfers or redirects the hints of a batch that have not been withheld.
+    fn send_hints(
+        self: &Arc<Self>,
+        hints: Vec<Hint>,
+        in_flight_batch: &Arc<InFlightBatch>,
+        address: Target,
+        is_transfer: bool,
+        state: Arc<ClusterState>,
+    ) {
+        let target = in_flight_batch.target;
         let deadline = self.context.internode.deadline(DELIVERY_TIMEOUT);
         let already_redirected =
-            self.is_redirected(&in_flight_batch, redirect::ownership_version(&state));
+            self.is_redirected(in_flight_batch, redirect::ownership_version(&state));
         let mut redirected = Vec::new();
-        for hint in batch.hints {
+        for hint in hints {
             let new_replicas = if is_transfer {
                 None
             } else {
@@ -563,7 +605,6 @@ impl Hints {
             let tasks = &self.context.tasks;
             tasks.spawn("redirect hints", tasks.cancel_on_stop(Box::pin(redirect_task)));
         }
-        dispatch.on_sent(target, bytes, now);
         in_flight_batch.complete_one();
     }
 }

@@ -35,6 +35,7 @@ use crate::read::{
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, SelectedRows};
 use crate::update::{Update, UpdateParams};
+use crate::views::pointers::WriteStage;
 use crate::write::{CATCH_UP_TIMEOUT, WriteOptions, indeterminate_error};
 
 /// Upper bound for the bytes that an accepted proposal takes in addition to its mutation and key.
@@ -318,6 +319,10 @@ impl Proposer {
             Box::pin(self.conclude(&electorate, ballot, history, false)).await?;
             return Err(Interruption::Shadowed(timestamp));
         }
+        if electorate.state.has_view_fence_after(0, &[&mutation]) {
+            // Once the value is proposed, any node may commit it.
+            Box::pin(self.write_pointers(&mutation, params.consistency)).await?;
+        }
         let proposal = self.proposal(&electorate, origin, history, mutation);
         let candidate = Candidate { proposal: proposal.clone(), rows, output };
         match self.propose(&electorate, origin, proposal).await {
@@ -332,6 +337,17 @@ impl Proposer {
                 Err(interruption)
             }
         }
+    }
+
+    /// Writes the view pointers of a value that is to be committed at `consistency`.
+    async fn write_pointers(&self, mutation: &[u8], consistency: Consistency) -> Result<()> {
+        let options = WriteOptions {
+            pointer_quorum: Some(write_quorum(self.consistency)),
+            ..WriteOptions::new(consistency, WriteType::Cas, 1)
+        };
+        let records = [mutation];
+        self.coordinator.write_pointers(&self.context, &records, WriteStage::New, options).await?;
+        Ok(())
     }
 
     /// Rejects a value that could not be committed, while that is still a definite outcome.
@@ -385,7 +401,8 @@ impl Proposer {
         Ok(position)
     }
 
-    /// Sends a commit at once, and returns a future for its acknowledgement.
+    /// Sends a commit, and returns a future for its acknowledgement. It is sent at once, unless a
+    /// view has been fenced since the value was first proposed.
     fn commit(
         &self,
         ballot: Ballot,
@@ -399,6 +416,8 @@ impl Proposer {
             // Every commit of a value has the same time, which follows that of the values it read.
             request_micros: Some(proposal.origin.0),
             skips_previous_replicas: self.kind == TransactionKind::Repair,
+            pointer_epoch: proposal.write_epoch,
+            pointer_quorum: Some(write_quorum(self.consistency)),
             ..options
         };
         // The commit has a timeout of its own.

@@ -3,12 +3,14 @@
 mod aliases;
 mod base_read;
 mod pointer_read;
+pub(crate) mod pointers;
 mod read;
 mod reader;
 mod stale_partitions;
 mod sweep_reads;
 
 pub use pointer_read::{Pointer, ViewPosition};
+pub use pointers::{pointer_deletion, pointer_mutation};
 pub(crate) use read::ViewRead;
 pub use reader::ViewReadMetrics;
 pub use stale_partitions::StalePartitions;

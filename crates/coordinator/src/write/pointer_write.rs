@@ -1,0 +1,392 @@
+//! Writes the pointers of materialized views before the base rows that need them.
+//!
+//! Every attempt to write base rows names the epoch at which their pointers were planned
+//! ([`WriteOptions::pointer_epoch`]). If a view has been [fenced](helenus_cluster::views) since, the
+//! coordinator or a replica rejects the attempt, and the pointers are written again.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
+use helenus_cluster::state::ClusterState;
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
+use helenus_platform::runtime::BoxFuture;
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
+use helenus_telemetry::{Counter, MetricKind, Registry};
+use smallvec::SmallVec;
+
+use super::response_handler::{MUTATIONS_MAX, PerMutation};
+use super::{CATCH_UP_TIMEOUT, ReplicatedWrite, StartError, StartResult, WriteOptions, WriteStart};
+use crate::locks::PartitionGuard;
+use crate::requests::Coordinator;
+use crate::views::pointers::{PointerLimits, PointerSource, Pointers, WriteStage};
+
+/// Counters of the writes to tables that have views.
+#[derive(Default)]
+pub(crate) struct PointerMetrics {
+    pointers: Arc<Counter>,
+    renewals: Arc<Counter>,
+    pub(crate) postponed_hints: Arc<Counter>,
+}
+
+impl Coordinator {
+    /// Registers the metrics of the writes to tables that have views.
+    pub fn register_pointer_metrics(&self, registry: &Registry) {
+        let register = |name, help, counter: &Arc<Counter>| {
+            let counter = counter.clone();
+            let collect = move || vec![(Vec::new(), counter.get() as f64)];
+            registry.callback(name, help, MetricKind::Counter, collect);
+        };
+        register(
+            "helenus_view_pointer_writes_total",
+            "View pointers that this coordinator has written before their base rows.",
+            &self.pointer_metrics.pointers,
+        );
+        register(
+            "helenus_view_fenced_writes_total",
+            "Writes, hints and batches whose view pointers were written again after a fence.",
+            &self.pointer_metrics.renewals,
+        );
+        register(
+            "helenus_view_postponed_hints_total",
+            "Deliveries of hints that were postponed because their view pointers could not be written.",
+            &self.pointer_metrics.postponed_hints,
+        );
+    }
+
+    /// Starts a write for which [`WriteOptions::pointer_epoch`] precedes a fence in `state`.
+    #[inline(never)]
+    pub(super) fn write_with_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        state: &Arc<ClusterState>,
+        records: &[&[u8]],
+        write_epoch: u64,
+        options: WriteOptions,
+        locks: &mut Option<PartitionGuard>,
+    ) -> StartResult {
+        if options.pointer_epoch > 0 {
+            return Err(StartError::NeedsPointers(state.epoch));
+        }
+        let source = self.pointer_source(state, records, WriteStage::New);
+        let pointers = source.pointers(0, self.clock.wall_micros())?;
+        let options = WriteOptions { pointer_epoch: state.epoch, ..options };
+        if pointers.mutations.is_empty() {
+            return self.route_write(context, state, records, write_epoch, options, locks);
+        }
+        let unless_dropping = |error| match error {
+            StartError::Other(_) if self.is_dropping_view(state, records) => {
+                StartError::NeedsPointers(state.epoch + 1)
+            }
+            error => error,
+        };
+        let appended =
+            self.append_together(context, state, records, &pointers, write_epoch, options);
+        if let Some(position) = appended.map_err(unless_dropping)? {
+            return Ok(WriteStart::Local(position));
+        }
+        self.check_replicas(state, records, options.consistency)?;
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::BaseRowBeforePointer.is_active() {
+            let base = self.route_write(context, state, records, write_epoch, options, locks)?;
+            return Ok(self.write_pointers_last(context, records, options, base));
+        }
+        let (consistency, _) = pointer_levels(state, options);
+        let pointer_write = self.start_pointers(context, state, &pointers, consistency, options);
+        let pointer_write = pointer_write.map_err(unless_dropping)?;
+
+        // The base rows get a new stamp when they are sent.
+        let unstamped = records.iter().map(|record| RequestStamp::split(record).1);
+        let records: PerMutation<Bytes> = unstamped.map(Bytes::copy_from_slice).collect();
+        let coordinator = self.clone();
+        let context = context.clone();
+        let state = state.clone();
+        let locks = locks.take();
+        Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
+            let records: PerMutation<&[u8]> = records.iter().map(|record| &**record).collect();
+            let mut options = options;
+            if let Err(error) = coordinator.await_pointers(pointer_write, consistency).await {
+                if !Box::pin(coordinator.has_dropped_view(&state, &records, &error)).await {
+                    // A timeout of type BATCH would tell the client that the batch will be replayed.
+                    let is_logged = options.write_type == WriteType::Batch;
+                    let kind = if is_logged { WriteType::BatchLog } else { options.write_type };
+                    return Err(pointer_error(error, kind));
+                }
+                options.pointer_epoch = 0;
+            }
+            let write =
+                coordinator.write_locked(&context, &records, write_epoch, options, locks)?;
+            write.outcome().await
+        })))
+    }
+
+    /// Appends pointers and base rows as one commit log record, if this node is the only replica of
+    /// all of them. Otherwise writes nothing and returns `None`.
+    fn append_together(
+        &self,
+        context: &RequestContext,
+        state: &Arc<ClusterState>,
+        records: &[&[u8]],
+        pointers: &Pointers,
+        write_epoch: u64,
+        options: WriteOptions,
+    ) -> std::result::Result<Option<LogPosition>, StartError> {
+        let stamped: PerMutation<Vec<u8>>;
+        let mut combined: SmallVec<[&[u8]; 4]> = SmallVec::new();
+        combined.extend(pointers.mutations.iter().map(Vec::as_slice));
+        combined.extend_from_slice(records);
+        if !self.is_local_write(state, &combined, options.consistency)? {
+            return Ok(None);
+        }
+        // The rest of a commit log record is left for stamps and captured changes.
+        let bytes: usize = combined.iter().map(|record| record.len()).sum();
+        let is_small = bytes <= self.write_bytes_max() / 4;
+        // After a truncation of the view, `write_epoch` would discard the pointers.
+        if !is_small || state.has_view_fence_after(write_epoch, records) {
+            return Ok(None);
+        }
+        if let Some(stamp) = records.first().and_then(|record| RequestStamp::split(record).0) {
+            stamped = pointers.mutations.iter().map(|pointer| stamp.add_to(pointer)).collect();
+            for (record, stamped) in combined.iter_mut().zip(&stamped) {
+                *record = stamped;
+            }
+        }
+        // The permit delays a change of the ring, so that a new replica's stream has the pointers.
+        let permit = self.metadata.write_permit();
+        if permit.ring_epoch > state.epoch {
+            return Ok(None);
+        }
+        context.trace_event(|| format!("Appending {} view pointers", pointers.count));
+        let position = self.append(context, &combined, write_epoch, options)?;
+        drop(permit);
+        self.pointer_metrics.pointers.add(pointers.count as u64);
+        Ok(Some(position))
+    }
+
+    #[cfg(feature = "fault-injection")]
+    fn write_pointers_last(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        records: &[&[u8]],
+        options: WriteOptions,
+        base: WriteStart,
+    ) -> WriteStart {
+        let records: Vec<Vec<u8>> = records.iter().map(|record| record.to_vec()).collect();
+        let coordinator = self.clone();
+        let context = context.clone();
+        WriteStart::Pending(ReplicatedWrite::from_future(async move {
+            let position = base.outcome().await?;
+            let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
+            coordinator.write_pointers(&context, &records, WriteStage::New, options).await?;
+            Ok(position)
+        }))
+    }
+
+    /// Waits for `epoch`, and writes the pointers of a started write again. Returns its new
+    /// [`WriteOptions::pointer_epoch`].
+    pub(crate) fn renew_pointers<'a>(
+        self: &'a Arc<Self>,
+        context: &'a RequestContext,
+        records: &'a [&'a [u8]],
+        options: WriteOptions,
+        epoch: u64,
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            context.trace_event(|| "A materialized view was fenced during the write".to_owned());
+            self.pointer_metrics.renewals.increment();
+            self.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
+            self.write_pointers(context, records, WriteStage::Started, options).await
+        })
+    }
+
+    /// Writes the pointers of `records`, and returns the epoch at which they were planned.
+    ///
+    /// # Errors
+    ///
+    /// Fails like a write of the pointers, unless their view has been dropped.
+    pub(crate) async fn write_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        records: &[&[u8]],
+        stage: WriteStage,
+        options: WriteOptions,
+    ) -> Result<u64> {
+        loop {
+            let state = self.metadata.state();
+            let source = self.pointer_source(&state, records, stage);
+            let Err(error) = self.write_all_pointers(context, &source, options).await else {
+                return Ok(state.epoch);
+            };
+            if !self.has_dropped_view(&state, records, &error).await {
+                return Err(pointer_error(error, options.write_type));
+            }
+        }
+    }
+
+    async fn write_all_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        source: &PointerSource<'_>,
+        options: WriteOptions,
+    ) -> Result<()> {
+        let state = source.state;
+        let (first_level, second_level) = pointer_levels(state, options);
+        let mut next = Some(0);
+        while let Some(start) = next {
+            let pointers = source.pointers(start, self.clock.wall_micros())?;
+            if pointers.mutations.is_empty() {
+                break;
+            }
+            let bytes = pointers.mutations.iter().map(Vec::len).sum();
+            for consistency in [Some(first_level), second_level].into_iter().flatten() {
+                let deadline = self.clock.monotonic() + self.timeouts.write;
+                let write = || self.start_pointers(context, state, &pointers, consistency, options);
+                let is_full = StartError::is_memtable_full;
+                let write = self.write_queue.retry(bytes, deadline, is_full, write).await?;
+                self.await_pointers(write, consistency).await?;
+            }
+            next = pointers.next;
+        }
+        Ok(())
+    }
+
+    fn pointer_source<'a>(
+        &self,
+        state: &'a ClusterState,
+        records: &'a [&'a [u8]],
+        stage: WriteStage,
+    ) -> PointerSource<'a> {
+        let limits = PointerLimits { count_max: MUTATIONS_MAX, bytes_max: self.write_bytes_max() };
+        PointerSource { state, records, stage, limits }
+    }
+
+    /// Sends `pointers` for a write with `base_options`. A node that is leaving still does, because
+    /// its hints may need them.
+    fn start_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        state: &ClusterState,
+        pointers: &Pointers,
+        consistency: Consistency,
+        base_options: WriteOptions,
+    ) -> StartResult {
+        context
+            .trace_event(|| format!("Writing {} view pointers at {consistency}", pointers.count));
+        let records: PerMutation<&[u8]> = pointers.mutations.iter().map(Vec::as_slice).collect();
+        let options = WriteOptions {
+            deferred: base_options.deferred,
+            is_blind: true,
+            skips_previous_replicas: base_options.skips_previous_replicas,
+            // A view has no views.
+            pointer_epoch: u64::MAX,
+            ..WriteOptions::new(consistency, WriteType::UnloggedBatch, records.len())
+        };
+        let write = self.try_write(context, &records, state.epoch, options, &mut None)?;
+        self.pointer_metrics.pointers.add(pointers.count as u64);
+        Ok(write)
+    }
+
+    /// Waits until pointers have reached `consistency`. This node counts as one of their replicas,
+    /// so its commit log must have them before any other node can have the base rows.
+    async fn await_pointers(&self, write: WriteStart, consistency: Consistency) -> Result<()> {
+        let Some(position) = write.outcome().await? else { return Ok(()) };
+        if self.replica.engine().acknowledged_position() >= position {
+            return Ok(());
+        }
+        let logged = self.replica.wait_until_logged(position);
+        let Some(result) = self.runtime.timeout(self.timeouts.write, logged).await else {
+            let counts = ResponseCounts { consistency, received: 0, block_for: 1 };
+            let write_type = WriteType::Simple;
+            let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
+            return Err(Error::new(kind, "Operation timed out - the local commit log is stalled."));
+        };
+        Ok(result?)
+    }
+
+    /// Returns whether the engine has dropped a view of `records` that `state` still has.
+    #[cold]
+    fn is_dropping_view(&self, state: &ClusterState, records: &[&[u8]]) -> bool {
+        let engine = self.replica.engine();
+        views_of(state, records).into_iter().any(|view| engine.table_stats(view).is_none())
+    }
+
+    /// Returns whether a view of `records` has been dropped since `state`. Catches up first if
+    /// `error` shows that a replica is ahead.
+    async fn has_dropped_view(
+        &self,
+        state: &ClusterState,
+        records: &[&[u8]],
+        error: &Error,
+    ) -> bool {
+        let views = views_of(state, records);
+        let is_dropped =
+            |state: &ClusterState| views.iter().any(|view| state.view_state(*view).is_none());
+        let is_unknown_to_replica = match &*error.kind {
+            ErrorKind::WriteFailure { failures, .. } => {
+                let mut reasons = failures.reasons.iter();
+                reasons.any(|(_, reason)| *reason == failure_reason::INCOMPATIBLE_SCHEMA)
+            }
+            _ => false,
+        };
+        if is_unknown_to_replica || self.is_dropping_view(state, records) {
+            self.catch_up_until(&is_dropped).await;
+        }
+        is_dropped(&self.metadata.state())
+    }
+}
+
+/// Returns the views of the tables that `records` update.
+fn views_of(state: &ClusterState, records: &[&[u8]]) -> Vec<TableId> {
+    let mutations = records.iter().filter_map(|record| MutationRef::parse(record).ok());
+    let updates = mutations.flat_map(|mutation| mutation.tables().flatten());
+    let mut tables: Vec<TableId> = updates.map(|update| update.table()).collect();
+    tables.sort_unstable();
+    tables.dedup();
+    let mappings = tables.into_iter().flat_map(|table| state.schema.views_of(table));
+    mappings.map(|mapping| mapping.view.id).collect()
+}
+
+/// Returns the consistency level of a write's pointers, and a second one if the write's level and
+/// its [`WriteOptions::pointer_quorum`] do not imply each other.
+fn pointer_levels(
+    state: &ClusterState,
+    options: WriteOptions,
+) -> (Consistency, Option<Consistency>) {
+    use Consistency::{All, Any, EachQuorum, LocalOne, LocalQuorum, One};
+    let consistency = options.consistency;
+    let Some(quorum) = options.pointer_quorum else {
+        // A transaction on a partition's only replica is applied there, whatever its level.
+        let is_transaction = options.write_type == WriteType::Cas;
+        return (if is_transaction && consistency == Any { One } else { consistency }, None);
+    };
+    let has_one_data_center = || {
+        let mut data_centers = state.members.active().map(|member| &member.data_center);
+        let first = data_centers.next();
+        data_centers.all(|data_center| Some(data_center) == first)
+    };
+    match consistency {
+        _ if consistency == quorum => (quorum, None),
+        Any | One => (quorum, None),
+        All => (All, None),
+        LocalOne if quorum == LocalQuorum => (quorum, None),
+        LocalOne | LocalQuorum | Consistency::Quorum | EachQuorum if has_one_data_center() => {
+            (quorum, None)
+        }
+        _ => (quorum, Some(consistency)),
+    }
+}
+
+/// Reports a timeout or failure of pointers as one of their write, which has the type `kind`.
+#[cold]
+fn pointer_error(mut error: Error, kind: WriteType) -> Error {
+    if let ErrorKind::WriteTimeout { write_type, .. } | ErrorKind::WriteFailure { write_type, .. } =
+        &mut *error.kind
+    {
+        *write_type = kind;
+        error.message.push_str(" (while updating a materialized view)");
+    }
+    error
+}
