@@ -107,6 +107,12 @@ pub enum Condition {
     Entry(Vec<u8>, Vec<u8>),
     /// Matches this pattern, which is given without its wildcards.
     Like(LikeKind, Vec<u8>),
+    /// Equals none of these values. Since feature level 3, like the following conditions.
+    NotIn(Vec<Vec<u8>>),
+    /// Is the map entry with this cell path, and has another value.
+    UnequalEntry(Vec<u8>, Vec<u8>),
+    /// Differs from this value. Unlike the other conditions, it must hold for every element.
+    NotContains(Vec<u8>),
 }
 
 impl Condition {
@@ -129,13 +135,16 @@ impl Condition {
                 LikeKind::Suffix => value.ends_with(pattern),
                 LikeKind::Contains => memchr::memmem::find(value, pattern).is_some(),
             },
+            Condition::NotIn(operands) => !operands.iter().any(|operand| equal(ty, value, operand)),
+            Condition::UnequalEntry(path, operand) => cell_path == path && !equal(ty, value, operand),
+            Condition::NotContains(operand) => !equal(ty, value, operand),
         }
     }
 
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Condition::In(operands) => {
-                out.put_u8(0);
+            Condition::In(operands) | Condition::NotIn(operands) => {
+                out.put_u8(if matches!(self, Condition::In(_)) { 0 } else { 4 });
                 out.put_varint(operands.len() as u64);
                 for operand in operands.iter() {
                     out.put_bytes_varint(operand);
@@ -153,8 +162,8 @@ impl Condition {
                     out.put_bytes_varint(value);
                 }
             }
-            Condition::Entry(path, value) => {
-                out.put_u8(2);
+            Condition::Entry(path, value) | Condition::UnequalEntry(path, value) => {
+                out.put_u8(if matches!(self, Condition::Entry(..)) { 2 } else { 5 });
                 out.put_bytes_varint(path);
                 out.put_bytes_varint(value);
             }
@@ -162,6 +171,10 @@ impl Condition {
                 out.put_u8(3);
                 out.put_u8(*kind as u8);
                 out.put_bytes_varint(pattern);
+            }
+            Condition::NotContains(value) => {
+                out.put_u8(6);
+                out.put_bytes_varint(value);
             }
         }
     }
@@ -187,12 +200,16 @@ impl Condition {
                 let kind = kinds.get(usize::from(reader.u8()?)).ok_or(reader.error("a pattern"))?;
                 Condition::Like(*kind, value(reader)?)
             }
+            4 => Condition::NotIn(list(reader)?),
+            5 => Condition::UnequalEntry(value(reader)?, value(reader)?),
+            6 => Condition::NotContains(value(reader)?),
             _ => return Err(reader.error("a condition")),
         })
     }
 }
 
-/// Requires that one of a column's values satisfies a condition. Null never does.
+/// Requires that one of a column's values satisfies a condition, or all of them for
+/// [`Condition::NotContains`]. Null never does, nor does a non-frozen collection without elements.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Predicate {
     reader: Arc<ColumnReader>,
@@ -231,9 +248,18 @@ impl Predicate {
         }
     }
 
+    /// Returns whether this is a `LIKE` that no index serves.
+    pub fn is_unindexed_like(&self) -> bool {
+        self.index.is_none() && matches!(self.condition, Condition::Like(..))
+    }
+
     fn matches(&self, row: IndexedRow<'_>) -> Result<bool> {
         let reader = &self.reader;
         let ty = self.reader.value_type();
+        if let Condition::NotContains(_) = self.condition {
+            let is_found = reader.any_value(row, |_, value| !self.condition.matches(ty, &[], value))?;
+            return Ok(!is_found && !reader.is_null(row)?);
+        }
         reader.any_value(row, |cell_path, value| {
             reader.analyzer.any_term(value, |term| self.condition.matches(ty, cell_path, term))
         })
@@ -264,7 +290,25 @@ impl Predicate {
             Condition::Like(_, text) => {
                 IndexLookup { infix: text.clone(), ..range(Vec::new(), None) }
             }
+            Condition::NotIn(_) | Condition::UnequalEntry(..) | Condition::NotContains(_) => {
+                return None;
+            }
         })
+    }
+
+    /// Returns a weaker predicate that tests one cell, if this one depends on several.
+    ///
+    /// A replica may still hold an element that another has deleted. But if the reconciled
+    /// collection matches, some replica holds one of its elements, and that differs from the operand.
+    fn relax(&self) -> Option<Predicate> {
+        match &self.condition {
+            Condition::NotContains(operand) if self.reader.ty.is_multi_cell() => Some(Predicate {
+                reader: Arc::clone(&self.reader),
+                index: None,
+                condition: Condition::NotIn(vec![operand.clone()]),
+            }),
+            _ => None,
+        }
     }
 
     fn is_on_cell(&self) -> bool {
@@ -276,7 +320,11 @@ impl Predicate {
         let is_equality = match &self.condition {
             Condition::In(operands) => operands.len() == 1,
             Condition::Entry(..) | Condition::Like(LikeKind::Matches, _) => true,
-            Condition::Range(..) | Condition::Like(..) => false,
+            Condition::Range(..)
+            | Condition::Like(..)
+            | Condition::NotIn(_)
+            | Condition::UnequalEntry(..)
+            | Condition::NotContains(_) => false,
         };
         (self.index.is_some(), is_equality, !self.reader.is_partition_level())
     }
@@ -308,7 +356,7 @@ impl BoundFilter {
     /// Returns the number of comparisons that testing one value of each column can take.
     pub fn comparisons(&self) -> usize {
         let comparisons = |predicate: &Predicate| match &predicate.condition {
-            Condition::In(operands) => operands.len(),
+            Condition::In(operands) | Condition::NotIn(operands) => operands.len(),
             _ => 1,
         };
         self.predicates.iter().map(comparisons).sum()
@@ -393,10 +441,12 @@ impl RowFilter for BoundFilter {
             (_, Some(best)) if best.reader.ty.is_multi_cell() => std::ptr::eq(best, *predicate),
             (location, best) => best.is_some_and(|best| best.reader.location == *location),
         };
-        if self.predicates.iter().all(|predicate| is_kept(&predicate)) {
+        let is_unchanged = |predicate: &Predicate| is_kept(&predicate) && predicate.relax().is_none();
+        if self.predicates.iter().all(is_unchanged) {
             return None;
         }
-        let kept = self.predicates.iter().filter(is_kept).cloned().collect();
+        let relax = |predicate: &Predicate| predicate.relax().unwrap_or_else(|| predicate.clone());
+        let kept = self.predicates.iter().filter(is_kept).map(relax).collect();
         Some(Arc::new(BoundFilter::new(kept, self.nearest.clone())))
     }
 

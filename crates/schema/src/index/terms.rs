@@ -120,8 +120,8 @@ impl ColumnReader {
 
     /// Returns whether `visit` accepts a value of `row`, stopping at the first that it does.
     ///
-    /// `visit` receives the cell path, which is empty unless the column has several cells, and the
-    /// wire-encoded value. Tombstones are skipped; expired cells are not.
+    /// `visit` receives the cell path, which is empty unless the column has several cells or map
+    /// entries are read, and the wire-encoded value. Tombstones are skipped; expired cells are not.
     ///
     /// # Errors
     ///
@@ -181,10 +181,32 @@ impl ColumnReader {
         Ok(false)
     }
 
+    /// Returns whether the column has no value in `row`. An empty frozen collection is a value.
+    pub(super) fn is_null(&self, row: IndexedRow<'_>) -> Result<bool> {
+        let (ColumnLocation::Static(id) | ColumnLocation::Regular(id)) = self.location else {
+            return Ok(false);
+        };
+        let Some(row) = row.row else { return Ok(true) };
+        for entry in row.entries() {
+            if matches!(entry?, Entry::Cell(cell) if cell.column == id && !cell.is_tombstone()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Visits a single-cell value, or the targeted elements of a frozen collection.
     fn any_part(&self, value: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> bool) -> Result<bool> {
         let (elements, first, step) = match (self.target, self.ty.unfrozen()) {
             (IndexTarget::Simple, _) => return Ok(visit(&[], value)),
+            (IndexTarget::Entries, CqlType::Map(key_type, _)) => {
+                for (key, value) in serialization::map_entries(value).map_err(malformed)? {
+                    if visit(&path::element(key_type, key).map_err(malformed)?, value) {
+                        return Ok(true);
+                    }
+                }
+                return Ok(false);
+            }
             (IndexTarget::Keys, _) => (serialization::map_elements(value), 0, 2),
             (_, CqlType::Map(..)) => (serialization::map_elements(value), 1, 2),
             _ => (serialization::list_elements(value), 0, 1),
