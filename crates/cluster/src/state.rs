@@ -207,6 +207,9 @@ impl ClusterState {
             if matches!(change, helenus_schema::Change::PutTable(table) if table.is_view()) {
                 self.require_level(crate::members::VIEWS_LEVEL, "materialized views")?;
             }
+            if let Some(feature) = change.legacy_feature() {
+                self.require_level(crate::members::EXTENDED_CQL_LEVEL, feature)?;
+            }
         }
         if self.feature_level >= CDC_LEVEL {
             return Ok(self.schema.with_derived_changes(changes, random)?);

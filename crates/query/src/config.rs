@@ -187,6 +187,8 @@ config_section! {
         drop_keyspace_enabled: bool = true => key("guardrails.drop_keyspace_enabled", Switch),
         /// Whether ALTER TABLE may add, drop and rename columns.
         alter_table_enabled: bool = true => key("guardrails.alter_table_enabled", Switch),
+        /// Whether tables may be created WITH COMPACT STORAGE.
+        compact_tables_enabled: bool = true => key("guardrails.compact_tables_enabled", Switch),
         /// Whether tables may disable compression.
         uncompressed_tables_enabled: bool = true
             => key("guardrails.uncompressed_tables_enabled", Switch),

@@ -35,7 +35,7 @@ struct ResolvedMask {
 impl ColumnMasks {
     pub(crate) fn new(table: &Table, may_probe: bool) -> Result<ColumnMasks> {
         let mut masks = Vec::with_capacity(table.masks.len());
-        for (column, mask) in table.masked_columns() {
+        for (column, mask) in table.masked_columns().filter(|(c, _)| !table.is_hidden(c)) {
             masks.push(ResolvedMask {
                 column: find_column(table, &column.name)?.0,
                 function: Function::Scalar(Arc::new(mask.resolve(&column.ty)?)),

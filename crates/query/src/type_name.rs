@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{NativeType, TypeKind, TypeName};
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
+use cql_lite::wire::class_name;
 
 use helenus_common::error::{Error, Result};
 use helenus_schema::Schema;
@@ -108,38 +109,61 @@ fn resolve_inner(
     }
 }
 
-/// Maps the Java class name of a native type to that type.
+/// Returns whether `name` is a class name with `ReversedType` or `(reversed=true)` at its top
+/// level, which makes a clustering column descending.
+pub(crate) fn is_reversed(name: &TypeName) -> bool {
+    let TypeKind::Custom(class) = &name.kind else { return false };
+    class_name::parse_with_order(class).is_some_and(|(_, reversed)| reversed)
+}
+
+/// Resolves the Java class name of one of Cassandra's types.
 fn custom_type(class: &str) -> Result<CqlType> {
     const PACKAGE: &str = "org.apache.cassandra.db.marshal.";
-    Ok(match class.strip_prefix(PACKAGE).unwrap_or(class) {
-        "AsciiType" => CqlType::Ascii,
-        "BooleanType" => CqlType::Boolean,
-        "ByteType" => CqlType::Tinyint,
-        "BytesType" => CqlType::Blob,
-        "CounterColumnType" => CqlType::Counter,
-        "DecimalType" => CqlType::Decimal,
-        "DoubleType" => CqlType::Double,
-        "DurationType" => CqlType::Duration,
-        "EmptyType" => CqlType::Empty,
-        "FloatType" => CqlType::Float,
-        "InetAddressType" => CqlType::Inet,
-        "Int32Type" => CqlType::Int,
-        "IntegerType" => CqlType::Varint,
-        "LongType" => CqlType::Bigint,
-        "ShortType" => CqlType::Smallint,
-        "SimpleDateType" => CqlType::Date,
-        "TimeType" => CqlType::Time,
-        "TimeUUIDType" => CqlType::Timeuuid,
-        "TimestampType" => CqlType::Timestamp,
-        "UTF8Type" => CqlType::Text,
-        "UUIDType" => CqlType::Uuid,
-        class_name => {
-            let package = if class_name.contains('.') { "" } else { PACKAGE };
-            return Err(Error::config(format!(
-                "Custom type '{package}{class_name}' is not supported by Helenus"
-            )));
+    let short_name = class.strip_prefix(PACKAGE).unwrap_or(class);
+    let ty = match short_name {
+        "" => Some(CqlType::Blob),
+        "LegacyTimeUUIDType" => Some(CqlType::Timeuuid),
+        _ => class_name::parse(class),
+    };
+    if let Some(ty) = ty {
+        check_class_components(&ty)?;
+        return Ok(ty);
+    }
+    if matches!(short_name.split_once('('), Some(("CompositeType" | "DynamicCompositeType", _))) {
+        return Err(Error::syntax(format!(
+            "Error setting type {class}: its parameters must be Cassandra's own types, and an \
+                 alias must be one character"
+        )));
+    }
+    let package = if short_name.contains('.') { "" } else { PACKAGE };
+    Err(Error::config(format!("Custom type '{package}{short_name}' is not supported by Helenus")))
+}
+
+/// Rejects the types that a class name can express, but a CQL type name cannot.
+fn check_class_components(ty: &CqlType) -> Result<()> {
+    if ty.any(&CqlType::is_udt) {
+        return Err(Error::config(
+            "UserType in a class name is not supported by Helenus; use CREATE TYPE, and the name of \
+             that type",
+        ));
+    }
+    let key = match ty.unfrozen() {
+        CqlType::Set(key) | CqlType::Map(key, _) => Some(&**key),
+        _ => None,
+    };
+    if key == Some(&CqlType::Duration) {
+        return Err(Error::invalid(format!("Durations are not allowed as keys: {ty}")));
+    }
+    if let CqlType::Vector(_, dimensions) = ty {
+        vector(CqlType::Float, i32::try_from(*dimensions).unwrap_or(i32::MAX))?;
+    }
+    for child in ty.children() {
+        if child.is_counter() {
+            return Err(Error::invalid(format!("Counters are not allowed inside {ty}")));
         }
-    })
+        check_class_components(child)?;
+    }
+    Ok(())
 }
 
 fn vector(element: CqlType, dimensions: i32) -> Result<CqlType> {
@@ -174,6 +198,8 @@ fn user_type(
     }
     match schema.user_type(keyspace, name) {
         Some(udt) => Ok(CqlType::Udt(Arc::clone(udt))),
+        // `DESCRIBE` prints this type for a value column that `DROP COMPACT STORAGE` has revealed.
+        None if name == "empty" && qualifier.is_none() => Ok(CqlType::Empty),
         None => Err(Error::invalid(format!("Unknown type {keyspace}.{name}"))),
     }
 }

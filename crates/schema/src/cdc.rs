@@ -326,6 +326,8 @@ fn log_types(ty: &CqlType) -> (CqlType, Option<CqlType>) {
         List(element) => (Map(Timeuuid.into(), element.clone()).frozen(), Some(Timeuuid)),
         Set(key) | Map(key, _) => (ty.clone().frozen(), Some(CqlType::clone(key))),
         Udt(_) => (ty.clone().frozen(), Some(Smallint)),
+        // Some drivers cannot read a result that has a column of these types.
+        CqlType::Legacy(_) | CqlType::Empty => (CqlType::Blob, None),
         _ => (ty.clone(), None),
     }
 }

@@ -46,6 +46,7 @@ pub fn sample_table() -> Table {
         counter: false,
         source: TableSource::Stored,
         view: None,
+        compact: None,
     };
     let map = CqlType::Map(Box::new(CqlType::Text), Box::new(CqlType::Udt(sample_type())));
     table.insert_column(column(1, "k", CqlType::Int, ColumnKind::PartitionKey, 0));

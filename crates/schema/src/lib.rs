@@ -8,6 +8,7 @@ pub mod cdc;
 mod change;
 mod codec;
 mod column;
+mod compact;
 mod derived;
 mod error;
 #[cfg(any(test, feature = "fixtures"))]
@@ -38,6 +39,7 @@ use view::Views;
 
 pub use change::{Change, KeyspaceDefinition};
 pub use column::{Column, ColumnKind};
+pub use compact::{CompactLayout, uncomment_compact_table};
 pub use error::SchemaError;
 pub use index::{
     BoundFilter, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,

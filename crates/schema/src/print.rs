@@ -8,8 +8,8 @@ use cql_lite::types::names::{maybe_quote, maybe_quote_type};
 use cql_lite::types::text::{hex, java_double, print_uuid};
 
 use super::{
-    Column, ColumnKind, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions, TableSource,
-    View,
+    Column, ColumnKind, CompactLayout, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions,
+    TableSource, View,
 };
 
 const LOCATOR_PACKAGE: &str = "org.apache.cassandra.locator.";
@@ -74,16 +74,19 @@ fn column_names<'a>(columns: impl IntoIterator<Item = &'a Column>) -> String {
 
 impl Table {
     fn column_definition(&self, column: &Column) -> String {
-        let suffix = if column.kind == ColumnKind::Static { " static" } else { "" };
         // A dropped column shares its id with a column that was added again.
         let is_current = || self.column_by_id(column.id).is_some_and(|c| std::ptr::eq(c, column));
+        let is_declared_regular = self.compact.is_some() && is_current();
+        let is_static = column.kind == ColumnKind::Static && !is_declared_regular;
+        let suffix = if is_static { " static" } else { "" };
         let mask = self.masks.get(&column.id).filter(|_| is_current());
         let mask = mask.map(|mask| format!(" MASKED WITH {}", mask.to_cql(&column.ty)));
         format!("{} {}{suffix}{}", maybe_quote(&column.name), column.ty, mask.unwrap_or_default())
     }
 
     /// Returns the `CREATE TABLE` or `CREATE MATERIALIZED VIEW` statement. With `with_internals`,
-    /// includes the table id and statements that replay its column drops.
+    /// includes the table id and statements that replay its column drops. As in Cassandra, those of
+    /// a compact table are in a comment.
     pub fn create_statement(&self, with_internals: bool) -> String {
         let name = format!("{}.{}", maybe_quote(&self.keyspace), maybe_quote(&self.name));
         if let Some(view) = &self.view {
@@ -111,7 +114,8 @@ impl Table {
                 script.push(format!("ALTER TABLE {name} ADD {};", self.column_definition(readded)));
             }
         }
-        script.join("\n")
+        let script = script.join("\n");
+        if self.compact.is_some() { self.comment_out(&script) } else { script }
     }
 
     fn create_view_statement(&self, name: &str, view: &View, with_internals: bool) -> String {
@@ -133,6 +137,9 @@ impl Table {
     /// Formats the conjuncts of the `WITH` clause.
     fn format_clauses(&self, with_internals: bool) -> Vec<String> {
         let mut clauses = Vec::new();
+        if self.compact.is_some() {
+            clauses.push("COMPACT STORAGE".to_owned());
+        }
         if with_internals {
             clauses.push(format!("ID = {}", print_uuid(&self.uuid)));
         }
@@ -153,8 +160,10 @@ impl Table {
             [column] => maybe_quote(&column.name),
             components => format!("({})", column_names(components)),
         };
-        let separator = if self.clustering.is_empty() { "" } else { ", " };
-        format!("PRIMARY KEY ({partition}{separator}{})", column_names(&self.clustering))
+        if !self.is_clustered() || self.compact == Some(CompactLayout::Static) {
+            return format!("PRIMARY KEY ({partition})");
+        }
+        format!("PRIMARY KEY ({partition}, {})", column_names(&self.clustering))
     }
 
     /// Formats one line per column. A single-column primary key is declared inline.
@@ -171,6 +180,7 @@ impl Table {
         let keys = self.partition_key.iter().chain(&self.clustering);
         let mut lines: Vec<String> = keys
             .chain(non_key_columns)
+            .filter(|column| !self.is_hidden(column))
             .map(|column| {
                 let suffix =
                     if has_inline_key && column.kind.is_key() { " PRIMARY KEY" } else { "" };

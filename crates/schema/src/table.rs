@@ -7,6 +7,7 @@ use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use minicbor::{Decode, Encode};
 
 use super::column::{Column, ColumnKind};
+use super::compact::CompactLayout;
 use super::index::Index;
 use super::mask::ColumnMask;
 use super::options::TableOptions;
@@ -87,6 +88,9 @@ pub struct Table {
     /// The definition, if this is a materialized view. Requires feature level 3.
     #[cbor(n(15), decode_with = "encoding::strict")]
     pub view: Option<View>,
+    /// The layout, if the table is `WITH COMPACT STORAGE`. Requires feature level 3.
+    #[cbor(n(16), decode_with = "encoding::strict")]
+    pub compact: Option<CompactLayout>,
 }
 
 impl Table {
@@ -115,6 +119,7 @@ impl Table {
             counter: false,
             source: TableSource::Stored,
             view: None,
+            compact: None,
         }
     }
 

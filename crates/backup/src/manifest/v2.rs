@@ -194,6 +194,7 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         counter: flags & FLAG_COUNTER != 0,
         source,
         view: None,
+        compact: None,
     };
     for column in columns {
         table.insert_column(column);

@@ -230,7 +230,7 @@ fn resolve_target<'t>(
     target: &ast::IndexTarget,
 ) -> Result<(&'t Column, IndexTarget)> {
     let name = target.column.as_str();
-    let column = table.column(name).ok_or_else(|| {
+    let column = table.column(name).filter(|column| !table.is_hidden(column)).ok_or_else(|| {
         let name = maybe_quote(name);
         let table = full_name(table);
         Error::invalid(format!("Undefined column name {name} in table {table}"))
@@ -249,6 +249,7 @@ fn resolve_target<'t>(
 }
 
 fn check_target(table: &Table, column: &Column, target: IndexTarget) -> Result<()> {
+    super::compact::check_indexable(table, column)?;
     let name = &column.name;
     let ty = &column.ty;
     let function = target.function();

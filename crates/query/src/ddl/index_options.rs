@@ -64,7 +64,10 @@ pub(super) fn check_sai(
     };
     check_text_options(column, index, &term_type)?;
     check_vector_options(index, &term_type)?;
-    let is_unsupported = |ty: &&&CqlType| matches!(ty, CqlType::Blob | CqlType::Custom(_));
+    let is_unsupported = |ty: &&&CqlType| match ty {
+        CqlType::Legacy(legacy) => legacy.scalar_type().is_some(),
+        _ => matches!(ty, CqlType::Blob | CqlType::Custom(_)),
+    };
     if let Some(ty) = components.iter().find(is_unsupported) {
         return Err(Error::invalid(format!("Unsupported type: {ty}")));
     }

@@ -4,6 +4,7 @@
 //! The caller proposes the changes to the metadata log. If another entry commits first, it plans
 //! again against the newer schema (decision D6).
 
+mod compact;
 mod derived;
 mod dropped_type;
 mod index;
@@ -18,6 +19,7 @@ mod unsupported;
 mod user_type;
 mod view;
 
+pub use compact::executable_description;
 pub(crate) use derived::{DirectChange, check_not_derived};
 pub(crate) use index::suggest_index;
 pub(crate) use view::check_no_markers;

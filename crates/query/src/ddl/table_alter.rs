@@ -12,6 +12,7 @@ use crate::guardrails::definition::DefinitionGuard;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
+use super::compact;
 use super::derived::{DirectChange, check_not_derived};
 use super::dropped_type::{can_readd, without_user_types};
 use super::index::check_not_indexed;
@@ -74,9 +75,7 @@ pub(super) fn alter(
                 rename_column(&mut table, from, to, *if_exists)?;
             }
         }
-        TableAlteration::DropCompactStorage => {
-            return Err(Error::unsupported("COMPACT STORAGE"));
-        }
+        TableAlteration::DropCompactStorage => compact::drop_compact_storage(&mut table)?,
         TableAlteration::Properties(list) => {
             let mut specified_properties = properties(list)?;
             guard.check_properties(&mut specified_properties)?;
@@ -131,6 +130,9 @@ fn add_column(
             return Ok(());
         }
         return Err(Error::invalid(format!("Column with name '{name}' already exists")));
+    }
+    if table.compact.is_some() {
+        return Err(Error::invalid("Cannot add new column to a COMPACT STORAGE table"));
     }
     if definition.is_static && !table.is_clustered() {
         return Err(Error::invalid(
@@ -218,6 +220,7 @@ fn drop_column(
             existing_column.ty
         )));
     }
+    compact::check_droppable(table, existing_column)?;
     check_not_indexed(table, existing_column, "Cannot drop")?;
     if let Some(mut column) = table.remove_column(name) {
         column.ty = without_user_types(&column.ty);
@@ -239,7 +242,7 @@ fn rename_column(
 ) -> Result<()> {
     let old_name = from.as_str();
     let new_name = to.as_str();
-    let Some(column) = table.column(old_name) else {
+    let Some(column) = table.column(old_name).filter(|column| !table.is_hidden(column)) else {
         if if_exists {
             return Ok(());
         }

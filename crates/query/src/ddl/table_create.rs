@@ -9,11 +9,13 @@ use cql_lite::types::CqlType;
 use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::DefinitionGuard;
+use crate::type_name::is_reversed;
 use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Properties, Schema, Table, TableOptions, TableSource,
 };
 
+use super::compact;
 use super::mask::set_mask;
 use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
@@ -49,6 +51,9 @@ pub(super) fn create(
         ));
     }
     let mut guard = DefinitionGuard::new(context.limits);
+    if compact::is_requested(statement) {
+        guard.check_compact_table()?;
+    }
     let mut table_properties = specified_properties(statement)?;
     guard.check_properties(&mut table_properties)?;
     guard.check_columns(name, statement.columns.len())?;
@@ -82,10 +87,14 @@ pub(super) fn create(
         counter: is_counter_table,
         source: TableSource::Stored,
         view: None,
+        compact: None,
     };
     let mut warnings = guard.into_warnings();
     warnings.extend(table.options.warnings(&table_properties));
     add_columns(&mut table, statement, &key, types, &descending);
+    if compact::is_requested(statement) {
+        compact::apply(&mut table)?;
+    }
     for column in statement.columns.iter().filter(|column| column.mask.is_some()) {
         set_mask(schema, context, &mut table, column.name.as_str(), column.mask.as_ref())?;
     }
@@ -142,9 +151,6 @@ impl<'a> PrimaryKeyNames<'a> {
 }
 
 fn specified_properties(statement: &CreateTable) -> Result<Properties> {
-    if statement.options.iter().any(|option| matches!(option, TableOption::CompactStorage(_))) {
-        return Err(Error::unsupported("COMPACT STORAGE"));
-    }
     properties(statement.options.iter().filter_map(|option| match option {
         TableOption::Property(property) => Some(property),
         _ => None,
@@ -309,8 +315,13 @@ fn clustering_order(
         }
         return Err(Error::invalid(format!("Missing CLUSTERING ORDER for column {column}")));
     }
-    let is_descending = |index: usize| order.get(index).is_some_and(|(_, descending)| *descending);
-    Ok((0..clustering.len()).map(is_descending).collect())
+    let reversed = statement.columns.iter().filter(|column| is_reversed(&column.type_name));
+    let reversed_names: BTreeSet<&str> = reversed.map(|column| column.name.as_str()).collect();
+    let is_descending = |(index, name): (usize, &&Identifier)| {
+        order.get(index).is_some_and(|(_, descending)| *descending)
+            || reversed_names.contains(name.as_str())
+    };
+    Ok(clustering.iter().enumerate().map(is_descending).collect())
 }
 
 /// Validates static and counter columns. Returns whether this is a counter table.

@@ -18,6 +18,7 @@ const REPLICAS_MIN: Guardrail = Guardrail::new("minimum_replication_factor");
 const REPLICAS_MAX: Guardrail = Guardrail::new("maximum_replication_factor");
 const PROPERTIES: Guardrail = Guardrail::new("table_properties");
 const SIMPLE_STRATEGY: Guardrail = Guardrail::new("simplestrategy");
+const COMPACT_TABLES: Guardrail = Guardrail::new("compact_tables");
 const ALTER_TABLE: Guardrail = Guardrail::new("alter_table");
 const DROP_TABLE: Guardrail = Guardrail::new("drop_truncate_table_enabled");
 const DROP_KEYSPACE: Guardrail = Guardrail::new("drop_keyspace_enabled");
@@ -231,6 +232,12 @@ impl<'a> DefinitionGuard<'a> {
     /// Checks that `SimpleStrategy` is allowed.
     pub(crate) fn check_simple_strategy(&self) -> Result<()> {
         SIMPLE_STRATEGY.ensure_enabled(self.limits.simplestrategy_enabled, "SimpleStrategy")
+    }
+
+    /// Checks that compact tables may be created.
+    pub(crate) fn check_compact_table(&self) -> Result<()> {
+        let feature = "Creation of new COMPACT STORAGE tables";
+        COMPACT_TABLES.ensure_enabled(self.limits.compact_tables_enabled, feature)
     }
 
     /// Checks that `ALTER TABLE` may change columns.

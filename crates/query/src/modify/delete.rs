@@ -9,6 +9,7 @@ use crate::term::TermCompiler;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
+use super::compact;
 use super::condition;
 use super::operation::{Operation, compile_deletion};
 use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
@@ -63,6 +64,9 @@ pub(crate) fn prepare(
     let target = if !table.is_clustered() && statement.targets.is_empty() {
         Target::Partition
     } else if selects_single_rows {
+        if statement.targets.is_empty() {
+            regulars.extend(compact::row_deletion(table));
+        }
         Target::Rows(clustering_restrictions)
     } else if conditions.is_conditional() && !only_static {
         let purpose = if deletes_regular {
@@ -101,7 +105,7 @@ pub(crate) fn prepare(
 
 /// Returns the error for a column deletion that does not specify the full clustering key.
 fn incomplete_clustering_error(table: &Table, restricted_columns: usize, is_range: bool) -> Error {
-    if is_range {
+    if is_range || table.compact.is_some() {
         return Error::invalid("Range deletions are not supported for specific columns");
     }
     let missing: Vec<&str> = table

@@ -9,8 +9,9 @@ use cql_lite::types::{CqlType, cost};
 use crate::restriction::{ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column};
 use crate::term::{JsonColumn, JsonSource, Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
-use helenus_schema::{Column, ColumnKind, Table};
+use helenus_schema::{Column, ColumnKind, CompactLayout, Table};
 
+use super::compact;
 use super::condition::{self, Conditions};
 use super::operation::{Action, Operation};
 use super::plan::{ModifyKind, ModifyPlan, Target, compile_attributes};
@@ -89,6 +90,12 @@ impl Assignments {
         value: &JsonValue,
         default: JsonDefault,
     ) -> Result<()> {
+        if table.compact == Some(CompactLayout::Static) {
+            return Err(Error::invalid(
+                "INSERT JSON is not supported on a COMPACT STORAGE table without clustering \
+                 columns; list the columns and use fromJson()",
+            ));
+        }
         let receiver = Receiver::new("[json]", CqlType::Text);
         let term = match value {
             JsonValue::Literal(literal) => {
@@ -98,7 +105,7 @@ impl Assignments {
         };
         let mut columns = BTreeSet::new();
         let mut type_components = 0;
-        for column in table.columns() {
+        for column in table.visible_columns() {
             compiler.charge_node(&column.name, &column.ty)?;
             columns.insert(column.name.clone());
             type_components = type_components.max(cost::component_count(&column.ty));
@@ -107,6 +114,9 @@ impl Assignments {
         let column_groups =
             [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
         for (index, column) in column_groups.into_iter().flat_map(|list| list.iter().enumerate()) {
+            if table.is_hidden(column) {
+                continue;
+            }
             let term = Term::Json(Arc::new(JsonColumn {
                 source: Arc::clone(&source),
                 name: column.name.clone(),
@@ -169,7 +179,7 @@ pub(crate) fn prepare(
     let only_static = regulars.is_empty()
         && !statics.is_empty()
         && missing_columns.len() == table.clustering.len();
-    if !missing_columns.is_empty() && !only_static {
+    if !missing_columns.is_empty() && !only_static && !compact::is_dense_row(table, &clustering)? {
         return Err(Error::invalid(format!(
             "Some clustering keys are missing: {}",
             join_names(missing_columns)
@@ -180,6 +190,9 @@ pub(crate) fn prepare(
     } else {
         Target::Rows(clustering.into_iter().flatten().collect())
     };
+    if regulars.is_empty() {
+        regulars.extend(compact::implicit_value(table)?);
+    }
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
     Ok(ModifyPlan {

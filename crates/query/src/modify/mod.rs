@@ -7,6 +7,7 @@
 
 mod batch;
 mod cells;
+mod compact;
 mod condition;
 mod counters;
 mod delete;

@@ -16,7 +16,7 @@ use super::operation::{Action, Operation};
 /// The data that a statement modifies within each selected partition.
 #[derive(Debug, Clone)]
 pub(crate) enum Target {
-    /// Individual rows. Every clustering column is restricted.
+    /// Individual rows. Every clustering column is restricted, or a prefix in a compact table.
     Rows(Vec<ClusteringRestriction>),
     /// A range of rows. Deletions only.
     Range(Vec<ClusteringRestriction>),
@@ -29,7 +29,8 @@ pub(crate) enum Target {
 /// The type of a modification statement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ModifyKind {
-    /// Writes row liveness, so the row exists even if all its columns are null.
+    /// Writes row liveness, so the row exists even if all its columns are null. A compact table
+    /// has no row liveness.
     Insert,
     /// Changes columns.
     Update,

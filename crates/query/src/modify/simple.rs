@@ -33,6 +33,7 @@ impl ModifyPlan {
             && self.statics.is_empty()
             && !self.conditions.is_conditional()
             && !self.table.counter
+            && self.table.compact.is_none()
             && self.partition.iter().all(|part| matches!(part, KeyComponentRestriction::Equal(_)))
             && self
                 .regulars

@@ -14,7 +14,7 @@ use helenus_common::error::Result;
 use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
-use helenus_schema::{ColumnKind, Table};
+use helenus_schema::{Column, ColumnKind, Table};
 use helenus_storage::model::{KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionKey};
 
 use super::batch::{RowConditions, warn_if_zero_gc_grace};
@@ -26,7 +26,7 @@ use super::write::{MutationSet, WriteContext};
 use crate::bindings::{Bindings, OwnedBindings};
 use crate::guardrails::value::ValueGuard;
 use crate::masks::ColumnMasks;
-use crate::restriction::{ColumnRef, find_column, slices};
+use crate::restriction::{ColumnRef, slices};
 use crate::services::Services;
 use crate::term::Environment;
 
@@ -234,7 +234,7 @@ impl Modification {
             Self::respond_applied_only(table, false, writer);
             return Ok(());
         }
-        let columns = self.result_columns(table)?;
+        let columns = self.result_columns(table);
         let mut specs = vec![column_spec(table, "[applied]", CqlType::Boolean)];
         specs.extend(columns.iter().map(|(_, name, ty)| column_spec(table, name, ty.clone())));
         writer.begin_rows(&EncodedColumns::new(&specs, writer.version()), false, None);
@@ -287,7 +287,7 @@ impl Modification {
         let Some(key) = key else { return Ok(Vec::new()) };
         let Some(stored_partition) = rows.partition(table.id, &key) else { return Ok(Vec::new()) };
         let mut columns: Vec<ColumnRef> =
-            self.result_columns(table)?.into_iter().map(|(column, ..)| column).collect();
+            self.result_columns(table).into_iter().map(|(column, ..)| column).collect();
         let load_row = |columns: &[ColumnRef], position| {
             StoredRow::new(table, columns, rows, &key, position, meter)
         };
@@ -326,13 +326,13 @@ impl Modification {
     }
 
     /// Returns the result columns for a request whose conditions failed.
-    fn result_columns(&self, table: &Table) -> Result<Vec<ResultColumn>> {
+    fn result_columns(&self, table: &Table) -> Vec<ResultColumn> {
         let has_existence_condition = self.statements.iter().any(|(plan, ..)| {
             matches!(plan.conditions, Conditions::Exists | Conditions::NotExists)
         });
         let mut names: Vec<&str> = Vec::new();
         if has_existence_condition {
-            names.extend(table.columns().map(|column| column.name.as_str()));
+            names.extend(table.visible_columns().map(|column| column.name.as_str()));
         } else {
             if self.batch.is_some() {
                 let keys = table.partition_key.iter().chain(&table.clustering);
@@ -351,10 +351,11 @@ impl Modification {
                 }
             }
         }
-        let columns = names.into_iter().map(|name| {
-            let (column_ref, column) = find_column(table, name)?;
-            Ok((column_ref, column.name.clone(), column.ty.clone()))
-        });
-        columns.collect()
+        // As in Cassandra, the key of a batch includes the hidden column of a compact table.
+        let columns = names.into_iter().filter_map(|name| table.find_column(name));
+        let result_column = |(index, column): (usize, &Column)| {
+            (ColumnRef { kind: column.kind, index }, column.name.clone(), column.ty.clone())
+        };
+        columns.map(result_column).collect()
     }
 }

@@ -21,6 +21,7 @@ use helenus_schema::{MAX_TTL_SECONDS, Table};
 
 use super::batch::check_size;
 use super::cells::apply;
+use super::compact;
 use super::counters::CounterDeltas;
 use super::limits::{check_clustering_size, check_indexed_values, check_mutation_size};
 use super::plan::{ModifyKind, ModifyPlan, Target};
@@ -352,6 +353,9 @@ impl ModifyPlan {
                 let is_single_row = rows.len() == 1;
                 let mut written_positions = BTreeSet::new();
                 for values in rows {
+                    if self.table.compact.is_some() {
+                        compact::check_clustering(&self.table, values)?;
+                    }
                     let (position, original_key) = clustering_position(&self.table, values)?;
                     // Skip duplicate rows, so that a counter is not incremented twice.
                     if !is_single_row && !written_positions.insert(position.clone()) {
@@ -403,13 +407,13 @@ impl ModifyPlan {
         counters: &mut CounterDeltas,
     ) -> Result<()> {
         match self.kind {
-            ModifyKind::Insert => {
+            ModifyKind::Insert if self.table.compact.is_none() => {
                 row.liveness(Liveness::expiring(times.timestamp, times.ttl, times.expiry()));
             }
             ModifyKind::Delete if self.regulars.is_empty() && self.statics.is_empty() => {
                 row.deletion(times.deletion());
             }
-            ModifyKind::Update | ModifyKind::Delete => {}
+            ModifyKind::Insert | ModifyKind::Update | ModifyKind::Delete => {}
         }
         let mut operations = self.regulars.iter();
         operations
@@ -428,7 +432,9 @@ pub(super) fn clustering_position(
         .iter()
         .map(|column| KeyColumn { ty: &column.ty, descending: column.descending })
         .collect();
-    let values: Vec<Option<&[u8]>> = values.iter().map(|value| Some(value.as_slice())).collect();
+    // In a compact table, the values may be a prefix, and the other columns are then null.
+    let value = |index: usize| values.get(index).map(Vec::as_slice);
+    let values: Vec<Option<&[u8]>> = (0..columns.len()).map(value).collect();
     Ok((row_position(&columns, &values)?, original_key(&columns, &values)))
 }
 

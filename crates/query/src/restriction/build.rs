@@ -434,7 +434,9 @@ impl<'t> RestrictionsBuilder<'t> {
                 .filter(|(index, _)| !is_restricted(*index))
                 .map(|(_, column)| column.name.as_str())
                 .collect();
-            if !only_static && !missing.is_empty() {
+            // A prefix identifies a row of a compact table. Gaps are rejected below.
+            let is_prefix = self.table.compact.is_some() && !restrictions.is_empty();
+            if !only_static && !missing.is_empty() && !is_prefix {
                 return Err(Error::invalid(format!(
                     "Some clustering keys are missing: {}",
                     missing.join(", ")

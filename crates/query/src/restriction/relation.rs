@@ -84,7 +84,9 @@ pub(crate) enum TuplePredicate {
 
 /// Looks up a column by name, failing with Cassandra's error if it does not exist.
 pub(crate) fn find_column<'t>(table: &'t Table, name: &str) -> Result<(ColumnRef, &'t Column)> {
-    if let Some((index, column)) = table.find_column(name) {
+    if let Some((index, column)) = table.find_column(name)
+        && !table.is_hidden(column)
+    {
         return Ok((ColumnRef { kind: column.kind, index }, column));
     }
     Err(Error::invalid(format!(

@@ -295,7 +295,7 @@ pub(crate) fn slices(
 }
 
 /// Returns the clustering values of each selected row. `restrictions` must cover every clustering
-/// column.
+/// column, or a prefix of those of a compact table.
 pub(crate) fn row_keys(
     restrictions: &[ClusteringRestriction],
     columns: &[Column],

@@ -153,6 +153,7 @@ fn compile_selection(
             let lists = [&table.partition_key, &table.clustering, &table.statics, &table.regulars];
             let columns = lists.into_iter().flat_map(|list| list.iter().enumerate());
             let (outputs, names) = columns
+                .filter(|(_, column)| !table.is_hidden(column))
                 .map(|(index, column)| {
                     let column_ref = ColumnRef { kind: column.kind, index };
                     let output = Selector::Column { column: column_ref, ty: column.ty.clone() };

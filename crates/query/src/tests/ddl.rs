@@ -142,8 +142,6 @@ fn missing_features_are_reported_as_unsupported() {
     let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v text, e vector<float, 1>)").unwrap();
     for statement in [
-        "CREATE TABLE x (k int PRIMARY KEY) WITH COMPACT STORAGE",
-        "ALTER TABLE t DROP COMPACT STORAGE",
         "CREATE FUNCTION f () CALLED ON NULL INPUT RETURNS int LANGUAGE java AS 'return 1;'",
         "DROP FUNCTION f",
         "CREATE AGGREGATE a (int) SFUNC f STYPE int",
@@ -152,7 +150,7 @@ fn missing_features_are_reported_as_unsupported() {
         "DROP TRIGGER g ON t",
         "CREATE INDEX ON t (v) USING 'org.apache.cassandra.index.sasi.SASIIndex' WITH OPTIONS = \
          {'analyzer_class': 'org.apache.cassandra.index.sasi.analyzer.StandardAnalyzer'}",
-        "ALTER TABLE t ADD c 'CompositeType(Int32Type)'",
+        "ALTER TABLE t ADD c 'com.example.MyType'",
         "ALTER TABLE t ADD c vector<float, 8193>",
         "ALTER TABLE t WITH memtable = 'custom'",
         "ALTER KEYSPACE ks WITH replication = \

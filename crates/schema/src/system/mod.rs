@@ -102,6 +102,7 @@ fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table 
         counter: false,
         source: TableSource::Virtual,
         view: None,
+        compact: None,
     }
 }
 

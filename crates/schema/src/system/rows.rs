@@ -97,9 +97,7 @@ fn keyspace_row(keyspace: &Keyspace) -> Vec<Cell> {
 /// Returns the two key columns, then the other columns sorted by name.
 fn table_row(table: &Table) -> Vec<Cell> {
     let mut cells: BTreeMap<&str, Cell> = option_cells(&table.options);
-    // Without `compound`, drivers treat the table as COMPACT STORAGE.
-    let flags: &[&str] = if table.counter { &["compound", "counter"] } else { &["compound"] };
-    cells.insert("flags", texts(flags));
+    cells.insert("flags", texts(table.flags()));
     cells.insert("id", uuid(table.uuid));
     [text(&table.keyspace), text(&table.name)].into_iter().chain(cells.into_values()).collect()
 }

@@ -146,6 +146,7 @@ fn schema_changes_can_be_disabled() {
             ("drop_keyspace_enabled", "false"),
             ("alter_table_enabled", "false"),
             ("uncompressed_tables_enabled", "false"),
+            ("compact_tables_enabled", "false"),
             ("simplestrategy_enabled", "false"),
             ("zero_ttl_on_twcs_enabled", "false"),
             ("table_properties_disallowed", "cdc"),
@@ -180,6 +181,13 @@ fn schema_changes_can_be_disabled() {
             &compression_error,
         ),
         ("ALTER TABLE t WITH compression = {'enabled': false}", &compression_error),
+        (
+            "CREATE TABLE u (k int PRIMARY KEY, v int) WITH COMPACT STORAGE",
+            &violation_message(
+                "compact_tables",
+                "Creation of new COMPACT STORAGE tables is not allowed",
+            ),
+        ),
         (
             "CREATE KEYSPACE s WITH replication = {'class': 'SimpleStrategy', \
              'replication_factor': 1}",
