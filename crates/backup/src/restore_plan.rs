@@ -411,6 +411,9 @@ fn map_columns(source: &Table, target: &Table) -> std::result::Result<Vec<(u32, 
     if key_lengths(source) != key_lengths(target) {
         return Err("its primary key differs".to_owned());
     }
+    if target.compact.is_some() && source.compact != target.compact {
+        return Err("it has COMPACT STORAGE, which would hide some data".to_owned());
+    }
     let mut columns = Vec::new();
     for column in source.columns() {
         let name = &column.name;

@@ -70,7 +70,8 @@ pub(crate) fn placeholder_options() -> KeyspaceOptions {
 
 impl Script {
     pub(crate) fn parse(text: &str) -> Result<Script, String> {
-        let statements = parse_statements(text).map_err(|error| error.to_string())?;
+        let text = ddl::executable_description(text);
+        let statements = parse_statements(&text).map_err(|error| error.to_string())?;
         let statements: Vec<_> = statements.into_iter().map(|parsed| parsed.statement).collect();
         let created = statements.iter().find_map(|statement| match statement {
             Statement::CreateTable(create) => Some((&create.table, false)),

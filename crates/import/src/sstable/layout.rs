@@ -54,6 +54,8 @@ fn parse_type(class: &str) -> Result<CqlType> {
         .ok_or_else(|| SsTableError::Unsupported(format!("it uses type {class}")))
 }
 
+/// Returns the types of the partition key's columns, or the components of its only column if that
+/// is a `CompositeType`. The header does not distinguish the two.
 fn key_types(header: &Header<'_>) -> Result<Vec<CqlType>> {
     let Some(components) = header.key_type.strip_prefix(COMPOSITE_PREFIX) else {
         return Ok(vec![parse_type(header.key_type)?]);
@@ -75,7 +77,10 @@ pub(super) fn header_types(header: &Header<'_>) -> Result<Vec<CqlType>> {
 
 impl<'a> Layout<'a> {
     pub(super) fn new(header: &Header<'_>, table: &'a Table, version: Version) -> Result<Self> {
-        let key_types = key_types(header)?;
+        let key_types = match table.partition_key.as_slice() {
+            [Column { ty: CqlType::Legacy(_), .. }] => vec![parse_type(header.key_type)?],
+            _ => key_types(header)?,
+        };
         if key_types.len() != table.partition_key.len()
             || header.clustering_types.len() != table.clustering.len()
         {
@@ -119,7 +124,9 @@ fn map_column(
     version: Version,
 ) -> Result<StoredColumn> {
     let mut stored = parse_type(class)?;
-    let Some(column) = table.column(name) else {
+    // The name of a hidden column depends on the names that the other columns once had.
+    let hidden = table.regulars.first().filter(|c| c.kind == kind && table.is_hidden(c));
+    let Some(column) = hidden.or_else(|| table.column(name)) else {
         if table.dropped.contains_key(name) {
             return Ok(StoredColumn { id: None, shape: shape(&stored, &stored) });
         }
