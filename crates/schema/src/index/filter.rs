@@ -136,7 +136,9 @@ impl Condition {
                 LikeKind::Contains => memchr::memmem::find(value, pattern).is_some(),
             },
             Condition::NotIn(operands) => !operands.iter().any(|operand| equal(ty, value, operand)),
-            Condition::UnequalEntry(path, operand) => cell_path == path && !equal(ty, value, operand),
+            Condition::UnequalEntry(path, operand) => {
+                cell_path == path && !equal(ty, value, operand)
+            }
             Condition::NotContains(operand) => !equal(ty, value, operand),
         }
     }
@@ -257,7 +259,8 @@ impl Predicate {
         let reader = &self.reader;
         let ty = self.reader.value_type();
         if let Condition::NotContains(_) = self.condition {
-            let is_found = reader.any_value(row, |_, value| !self.condition.matches(ty, &[], value))?;
+            let is_found =
+                reader.any_value(row, |_, value| !self.condition.matches(ty, &[], value))?;
             return Ok(!is_found && !reader.is_null(row)?);
         }
         reader.any_value(row, |cell_path, value| {
@@ -441,7 +444,8 @@ impl RowFilter for BoundFilter {
             (_, Some(best)) if best.reader.ty.is_multi_cell() => std::ptr::eq(best, *predicate),
             (location, best) => best.is_some_and(|best| best.reader.location == *location),
         };
-        let is_unchanged = |predicate: &Predicate| is_kept(&predicate) && predicate.relax().is_none();
+        let is_unchanged =
+            |predicate: &Predicate| is_kept(&predicate) && predicate.relax().is_none();
         if self.predicates.iter().all(is_unchanged) {
             return None;
         }
