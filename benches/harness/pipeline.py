@@ -85,6 +85,17 @@ def first_column(result):
     return numbers
 
 
+def int_rows(result):
+    """Returns the rows of a Rows result of ints, without metadata or paging. A null is `None`."""
+    columns, rows = struct.unpack_from(">ii", result, 8)
+    offset, cells = 16, []
+    for _ in range(rows * columns):
+        is_null = INT.unpack_from(result, offset)[0] < 0
+        cells.append(None if is_null else INT.unpack_from(result, offset + 4)[0])
+        offset += 4 if is_null else 8
+    return [cells[start:start + columns] for start in range(0, len(cells), columns)]
+
+
 def skip_warnings(body):
     offset = 2
     for _ in range(int.from_bytes(body[:2], "big")):

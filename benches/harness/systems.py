@@ -104,11 +104,14 @@ class Cluster:
         self.directory(node).mkdir(parents=True, exist_ok=True)
         return self.start_node(node)
 
+    def launch_all(self):
+        for node in range(self.size):
+            self.pids.append(self.launch(node))
+
     def start(self):
         """Starts empty nodes, creates the schema, and leaves the nodes suspended."""
         progress(f"{self.title}: starting")
-        for node in range(self.size):
-            self.pids.append(self.launch(node))
+        self.launch_all()
         progress(f"{self.title}: process ids {','.join(map(str, self.pids))}")
         self.wait_for("SELECT key FROM system.local")
         for statement in SCHEMA:
