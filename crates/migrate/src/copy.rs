@@ -83,7 +83,7 @@ fn split_by_size<'a>(cells: &'a [&'a Cell]) -> impl Iterator<Item = &'a [&'a Cel
     })
 }
 
-/// Binds [`Layout::update`] to cells that are ordered by slot and have the same times.
+/// Binds the `update` statement to cells that are ordered by slot and have the same times.
 fn bind_update<'a>(
     layout: &'a Layout,
     record: &Record,
@@ -100,7 +100,7 @@ fn bind_update<'a>(
     let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
     let using = using.into_iter().filter(|_| !layout.is_counter);
     let values = using.chain(values.iter().map(or_unset)).chain(key_values(&record.key));
-    Ok(bind(&layout.update, values)?)
+    Ok(bind(&layout.statements(&record.key).update, values)?)
 }
 
 /// Unlike null, an unset value writes no tombstone.
@@ -135,7 +135,8 @@ fn idempotent_writes<'a>(
             let timestamp = MARKER_TIMESTAMP.to_be_bytes();
             let ttl = ttl(expiry, page.now).to_be_bytes();
             let using = [BoundValue::Bytes(&timestamp), BoundValue::Bytes(&ttl)];
-            statements.push(bind(&layout.insert_marker, key_values(&record.key).chain(using))?);
+            let insert = &layout.statements(&record.key).insert_marker;
+            statements.push(bind(insert, key_values(&record.key).chain(using))?);
         }
         let mut cells: Vec<&Cell> =
             record.cells.iter().filter(|cell| !layout.is_reconciled(cell.slot)).collect();

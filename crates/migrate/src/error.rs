@@ -80,6 +80,11 @@ pub enum MigrateError {
     #[error("a replica lacks the row where {key}; repair the table")]
     InconsistentReplicas { key: String },
     #[error(
+        "the row where {key} has null clustering values from before DROP COMPACT STORAGE, which \
+         CQL cannot write; copy this table with `helenus import`"
+    )]
+    PrefixRow { key: String },
+    #[error(
         "the counters or lists where {key} still differ after {attempts} attempts; pause the \
          writers, and truncate the target table if the row was deleted only there"
     )]

@@ -9,7 +9,7 @@ use cql_lite::types::serialization::{
 use cql_lite::types::text::{hex, to_literal};
 use cql_lite::types::{CqlType, ValueError, compare, normalize};
 use cql_lite::wire::{BoundValue, Rows};
-use helenus_schema::{Column, Table};
+use helenus_schema::{Column, CompactLayout, Table};
 
 use super::{MigrateError, Result};
 
@@ -27,7 +27,7 @@ pub(super) enum SlotKind {
     Counter,
 }
 
-/// One assignment of [`Layout::update`]: a column, or a field of a non-frozen UDT.
+/// One assignment of [`KeyStatements::update`]: a column, or a field of a non-frozen UDT.
 pub(super) struct Slot {
     /// The quoted name.
     pub(super) name: String,
@@ -54,7 +54,7 @@ pub(super) struct Cell {
 /// A row, or the static cells of a partition.
 pub(super) struct Record {
     pub(super) token: i64,
-    /// One value for each of [`Layout::key`].
+    /// One value for each of [`Layout::key`], or for a prefix of them in a compact table.
     pub(super) key: Vec<Vec<u8>>,
     /// Ordered by slot, then in the order of the collection.
     pub(super) cells: Vec<Cell>,
@@ -87,7 +87,15 @@ pub(super) struct Layout {
     pub(super) has_row_markers: bool,
     /// Selects the records of a token range. Binds the exclusive start and the inclusive end.
     pub(super) scan: String,
-    /// Selects one record. Binds the key.
+    /// For the whole key, and then for each shorter prefix that a row of a compact table may have.
+    by_key: Vec<KeyStatements>,
+    /// Removes list elements by value. Binds the timestamp, one value per list, and the key.
+    pub(super) remove_elements: String,
+}
+
+/// The statements on the records whose keys have a given number of values.
+pub(super) struct KeyStatements {
+    /// Selects one record. Binds the key. If that is a prefix, the result may have a longer key.
     pub(super) lookup: String,
     /// Returns the key of a row if it is alive, and those of partitions with the same token. Binds
     /// the token and the clustering.
@@ -97,8 +105,6 @@ pub(super) struct Layout {
     pub(super) update: String,
     /// Writes a row marker. Binds the key, the timestamp and the TTL.
     pub(super) insert_marker: String,
-    /// Removes list elements by value. Binds the timestamp, one value per list, and the key.
-    pub(super) remove_elements: String,
 }
 
 fn join(items: impl Iterator<Item = String>, separator: &str) -> String {
@@ -133,7 +139,8 @@ impl Layout {
     /// Returns the layouts that together cover `table`.
     pub(super) fn of(table: &Table) -> Vec<Layout> {
         let is_counter = table.columns().any(|column| column.ty.is_counter());
-        let rows = (!is_counter || !table.regulars.is_empty()).then_some(false);
+        let has_rows = !is_counter || !table.regulars.is_empty();
+        let rows = (has_rows && table.compact != Some(CompactLayout::Static)).then_some(false);
         let statics = (!table.statics.is_empty()).then_some(true);
         let layout = |is_static| Layout::new(table, is_static, is_counter);
         rows.into_iter().chain(statics).map(layout).collect()
@@ -141,17 +148,17 @@ impl Layout {
 
     fn new(table: &Table, is_static: bool, is_counter: bool) -> Layout {
         let name = qualified_name(table);
-        let (key, columns) = if is_static {
+        let (key, mut columns) = if is_static {
             (table.partition_key.clone(), table.statics.clone())
         } else {
             ([&*table.partition_key, &table.clustering].concat(), table.regulars.clone())
         };
+        columns.retain(|column| !table.is_hidden(column));
         let quoted = |column: &Column| maybe_quote(&column.name);
         let token = format!("token({})", join(table.partition_key.iter().map(quoted), ", "));
         let key_names = join(key.iter().map(quoted), ", ");
-        let by_key = join(key.iter().map(|column| format!("{} = ?", quoted(column))), " AND ");
-        let clustering = key.iter().skip(table.partition_key.len());
-        let by_clustering = join(clustering.map(|c| format!(" AND {} = ?", quoted(c))), "");
+        let relations =
+            |key: &[Column]| join(key.iter().map(|c| format!("{} = ?", quoted(c))), " AND ");
         let selectors = columns.iter().map(quoted).map(|column| {
             if is_counter {
                 format!(", {column}")
@@ -172,26 +179,51 @@ impl Layout {
         let removals = join(lists.map(|slot| format!("{0} = {0} - ?", slot.name)), ", ");
         // The TTL is always bound, since 0 overrides the table's default_time_to_live.
         let using = if is_counter { "" } else { " USING TIMESTAMP ? AND TTL ?" };
-        let markers = vec!["?"; key.len()].join(", ");
+        let is_dense = table.compact == Some(CompactLayout::Dense);
+        let shortest_key = if is_dense { table.partition_key.len() + 1 } else { key.len() };
+        let mut by_key = Vec::new();
+        for prefix in (shortest_key..=key.len()).rev().map(|length| &key[..length]) {
+            let names = join(prefix.iter().map(quoted), ", ");
+            let markers = vec!["?"; prefix.len()].join(", ");
+            let clustering = prefix.iter().skip(table.partition_key.len());
+            let by_clustering = join(clustering.map(|c| format!(" AND {} = ?", quoted(c))), "");
+            // The row of a prefix precedes the other rows that start with it.
+            let limit = if prefix.len() < key.len() { " PER PARTITION LIMIT 1" } else { "" };
+            by_key.push(KeyStatements {
+                lookup: format!("{select} WHERE {}{limit}", relations(prefix)),
+                probe: format!(
+                    "SELECT {key_names} FROM {name} WHERE {token} = ?{by_clustering}{limit} ALLOW \
+                     FILTERING"
+                ),
+                update: format!(
+                    "UPDATE {name}{using} SET {assignments} WHERE {}",
+                    relations(prefix)
+                ),
+                insert_marker: format!("INSERT INTO {name} ({names}) VALUES ({markers}){using}"),
+            });
+        }
+        let is_labeled = is_static && table.compact.is_none();
         Layout {
-            label: if is_static { format!("{name} (static columns)") } else { name.clone() },
+            label: if is_labeled { format!("{name} (static columns)") } else { name.clone() },
             partition_key_len: table.partition_key.len(),
             is_counter,
-            has_row_markers: !is_static && !is_counter,
+            // The hidden value column of a compact table acts as its row marker.
+            has_row_markers: !is_static && !is_counter && (!is_dense || columns.is_empty()),
             scan: format!("{select} WHERE {token} > ? AND {token} <= ?"),
-            lookup: format!("{select} WHERE {by_key}"),
-            probe: format!(
-                "SELECT {key_names} FROM {name} WHERE {token} = ?{by_clustering} ALLOW FILTERING"
-            ),
-            update: format!("UPDATE {name}{using} SET {assignments} WHERE {by_key}"),
-            insert_marker: format!("INSERT INTO {name} ({key_names}) VALUES ({markers}){using}"),
+            by_key,
             remove_elements: format!(
-                "UPDATE {name} USING TIMESTAMP ? SET {removals} WHERE {by_key}"
+                "UPDATE {name} USING TIMESTAMP ? SET {removals} WHERE {}",
+                relations(&key)
             ),
             key,
             columns,
             slots,
         }
+    }
+
+    /// Returns the statements on the record with `key`, which [`Layout::decode`] has returned.
+    pub(super) fn statements(&self, key: &[Vec<u8>]) -> &KeyStatements {
+        &self.by_key[self.key.len() - key.len()]
     }
 
     /// Returns whether repeating a write of this slot changes the result.
@@ -204,7 +236,7 @@ impl Layout {
         (0..self.slots.len()).any(|slot| self.is_reconciled(slot))
     }
 
-    /// Decodes a result of [`Layout::scan`] or [`Layout::lookup`] that was evaluated at `now`.
+    /// Decodes a result of [`Layout::scan`] or [`KeyStatements::lookup`] that was evaluated at `now`.
     pub(super) fn decode(&self, rows: &Rows, now: i32) -> Result<Vec<Record>> {
         let width = if self.is_counter { 1 } else { 3 };
         let mut records = Vec::with_capacity(rows.len());
@@ -213,9 +245,14 @@ impl Layout {
                 return Err(MigrateError::ColumnCount);
             }
             let (key, values) = row[1..].split_at(self.key.len());
+            let key: Vec<_> = key.iter().map_while(|value| value.map(<[u8]>::to_vec)).collect();
             // A partition that has only static cells appears as a row with a null clustering.
-            let key = key.iter().map(|value| value.map(<[u8]>::to_vec)).collect();
-            let Some(key) = key else { continue };
+            if key.len() < self.key.len() && key.len() <= self.partition_key_len {
+                continue;
+            }
+            if self.key.len() - key.len() >= self.by_key.len() {
+                return Err(MigrateError::PrefixRow { key: self.format_key(&key) });
+            }
             let token = i64::from_be_bytes(fixed(row[0])?);
             let mut record = Record { token, key, cells: Vec::new(), marker_expiry: None };
             let mut slot = 0;
@@ -250,7 +287,8 @@ impl Layout {
                 a.cmp(b)
             }
         });
-        a.token.cmp(&b.token).then_with(|| orders.find(|o| o.is_ne()).unwrap_or(Ordering::Equal))
+        let length_order = a.key.len().cmp(&b.key.len());
+        a.token.cmp(&b.token).then_with(|| orders.find(|o| o.is_ne()).unwrap_or(length_order))
     }
 
     /// Returns whether two cells have the same position and value. Helenus sorts the nested sets

@@ -61,12 +61,19 @@ pub(super) async fn lookup(
     options: QueryOptions<'static>,
 ) -> Result<Vec<Option<Record>>> {
     let mut calls = Vec::new();
+    let mut key_lengths = Vec::new();
     for key in keys {
-        calls.push(Call { statements: vec![bind(&layout.lookup, key_values(key))?], options });
+        let statement = bind(&layout.statements(key).lookup, key_values(key))?;
+        calls.push(Call { statements: vec![statement], options });
+        key_lengths.push(key.len());
     }
     let now = options.now_in_seconds.unwrap_or_default();
     let results = session.execute(&calls).await?;
-    results.iter().map(|rows| Ok(layout.decode(rows, now)?.pop())).collect()
+    let mut records = Vec::new();
+    for (rows, key_length) in results.iter().zip(key_lengths) {
+        records.push(layout.decode(rows, now)?.pop().filter(|found| found.key.len() == key_length));
+    }
+    Ok(records)
 }
 
 /// A bisection for the time at which a row disappears.
@@ -121,11 +128,15 @@ pub(super) async fn find_row_markers(
         let token = record.token.to_be_bytes();
         let clustering = key_values(&record.key).skip(layout.partition_key_len);
         let values = [BoundValue::Bytes(&token)].into_iter().chain(clustering);
-        Ok::<_, MigrateError>(Call { statements: vec![bind(&layout.probe, values)?], options })
+        let statement = bind(&layout.statements(&record.key).probe, values)?;
+        Ok::<_, MigrateError>(Call { statements: vec![statement], options })
     };
     let has_row = |rows: &Rows, record: &Record| {
         let partition_key = || record.key.iter().take(layout.partition_key_len);
-        rows.iter().any(|row| partition_key().zip(row).all(|(a, b)| Some(&a[..]) == b))
+        rows.iter().any(|row| {
+            row.iter().flatten().count() == record.key.len()
+                && partition_key().zip(row).all(|(a, b)| Some(&a[..]) == b)
+        })
     };
     loop {
         let mut pending = Vec::new();

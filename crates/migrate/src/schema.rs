@@ -73,9 +73,13 @@ struct Object {
 async fn describe(session: &Session, keyspace: &str) -> Result<Vec<Object>> {
     let rows = session.query_text(&format!("DESCRIBE KEYSPACE {}", maybe_quote(keyspace))).await?;
     let object = |[_, kind, name, statement]: [String; 4]| Object {
+        statement: if kind == "table" {
+            ddl::executable_description(&statement)
+        } else {
+            statement
+        },
         kind,
         name: name.trim_matches('"').to_owned(),
-        statement,
     };
     Ok(rows.into_iter().map(object).collect())
 }
@@ -253,7 +257,7 @@ impl SchemaPlan {
         });
         let mut suspended = Table::clone(table);
         suspended.options.gc_grace_seconds = SUSPENDED_GC_GRACE;
-        suspended.create_statement(false)
+        ddl::executable_description(&suspended.create_statement(false))
     }
 
     pub(super) fn layouts(&self) -> impl Iterator<Item = &Layout> {
@@ -360,7 +364,7 @@ async fn table_problem(
     let shape = |table: &Table| -> Vec<_> {
         table.columns().map(|c| (c.name.clone(), c.ty.clone(), c.kind, c.descending)).collect()
     };
-    if copy.is_some_and(|copy| shape(copy) != shape(table)) {
+    if copy.is_some_and(|copy| shape(copy) != shape(table) || copy.compact != table.compact) {
         return Ok(Some(Unsupported::OtherColumns));
     }
     if !table.masks.is_empty() && !options.unmasked {
