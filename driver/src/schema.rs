@@ -112,10 +112,12 @@ impl Schema {
                 keyspace.types.insert(name, names.into_iter().zip(types).collect());
             }
         }
-        let select = "SELECT keyspace_name, table_name, comment FROM system_schema.tables";
+        let select = "SELECT keyspace_name, table_name, comment, flags FROM system_schema.tables";
+        let mut table_flags = Vec::new();
         let rows = session.query(select, ()).await?;
-        for row in rows.iter::<(String, String, Option<String>)>()? {
-            let (keyspace, name, comment) = row?;
+        for row in rows.iter::<(String, String, Option<String>, Vec<String>)>()? {
+            let (keyspace, name, comment, flags) = row?;
+            table_flags.push((keyspace.clone(), name.clone(), flags));
             let comment = comment.unwrap_or_default();
             let table = Table { keyspace, name, base_table: None, comment, columns: Vec::new() };
             if let Some(keyspace) = schema.keyspaces.get_mut(&table.keyspace) {
@@ -124,6 +126,12 @@ impl Schema {
         }
         schema.read_views(session).await?;
         schema.read_columns(session).await?;
+        for (keyspace, name, flags) in table_flags {
+            let keyspace = schema.keyspaces.get_mut(&keyspace);
+            if let Some(table) = keyspace.and_then(|keyspace| keyspace.tables.get_mut(&name)) {
+                retain_declared_columns(&mut table.columns, &flags);
+            }
+        }
         Ok(schema)
     }
 
@@ -163,6 +171,20 @@ impl Schema {
             }
         }
         Ok(())
+    }
+}
+
+/// Removes the hidden columns of a compact table, given its `system_schema.tables.flags`.
+pub(crate) fn retain_declared_columns(columns: &mut Vec<Column>, flags: &[String]) {
+    let has_flag = |name: &str| flags.iter().any(|flag| flag == name);
+    if has_flag("dense") {
+        columns.retain(|column| column.kind != ColumnKind::Regular || column.cql_type != "empty");
+    } else if !has_flag("compound") {
+        // Without clustering columns, the declared regular columns are stored as static ones.
+        columns.retain(|c| matches!(c.kind, ColumnKind::PartitionKey | ColumnKind::Static));
+        for column in columns.iter_mut().filter(|column| column.kind == ColumnKind::Static) {
+            column.kind = ColumnKind::Regular;
+        }
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) async fn publish(pipeline: &mut Pipeline<'_>) -> Result<()> {
     let log = pipeline.log;
     let name = pipeline.name;
     let generation = pipeline.stream.rewind().await?;
-    let columns = log.retry(|| log.columns()).await?;
+    let columns = log.retry(|| log.declared_columns()).await?;
     if columns.iter().any(|column| column.cql_type == "counter") {
         return Err(BridgeError::SnapshotOfCounters { table: log.to_string() });
     }
@@ -155,7 +155,9 @@ impl Scan<'_> {
         row: &[Option<&[u8]>],
     ) -> Result<Vec<Message>, EventError> {
         let key_length = self.partition_key.len() + self.clustering.len();
-        let key = key_fields(specs, row, key_length)?;
+        // As in a change, the null clustering values of a compact table's row are left out.
+        let value_count = row[..key_length].iter().take_while(|value| value.is_some()).count();
+        let key = key_fields(specs, row, value_count)?;
         let mut groups: BTreeMap<Times, Vec<Field<'_>>> = BTreeMap::new();
         for (specs, values) in specs[key_length..].chunks(3).zip(row[key_length..].chunks(3)) {
             let ColumnSpec { name, ty, .. } = &specs[0];

@@ -174,7 +174,8 @@ impl ChangeLog {
         self.query(&format!("DELETE FROM {table} WHERE {key}")).await.map(drop)
     }
 
-    /// Returns the columns of the base table, starting with its primary key in order.
+    /// Returns the columns of the base table, starting with its primary key in order. They include
+    /// the hidden columns of a compact table, as its changes do.
     ///
     /// # Errors
     ///
@@ -192,6 +193,22 @@ impl ChangeLog {
         }
         columns.sort_by_key(|(position, column)| (column.kind.min(ColumnKind::Static), *position));
         Ok(columns.into_iter().map(|(_, column)| column).collect())
+    }
+
+    /// Returns the columns that a `SELECT` on the base table can name, in the order of
+    /// [`Self::columns`].
+    ///
+    /// # Errors
+    ///
+    /// See [`ErrorKind`]. Does not retry.
+    pub async fn declared_columns(&self) -> Result<Vec<Column>> {
+        let mut columns = self.columns().await?;
+        let key = self.schema_key(&self.table);
+        let select = format!("SELECT flags FROM system_schema.tables WHERE {key}");
+        for row in self.query(&select).await?.iter::<(Vec<String>,)>()? {
+            crate::schema::retain_declared_columns(&mut columns, &row?.0);
+        }
+        Ok(columns)
     }
 
     /// Repeats `attempt`, with exponential backoff, for as long as its error is transient.
