@@ -41,10 +41,31 @@ pub(super) struct Keyspace {
     pub(super) tables: BTreeMap<String, Vec<Column>>,
     /// The names of the materialized views.
     pub(super) views: BTreeSet<String>,
+    /// The names of the compact tables with clustering columns, whose rows may have only a prefix
+    /// of the clustering values.
+    pub(super) dense_tables: BTreeSet<String>,
     /// User-defined types, with the names of their fields.
     pub(super) types: BTreeMap<String, Vec<String>>,
     /// The names of the secondary indexes.
     pub(super) indexes: Vec<String>,
+}
+
+impl Keyspace {
+    /// Removes the hidden columns of a compact table.
+    fn apply_table_flags(&mut self, table: &str, flags: &[Value]) {
+        let has_flag = |name: &str| flags.contains(&Value::Text(name.to_owned()));
+        let Some(columns) = self.tables.get_mut(table) else { return };
+        if has_flag("dense") {
+            columns.retain(|column| column.kind != ColumnKind::Regular || column.ty != "empty");
+            self.dense_tables.insert(table.to_owned());
+        } else if !has_flag("compound") {
+            // Without clustering columns, the declared regular columns are stored as static ones.
+            columns.retain(|c| matches!(c.kind, ColumnKind::PartitionKey | ColumnKind::Static));
+            for column in columns.iter_mut().filter(|column| column.kind == ColumnKind::Static) {
+                column.kind = ColumnKind::Regular;
+            }
+        }
+    }
 }
 
 /// The schema of all keyspaces.
@@ -95,6 +116,15 @@ impl Schema {
         for row in query_text_rows(session, select, 2)? {
             if let Ok([keyspace, name]) = <[String; 2]>::try_from(row) {
                 schema.keyspaces.entry(keyspace).or_default().views.insert(name);
+            }
+        }
+        let select = "SELECT keyspace_name, table_name, flags FROM system_schema.tables";
+        for row in session.query_all(select)? {
+            if let [Some(Value::Text(keyspace)), Some(Value::Text(name)), Some(Value::Set(flags))] =
+                row.as_slice()
+                && let Some(keyspace) = schema.keyspaces.get_mut(keyspace)
+            {
+                keyspace.apply_table_flags(name, flags);
             }
         }
         for keyspace in schema.keyspaces.values_mut() {

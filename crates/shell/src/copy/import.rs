@@ -23,7 +23,9 @@ use super::csv::{Dialect, ScanState};
 use super::error::{CopyError, CopyUsageError, InputError};
 use super::format::{Format, check_content, is_gzip};
 use super::gzip::{self, CountingReader};
-use super::ingest::{Chunk, FailedRow, ImportPlan, ImportStats, count_lines, run_worker};
+use super::ingest::{
+    Chunk, FailedRow, ImportPlan, ImportStats, PrefixStatement, count_lines, run_worker,
+};
 use super::options::{CopyCommand, CopyOptions};
 use super::pattern::matching_files;
 use super::record::RECORD_BYTES_MAX;
@@ -236,7 +238,7 @@ fn build_plan(
     options: &CopyOptions,
 ) -> Result<ImportPlan, ShellError> {
     let is_skipped = |name: &String| options.skip_columns.contains(name);
-    let names: Vec<String> =
+    let mut names: Vec<String> =
         table.selected.iter().filter(|name| !is_skipped(name)).cloned().collect();
     for column in &table.columns {
         let is_key = matches!(column.kind, ColumnKind::PartitionKey | ColumnKind::Clustering);
@@ -244,75 +246,57 @@ fn build_plan(
             return Err(CopyUsageError::MissingKeyColumn(column.name.clone()).into());
         }
     }
-    let mut next_bind_index = 0;
-    let bind_indexes = table.selected.iter().map(|name| {
-        let bind_index = (!is_skipped(name)).then_some(next_bind_index);
-        next_bind_index += usize::from(bind_index.is_some());
-        bind_index
-    });
-    let bind_indexes = bind_indexes.collect();
     let is_key = |name: &String| {
         let kind = table.column(name).map(|column| column.kind);
         matches!(kind, Some(ColumnKind::PartitionKey | ColumnKind::Clustering))
     };
-    let key: Vec<bool> = names.iter().map(is_key).collect();
     let is_counter_table = table.columns.iter().any(|column| column.ty == "counter");
     if is_counter_table && options.ttl.is_some() {
         return Err(CopyUsageError::CounterTtl.into());
     }
+    if is_counter_table {
+        // An UPDATE binds the non-key columns first, then the key columns.
+        names.sort_by_key(is_key);
+    }
     let ttl = options.ttl.map_or(String::new(), |ttl| format!(" USING TTL {ttl}"));
-    let statement = if is_counter_table {
-        counter_update(table, &names, &key)
-    } else {
+    let statement_for = |names: &[String]| {
+        if is_counter_table {
+            let key: Vec<bool> = names.iter().map(is_key).collect();
+            return counter_update(table, names, &key);
+        }
         let markers = vec!["?"; names.len()].join(", ");
-        format!(
-            "INSERT INTO {} ({}) VALUES ({markers}){ttl}",
-            table.qualified_name(),
-            quoted_list(&names)
-        )
+        let columns = quoted_list(names);
+        format!("INSERT INTO {} ({columns}) VALUES ({markers}){ttl}", table.qualified_name())
     };
+    let bind_index = |name: &String| names.iter().position(|candidate| candidate == name);
+    let mut prefixes = Vec::new();
+    if table.is_dense {
+        let clustering = table.columns.iter().filter(|c| c.kind == ColumnKind::Clustering);
+        let optional: Vec<&String> = clustering.skip(1).map(|column| &column.name).collect();
+        for omitted in (0..optional.len()).map(|first| optional.split_at(first).1) {
+            let mut written = names.clone();
+            written.retain(|name| !omitted.contains(&name));
+            prefixes.push(PrefixStatement {
+                statement: statement_for(&written),
+                omitted: omitted.iter().copied().filter_map(bind_index).collect(),
+            });
+        }
+    }
     // In a multi-node cluster, rows have different replicas and a mixed batch would wait for all of
     // them.
     let single_node =
         !is_counter_table && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
-    let options = options.clone();
-    let session_options = session.options(None);
-    if is_counter_table {
-        // An UPDATE binds the non-key columns first, then the key columns.
-        let columns_by_role =
-            |select_keys: bool| names.iter().zip(&key).filter(move |(_, key)| **key == select_keys);
-        let names: Vec<String> = columns_by_role(false)
-            .chain(columns_by_role(true))
-            .map(|(name, _)| name.clone())
-            .collect();
-        let bind_indexes = table
-            .selected
-            .iter()
-            .map(|name| names.iter().position(|candidate| candidate == name))
-            .collect();
-        let key = names.iter().map(is_key).collect();
-        return Ok(ImportPlan {
-            statement,
-            file_columns: table.selected.clone(),
-            bind_indexes,
-            names,
-            is_key: key,
-            is_counter_table,
-            single_node,
-            options,
-            session_options,
-        });
-    }
     Ok(ImportPlan {
-        statement,
+        statement: statement_for(&names),
+        prefixes,
         file_columns: table.selected.clone(),
-        bind_indexes,
+        bind_indexes: table.selected.iter().map(bind_index).collect(),
+        is_key: names.iter().map(is_key).collect(),
         names,
-        is_key: key,
         is_counter_table,
         single_node,
-        options,
-        session_options,
+        options: options.clone(),
+        session_options: session.options(None),
     })
 }
 

@@ -60,9 +60,18 @@ pub(super) struct FailedRow {
     pub(super) error: RowError,
 }
 
+/// The statement for those rows of a compact table whose last clustering values are null.
+pub(super) struct PrefixStatement {
+    pub(super) statement: String,
+    /// The bind markers of [`ImportPlan::statement`] that it lacks.
+    pub(super) omitted: Vec<usize>,
+}
+
 /// Describes how records map to the prepared statement.
 pub(super) struct ImportPlan {
     pub(super) statement: String,
+    /// From the shortest prefix to the longest.
+    pub(super) prefixes: Vec<PrefixStatement>,
     /// The name of each column in the file.
     pub(super) file_columns: Vec<String>,
     /// The bind marker index for each column in the file, or `None` if the column is skipped.
@@ -117,6 +126,8 @@ impl ImportStats {
 /// A parsed row, ready to send.
 struct PendingRow {
     values: ValuesBuilder,
+    /// An index into [`ImportPlan::prefixes`], unless the row has the whole primary key.
+    prefix: Option<usize>,
     /// The serialized partition key, used to group rows into batches. Empty on a single-node
     /// cluster, where a batch may span partitions.
     partition: Vec<u8>,
@@ -161,6 +172,8 @@ struct Worker<'a> {
     stats: &'a ImportStats,
     connection: Connection,
     prepared: Prepared,
+    /// One statement for each of [`ImportPlan::prefixes`].
+    prepared_prefixes: Vec<Prepared>,
     in_flight: HashMap<i16, InFlight>,
     /// Requests that failed with a transient error and await their next attempt.
     retries: Vec<InFlight>,
@@ -175,6 +188,10 @@ impl<'a> Worker<'a> {
     ) -> Result<Self, ShellError> {
         let mut connection = pool.connect().await?;
         let prepared = connection.prepare(&plan.statement).await?;
+        let mut prepared_prefixes = Vec::new();
+        for prefix in &plan.prefixes {
+            prepared_prefixes.push(connection.prepare(&prefix.statement).await?);
+        }
         let in_flight = HashMap::new();
         let fields = Vec::new();
         Ok(Worker {
@@ -183,6 +200,7 @@ impl<'a> Worker<'a> {
             stats,
             connection,
             prepared,
+            prepared_prefixes,
             in_flight,
             retries: Vec::new(),
             fields,
@@ -339,7 +357,13 @@ impl<'a> Worker<'a> {
 
     fn bind_row(&self, values: &[Option<impl AsRef<[u8]>>]) -> Result<PendingRow, RowError> {
         let mut builder = ValuesBuilder::positional();
+        let is_null = |index: &usize| matches!(values.get(*index), Some(None));
+        let mut prefixes = self.plan.prefixes.iter().enumerate();
+        let prefix = prefixes.find(|(_, prefix)| prefix.omitted.iter().all(is_null));
         for (bind_index, value) in values.iter().enumerate() {
+            if prefix.is_some_and(|(_, prefix)| prefix.omitted.contains(&bind_index)) {
+                continue;
+            }
             let bound = match value {
                 Some(bytes) => BoundValue::Bytes(bytes.as_ref()),
                 None if self.plan.is_key.get(bind_index) == Some(&true) => {
@@ -361,7 +385,14 @@ impl<'a> Worker<'a> {
             partition.extend_from_slice(value);
         }
         let bytes = values.iter().flatten().map(|value| value.as_ref().len()).sum();
-        Ok(PendingRow { values: builder, partition, bytes, record: RecordLocation::default() })
+        let prefix = prefix.map(|(index, _)| index);
+        Ok(PendingRow {
+            values: builder,
+            prefix,
+            partition,
+            bytes,
+            record: RecordLocation::default(),
+        })
     }
 
     /// Sends a group of rows as one batch if it is large enough, or individually otherwise.
@@ -396,14 +427,17 @@ impl<'a> Worker<'a> {
 
     fn encode(&mut self, request: &InFlight) -> Result<i16, ShellError> {
         let options = QueryOptions { page_size: None, ..self.plan.session_options };
+        let prepared = |row: &PendingRow| {
+            row.prefix.and_then(|index| self.prepared_prefixes.get(index)).unwrap_or(&self.prepared)
+        };
         if let [row] = request.rows.as_slice() {
             let options =
                 QueryOptions { values: row.values.values(), skip_metadata: true, ..options };
-            return Ok(self.connection.queue(&execute_request(&self.prepared, options), false));
+            return Ok(self.connection.queue(&execute_request(prepared(row), options), false));
         }
         let mut batch = BatchBuilder::new();
         for row in &request.rows {
-            let source = StatementSource::Prepared(&self.prepared.id);
+            let source = StatementSource::Prepared(&prepared(row).id);
             let push_result = batch.push(&BatchStatement { source, values: row.values.values() });
             push_result.map_err(CopyError::Encode)?;
         }

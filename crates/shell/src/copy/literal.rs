@@ -77,7 +77,8 @@ fn parse_scalar(style: &ValueStyle, ty: &CqlType, field: &str) -> Result<Vec<u8>
             field if field.eq_ignore_ascii_case("false") => Ok(vec![0]),
             _ => Err(LiteralError::Invalid(field.to_owned(), CqlType::Boolean)),
         },
-        CqlType::Blob => {
+        CqlType::Legacy(_) if !field.starts_with("0x") => parse_plain(field),
+        CqlType::Blob | CqlType::Legacy(_) | CqlType::Empty => {
             let digits = field.strip_prefix("0x").or_else(|| field.strip_prefix("0X"));
             let digits = digits.ok_or_else(|| LiteralError::BlobPrefix(field.to_owned()))?;
             text::parse_hex(digits)

@@ -40,6 +40,8 @@ struct CopyTable {
     name: String,
     /// All columns, primary key first.
     columns: Vec<Column>,
+    /// Whether a row may have only a prefix of the clustering values, as in a compact table.
+    is_dense: bool,
     /// Names of the copied columns, in file order.
     selected: Vec<String>,
 }
@@ -76,7 +78,9 @@ impl CopyTable {
             }
         })?;
         let columns = columns.to_vec();
-        let mut table = CopyTable { keyspace, name, columns, selected: Vec::new() };
+        let metadata = schema.keyspaces.get(&keyspace);
+        let is_dense = metadata.is_some_and(|metadata| metadata.dense_tables.contains(&name));
+        let mut table = CopyTable { keyspace, name, columns, is_dense, selected: Vec::new() };
         table.selected = if command.columns.is_empty() {
             table.columns.iter().map(|column| column.name.clone()).collect()
         } else {

@@ -202,6 +202,16 @@ impl ValueStyle {
             self.print_text(out, std::str::from_utf8(bytes).ok()?, nested);
             return Some(());
         }
+        if let CqlType::Legacy(legacy) = ty {
+            // Only text that `COPY FROM` reads as the same value replaces the hexadecimal form.
+            let text = legacy.to_text(bytes).ok()?;
+            let is_exact = cql_lite::types::text::parse(ty, &text).ok()? == bytes;
+            if !is_exact || text.is_empty() || text.starts_with("0x") {
+                return None;
+            }
+            self.print_text(out, &text, nested);
+            return Some(());
+        }
         let quoted = |text: String| if nested { format!("'{text}'") } else { text };
         match decode(ty, bytes).ok()? {
             Value::Empty => {}
