@@ -25,7 +25,7 @@ use crate::archive::timeline::ArchiveBase;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{FileEntry, Manifest, NodeEntry};
+use crate::manifest::{FileEntry, Manifest, NodeEntry, with_views};
 use crate::message::{Step, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::steps::{self, StepRunner};
@@ -63,10 +63,10 @@ pub(crate) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<
     state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
 }
 
-/// Returns the tables to back up. A restored table starts a new change log.
+/// Returns the tables to back up. A restored table starts a new change log, and rebuilds its views.
 pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
     let tables = user_keyspaces(state).flat_map(|keyspace| keyspace.tables.values());
-    tables.filter(|table| !table.is_cdc_table()).cloned().collect()
+    tables.filter(|table| !table.is_derived()).cloned().collect()
 }
 
 /// Backs up the whole cluster to `url`, unless `task` is cancelled.
@@ -118,8 +118,9 @@ async fn coordinate_with_lease(
         let state = metadata.state();
         let tables = user_tables(&state);
         let mut manifest = Manifest::new(&name, started_at, cluster, &state);
+        let definitions = with_views(&state, &tables);
         for keyspace in user_keyspaces(&state) {
-            manifest.add_keyspace(&state, keyspace, &tables);
+            manifest.add_keyspace(&state, keyspace, &definitions);
         }
         manifest.set_roles(&state.roles);
 

@@ -24,6 +24,7 @@
 
 mod archive;
 mod backup;
+mod bulk_load;
 pub mod config;
 mod context;
 mod error;

@@ -386,6 +386,13 @@ impl Manifest {
     }
 }
 
+/// Returns `tables` and their materialized views. A manifest has the definitions of those views, but
+/// not their pointers: the restore builds them again.
+pub fn with_views(state: &ClusterState, tables: &[Arc<Table>]) -> Vec<Arc<Table>> {
+    let mappings = tables.iter().flat_map(|table| state.schema.views_of(table.id));
+    tables.iter().chain(mappings.map(|mapping| &mapping.view)).cloned().collect()
+}
+
 /// Pending replicas are ignored: each one raises the acknowledgements that a write needs by one, so
 /// an acknowledged write is always on a quorum of the natural replicas.
 fn required_replicas(placement: &Placement) -> Vec<RequiredReplicas> {

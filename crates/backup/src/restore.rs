@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cql_lite::types::text::hex;
 use helenus_auth::{Resource, RoleChange};
@@ -21,6 +22,7 @@ use crate::archive::micros;
 use crate::archive::replay::{self, TableLoad};
 use crate::archive::restore_point::{self, format_time};
 use crate::backup::{catch_up, is_unchanged};
+use crate::bulk_load::BulkLoads;
 use crate::config::BackupUrl;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
@@ -35,6 +37,8 @@ use crate::steps::{self, StepRunner};
 
 /// Number of loads attempted while the ring changes.
 const ATTEMPTS_MAX: usize = 3;
+/// Time for which a finished restore waits for its views, so that small ones are readable at once.
+const VIEW_BUILD_WAIT: Duration = Duration::from_secs(5);
 
 /// The outcome of a restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -235,6 +239,7 @@ impl Restore<'_> {
         if role_count > 0 {
             context.metadata.change(changes).await.map_err(interrupted)?;
         }
+        warnings.extend(self.await_views(&plan.targets).await);
         let name = self.source.manifest.name.clone();
         let created_at = self.source.manifest.created_at();
         let tables = plan.targets.iter().map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
@@ -249,6 +254,36 @@ impl Restore<'_> {
             bytes,
             warnings,
         })
+    }
+
+    /// Waits briefly for the views of `tables`, and returns a warning for each that is not built.
+    async fn await_views(&self, tables: &[Arc<Table>]) -> Vec<String> {
+        let context = &self.runner.context;
+        let metadata = &context.metadata;
+        let unbuilt = || {
+            let state = metadata.state();
+            let mappings = tables.iter().flat_map(|table| state.schema.views_of(table.id));
+            let views = mappings.map(|mapping| mapping.view.clone());
+            Vec::from_iter(views.filter(|view| !state.view_build(view.id).is_built()))
+        };
+        if unbuilt().is_empty() {
+            return Vec::new();
+        }
+        self.task.set_activity("building materialized views");
+        let built = async {
+            metadata.signal().wait_until(|| unbuilt().is_empty()).await;
+            // A member that does not confirm this only rejects reads for a little longer.
+            drop(metadata.applied_by(metadata.epoch()).await);
+        };
+        context.tasks.runtime().timeout(VIEW_BUILD_WAIT, built).await;
+        let warning = |view: &Arc<Table>| {
+            format!(
+                "materialized view {}.{} cannot be read until it is built; see `helenus \
+                 viewbuildstatus`",
+                view.keyspace, view.name
+            )
+        };
+        unbuilt().iter().map(warning).collect()
     }
 
     /// Returns the roles to restore, after checking that they can be merged into `state`.
@@ -437,13 +472,21 @@ fn changed_concurrently() -> BackupError {
 }
 
 /// Imports this node's natural and pending ranges, and returns the bytes added.
-pub(crate) async fn load(context: &BackupContext, step: &LoadStep, task: &Task) -> Result<u64> {
+pub(crate) async fn load(
+    context: &BackupContext,
+    bulk_loads: &BulkLoads,
+    step: &LoadStep,
+    task: &Task,
+) -> Result<u64> {
     let state = catch_up(context, step.epoch).await?;
     let mut source = Source::reopen(context, &step.source).await?;
     for copy in &step.skipped {
         source.manifest.remove_copy(&copy.host_id, copy.table);
     }
     let source_schema = source.manifest.schema()?;
+    let targets = step.tables.iter().map(|mapping| TableId(mapping.target));
+    let mut bulk_load = bulk_loads.begin(context, targets.collect());
+    bulk_load.withdraw_views(context).await?;
     let mut loads = Vec::new();
     let mut has_counters = false;
     for mapping in &step.tables {
@@ -476,6 +519,7 @@ pub(crate) async fn load(context: &BackupContext, step: &LoadStep, task: &Task) 
         for (file, ranges) in files {
             bytes += importer.import(&mut ingest, file, &ranges, &dir.path).await?;
         }
+        bulk_load.withdraw_views(context).await?;
         check_cancelled(task)?;
         if ingest.commit(step.epoch)? != IngestOutcome::Committed {
             return Err(changed_concurrently());

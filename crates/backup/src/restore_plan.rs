@@ -10,7 +10,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_platform::random::Random;
 use helenus_schema::{
     Change, Column, Index, Keyspace, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, Schema,
-    Table,
+    Table, ViewMapping,
 };
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 use minicbor::{Decode, Encode};
@@ -114,6 +114,14 @@ impl RestorePlan {
         if let Some(name) = options.only.as_deref().filter(|name| !is_present(split_name(name))) {
             return rejected(format!("the backup does not contain {name}"));
         }
+        if let Some((keyspace, Some(name))) = only
+            && let Some(view) = source.table(keyspace, name).and_then(|table| table.view.as_ref())
+        {
+            return rejected(format!(
+                "{keyspace}.{name} is a materialized view: restore its base table {keyspace}.{}",
+                view.base
+            ));
+        }
         let mut planner = Planner {
             plan: RestorePlan::default(),
             state,
@@ -132,13 +140,19 @@ impl RestorePlan {
                 planner.user_type(udt, &mut target)?;
             }
             // A snapshot also has the CDC tables, but a restored table starts a new change log.
-            for table in keyspace.tables.values().filter(|table| !table.is_cdc_table()) {
+            for table in keyspace.tables.values().filter(|table| !table.is_derived()) {
                 if only_table.is_none_or(|name| name == table.name) {
                     let name = rename.and_then(|(_, name)| name).unwrap_or(&table.name);
                     if options.replace {
                         planner.clear_table(table, name, &mut target);
                     }
-                    planner.table(table, name, &mut target)?;
+                    let base = planner.table(table, name, &mut target)?;
+                    for mapping in source.views_of(table.id) {
+                        planner.view(mapping, &base, options.replace, &mut target);
+                    }
+                    if options.replace {
+                        planner.truncate_views(&base, &target);
+                    }
                 }
             }
             if options.replace && only_table.is_none() {
@@ -301,7 +315,7 @@ impl Planner<'_> {
 
     /// Plans to truncate the table `name` if it is defined like `source`, and otherwise to drop it.
     fn clear_table(&mut self, source: &Table, name: &str, keyspace: &mut Keyspace) {
-        let Some(existing) = keyspace.tables.get(name).filter(|t| !t.is_cdc_table()) else {
+        let Some(existing) = keyspace.tables.get(name).filter(|t| !t.is_derived()) else {
             return;
         };
         let id = existing.id;
@@ -321,9 +335,77 @@ impl Planner<'_> {
             "recreated table {}.{name}, because its columns, indexes or options differed",
             keyspace.name
         ));
+        for mapping in self.state.schema.views_of(id) {
+            // The restore of an earlier table may have taken the name.
+            if keyspace.tables.get(&mapping.view.name) == Some(&mapping.view) {
+                self.plan.warnings.push(format!(
+                    "dropped materialized view {}.{} with its table; it is created again only if \
+                     the source has it",
+                    keyspace.name, mapping.view.name
+                ));
+                self.drop_table(&mapping.view.name, mapping.view.id, keyspace);
+            }
+        }
+        self.drop_table(name, id, keyspace);
+    }
+
+    /// Plans to discard the pointers of the existing views of `base` that are kept.
+    fn truncate_views(&mut self, base: &Table, keyspace: &Keyspace) {
+        for mapping in self.state.schema.views_of(base.id) {
+            if keyspace.tables.get(&mapping.view.name) == Some(&mapping.view) {
+                self.plan.changes.push(Change::Truncate { table: mapping.view.id });
+            }
+        }
+    }
+
+    fn drop_table(&mut self, name: &str, id: TableId, keyspace: &mut Keyspace) {
         let name = name.to_owned();
         keyspace.tables.remove(&name);
         self.plan.changes.push(Change::DropTable { keyspace: keyspace.name.clone(), name, id });
+    }
+
+    /// Plans to create a view of the source on `base`, unless its name is taken. With `replace`, a
+    /// view of `base` that has the name and another definition is dropped first.
+    fn view(&mut self, source: &ViewMapping, base: &Table, replace: bool, keyspace: &mut Keyspace) {
+        let name = &source.view.name;
+        let existing = keyspace.tables.get(name).cloned();
+        let is_of_base = |table: &Table| table.view.as_ref().is_some_and(|v| v.base == base.name);
+        if existing.as_deref().is_some_and(is_of_base) && !replace {
+            return;
+        }
+        let skipped = |reason: &str| {
+            format!(
+                "skipped materialized view {name} of {}.{}, because {reason}; create it yourself \
+                 if you need it",
+                base.keyspace, base.name
+            )
+        };
+        if existing.as_deref().is_some_and(|table| !is_of_base(table)) {
+            self.plan.warnings.push(skipped("its name is taken"));
+            return;
+        }
+        let Some(mut view) = rebase_view(source, base) else {
+            self.plan.warnings.push(skipped("the table has other columns than in the source"));
+            return;
+        };
+        if let Some(existing) = existing {
+            view.id = existing.id;
+            view.uuid = existing.uuid;
+            if view == *existing {
+                return;
+            }
+            self.plan.warnings.push(format!(
+                "recreated materialized view {}.{name}, because its definition differed",
+                keyspace.name
+            ));
+            self.drop_table(name, existing.id, keyspace);
+        }
+        view.id = TableId(self.next_table_id);
+        view.uuid = self.random.uuid_v4();
+        self.next_table_id += 1;
+        let view = Arc::new(view);
+        keyspace.tables.insert(name.clone(), view.clone());
+        self.plan.changes.push(Change::PutTable(view));
     }
 
     fn warn_of_other_tables(&mut self, source: &Keyspace, target: &Keyspace) {
@@ -337,12 +419,25 @@ impl Planner<'_> {
         }
     }
 
-    fn table(&mut self, source: &Arc<Table>, name: &str, keyspace: &mut Keyspace) -> Result<()> {
+    /// Returns the target table, planning its creation if it is missing.
+    fn table(
+        &mut self,
+        source: &Arc<Table>,
+        name: &str,
+        keyspace: &mut Keyspace,
+    ) -> Result<Arc<Table>> {
         check_name(name, TABLE_NAME_CHARS_MAX)?;
         let target = match keyspace.tables.get(name) {
             Some(existing) if existing.is_cdc_table() => {
                 let keyspace = &keyspace.name;
                 return rejected(format!("cannot restore into the CDC table {keyspace}.{name}"));
+            }
+            Some(existing) if existing.is_view() => {
+                return rejected(format!(
+                    "cannot restore into the materialized view {}.{name}: drop it, or restore \
+                     under another name with --as",
+                    keyspace.name
+                ));
             }
             Some(existing) => existing.clone(),
             None => {
@@ -374,8 +469,8 @@ impl Planner<'_> {
         })?;
         self.plan.mappings.push(TableMapping { source: source.id.0, target: target.id.0, columns });
         self.plan.sources.push(source.clone());
-        self.plan.targets.push(target);
-        Ok(())
+        self.plan.targets.push(target.clone());
+        Ok(target)
     }
 
     /// Renames the indexes of a new table that conflict with an index in `keyspace`.
@@ -393,6 +488,24 @@ impl Planner<'_> {
             table.insert_index(Index { name, ..index });
         }
     }
+}
+
+/// Returns the view of `source` as one of `base`, or `None` unless that table has the same columns
+/// as the view's original base table.
+fn rebase_view(source: &ViewMapping, base: &Table) -> Option<Table> {
+    let columns = |table: &Table| -> BTreeMap<ColumnId, String> {
+        table.columns().map(|column| (column.id, column.name.clone())).collect()
+    };
+    if columns(base) != columns(&source.base) {
+        return None;
+    }
+    let mut view = Table { keyspace: base.keyspace.clone(), ..Table::clone(&source.view) };
+    view.view.as_mut()?.base.clone_from(&base.name);
+    let Table { partition_key, clustering, regulars, .. } = &mut view;
+    for column in [partition_key, clustering, regulars].into_iter().flatten() {
+        column.ty = base.column(&column.name)?.ty.clone();
+    }
+    Some(view)
 }
 
 /// Checks that the data of `source` can be restored into `target`.

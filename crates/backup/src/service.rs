@@ -10,6 +10,7 @@ use helenus_telemetry::Registry;
 
 use crate::archive::Archiver;
 use crate::backup::{self, BackupSummary, UploadThrottle};
+use crate::bulk_load::BulkLoads;
 use crate::context::BackupContext;
 use crate::error::Result;
 use crate::member_source::{self, MemberSnapshot, SnapshotPart};
@@ -35,6 +36,7 @@ const REQUESTED_ARCHIVE_TIMEOUT: Duration = Duration::from_secs(120);
 pub struct BackupService {
     runner: Arc<StepRunner>,
     archiver: Arc<Archiver>,
+    loads: Arc<BulkLoads>,
     metrics: ScheduleMetrics,
     status: Arc<StatusCache>,
 }
@@ -43,12 +45,17 @@ impl BackupService {
     /// Creates the service and registers its metrics.
     pub fn new(context: BackupContext, registry: &Registry) -> Arc<BackupService> {
         let archiver = Arc::new(Archiver::new(&context, registry));
-        let executor =
-            LocalExecutor { throttle: UploadThrottle::default(), archiver: archiver.clone() };
+        let loads = Arc::<BulkLoads>::default();
+        let executor = LocalExecutor {
+            throttle: UploadThrottle::default(),
+            archiver: archiver.clone(),
+            loads: loads.clone(),
+        };
         let runner = Arc::new(StepRunner::new(context, Box::new(executor)));
         Arc::new(BackupService {
             runner,
             archiver,
+            loads,
             metrics: ScheduleMetrics::new(registry),
             status: Arc::default(),
         })
@@ -59,9 +66,14 @@ impl BackupService {
         &self.runner.context
     }
 
-    /// Starts taking scheduled backups and archiving the commit log, if they are configured.
+    /// Starts the background tasks, including scheduled backups and the archiving of the commit log
+    /// if they are configured.
     pub fn start(&self) {
         let BackupContext { config, tasks, .. } = &self.runner.context;
+        let runner = self.runner.clone();
+        let loads = self.loads.clone();
+        let record_ends = Box::pin(async move { loads.record_ends(&runner.context).await });
+        tasks.spawn("bulk loads", tasks.cancel_on_stop(record_ends));
         if !config.url.is_empty() {
             let schedule =
                 schedule::run(self.runner.clone(), self.archiver.clone(), self.metrics.clone());
@@ -214,6 +226,7 @@ impl BackupService {
 
 struct LocalExecutor {
     archiver: Arc<Archiver>,
+    loads: Arc<BulkLoads>,
     throttle: UploadThrottle,
 }
 
@@ -238,9 +251,9 @@ impl StepExecutor for LocalExecutor {
                     self.archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;
                     StepOutput::Archived
                 }
-                Step::Load(step) => {
-                    StepOutput::Loaded { bytes: restore::load(context, &step, task).await? }
-                }
+                Step::Load(step) => StepOutput::Loaded {
+                    bytes: restore::load(context, &self.loads, &step, task).await?,
+                },
             })
         })
     }

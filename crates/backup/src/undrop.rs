@@ -150,7 +150,7 @@ pub(crate) async fn run(
     let source = member_source::open(context, &candidate.parts()).await?;
     let schema = source.manifest.schema()?;
     let is_selected = |other: &&Arc<Table>| {
-        !other.is_cdc_table() && candidate.table.is_none_or(|table| table.id == other.id.0)
+        !other.is_derived() && candidate.table.is_none_or(|table| table.id == other.id.0)
     };
     let tables: Vec<Arc<Table>> = schema.tables().values().filter(is_selected).cloned().collect();
 

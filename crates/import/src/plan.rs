@@ -54,7 +54,7 @@ impl ImportPlan {
     /// Lists the SSTables and reads the schemas. Blocks on disk I/O.
     pub(crate) fn new(disk: &dyn Disk, schema: &Schema, options: &ImportOptions) -> Result<Self> {
         let mut plan = ImportPlan { tables: Vec::new(), warnings: Vec::new() };
-        let groups = plan.group(discovery::find(disk, options)?, options)?;
+        let groups = plan.group(discovery::find(disk, options)?, schema, options)?;
         let keyspaces = plan.keyspaces(disk, schema, &groups, options)?;
         let mut originals = BTreeMap::new();
         for (id, (original, group)) in (FIRST_USER_TABLE_ID..).zip(groups) {
@@ -97,6 +97,7 @@ impl ImportPlan {
     fn group(
         &mut self,
         dirs: Vec<TableDirectory>,
+        cluster: &Schema,
         options: &ImportOptions,
     ) -> Result<BTreeMap<Name, Group>> {
         let mut groups: BTreeMap<Name, Group> = BTreeMap::new();
@@ -111,7 +112,11 @@ impl ImportPlan {
                     path.display()
                 ));
             };
-            if script.as_ref().is_some_and(|script| script.is_view) {
+            // Only a snapshot has a script. Otherwise the cluster's schema identifies a view.
+            let (keyspace, table) = target_name(&name, options);
+            let target = cluster.table(&keyspace, &table).filter(|_| table == name.1);
+            let is_target_view = target.is_some_and(|target| target.is_view());
+            if script.as_ref().map_or(is_target_view, |script| script.is_view) {
                 let warning = format!("skipped the materialized view {}.{}", name.0, name.1);
                 if !self.warnings.contains(&warning) {
                     self.warnings.push(warning);
@@ -233,6 +238,11 @@ fn check_target(source: &Table, target: &Table) -> Result<()> {
     let Table { keyspace, name, .. } = target;
     if target.is_cdc_table() {
         return rejected(format!("cannot import into the CDC table {keyspace}.{name}"));
+    }
+    if target.is_view() {
+        return rejected(format!(
+            "cannot import into the materialized view {keyspace}.{name}: import its base table"
+        ));
     }
     check_columns(source, target).or_else(|reason| {
         rejected(format!(

@@ -405,18 +405,19 @@ impl ChunkBuilder {
     }
 
     fn add_stamped(&mut self, stamp: RequestStamp, bytes: &[u8]) {
-        if self.schema.has_change_logs() && self.is_change_log_update(bytes) {
+        let has_derived_tables = self.schema.has_change_logs() || self.schema.has_views();
+        if has_derived_tables && self.is_derived_update(bytes) {
             return;
         }
         self.body.put_bytes_varint(bytes);
         self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
     }
 
-    /// A restored table starts a new change log, so those are not archived.
-    fn is_change_log_update(&self, bytes: &[u8]) -> bool {
+    /// A restored table starts a new change log and rebuilds its views, so those are not archived.
+    fn is_derived_update(&self, bytes: &[u8]) -> bool {
         let Ok(mutation) = MutationRef::parse(bytes) else { return false };
         mutation.tables().flatten().all(|update| {
-            self.schema.table_by_id(update.table()).is_some_and(|table| table.is_cdc_table())
+            self.schema.table_by_id(update.table()).is_some_and(|table| table.is_derived())
         })
     }
 }

@@ -17,7 +17,7 @@ use super::timeline::{ArchiveBase, Chunk, Timeline, Window, apply_event};
 use crate::backup::{user_keyspaces, user_tables};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, with_views};
 use crate::repository::{self, cluster_of, cluster_tag};
 use crate::source::Source;
 use crate::store;
@@ -300,7 +300,7 @@ impl Source {
 
 fn advance_manifest(manifest: &mut Manifest, state: &ClusterState, base_epoch: u64) {
     let backed_up = std::mem::take(&mut manifest.keyspaces);
-    let tables = user_tables(state);
+    let tables = with_views(state, &user_tables(state));
     for keyspace in user_keyspaces(state) {
         manifest.add_keyspace(state, keyspace, &tables);
     }

@@ -73,7 +73,7 @@ pub struct Removal {
     pub(crate) keyspace: String,
     #[n(3)]
     keyspace_id: u32,
-    /// The tables, except change logs.
+    /// The tables, except change logs and views.
     #[n(4)]
     pub(crate) tables: Vec<Generation>,
 }
@@ -99,9 +99,9 @@ impl Generation {
 
 impl Removal {
     /// Describes the removal of `tables`, which belong to one keyspace of `state`. Returns `None` if
-    /// they are all change logs, which are never restored.
+    /// they are all change logs or views, whose data is never restored.
     pub fn new(kind: RemovalKind, state: &ClusterState, tables: &[Arc<Table>]) -> Option<Removal> {
-        let first = tables.iter().find(|table| !table.is_cdc_table())?;
+        let first = tables.iter().find(|table| !table.is_derived())?;
         let keyspace = state.schema.keyspace(&first.keyspace)?;
         let generation = |table: &Arc<Table>| Generation {
             name: table.name.clone(),
@@ -113,7 +113,7 @@ impl Removal {
             epoch: state.epoch,
             keyspace: keyspace.name.clone(),
             keyspace_id: keyspace.id.0,
-            tables: tables.iter().filter(|table| !table.is_cdc_table()).map(generation).collect(),
+            tables: tables.iter().filter(|table| !table.is_derived()).map(generation).collect(),
         })
     }
 }

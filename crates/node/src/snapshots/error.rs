@@ -10,6 +10,10 @@ pub(crate) type Result<T> = std::result::Result<T, SnapshotError>;
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum SnapshotError {
+    #[error(
+        "{0} is a materialized view, which a restore rebuilds: snapshot its base table instead"
+    )]
+    View(String),
     #[error("snapshot: {operation} {}: {source}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: std::io::Error },
     #[error(

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use cql_lite::types::text::hex;
 use helenus_backup::keys::DirectoryKeys;
-use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME};
+use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME, with_views};
 use helenus_backup::{Removal, RemovalKind};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
@@ -134,6 +134,8 @@ impl Snapshots {
 
     /// Starts a snapshot of `tables`, which must be in the schema of `state`, by switching their
     /// memtables. Blocks on disk I/O.
+    ///
+    /// The snapshot has the definitions of their materialized views, and no pointers.
     pub fn begin(
         &self,
         state: &ClusterState,
@@ -146,7 +148,15 @@ impl Snapshots {
         if disk.exists(&dir).map_err(|error| io_error("cannot access", &dir, error))? {
             return Err(SnapshotError::AlreadyExists(tag.to_owned()));
         }
-        let result = self.begin_in_dir(state, tag, tables, &dir);
+        let (views, tables): (Vec<_>, Vec<_>) = tables.iter().cloned().partition(|t| t.is_view());
+        let is_included = |view: &&Arc<Table>| {
+            let mapping = state.schema.view_mapping(view.id);
+            mapping.is_some_and(|mapping| tables.iter().any(|table| table.id == mapping.base.id))
+        };
+        if let Some(view) = views.iter().find(|view| !is_included(view)) {
+            return Err(SnapshotError::View(format!("{}.{}", view.keyspace, view.name)));
+        }
+        let result = self.begin_in_dir(state, tag, &tables, &dir);
         if result.is_err() {
             self.remove_incomplete_dir(&dir);
         }
@@ -167,7 +177,8 @@ impl Snapshots {
         create_dir(dir)?;
         let mut manifest = Manifest::new(tag, self.clock.wall_micros(), self.cluster_id, state);
         let mut by_keyspace = BTreeMap::<&str, Vec<Arc<Table>>>::new();
-        for table in tables {
+        let definitions = with_views(state, tables);
+        for table in &definitions {
             by_keyspace.entry(&table.keyspace).or_default().push(table.clone());
         }
         for (name, tables) in by_keyspace {
@@ -269,6 +280,9 @@ impl Snapshots {
         tables: &[Arc<Table>],
     ) -> Result<()> {
         let has_data = |table: &Arc<Table>| {
+            if table.is_view() {
+                return false;
+            }
             let is_flushed = self.engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
             !is_flushed || self.engine.table_stats(table.id).is_some_and(|s| s.sstables > 0)
         };

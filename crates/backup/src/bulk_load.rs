@@ -1,0 +1,109 @@
+//! Keeps materialized views unbuilt while this node ingests rows, which have no pointers.
+//!
+//! The node records a [`BulkLoad`] in the metadata log before the rows become visible. A background
+//! task ends every load of this node that is no longer running. That one rule covers success,
+//! failure, cancellation and a crash.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use helenus_cluster::change::Change;
+use helenus_cluster::members::VIEWS_LEVEL;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::table_set::TableSet;
+use helenus_cluster::view_build::{BuildChange, BulkLoad};
+use helenus_platform::backoff::Backoff;
+use helenus_platform::signal::{Signal, wait_for};
+use parking_lot::Mutex;
+
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::steps;
+
+const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(2));
+
+/// The loads that this process is running.
+#[derive(Default)]
+pub(crate) struct BulkLoads {
+    running: Mutex<BTreeSet<u64>>,
+    ended: Signal,
+}
+
+impl BulkLoads {
+    /// Begins a load into `tables`, which lasts until the guard is dropped.
+    pub(crate) fn begin(&self, context: &BackupContext, tables: TableSet) -> LoadGuard<'_> {
+        let id = context.random.next_u64();
+        self.running.lock().insert(id);
+        let load = BulkLoad { id, host: context.metadata.host_id(), tables };
+        LoadGuard { loads: self, load, is_recorded: false }
+    }
+
+    /// Records the end of this node's loads. Never completes.
+    pub(crate) async fn record_ends(&self, context: &BackupContext) {
+        let metadata = &context.metadata;
+        let ends = |state: &ClusterState| -> Vec<Change> {
+            let running = self.running.lock();
+            let local = state.bulk_loads().iter().filter(|load| load.host == metadata.host_id());
+            let ended = local.filter(|load| !running.contains(&load.id));
+            ended.map(|load| BuildChange::EndLoad(load.id).into()).collect()
+        };
+        let mut backoff = BACKOFF;
+        loop {
+            let has_ended = || (!ends(&metadata.state()).is_empty()).then_some(());
+            wait_for([metadata.signal(), &self.ended], has_ended).await;
+            match metadata.commit::<BackupError>(|state| Ok(ends(state))).await {
+                Ok(()) => backoff.reset(),
+                Err(error) => {
+                    if backoff.failures() == 0 {
+                        tracing::warn!(%error, "cannot record the end of a restore step, retrying");
+                    }
+                    context.tasks.runtime().sleep(backoff.next_delay()).await;
+                }
+            }
+        }
+    }
+}
+
+/// A running load.
+pub(crate) struct LoadGuard<'a> {
+    loads: &'a BulkLoads,
+    load: BulkLoad,
+    is_recorded: bool,
+}
+
+impl LoadGuard<'_> {
+    /// Makes the views of the tables unreadable on every member, unless that has been done. Call it
+    /// before each ingest, because the cluster may reach the feature level of views at any time.
+    pub(crate) async fn withdraw_views(&mut self, context: &BackupContext) -> Result<()> {
+        let metadata = &context.metadata;
+        if self.is_recorded || metadata.state().feature_level < VIEWS_LEVEL {
+            return Ok(());
+        }
+        let start = BuildChange::StartLoad(self.load.clone());
+        metadata.commit::<BackupError>(|_| Ok(vec![start.clone().into()])).await?;
+        // A member that learns of a later view has applied the load before it.
+        let state = metadata.state();
+        if self.load.tables.iter().any(|table| !state.schema.views_of(table).is_empty()) {
+            let members = steps::participants(&state);
+            let hosts = members.iter().map(|member| member.host_id).collect();
+            let applied = metadata.applied_among(state.epoch, &hosts).await?;
+            if let Some(member) = members.iter().find(|member| !applied.contains(&member.host_id)) {
+                return Err(BackupError::Rejected(format!(
+                    "{} has not applied metadata epoch {}, and would serve materialized views \
+                     without the restored rows; check its log",
+                    steps::address(member),
+                    state.epoch
+                )));
+            }
+        }
+        self.is_recorded = true;
+        Ok(())
+    }
+}
+
+impl Drop for LoadGuard<'_> {
+    fn drop(&mut self) {
+        self.loads.running.lock().remove(&self.load.id);
+        self.loads.ended.notify_all();
+    }
+}
