@@ -8,7 +8,7 @@ use cql_lite::wire::Consistency;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_schema::ViewMapping;
-use helenus_storage::model::ColumnSet;
+use helenus_storage::model::{ColumnSet, Entry, RowRef};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
 use super::base_read::{BaseRead, BaseReadOptions, with_key_column};
@@ -24,6 +24,24 @@ pub struct PointerPage {
     pub pointers: Vec<Pointer>,
     /// The place after which the next page starts, or `None` after the last page.
     pub next: Option<ViewPosition>,
+}
+
+/// The outcome of checking pointers against their base rows.
+#[derive(Debug, Default)]
+pub struct StalePointers {
+    /// The pointers whose base row does not match.
+    pub pointers: Vec<Pointer>,
+    /// Whether a TTL may end the match of another pointer.
+    pub others_may_expire: bool,
+}
+
+/// Returns whether a matching base row, of which only the view's key column was read, may expire.
+fn may_expire(row: &[u8]) -> bool {
+    let Ok(row) = RowRef::parse(row) else { return true };
+    match row.entries().next() {
+        Some(Ok(Entry::Cell(key_cell))) => key_cell.ttl() > 0,
+        _ => row.liveness().is_none_or(|liveness| liveness.is_expiring()),
+    }
 }
 
 impl Coordinator {
@@ -79,9 +97,10 @@ impl Coordinator {
         pointers: Vec<Pointer>,
         consistency: Consistency,
         now: i64,
-    ) -> Result<Vec<Pointer>> {
+    ) -> Result<StalePointers> {
+        let mut stale = StalePointers::default();
         if pointers.is_empty() {
-            return Ok(pointers);
+            return Ok(stale);
         }
         let reader = self.sweep_reader(context, mapping, consistency)?;
         let columns = &with_key_column(&reader, &ColumnSet::new([]));
@@ -101,8 +120,13 @@ impl Coordinator {
         // A crash must not undo a write because of which a pointer is deleted.
         self.replica.wait_until_durable(task.read.newest_position()).await?;
 
-        let stale = task.rows.pointers.into_iter().filter(|(_, row)| row.is_none());
-        Ok(stale.map(|(pointer, _)| pointer).collect())
+        for (pointer, row) in task.rows.pointers {
+            match row {
+                Some(row) => stale.others_may_expire |= may_expire(&row),
+                None => stale.pointers.push(pointer),
+            }
+        }
+        Ok(stale)
     }
 
     fn sweep_reader(
