@@ -100,7 +100,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/cluster", "crates/cli"],
     &["crates/replica", "crates/shell"],
     &["crates/coordinator"],
-    &["crates/topology", "crates/query", "crates/backup", "crates/cdc"],
+    &["crates/topology", "crates/query", "crates/backup", "crates/cdc", "crates/views"],
     &["crates/node", "crates/migrate", "crates/import"],
     &["crates/admin"],
     &["driver", "crates/console"],

@@ -30,6 +30,7 @@ use helenus_query::InternalClients;
 use helenus_query::config::GuardrailConfig;
 use helenus_topology::config::RepairConfig;
 use helenus_transport::config::LimitsConfig;
+use helenus_views::config::ViewConfig;
 
 pub use clock::ClockConfig;
 pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
@@ -93,6 +94,8 @@ config_section! {
         tracing: TracingConfig => Nested,
         /// The `[repair]` section.
         repair: RepairConfig => Nested,
+        /// The `[views]` section.
+        views: ViewConfig => Nested,
         /// The `[snapshot]` section.
         snapshot: SnapshotConfig => Nested,
         /// The `[backup]` section.

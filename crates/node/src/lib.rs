@@ -67,6 +67,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod tls;
+mod views;
 mod virtual_tables;
 
 use std::sync::Arc;

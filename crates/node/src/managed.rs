@@ -25,6 +25,7 @@ use helenus_storage::model::LogPosition;
 use helenus_telemetry::Counter;
 use helenus_topology::{RepairAge, StreamingProgress};
 use helenus_transport::{Clients, ConnectionContext, HandlerOutcome, Server, ServerMetrics};
+use helenus_views::ViewService;
 
 use crate::MaintenanceError;
 use crate::config::Config;
@@ -79,6 +80,7 @@ pub struct ManagedServices {
     /// `None` on a standalone node.
     pub replication: Option<Arc<Replication>>,
     pub backups: Arc<BackupService>,
+    pub views: Arc<ViewService>,
     pub encryption: Arc<EncryptionService>,
     pub readiness: Arc<Readiness>,
     pub server_metrics: Arc<ServerMetrics>,

@@ -432,6 +432,7 @@ impl Node {
         if let Some(replication) = &replication {
             replication.streams.protect_latency(server_metrics.latency_histograms());
         }
+        let views = crate::views::service(&services, &config, &store, &maintenance, &registry);
         let backup_context = BackupContext {
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
@@ -461,6 +462,7 @@ impl Node {
         let managed = Arc::new(ManagedServices {
             settings,
             backups,
+            views,
             encryption,
             config: config.clone(),
             store: store.clone(),
@@ -627,6 +629,8 @@ impl Node {
         let tasks = &self.shared.tasks;
         let cdc = Box::pin(self.shared.cdc.clone().run());
         tasks.spawn("change data capture", tasks.cancel_on_stop(cdc));
+        let views = Box::pin(self.shared.managed.views.clone().run());
+        tasks.spawn_worker("helenus-views", tasks.cancel_on_stop(views));
         let watcher = DiskFailureWatcher {
             engine: store.engine.clone(),
             policies: config.failure_policies.clone(),

@@ -1,0 +1,54 @@
+//! Connects the upkeep of materialized views to the node's services.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use helenus_platform::runtime::BoxFuture;
+use helenus_query::Services;
+use helenus_storage::model::TableId;
+use helenus_telemetry::Registry;
+use helenus_views::{ViewContext, ViewService};
+
+use crate::config::Config;
+use crate::maintenance::StorageMaintenance;
+use crate::store::LocalStore;
+
+/// The difference between two clocks that is assumed if `clock.max_offset` disables the checks.
+const UNCHECKED_CLOCK_SKEW: Duration = Duration::from_secs(60);
+
+pub(crate) fn service(
+    services: &Services,
+    config: &Config,
+    store: &LocalStore,
+    maintenance: &Arc<StorageMaintenance>,
+    registry: &Registry,
+) -> Arc<ViewService> {
+    let maintenance = maintenance.clone();
+    let compact = move |table: TableId| -> BoxFuture<'static, Result<(), String>> {
+        let maintenance = maintenance.clone();
+        Box::pin(async move {
+            maintenance.flush(Some(table)).await.map_err(|error| error.to_string())?;
+            maintenance.compact(table, None).await.map_err(|error| error.to_string())
+        })
+    };
+    let clock_skew_max = match config.clock.max_offset {
+        Duration::ZERO => UNCHECKED_CLOCK_SKEW,
+        // Two nodes may be off in opposite directions.
+        max_offset => 2 * max_offset.max(Duration::from_secs(1)),
+    };
+    let context = ViewContext {
+        config: config.views.clone(),
+        clock_skew_max,
+        may_have_lost_writes: store.may_have_lost_writes.load(Ordering::SeqCst),
+        compact: Box::new(compact),
+        coordinator: services.coordinator.clone(),
+        replica: services.replica.clone(),
+        metadata: services.metadata.clone(),
+        locator: services.locator.clone(),
+        task_registry: store.task_registry.clone(),
+        clock: services.clock.clone(),
+        runtime: services.runtime.clone(),
+    };
+    ViewService::new(context, registry)
+}

@@ -1,0 +1,24 @@
+//! The `[views]` section.
+
+use std::time::Duration;
+
+use helenus_common::config::format::Time;
+use helenus_common::config::key;
+use helenus_common::config::units::{DAY, MILLISECOND, SECOND};
+use helenus_common::config_section;
+
+config_section! {
+    /// Settings of the upkeep of materialized views.
+    pub struct ViewConfig {
+        /// Minimum time between automatic sweeps of a view's stale pointers. A view that has grown
+        /// by a tenth is also swept once it has received no writes for this long.
+        sweep_delay: Duration = 10 * SECOND
+            => key("views.sweep_delay", Time(100 * MILLISECOND, 365 * DAY)),
+        /// Maximum time between sweeps of a view whose table has changed or has rows with a TTL.
+        sweep_interval: Duration = DAY => key("views.sweep_interval", Time(SECOND, 365 * DAY)),
+        /// Time after which a view whose table has changed is rebuilt as a precaution. It stays
+        /// readable meanwhile.
+        rebuild_interval: Duration = 14 * DAY
+            => key("views.rebuild_interval", Time(SECOND, 365 * DAY)),
+    }
+}

@@ -1,0 +1,211 @@
+//! A step of a fill: reads a page of base rows from all replicas, and writes their pointers.
+
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use cql_lite::wire::ErrorKind;
+use helenus_cluster::view_build::ViewScan;
+use helenus_common::context::RequestContext;
+use helenus_common::error::Error;
+use helenus_coordinator::Coordinator;
+use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, SMALL_BUDGET_UNITS};
+use helenus_coordinator::views::{ViewPosition, pointer_mutation};
+use helenus_platform::clock::Clock;
+use helenus_replica::storage_error;
+use helenus_schema::{RowKey, ViewMapping};
+use helenus_storage::model::{ColumnSet, Entry, PartitionKey, RowRef, Slice};
+use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
+
+use crate::error::{Result, ViewError};
+use crate::step::{Step, StepOutcome};
+
+/// The base rows of one step.
+const PAGE_ROWS_MAX: u64 = 1024;
+/// The size of the pointers' keys at which a step ends.
+const PAGE_BYTES_MAX: usize = 256 << 10;
+
+impl Step<'_> {
+    /// Writes the pointers of the next base rows in `partitions`.
+    ///
+    /// The read repairs the replicas, so none keeps an older version of a row that would need
+    /// another pointer.
+    pub(crate) async fn fill(
+        &self,
+        partitions: Partitions,
+        from: Option<&ViewPosition>,
+    ) -> Result<StepOutcome> {
+        let context = &self.service.context;
+        let view = &self.mapping.view;
+        let (page, next) = self.read_base_rows(partitions, from).await?;
+        let fence = self.state.view_state(view.id).ok_or(ViewError::Dropped)?;
+        let timestamp = fence.pointer_timestamp(context.clock.wall_micros());
+        let mut mutations = Vec::with_capacity(page.keys.len());
+        for key in &page.keys {
+            mutations.push(pointer_mutation(self.keyspace, view.id, key, timestamp));
+        }
+        self.write(&mutations).await?;
+        self.check_ring()?;
+
+        let live_pointers = mutations.len() as u64;
+        self.service.metrics.filled.add(live_pointers);
+        self.service.metrics.skipped.add(page.invalid_rows);
+        let counts = ViewScan { live_pointers, discarded: page.invalid_rows, ..ViewScan::new(0) };
+        Ok(StepOutcome { counts, next })
+    }
+
+    async fn read_base_rows(
+        &self,
+        partitions: Partitions,
+        from: Option<&ViewPosition>,
+    ) -> Result<(BasePage, Option<ViewPosition>)> {
+        let context = &self.service.context;
+        let coordinator = &context.coordinator;
+        let base = &self.mapping.base;
+        let mut command = ReadCommand::new(base.id, partitions, self.ttl_now());
+        command.columns = ColumnSet::new(self.mapping.key_column().map(|column| column.id));
+        let resume_point = from.map(|from| ResumePoint {
+            key: &from.partition,
+            position: from.position.as_ref(),
+            rows_returned: 0,
+        });
+        let params = ReadParams {
+            consistency: self.consistency,
+            speculative_retry: &base.options.speculative_retry,
+            resume_point,
+            rows_hint: PAGE_ROWS_MAX,
+            yield_per_page: false,
+            deferred: false,
+        };
+        let read = coordinator.read(&self.request, self.keyspace, command, params)?;
+        let pause_at = context.clock.monotonic() + read.timeout(coordinator) / 2;
+        let page = BasePage::new(self.mapping.clone());
+        let mut task =
+            BaseScan { read: Box::new(read), page, clock: context.clock.clone(), pause_at };
+        let mut budget = Budget::new(SMALL_BUDGET_UNITS);
+        let status = task.advance(coordinator, &self.request, &mut (), &mut budget)?;
+        let BaseScan { read, mut page, .. } =
+            coordinator.complete_read(&self.request, task, status, &mut ()).await?;
+        let paused_at = read.paused_at();
+        let position = read.newest_position();
+        drop(read);
+        // A crash must not bring back a version of a row that has no pointer.
+        context.replica.wait_until_durable(position).await?;
+
+        let paused_at = paused_at.map(|(partition, position)| ViewPosition { partition, position });
+        let next = page.full_at.take().or(paused_at);
+        Ok((page, next))
+    }
+}
+
+struct BaseScan {
+    read: Box<Read>,
+    page: BasePage,
+    clock: Arc<dyn Clock>,
+    /// When to end the page even if it is not full, on the monotonic clock.
+    pause_at: Duration,
+}
+
+impl ReadTask<()> for BaseScan {
+    fn read(&mut self) -> Option<&mut Read> {
+        Some(&mut self.read)
+    }
+
+    fn advance(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        _: &RequestContext,
+        (): &mut (),
+        budget: &mut Budget,
+    ) -> std::result::Result<Poll<ReadStatus>, Error> {
+        if self.clock.monotonic() >= self.pause_at {
+            self.read.pause();
+        }
+        let status = self.read.try_read(coordinator, &mut self.page, budget)?;
+        if let Some(error) = self.page.failure.take() {
+            return Err(error);
+        }
+        Ok(status)
+    }
+}
+
+/// Collects the view keys of base rows.
+struct BasePage {
+    mapping: Arc<ViewMapping>,
+    keys: Vec<RowKey>,
+    key_bytes: usize,
+    rows: u64,
+    /// The rows that were written before the view existed, and whose view key is too long.
+    invalid_rows: u64,
+    partition: Option<PartitionKey>,
+    /// The last row, if it has filled the page.
+    full_at: Option<ViewPosition>,
+    failure: Option<Error>,
+}
+
+impl BasePage {
+    fn new(mapping: Arc<ViewMapping>) -> BasePage {
+        BasePage {
+            mapping,
+            keys: Vec::new(),
+            key_bytes: 0,
+            rows: 0,
+            invalid_rows: 0,
+            partition: None,
+            full_at: None,
+            failure: None,
+        }
+    }
+
+    fn add_row(&mut self, position: &[u8], row: RowRef<'_>) -> std::result::Result<Flow, Error> {
+        let Some(partition) = &self.partition else {
+            return Err(Error::server("a read returned a row before its partition"));
+        };
+        let key_column = self.mapping.key_column().map(|column| column.id);
+        let mut key_value = None;
+        for entry in row.entries() {
+            if let Entry::Cell(cell) = entry.map_err(storage_error)?
+                && Some(cell.column) == key_column
+            {
+                key_value = Some(cell.value);
+            }
+        }
+        match self.mapping.view_key(&partition.key, position, key_value) {
+            Ok(Some(key)) => {
+                self.key_bytes += key.partition.len() + key.clustering.len();
+                self.keys.push(key);
+            }
+            Ok(None) => {}
+            Err(error) if *error.kind == ErrorKind::Invalid => self.invalid_rows += 1,
+            Err(error) => return Err(error),
+        }
+        self.rows += 1;
+        if self.rows < PAGE_ROWS_MAX && self.key_bytes < PAGE_BYTES_MAX {
+            return Ok(Flow::Continue);
+        }
+        let position = Some(Slice::copy(position));
+        self.full_at = Some(ViewPosition { partition: partition.clone(), position });
+        Ok(Flow::Stop)
+    }
+}
+
+impl Sink for BasePage {
+    fn partition(&mut self, key: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
+        self.partition = Some(key.clone());
+        Flow::Continue
+    }
+
+    fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
+        match self.add_row(position, row) {
+            Ok(flow) => flow,
+            Err(error) => {
+                self.failure = Some(error);
+                Flow::Stop
+            }
+        }
+    }
+
+    fn end_partition(&mut self) -> Flow {
+        Flow::Continue
+    }
+}

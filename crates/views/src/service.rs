@@ -1,0 +1,249 @@
+//! The [`ViewService`]: starts this node's jobs when the metadata changes or work becomes due.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use async_lock::Semaphore;
+use futures_util::StreamExt;
+use futures_util::future::{Either, select};
+use futures_util::stream::FuturesUnordered;
+use helenus_cluster::change::Change;
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::metadata::Metadata;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::view_build::{BuildChange, ScanKind};
+use helenus_common::task::TaskRegistry;
+use helenus_coordinator::Coordinator;
+use helenus_platform::clock::Clock;
+use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_replica::LocalReplica;
+use helenus_storage::model::TableId;
+use helenus_telemetry::{LogRateLimiter, Registry};
+use parking_lot::Mutex;
+
+use crate::config::ViewConfig;
+use crate::error::ViewError;
+use crate::metrics::UpkeepMetrics;
+use crate::schedule::{Now, Schedule};
+use crate::sweep::fence;
+
+/// The interval at which a node with views samples its local statistics.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Dependencies of the [`ViewService`].
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct ViewContext {
+    pub config: ViewConfig,
+    /// The largest difference between the clocks of two nodes that serve clients.
+    pub clock_skew_max: Duration,
+    /// Whether the last shutdown may have lost acknowledged writes, and so pointers.
+    pub may_have_lost_writes: bool,
+    /// Flushes and compacts a table, and waits for that.
+    pub compact: Box<dyn Fn(TableId) -> BoxFuture<'static, Result<(), String>> + Send + Sync>,
+    pub coordinator: Arc<Coordinator>,
+    pub replica: LocalReplica,
+    pub metadata: Arc<Metadata>,
+    pub locator: Arc<ReplicaLocator>,
+    pub task_registry: Arc<TaskRegistry>,
+    pub clock: Arc<dyn Clock>,
+    pub runtime: Arc<dyn Runtime>,
+}
+
+/// Builds materialized views and sweeps their stale pointers.
+pub struct ViewService {
+    pub(crate) context: ViewContext,
+    pub(crate) metrics: UpkeepMetrics,
+    pub(crate) schedule: Mutex<Schedule>,
+    /// Held during a step of a view that is not built.
+    pub(crate) build_turn: Semaphore,
+    /// Held during any other step.
+    pub(crate) upkeep_turn: Semaphore,
+    /// Set until a fill of every view has started after a loss of writes.
+    must_refill: AtomicBool,
+    log_limiter: LogRateLimiter,
+}
+
+impl std::fmt::Debug for ViewService {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("ViewService")
+    }
+}
+
+/// Identifies a job, of which one instance runs at a time.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    /// This node's part of the scan that started at an epoch.
+    Scan(TableId, ScanKind, u64),
+    Compaction(TableId),
+    StartScans,
+    SweepPartitions,
+}
+
+#[derive(Default)]
+struct Jobs<'a> {
+    running: BTreeSet<Job>,
+    futures: FuturesUnordered<BoxFuture<'a, Job>>,
+}
+
+impl<'a> Jobs<'a> {
+    /// Starts `work`, unless `job` is running.
+    fn start(&mut self, job: Job, work: impl Future<Output = ()> + Send + 'a) {
+        if self.running.insert(job) {
+            self.futures.push(Box::pin(async move {
+                work.await;
+                job
+            }));
+        }
+    }
+
+    /// Runs the jobs until one of them ends or `event` occurs.
+    async fn run_until(&mut self, event: impl Future) {
+        if self.futures.is_empty() {
+            event.await;
+        } else if let Either::Left((Some(job), _)) = select(self.futures.next(), pin!(event)).await
+        {
+            self.running.remove(&job);
+        }
+    }
+}
+
+impl ViewService {
+    /// Creates the service and registers its metrics. It works while [`ViewService::run`] runs.
+    pub fn new(context: ViewContext, registry: &Registry) -> Arc<ViewService> {
+        let must_refill = context.may_have_lost_writes && context.metadata.schema().has_views();
+        Arc::new(ViewService {
+            metrics: UpkeepMetrics::new(registry, &context.metadata),
+            context,
+            schedule: Mutex::default(),
+            build_turn: Semaphore::new(1),
+            upkeep_turn: Semaphore::new(1),
+            must_refill: AtomicBool::new(must_refill),
+            log_limiter: LogRateLimiter::default(),
+        })
+    }
+
+    /// Maintains the views. Never completes; drop the future to stop. May block on the engine's
+    /// locks, so it must run on a worker thread.
+    pub async fn run(self: Arc<Self>) {
+        let context = &self.context;
+        let signal = context.metadata.signal();
+        let interval = SAMPLE_INTERVAL.min(context.config.sweep_delay);
+        let mut jobs = Jobs::default();
+        let mut sample_at = Duration::ZERO;
+        loop {
+            let changed = signal.changed_since(signal.version());
+            let state = context.metadata.state();
+            self.start_scan_jobs(&state, &mut jobs);
+            if !state.schema.has_views() {
+                jobs.run_until(changed).await;
+                continue;
+            }
+            let now = context.clock.monotonic();
+            if now >= sample_at {
+                sample_at = now + interval;
+                self.schedule.lock().observe(context.replica.engine(), &state, now);
+                self.start_due_jobs(&state, &mut jobs);
+            }
+            jobs.run_until(context.runtime.timeout(sample_at - now, changed)).await;
+        }
+    }
+
+    fn start_scan_jobs<'a>(&'a self, state: &Arc<ClusterState>, jobs: &mut Jobs<'a>) {
+        for view in state.schema.views() {
+            for kind in [ScanKind::Fill, ScanKind::Sweep] {
+                let Some(scan) = state.view_build(view.id).running(kind) else { continue };
+                let job = Job::Scan(view.id, kind, scan.start_epoch);
+                if !jobs.running.contains(&job) && self.has_work(state, view.id, scan) {
+                    jobs.start(job, self.run_scan(view.id, kind, scan.start_epoch));
+                }
+            }
+        }
+    }
+
+    fn start_due_jobs<'a>(&'a self, state: &ClusterState, jobs: &mut Jobs<'a>) {
+        let compactions = self.schedule.lock().due_compactions(self.context.clock.monotonic());
+        for view in compactions {
+            jobs.start(Job::Compaction(view), self.compact(view));
+        }
+        if !self.plan_scans(state).is_empty() {
+            jobs.start(Job::StartScans, self.start_scans());
+        }
+        if !jobs.running.contains(&Job::SweepPartitions) {
+            let partitions = self.context.coordinator.stale_partitions().drain();
+            if !partitions.is_empty() {
+                jobs.start(Job::SweepPartitions, self.sweep_partitions(partitions));
+            }
+        }
+    }
+
+    /// Returns the changes that start the scans that are due. The sweeps share one fence.
+    fn plan_scans(&self, state: &ClusterState) -> Vec<Change> {
+        let ViewContext { config, clock, metadata, .. } = &self.context;
+        let now = Now { monotonic: clock.monotonic(), wall_micros: clock.wall_micros() };
+        let schedule = self.schedule.lock();
+        let mut changes = Vec::new();
+        if self.must_refill.load(Ordering::Relaxed) {
+            changes.extend(state.refill_views());
+        }
+        let host = metadata.host_id();
+        for (view, count) in schedule.lost_files() {
+            let exists = state.schema.view_mapping(view).is_some();
+            if exists && count != state.view_build(view).lost_files(&host) {
+                changes.push(BuildChange::FilesLost { view, host, count }.into());
+            }
+        }
+        for kind in [ScanKind::Fill, ScanKind::Sweep] {
+            let views = schedule.due(kind, state, config, now);
+            for &view in &views {
+                changes.push(BuildChange::StartScan { view, kind }.into());
+            }
+            if kind == ScanKind::Sweep {
+                changes.extend(fence(state, views, now.wall_micros));
+            }
+        }
+        changes
+    }
+
+    async fn start_scans(&self) {
+        let metadata = &self.context.metadata;
+        match metadata.commit::<ViewError>(|state| Ok(self.plan_scans(state))).await {
+            Ok(()) => self.must_refill.store(false, Ordering::Relaxed),
+            Err(error) => self.report_failure(None, &error),
+        }
+    }
+
+    /// Frees the space of the pointers that a sweep has deleted, unless the operator has disabled
+    /// the view's automatic compaction.
+    async fn compact(&self, view: TableId) {
+        let engine = self.context.replica.engine();
+        if engine.compacts_automatically(view).is_ok_and(|is_enabled| is_enabled)
+            && let Err(error) = (self.context.compact)(view).await
+        {
+            tracing::warn!(view = self.view_name(view), error, "cannot compact a swept view");
+        }
+        self.schedule.lock().finish_compaction(view);
+    }
+
+    /// Counts and logs an error, unless it is an expected reason to wait or to stop.
+    pub(crate) fn report_failure(&self, view: Option<TableId>, error: &ViewError) {
+        let name = view.and_then(|view| self.view_name(view));
+        let is_dropped = view.is_some() && name.is_none();
+        if is_dropped || matches!(error, ViewError::Blocked(_) | ViewError::RingChanged) {
+            return;
+        }
+        self.metrics.failures.increment();
+        if let Some(suppressed) = self.log_limiter.admit(self.context.clock.monotonic()) {
+            tracing::warn!(view = name, %error, suppressed, "view upkeep failed, retrying");
+        }
+    }
+
+    /// Returns `keyspace.view`, or `None` if the view has been dropped.
+    pub(crate) fn view_name(&self, view: TableId) -> Option<String> {
+        let schema = self.context.metadata.schema();
+        let view = schema.table_by_id(view)?;
+        Some(format!("{}.{}", view.keyspace, view.name))
+    }
+}

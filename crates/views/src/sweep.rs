@@ -1,0 +1,141 @@
+//! A step of a sweep, and the sweep of single partitions in which reads have met stale pointers.
+
+use std::collections::BTreeSet;
+
+use helenus_cluster::change::Change;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::view_build::{ScanKind, ViewScan};
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
+use helenus_coordinator::views::{ViewPosition, pointer_deletion};
+use helenus_schema::RowKey;
+use helenus_storage::Partitions;
+use helenus_storage::model::{PartitionKey, TableId};
+
+use crate::error::{Result, ViewError};
+use crate::schedule::time_since;
+use crate::service::ViewService;
+use crate::step::{Step, StepOutcome};
+
+impl Step<'_> {
+    /// Deletes the stale ones among the next pointers in `partitions`.
+    ///
+    /// The write of a pointer that is older than the fence is either visible to the read of its base
+    /// row, or will be rejected. The pointer is deleted at its own timestamp, which is lower than
+    /// that of any later pointer.
+    pub(crate) async fn sweep(
+        &self,
+        partitions: Partitions,
+        from: Option<&ViewPosition>,
+    ) -> Result<StepOutcome> {
+        let coordinator = &self.service.context.coordinator;
+        let Step { request, mapping, consistency, .. } = self;
+        let view = mapping.view.id;
+        let page = coordinator.read_pointers(request, mapping, partitions, from, *consistency);
+        let page = page.await?;
+        let pointer_count = page.pointers.len() as u64;
+        let fence_micros = self.fence_micros()?;
+        let mut candidates = page.pointers;
+        candidates.retain(|pointer| pointer.timestamp < fence_micros);
+        let has_newer_pointers = (candidates.len() as u64) < pointer_count;
+
+        let now = self.ttl_now();
+        let stale =
+            coordinator.find_stale_pointers(request, mapping, candidates, *consistency, now);
+        let stale = stale.await?;
+        self.check_ring()?;
+        let mut deletions = Vec::with_capacity(stale.pointers.len());
+        for pointer in &stale.pointers {
+            let partition = pointer.partition.key.to_vec();
+            let key = RowKey { partition, clustering: pointer.position.to_vec() };
+            deletions.push(pointer_deletion(self.keyspace, view, &key, pointer.timestamp));
+        }
+        self.write(&deletions).await?;
+
+        let discarded = deletions.len() as u64;
+        self.service.metrics.swept.add(discarded);
+        let counts = ViewScan {
+            live_pointers: pointer_count - discarded,
+            discarded,
+            needs_another: has_newer_pointers || stale.others_may_expire,
+            ..ViewScan::new(0)
+        };
+        Ok(StepOutcome { counts, next: page.next })
+    }
+
+    fn fence_micros(&self) -> Result<i64> {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::SweepBeforeFence.is_active() {
+            return Ok(i64::MAX);
+        }
+        let fence = self.state.view_state(self.mapping.view.id).ok_or(ViewError::Dropped)?;
+        Ok(fence.fence_micros)
+    }
+}
+
+/// Returns the change that fences `views`, so that their existing pointers can be swept.
+pub(crate) fn fence(state: &ClusterState, views: Vec<TableId>, now_micros: i64) -> Option<Change> {
+    let fences = views.iter().filter_map(|view| state.view_state(*view));
+    // A coordinator whose clock is behind gives its pointers the time of the last fence.
+    let last_micros = fences.map(|fence| fence.fence_micros).max()?;
+    Some(Change::FenceViews { views, micros: now_micros.max(last_micros).saturating_add(1) })
+}
+
+impl ViewService {
+    /// Sweeps the partitions that reads have reported. One that fails is reported again.
+    pub(crate) async fn sweep_partitions(&self, mut partitions: Vec<(TableId, PartitionKey)>) {
+        let context = &self.context;
+        partitions.retain(|(view, _)| self.plan_step(*view).is_ok());
+        let views: BTreeSet<TableId> = partitions.iter().map(|(view, _)| *view).collect();
+        if let Err(error) = self.await_fence(&views).await {
+            self.report_failure(None, &error);
+            return;
+        }
+        let started_at = context.clock.monotonic();
+        let mut steps_done = 0;
+        for (view, key) in partitions {
+            if let Err(error) = self.sweep_partition(view, &key, &mut steps_done).await {
+                self.report_failure(Some(view), &error);
+            }
+        }
+        // A large partition with few stale pointers must not be swept without a break.
+        context.runtime.sleep(context.clock.monotonic().saturating_sub(started_at)).await;
+    }
+
+    /// Waits until `views` have a fence from after this call, and commits one once that is allowed.
+    async fn await_fence(&self, views: &BTreeSet<TableId>) -> Result<()> {
+        let context = &self.context;
+        let state = context.metadata.state();
+        let now = context.clock.wall_micros();
+        let fences = views.iter().filter_map(|view| state.view_state(*view));
+        let Some(age) = fences.map(|fence| time_since(fence.fence_micros, now)).min() else {
+            return Ok(());
+        };
+        context.runtime.sleep(context.config.sweep_delay.saturating_sub(age)).await;
+        let plan = |current: &ClusterState| -> Result<Vec<Change>> {
+            let is_unfenced = |view: &TableId| current.view_state(*view) == state.view_state(*view);
+            let unfenced = views.iter().copied().filter(is_unfenced).collect();
+            Ok(Vec::from_iter(fence(current, unfenced, context.clock.wall_micros())))
+        };
+        context.metadata.commit(plan).await
+    }
+
+    async fn sweep_partition(
+        &self,
+        view: TableId,
+        key: &PartitionKey,
+        steps_done: &mut u64,
+    ) -> Result<()> {
+        let mut from = None;
+        loop {
+            let partitions = Partitions::Single(key.clone());
+            let step = self.run_step(view, ScanKind::Sweep, partitions, from.as_ref(), *steps_done);
+            let outcome = step.await?;
+            *steps_done += 1;
+            from = outcome.next;
+            if from.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
