@@ -50,6 +50,7 @@ const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
         ],
     ),
     ("Storage and compaction", &[Topic(admin::storage::TOPIC)]),
+    ("Materialized views", &[Topic(admin::views::TOPIC)]),
     ("Security", &[Named("cert"), Topic(admin::security::TOPIC)]),
     ("Backups", &[Topic(admin::backup::TOPIC)]),
     ("Snapshots", &[Topic(admin::snapshots::TOPIC)]),

@@ -28,6 +28,7 @@ pub(crate) mod statements;
 pub(crate) mod storage;
 pub(crate) mod tables;
 pub(crate) mod traffic;
+pub(crate) mod views;
 
 use clap::Subcommand;
 
@@ -49,6 +50,7 @@ const TOPICS: &[Topic] = &[
     repair::TOPIC,
     operations::TOPIC,
     storage::TOPIC,
+    views::TOPIC,
     security::TOPIC,
     backup::TOPIC,
     snapshots::TOPIC,
@@ -78,6 +80,8 @@ pub(crate) enum AdminCommand {
     Operations(operations::OperationsCommand),
     #[command(flatten)]
     Storage(storage::StorageCommand),
+    #[command(flatten)]
+    Views(views::ViewsCommand),
     #[command(flatten)]
     Security(security::SecurityCommand),
     #[command(flatten)]
@@ -111,6 +115,7 @@ pub(super) fn run(command: AdminCommand) -> Result<(), String> {
         AdminCommand::Repair(command) => command.run(),
         AdminCommand::Operations(command) => command.run(),
         AdminCommand::Storage(command) => command.run(),
+        AdminCommand::Views(command) => command.run(),
         AdminCommand::Security(command) => command.run(),
         AdminCommand::Backup(command) => command.run(),
         AdminCommand::Snapshots(command) => command.run(),

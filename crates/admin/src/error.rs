@@ -34,6 +34,8 @@ pub enum AdminError {
     UnknownTable { keyspace: String, table: String },
     #[error("table {table} has no index named {index}")]
     UnknownIndex { table: String, index: String },
+    #[error("materialized view {0} does not exist; `helenus viewbuildstatus` lists the views")]
+    UnknownView(String),
     #[error("table {0} has no indexes")]
     NoIndexes(String),
     #[error("the index build continues in the background; see `helenus compactionstats`")]
@@ -88,6 +90,8 @@ pub enum AdminError {
     Snapshot(#[from] SnapshotError),
     #[error(transparent)]
     Import(#[from] helenus_import::ImportError),
+    #[error(transparent)]
+    View(#[from] helenus_views::ViewError),
     #[error(transparent)]
     Engine(#[from] helenus_storage::Error),
     #[error(transparent)]

@@ -23,6 +23,7 @@ pub(crate) mod statements;
 pub(crate) mod stats;
 pub(crate) mod tasks;
 pub(crate) mod traffic;
+pub(crate) mod views;
 
 pub use all_nodes::*;
 pub use backups::*;
@@ -47,6 +48,7 @@ pub use statements::*;
 pub use stats::*;
 pub use tasks::*;
 pub use traffic::*;
+pub use views::*;
 
 use crate::command::Registration;
 
@@ -75,6 +77,7 @@ pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
         stats::COMMANDS,
         tasks::COMMANDS,
         traffic::COMMANDS,
+        views::COMMANDS,
     ];
     topics.into_iter().flatten()
 }
