@@ -15,7 +15,7 @@ use helenus_sim::cluster::{
 };
 
 const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
-                     [--self-healing|--paxos|--indexes|--token-moves] \
+                     [--self-healing|--paxos|--indexes|--views|--token-moves] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
                      [--upgrades] [--inject hints] [--shrink] [--quiet]";
 
@@ -78,6 +78,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--self-healing" => options = Options::self_healing(seed),
             "--paxos" => options = Options::paxos(seed),
             "--indexes" => options = Options::indexes(seed),
+            "--views" => options = Options::views(seed),
             "--token-moves" => options = Options::token_moves(seed),
             "--nodes" => options.nodes = arguments.next()?.parse().ok()?,
             "--upgrades" => options.upgrades = true,

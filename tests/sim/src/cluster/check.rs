@@ -109,6 +109,10 @@ impl Simulation {
         if self.options.workload == Workload::Changes {
             tables.push(super::workload::changes::CREATE_TABLE.to_owned());
         }
+        if self.options.workload == Workload::Views {
+            // The shared tables would stay empty, and only add to every repair and range movement.
+            tables = vec![super::view_model::CREATE_TABLE.to_owned()];
+        }
         self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(context, 0).await?;
             let statements = std::iter::once(&keyspace).chain(&tables).map(String::as_str);
@@ -168,6 +172,9 @@ impl Simulation {
         }
         if self.options.workload == Workload::Changes {
             self.check_change_log()?;
+        }
+        if self.options.workload == Workload::Views {
+            self.check_views()?;
         }
         self.await_empty_queues()?;
         self.await_metadata_agreement()?;

@@ -9,7 +9,7 @@ use helenus_cluster::operation::OperationPhase;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::faults::random_millis;
-use super::{Fault, FaultKind, GC_GRACE};
+use super::{Fault, FaultKind, GC_GRACE, Options};
 
 /// An event that an operator or the cluster itself must handle. In a [`Fault`], the start time is
 /// the earliest one, and the duration is the time until the operator reacts.
@@ -108,16 +108,16 @@ pub enum Effect {
     SetWeight(u8),
 }
 
-/// Generates `count` incidents, spread over `duration`.
-pub(crate) fn plan(
-    seed: u64,
-    count: u32,
-    duration: Duration,
-    starts_with_weight: bool,
-) -> Vec<Fault> {
+/// Generates the incidents of a run, spread over its duration.
+pub(crate) fn plan(seed: u64, options: &Options) -> Vec<Fault> {
+    let &Options { incidents: count, duration, .. } = options;
     let random = SeededRandom::new(seed);
     let incident = |index| {
-        let roll = if starts_with_weight && index == 0 { 100 } else { random.below(125) };
+        let roll = match index {
+            0 if options.token_moves => 100,
+            0 if options.starts_with_loss => 28 + random.below(36),
+            _ => random.below(125),
+        };
         let kind = match roll {
             0..18 => IncidentKind::Outage,
             18..28 => IncidentKind::Corruption,

@@ -28,6 +28,7 @@ mod replication;
 mod schedule;
 pub mod transaction;
 mod upgrade;
+mod view_model;
 mod workload;
 
 use std::cell::{Cell, RefCell};
@@ -74,7 +75,7 @@ const RANGE_MOVEMENT_TIMEOUT: Duration = Duration::from_secs(120);
 const CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Interval between metadata comparisons and queue checks.
 const METADATA_CHECK_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval between compaction requests, with [`Workload::Deletions`] and [`Workload::Indexes`].
+/// Interval between compaction requests, with the workloads that need them.
 const COMPACTION_INTERVAL: Duration = Duration::from_millis(700);
 /// The `gc_grace_seconds` of [`Workload::Deletions`].
 pub const GC_GRACE: Duration = Duration::from_secs(10);
@@ -120,6 +121,8 @@ pub struct Options {
     pub incidents: u32,
     /// Whether the first incident is a weight change, and repairs run every few seconds.
     pub token_moves: bool,
+    /// Whether the first incident destroys a node's disk.
+    pub starts_with_loss: bool,
     /// Whether the nodes schedule repairs, which can hide gaps left by hints or streaming.
     pub repair_scheduler: bool,
     /// Whether the cluster starts at the previous feature level, and is upgraded, partly rolled back
@@ -147,6 +150,8 @@ pub enum Workload {
     Indexes,
     /// Unique writes to a table with change data capture, whose log one client consumes.
     Changes,
+    /// Every kind of write to one table, and QUORUM reads of it and of its materialized views.
+    Views,
 }
 
 impl Workload {
@@ -182,6 +187,7 @@ impl Options {
             multi_dc: false,
             incidents: 0,
             token_moves: false,
+            starts_with_loss: false,
             repair_scheduler: random.next_bool(0.5),
             upgrades: false,
             injected_bug: None,
@@ -292,6 +298,35 @@ impl Options {
         if options.incidents > 0 { options } else { Self { fault_set, ..options } }
     }
 
+    /// Returns a run of materialized views. Four consecutive seeds cover all topologies.
+    #[must_use]
+    pub fn views(seed: u64) -> Self {
+        let random = SeededRandom::new(seed ^ 0x71e3);
+        let options = Self {
+            // With more nodes than replicas, a pointer and its base row have different ones.
+            nodes: [3, 4, 4, 5][random.below(4) as usize],
+            // Slow links make writes overlap with fences, sweeps and faults.
+            latency_max: Duration::from_millis([1, 5, 20][random.below(3) as usize]),
+            clients: 5,
+            duration: Duration::from_secs(8),
+            fault_set: [FaultSet::ShortDelays, FaultSet::All][random.below(2) as usize],
+            workload: Workload::Views,
+            topology_changes: true,
+            ..Self::new(seed)
+        };
+        match seed % 4 {
+            0 => options,
+            2 => Self { replication_changes: true, ..options },
+            remainder => Self {
+                fault_set: FaultSet::ShortDelays,
+                topology_changes: false,
+                incidents: 1,
+                starts_with_loss: remainder == 1,
+                ..options
+            },
+        }
+    }
+
     /// Generates the fault plan for the seed.
     #[must_use]
     pub fn plan(&self) -> Vec<Fault> {
@@ -310,18 +345,16 @@ impl Options {
         if self.disk_faults {
             plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
         }
-        if matches!(self.workload, Workload::Transactions | Workload::Indexes | Workload::Changes) {
+        if matches!(
+            self.workload,
+            Workload::Transactions | Workload::Indexes | Workload::Changes | Workload::Views
+        ) {
             plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
         }
         if self.upgrades {
             plan.extend(upgrade::plan(self.seed ^ 0x1e7e1, self.machine_count(), self.duration));
         }
-        plan.extend(incidents::plan(
-            self.seed ^ 0x1c1d,
-            self.incidents,
-            self.duration,
-            self.token_moves,
-        ));
+        plan.extend(incidents::plan(self.seed ^ 0x1c1d, self));
         plan.sort_by_key(|fault| fault.start_time);
         plan
     }
@@ -362,11 +395,18 @@ impl Options {
             // Members that join or were down then catch up through a snapshot.
             config.cluster.metadata.log_size = 1 << 10;
         }
+        if self.workload == Workload::Views {
+            // Every build and sweep reads each range at ALL.
+            config.cluster.tokens.num_tokens = 3;
+            config.cluster.replace_delay = Duration::from_secs(2);
+            config.views.sweep_delay = Duration::from_secs(1);
+        }
         if self.workload == Workload::Deletions {
             config.cluster.hints.window = GC_GRACE - Duration::from_secs(2);
             config.cluster.replace_delay = Duration::from_secs(2);
         }
-        if matches!(self.workload, Workload::Indexes | Workload::Changes) && !self.repair_scheduler
+        if matches!(self.workload, Workload::Indexes | Workload::Changes | Workload::Views)
+            && !self.repair_scheduler
         {
             // A replica that was down stays stale until it is read.
             config.cluster.hints.window = Duration::ZERO;
@@ -434,6 +474,7 @@ pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
         Err(format!("panic: {}", text.unwrap_or("unknown payload")))
     });
     simulation.check_transactions();
+    simulation.count_view_events();
     let mut oracle = locked(&simulation.oracle);
     if let Err(message) = outcome {
         oracle.record_violation(message);
@@ -484,6 +525,7 @@ struct Simulation {
     metadata: RefCell<MetadataHistory>,
     next_periodic_check: Cell<Duration>,
     next_compaction: Cell<Duration>,
+    sweeps: RefCell<workload::views::SweepSchedule>,
     /// The ownership epoch and the number of serving nodes at the last check of all replicas.
     checked_replicas: Cell<(u64, usize)>,
     repair_check: RefCell<repairs::RepairCheck>,
@@ -526,6 +568,7 @@ impl Simulation {
             metadata: RefCell::default(),
             next_periodic_check: Cell::default(),
             next_compaction: Cell::default(),
+            sweeps: RefCell::default(),
             checked_replicas: Cell::default(),
             repair_check: RefCell::default(),
             events: RefCell::default(),
@@ -573,6 +616,7 @@ impl Simulation {
             let client = ClientTask::new(number, self.cluster.random.next_u64(), context.clone());
             self.cluster.runtime.spawn("client", Box::pin(client.run()));
         }
+        self.await_views()?;
         self.await_progress("before faults")?;
         self.inject_faults(plan)?;
         self.progress_during_faults.set(self.take_progress());
@@ -617,9 +661,12 @@ impl Simulation {
                 self.check_queues()?;
                 self.check_replicas_after_change()?;
                 self.check_recorded_repairs()?;
+                self.request_sweep();
             }
-            if matches!(self.options.workload, Workload::Deletions | Workload::Indexes)
-                && self.next_compaction.get() <= self.now()
+            if matches!(
+                self.options.workload,
+                Workload::Deletions | Workload::Indexes | Workload::Views
+            ) && self.next_compaction.get() <= self.now()
             {
                 self.next_compaction.set(self.now() + COMPACTION_INTERVAL);
                 self.request_compaction();

@@ -583,10 +583,11 @@ pub(super) fn is_in_flight(outcome: Option<&CommandOutcome>) -> bool {
     outcome.is_some_and(|outcome| outcome.get().is_none())
 }
 
-/// Returns the ids of the tables that exist throughout a run.
+/// Returns the ids of the tables that exist throughout a run, and of their views.
 pub(super) fn shared_tables(node: &Node) -> Vec<TableId> {
     let schema = node.metadata().schema();
-    let others = ["registers", "indexed0", "indexed1", "indexed2"];
+    let others = ["registers", "indexed0", "indexed1", "indexed2", "items"];
     let names = TABLES.iter().map(|(name, _)| *name).chain(others);
-    names.filter_map(|name| Some(schema.table("sim", name)?.id)).collect()
+    let tables = names.filter_map(|name| Some(schema.table("sim", name)?.id));
+    tables.chain(schema.views().map(|view| view.id)).collect()
 }

@@ -113,6 +113,7 @@ pub(crate) struct Oracle {
     ownership_may_change: bool,
     pub(crate) transactions: Transactions,
     pub(crate) changes: super::workload::changes::Changes,
+    pub(crate) views: super::view_model::ViewModel,
     pub(crate) progress: Progress,
     pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
     violations: Vec<String>,

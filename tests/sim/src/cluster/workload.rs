@@ -6,6 +6,7 @@ mod indexes;
 mod schema;
 mod transactions;
 mod unique_keys;
+pub(super) mod views;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -55,6 +56,7 @@ const OP_UNIQUE_KEYS: u64 = 101;
 const OP_COLD_ROWS: u64 = 102;
 const OP_INDEXES: u64 = 103;
 const OP_CHANGES: u64 = 104;
+const OP_VIEWS: u64 = 105;
 /// Start of the range for single-row reads.
 const OP_READ: u64 = 57;
 /// Maximum skew between client clocks, in microseconds.
@@ -217,6 +219,7 @@ impl ClientTask {
                 Workload::UniqueKeys => (OP_UNIQUE_KEYS, 60_000),
                 Workload::Indexes => (OP_INDEXES, 40_000),
                 Workload::Changes => (OP_CHANGES, 80_000),
+                Workload::Views => (OP_VIEWS, 150_000),
             };
             let think_time = Duration::from_micros(self.random.below(think_time_max));
             self.context.runtime.sleep(think_time).await;
@@ -235,6 +238,7 @@ impl ClientTask {
                 OP_COLD_ROWS => self.write_cold_rows().await,
                 OP_INDEXES => self.use_indexed_table().await,
                 OP_CHANGES => self.use_change_log().await,
+                OP_VIEWS => self.use_views().await,
                 _ => self.scan().await,
             }
         }
@@ -279,7 +283,7 @@ impl ClientTask {
         }
         let node = match self.context.workload {
             Workload::UniqueKeys => self.number % self.context.initial_nodes as u64,
-            Workload::Deletions | Workload::Indexes | Workload::Changes => {
+            Workload::Deletions | Workload::Indexes | Workload::Changes | Workload::Views => {
                 let members = self.context.members();
                 members[self.random.below(members.len() as u64) as usize] as u64
             }

@@ -175,6 +175,51 @@ fn skipped_change_event_is_detected() {
 }
 
 #[test]
+fn views_match_their_base_table() {
+    const SEEDS: u64 = 4;
+    let events = run_seeds(SEEDS, |options| Options::views(options.seed));
+    println!("{events:#?}");
+    // A replay of a single seed need not contain everything.
+    if seeds(SEEDS).count() as u64 >= SEEDS {
+        for event in [
+            "view rows required",
+            "conditional writes",
+            "failed writes",
+            "pointers swept",
+            "views replaced",
+            "nodes destroyed",
+            "bytes streamed",
+        ] {
+            assert!(events.get(event).is_some_and(|count| *count > 0), "no {event} on any seed");
+        }
+    }
+}
+
+/// Coordinators are killed in turn. Slow links keep many of their writes between the two steps.
+#[test]
+fn base_row_before_its_pointer_is_detected() {
+    let kill = |index: u32| Fault {
+        start_time: Duration::from_millis(300 + 600 * u64::from(index)),
+        duration: Duration::from_millis(50),
+        kind: FaultKind::Kill(index as usize % 3),
+    };
+    let plan: Vec<Fault> = (0..9).map(kill).collect();
+    let is_detected = |seed| {
+        let options = Options {
+            nodes: 3,
+            clients: 10,
+            latency_max: Duration::from_millis(40),
+            duration: Duration::from_secs(6),
+            workload: Workload::Views,
+            ..Options::new(seed)
+        };
+        let report = InjectedFault::BaseRowBeforePointer.scope(|| run_plan(&options, &plan));
+        report.violations.iter().any(|message| message.contains("missing view row"))
+    };
+    assert!((0..15).any(is_detected));
+}
+
+#[test]
 fn upgrades_roll_back_until_they_are_finalized() {
     const SEEDS: u64 = 4;
     let events = run_seeds(SEEDS, |options| Options {

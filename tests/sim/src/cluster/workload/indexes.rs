@@ -54,7 +54,7 @@ impl ClientTask {
         }
     }
 
-    fn now_in_seconds(&self) -> i32 {
+    pub(super) fn now_in_seconds(&self) -> i32 {
         i32::try_from(self.context.clock.wall_micros() / 1_000_000).unwrap_or(i32::MAX)
     }
 

@@ -1,0 +1,390 @@
+//! Oracle for a base table and its materialized views.
+//!
+//! Each cell keeps every version that was not definitely rejected, and a *floor*: the newest one
+//! that was acknowledged, or that a read of the base table returned. A read may see any version from
+//! the floor at its start onwards. Without a write in flight that is one version, so the result is
+//! exact. A write with an unknown outcome is in flight until it is returned or superseded.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use super::oracle::Timestamp;
+
+pub(super) const PARTITIONS: u64 = 10;
+pub(super) const ROWS_PER_PARTITION: u64 = 3;
+/// Number of distinct values of `k`.
+pub(super) const KEY_VALUES: u64 = 6;
+
+pub(super) const CREATE_TABLE: &str = "CREATE TABLE sim.items \
+    (p bigint, c bigint, s bigint static, k bigint, v text, PRIMARY KEY (p, c))";
+
+/// The primary key of a base row: `p` and `c`.
+pub(super) type RowId = (u64, u64);
+/// The values of `k` and `v` of the live rows that a read of the base table returned.
+pub(super) type BaseRows = BTreeMap<RowId, (Option<u64>, Option<u64>)>;
+/// The values of `v` in a view, by its partition key and the base row.
+pub(super) type ViewRows = BTreeMap<(u64, RowId), Option<u64>>;
+
+/// The definition of a view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shape {
+    /// Partitioned by the regular column `k`.
+    ByColumn,
+    /// Swaps the base key, omits the rows with `c = 0`, and does not select `k`.
+    Permuted,
+}
+
+impl Shape {
+    pub(super) const ALL: [Shape; 2] = [Shape::ByColumn, Shape::Permuted];
+
+    pub(super) fn definition(self) -> &'static str {
+        match self {
+            Shape::ByColumn => {
+                "SELECT k, p, c, v FROM sim.items \
+                 WHERE k IS NOT NULL AND p IS NOT NULL AND c IS NOT NULL PRIMARY KEY (k, p, c)"
+            }
+            Shape::Permuted => {
+                "SELECT c, p, v FROM sim.items WHERE c > 0 AND p IS NOT NULL PRIMARY KEY (c, p) \
+                 WITH CLUSTERING ORDER BY (p DESC)"
+            }
+        }
+    }
+
+    pub(super) fn partition_column(self) -> &'static str {
+        match self {
+            Shape::ByColumn => "k",
+            Shape::Permuted => "c",
+        }
+    }
+
+    /// Returns the values that the view's partition key column has in the base table.
+    pub(super) fn partitions(self) -> Range<u64> {
+        match self {
+            Shape::ByColumn => 0..KEY_VALUES,
+            Shape::Permuted => 0..ROWS_PER_PARTITION,
+        }
+    }
+
+    /// Returns the view of `base`.
+    pub(super) fn project(self, base: &BaseRows) -> ViewRows {
+        let mut rows = ViewRows::new();
+        for (&(p, c), &(k, v)) in base {
+            let partition = match self {
+                Shape::ByColumn => k,
+                Shape::Permuted => (c > 0).then_some(c),
+            };
+            if let Some(partition) = partition {
+                rows.insert((partition, (p, c)), v);
+            }
+        }
+        rows
+    }
+}
+
+/// A part of a row that has its own timestamp.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Column {
+    Marker,
+    K,
+    V,
+}
+
+impl Column {
+    pub(super) const ALL: [Column; 3] = [Column::Marker, Column::K, Column::V];
+}
+
+/// The cells that one request writes. A value of `None` is a tombstone.
+#[derive(Debug)]
+pub(super) struct Write {
+    /// Unique. It is also the value of `v`, so a read identifies the write.
+    pub(super) timestamp: Timestamp,
+    /// In seconds since the Unix epoch.
+    pub(super) expires_at: i32,
+    pub(super) cells: Vec<(RowId, Column, Option<u64>)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Version {
+    value: Option<u64>,
+    expires_at: i32,
+}
+
+#[derive(Debug)]
+struct Cell {
+    versions: BTreeMap<Timestamp, Version>,
+    floor: Timestamp,
+}
+
+/// The state of the model at the start of a read.
+pub(super) struct ReadStart {
+    truncations: u64,
+    floors: Vec<Timestamp>,
+}
+
+/// The oracle of [`Workload::Views`](super::Workload::Views).
+#[derive(Debug)]
+pub(crate) struct ViewModel {
+    cells: Vec<Cell>,
+    acknowledged: BTreeSet<Timestamp>,
+    /// While a truncation is in flight, the writes that were acknowledged before it.
+    truncating: Option<BTreeSet<Timestamp>>,
+    /// Number of completed truncations. A request that overlaps one proves nothing.
+    pub(super) truncations: u64,
+    /// The names of the views that clients read, oldest first.
+    pub(super) views: Vec<(String, Shape)>,
+    /// Additions to [`Report::events`](super::Report::events).
+    pub(super) events: BTreeMap<&'static str, u64>,
+}
+
+impl Default for ViewModel {
+    fn default() -> Self {
+        let unwritten = Version { value: None, expires_at: i32::MAX };
+        let new_cell = |_| Cell { versions: BTreeMap::from([(0, unwritten)]), floor: 0 };
+        ViewModel {
+            cells: all_rows().flat_map(|_| Column::ALL).map(new_cell).collect(),
+            acknowledged: BTreeSet::new(),
+            truncating: None,
+            truncations: 0,
+            views: Vec::new(),
+            events: BTreeMap::new(),
+        }
+    }
+}
+
+fn all_rows() -> impl Iterator<Item = RowId> {
+    (0..PARTITIONS).flat_map(|p| (0..ROWS_PER_PARTITION).map(move |c| (p, c)))
+}
+
+fn cell_index((p, c): RowId, column: Column) -> usize {
+    (p * ROWS_PER_PARTITION + c) as usize * Column::ALL.len() + column as usize
+}
+
+impl ViewModel {
+    pub(super) fn count(&mut self, event: &'static str, count: u64) {
+        *self.events.entry(event).or_default() += count;
+    }
+
+    /// Returns the timestamp of the newest write of `k`, or `None` if there is none.
+    pub(super) fn newest_timestamp(&self, row: RowId) -> Option<Timestamp> {
+        let versions = &self.cells[cell_index(row, Column::K)].versions;
+        versions.keys().next_back().copied().filter(|timestamp| *timestamp > 0)
+    }
+
+    pub(super) fn begin(&mut self, write: &Write) {
+        for &(row, column, value) in &write.cells {
+            let version = Version { value, expires_at: write.expires_at };
+            self.cells[cell_index(row, column)].versions.insert(write.timestamp, version);
+        }
+    }
+
+    /// Records the success of a write that began after this many `truncations`.
+    pub(super) fn acknowledge(&mut self, write: &Write, truncations: u64) {
+        self.acknowledged.insert(write.timestamp);
+        if truncations == self.truncations {
+            for &(row, column, _) in &write.cells {
+                self.raise_floor(row, column, write.timestamp);
+            }
+        }
+    }
+
+    /// Records that the write definitely had no effect.
+    pub(super) fn reject(&mut self, write: &Write) {
+        for &(row, column, _) in &write.cells {
+            self.cells[cell_index(row, column)].versions.remove(&write.timestamp);
+        }
+    }
+
+    pub(super) fn begin_truncation(&mut self) {
+        self.truncating = Some(self.acknowledged.clone());
+    }
+
+    pub(super) fn reject_truncation(&mut self) {
+        self.truncating = None;
+    }
+
+    /// Removes the writes that preceded the truncation. Concurrent ones may have survived it.
+    pub(super) fn acknowledge_truncation(&mut self) {
+        let removed = self.truncating.take().unwrap_or_default();
+        self.truncations += 1;
+        for cell in &mut self.cells {
+            cell.versions.retain(|timestamp, _| !removed.contains(timestamp));
+            cell.floor = 0;
+        }
+    }
+
+    pub(super) fn begin_read(&self) -> ReadStart {
+        let floors = self.cells.iter().map(|cell| cell.floor).collect();
+        ReadStart { truncations: self.truncations, floors }
+    }
+
+    /// Checks a read of partition `p`, and requires later reads to return nothing older.
+    ///
+    /// `now` spans the read's duration on the clock by which it evaluates TTLs, in seconds.
+    pub(super) fn observe_base(
+        &mut self,
+        start: &ReadStart,
+        now: &Range<i32>,
+        p: u64,
+        rows: &BaseRows,
+    ) -> Result<(), String> {
+        if self.overlaps_truncation(start) {
+            return Ok(());
+        }
+        for row in (0..ROWS_PER_PARTITION).map(|c| (p, c)) {
+            let (k, v) = rows.get(&row).copied().unwrap_or_default();
+            let mut observed = vec![(Column::K, k), (Column::V, v)];
+            if k.is_none() && v.is_none() {
+                observed.push((Column::Marker, rows.contains_key(&row).then_some(0)));
+            }
+            for (column, value) in observed {
+                let candidates = self.candidates(start, now, row, column);
+                let Some((timestamp, _)) = candidates.iter().find(|(_, other)| *other == value)
+                else {
+                    return Err(format!("{column:?} of {row:?} is {value:?}, not {candidates:?}"));
+                };
+                self.raise_floor(row, column, *timestamp);
+            }
+            // The other cells of the write that `v` identifies were applied with it.
+            if let Some(timestamp) = v {
+                for column in Column::ALL {
+                    self.raise_floor(row, column, timestamp.cast_signed());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a read of some `partitions` of a view. `now` is as in [`Self::observe_base`].
+    pub(super) fn observe_view(
+        &mut self,
+        start: &ReadStart,
+        now: &Range<i32>,
+        shape: Shape,
+        partitions: Range<u64>,
+        rows: &ViewRows,
+    ) -> Result<(), String> {
+        if self.overlaps_truncation(start) {
+            return Ok(());
+        }
+        let mut unexplained = rows.clone();
+        let mut required_count = 0;
+        for row in all_rows() {
+            let cells = Column::ALL.map(|column| self.candidates(start, now, row, column));
+            let [_, keys, values] = &cells;
+            for partition in partitions.clone() {
+                let (is_allowed, is_required) = match shape {
+                    Shape::ByColumn => {
+                        let is_match = |(_, key): &Candidate| *key == Some(partition);
+                        (keys.iter().any(is_match), keys.iter().all(is_match))
+                    }
+                    Shape::Permuted if partition == row.1 && partition > 0 => {
+                        let is_live = |(_, value): &Candidate| value.is_some();
+                        let may_be_live = cells.iter().flatten().any(is_live);
+                        (may_be_live, cells.iter().any(|cell| cell.iter().all(is_live)))
+                    }
+                    Shape::Permuted => (false, false),
+                };
+                required_count += u64::from(is_required);
+                let problem = match unexplained.remove(&(partition, row)) {
+                    None if is_required => "missing view row",
+                    Some(_) if !is_allowed => "superseded view row",
+                    Some(v) if values.iter().all(|(_, value)| *value != v) => "stale view row",
+                    _ => continue,
+                };
+                return Err(format!(
+                    "{problem} {row:?} in partition {partition}; marker, k and v are {cells:?}"
+                ));
+            }
+        }
+        if !unexplained.is_empty() {
+            return Err(format!("view rows outside the query: {unexplained:?}"));
+        }
+        self.count("view reads checked", 1);
+        self.count("view rows required", required_count);
+        Ok(())
+    }
+
+    fn overlaps_truncation(&self, start: &ReadStart) -> bool {
+        self.truncating.is_some() || start.truncations != self.truncations
+    }
+
+    fn raise_floor(&mut self, row: RowId, column: Column, timestamp: Timestamp) {
+        let cell = &mut self.cells[cell_index(row, column)];
+        if cell.versions.contains_key(&timestamp) {
+            cell.floor = cell.floor.max(timestamp);
+        }
+    }
+
+    /// Returns the values that a read may see, oldest first.
+    fn candidates(
+        &self,
+        start: &ReadStart,
+        now: &Range<i32>,
+        row: RowId,
+        column: Column,
+    ) -> Vec<Candidate> {
+        let index = cell_index(row, column);
+        let mut candidates = Vec::new();
+        for (timestamp, version) in self.cells[index].versions.range(start.floors[index]..) {
+            if now.start < version.expires_at {
+                candidates.push((*timestamp, version.value));
+            }
+            if now.end >= version.expires_at {
+                candidates.push((*timestamp, None));
+            }
+        }
+        candidates
+    }
+}
+
+/// The timestamp of a version, and its value unless it is deleted or has expired.
+type Candidate = (Timestamp, Option<u64>);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ROW: RowId = (0, 1);
+    const NOW: Range<i32> = 100..100;
+
+    fn begin_update(model: &mut ViewModel, timestamp: Timestamp, k: u64) -> Write {
+        let v = Some(timestamp.cast_unsigned());
+        let cells = vec![(ROW, Column::K, Some(k)), (ROW, Column::V, v)];
+        let write = Write { timestamp, expires_at: i32::MAX, cells };
+        model.begin(&write);
+        write
+    }
+
+    /// Returns the first word of the violation, if any, of a scan that returns `ROW` as `(k, v)`.
+    fn scan(model: &mut ViewModel, rows: &[(u64, u64)]) -> Option<String> {
+        let rows = rows.iter().map(|(k, v)| ((*k, ROW), Some(*v))).collect();
+        let start = model.begin_read();
+        let violation = model.observe_view(&start, &NOW, Shape::ByColumn, 0..KEY_VALUES, &rows);
+        Some(violation.err()?.split(' ').next()?.to_owned())
+    }
+
+    #[test]
+    fn settled_row_has_one_valid_result() {
+        let mut model = ViewModel::default();
+        for (timestamp, k) in [(10, 0), (20, 1)] {
+            let write = begin_update(&mut model, timestamp, k);
+            model.acknowledge(&write, 0);
+        }
+        assert_eq!(scan(&mut model, &[(1, 20)]), None);
+        assert_eq!(scan(&mut model, &[]).as_deref(), Some("missing"));
+        assert_eq!(scan(&mut model, &[(0, 10), (1, 20)]).as_deref(), Some("superseded"));
+        assert_eq!(scan(&mut model, &[(1, 10)]).as_deref(), Some("stale"));
+    }
+
+    #[test]
+    fn failed_write_is_required_once_the_base_has_returned_it() {
+        let mut model = ViewModel::default();
+        begin_update(&mut model, 10, 2);
+        assert_eq!(scan(&mut model, &[]), None);
+        assert_eq!(scan(&mut model, &[(2, 10)]), None);
+        let start = model.begin_read();
+        let base = BaseRows::from([(ROW, (Some(2), Some(10)))]);
+        assert_eq!(model.observe_base(&start, &NOW, ROW.0, &base), Ok(()));
+        assert_eq!(scan(&mut model, &[]).as_deref(), Some("missing"));
+    }
+}
