@@ -26,6 +26,8 @@ mod tests;
 mod totals;
 pub mod type_codec;
 mod view;
+#[cfg(test)]
+mod view_tests;
 
 use std::sync::Arc;
 

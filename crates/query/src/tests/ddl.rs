@@ -138,6 +138,34 @@ fn options_of_other_servers_are_ignored_or_replaced() {
 }
 
 #[test]
+fn schema_script_recreates_views() {
+    let node = TestNode::with_keyspace();
+    for statement in [
+        "CREATE TABLE z (k int, c text, v int MASKED WITH DEFAULT, PRIMARY KEY (k, c)) WITH cdc = true",
+        "CREATE MATERIALIZED VIEW a AS SELECT k, c, v FROM z \
+         WHERE k > -(1 + 2) AND (c) > ('it''s') AND v IS NOT NULL PRIMARY KEY ((v, k), c) \
+         WITH CLUSTERING ORDER BY (c DESC)",
+        "ALTER TABLE z RENAME c TO \"C\"",
+    ] {
+        node.run(statement).unwrap();
+    }
+    let before = node.services.metadata.schema();
+    let script = crate::schema_script(&before);
+    node.run("DROP KEYSPACE ks").unwrap();
+    for statement in script.split_terminator("\n\n") {
+        node.run(statement).unwrap();
+    }
+    let after = node.services.metadata.schema();
+    assert_eq!(crate::schema_script(&after), script);
+    let [old, new] = [&before, &after].map(|schema| schema.table("ks", "a").unwrap());
+    assert_eq!(new.view, old.view);
+    assert_eq!(new.masks.len(), 1);
+
+    let on_log = "CREATE MATERIALIZED VIEW b AS SELECT * FROM z_cdc_log PRIMARY KEY (k)";
+    assert!(node.run(on_log).unwrap_err().message.contains("itself derived from z"));
+}
+
+#[test]
 fn missing_features_are_reported_as_unsupported() {
     let node = TestNode::with_keyspace();
     node.run("CREATE TABLE t (k int PRIMARY KEY, v text, e vector<float, 1>)").unwrap();

@@ -224,3 +224,27 @@ fn schema_changes_can_be_disabled() {
     let options = &schema.table("ks", "t").unwrap().options;
     assert_eq!((options.comment.as_str(), options.gc_grace_seconds), ("x", 864_000));
 }
+
+#[test]
+fn views_per_table_are_limited() {
+    let node = node(&[
+        ("materialized_views_per_table_warn_threshold", "1"),
+        ("materialized_views_per_table_fail_threshold", "2"),
+    ]);
+    node.run("CREATE TABLE a (k int PRIMARY KEY)").unwrap();
+    let create = |name: &str| {
+        format!("CREATE MATERIALIZED VIEW {name} AS SELECT * FROM a WHERE k > 0 PRIMARY KEY (k)")
+    };
+    assert_eq!(warnings(&node, &create("one")), [""; 0]);
+    assert_eq!(
+        warnings(&node, &create("two")),
+        [violation_message(
+            "materialized_views_per_table",
+            "Creating materialized view two on table a, current number of views 2 exceeds warning \
+             threshold of 1."
+        )]
+    );
+    assert!(rejection(&node, &create("three")).contains("more than 2 materialized views"));
+    node.run("DROP MATERIALIZED VIEW one").unwrap();
+    node.run(&create("three")).unwrap();
+}
