@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use regex_lite::Regex;
 use serde::{Deserialize, Deserializer};
 
-use crate::case::{Case, Outcome};
-use crate::session::{OVERSIZED_PAGE, Session};
+use crate::case::{Case, CaseStep, Outcome};
+use crate::session::{NO_ROWS, OVERSIZED_PAGE, Session};
 use crate::{RETRY_TIMEOUT, Result};
 
 /// Later differences in a case are usually consequences of the first ones.
@@ -104,6 +104,20 @@ pub struct Stats {
     pub unexplained: usize,
 }
 
+/// Runs `step`. With `retry`, waits for background work such as the build of an index or view.
+fn execute_with_retry(session: &mut Session, step: &CaseStep) -> Result<Outcome> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let outcome = session.execute(step)?;
+        let lacks_rows = step.volatile && outcome.0.last().is_some_and(|line| line == NO_ROWS);
+        let is_pending = step.retry && (lacks_rows || outcome.error_class().is_some());
+        if !is_pending || Instant::now() >= deadline {
+            return Ok(outcome);
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
 /// Runs `case` on both servers and returns a report for each unexplained difference.
 pub fn compare(
     cassandra: &str,
@@ -118,13 +132,7 @@ pub fn compare(
     for mut step in case.steps {
         step.compare_header = true;
         let (request, is_read) = (step.request(), step.cql.starts_with("SELECT"));
-        let mut expected = cassandra.execute(&step)?;
-        // Cassandra rejects queries until their index is built.
-        let deadline = Instant::now() + RETRY_TIMEOUT;
-        while step.retry && expected.error_class().is_some() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(100));
-            expected = cassandra.execute(&step)?;
-        }
+        let mut expected = execute_with_retry(&mut cassandra, &step)?;
         // Only Helenus must respect the page size (`group-by-paging`).
         expected.0.retain(|line| !line.starts_with(OVERSIZED_PAGE));
         stats.statements += 1;
@@ -136,7 +144,7 @@ pub fn compare(
             deferred_writes.push(step);
             continue;
         }
-        let observed = helenus.execute(&step)?;
+        let observed = execute_with_retry(&mut helenus, &step)?;
         if !step.outcomes_match(&expected, &observed)
             || observed.error_class() == Some("ServerError")
         {

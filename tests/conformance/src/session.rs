@@ -16,6 +16,8 @@ use crate::{RETRY_TIMEOUT, Result, value};
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_PAGES: usize = 2000;
+/// The result line of an empty result set.
+pub(crate) const NO_ROWS: &str = "no rows";
 /// Starts the result line that reports a page with more rows than requested.
 pub(crate) const OVERSIZED_PAGE: &str = "oversized page";
 
@@ -238,7 +240,7 @@ fn row_lines(page: &Rows) -> Result<Vec<String>> {
 
 fn result_lines(step: &CaseStep, columns: &[ColumnSpec], mut rows: Vec<String>) -> Vec<String> {
     if rows.is_empty() {
-        rows.push("no rows".to_owned());
+        rows.push(NO_ROWS.to_owned());
     } else if step.volatile {
         rows = vec!["some rows".to_owned()];
     } else if step.unordered {
