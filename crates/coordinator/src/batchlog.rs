@@ -119,7 +119,8 @@ impl Batchlog<'_> {
         mut block_for: usize,
         payload: &Encoded<BatchStore>,
     ) -> Result<Vec<ReplicaNode>, Error> {
-        let deadline = context.deadline.min(self.internode.deadline(self.timeout));
+        let deadline =
+            context.deadline.min(self.internode.deadline(context.timeout_or(self.timeout)));
         let mut untried = candidates.iter();
         let mut requests = FuturesUnordered::new();
         let mut holders = Vec::with_capacity(block_for);

@@ -7,7 +7,10 @@ use helenus_common::config::key;
 use helenus_common::config::units::{DAY, HOUR, SECOND};
 use helenus_common::config_section;
 
-const TIMEOUT: Time = Time(Duration::from_millis(10), HOUR);
+/// The longest timeout of any request.
+pub const TIMEOUT_MAX: Duration = HOUR;
+
+const TIMEOUT: Time = Time(Duration::from_millis(10), TIMEOUT_MAX);
 
 config_section! {
     /// Client request timeouts, with Cassandra's names, defaults and lower bound.

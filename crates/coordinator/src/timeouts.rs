@@ -1,7 +1,9 @@
 //! Changes of the request timeouts on a running node.
 //!
 //! Cleanup, decommission and backups wait out the requests in flight. Those keep the timeout with
-//! which they started, so a lower timeout shortens such waits only once they must have ended.
+//! which they started, so a lower timeout shortens such waits only once they must have ended. A write
+//! with a longer `USING TIMEOUT` counts in the same way. A read with one does not: after a cleanup,
+//! its replicas reject it, and it is planned again.
 
 use std::time::Duration;
 
@@ -13,6 +15,9 @@ use crate::requests::Coordinator;
 
 /// A logged batch waits for the batchlog, for memtable space, and for its replicas.
 const TIMEOUTS_PER_REQUEST_MAX: u32 = 3;
+/// The longest `USING TIMEOUT` of a write, unless a configured timeout is longer. Until then, the
+/// write holds memory for an unresponsive replica, and delays a decommission and batchlog replay.
+const WRITE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The longest timeouts that have been replaced recently, and the monotonic time by which their
 /// requests have ended.
@@ -57,6 +62,28 @@ impl Coordinator {
     /// Returns the longest timeouts that a request in flight may have.
     pub fn longest_timeouts(&self) -> Timeouts {
         self.replaced_timeouts.extend(*self.timeouts, self.clock.monotonic())
+    }
+
+    /// Returns the longest timeout that a write may choose for itself.
+    pub fn write_timeout_max(&self) -> Duration {
+        let Timeouts { write, counter_write, .. } = *self.timeouts;
+        // A restore to a moment relies on writes ending within this time. The node that takes a
+        // backup does not know the timeouts of other nodes' statements.
+        let limit = if self.replica.engine().is_archiving() {
+            write * TIMEOUTS_PER_REQUEST_MAX
+        } else {
+            WRITE_TIMEOUT_MAX
+        };
+        limit.max(write).max(counter_write)
+    }
+
+    /// Records that a write starts with its own `timeout`, for [`Self::longest_timeouts`].
+    pub fn record_write_timeout(&self, timeout: Duration) {
+        let configured = *self.timeouts;
+        if timeout > configured.write.min(configured.counter_write) {
+            let own = Timeouts { write: timeout, counter_write: timeout, ..configured };
+            self.replaced_timeouts.add(own, self.clock.monotonic());
+        }
     }
 
     /// Changes the timeouts of new requests. Calls must not overlap.

@@ -27,6 +27,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 impl Coordinator {
     /// Commits the truncation produced by `plan` and waits for all serving members to apply it.
+    /// `timeout` replaces the configured one.
     ///
     /// # Errors
     ///
@@ -36,9 +37,10 @@ impl Coordinator {
     pub async fn truncate(
         &self,
         table: &Table,
+        timeout: Option<Duration>,
         plan: impl FnMut(&ClusterState) -> Result<Vec<Change>> + Send,
     ) -> Result<ChangeOutcome> {
-        let timeout = self.timeouts.truncate;
+        let timeout = timeout.unwrap_or(self.timeouts.truncate);
         let started_at = self.clock.monotonic();
         // The failure detector takes seconds to notice a partition.
         let probe_deadline = started_at + timeout.min(PROBE_TIMEOUT);

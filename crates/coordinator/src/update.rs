@@ -210,7 +210,7 @@ impl<U: Update> PendingUpdate<U> {
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
     ) -> Result<UpdateOutcome<U>> {
-        let timeout = coordinator.write_timeout(self.params.write_type);
+        let timeout = coordinator.write_timeout(context, self.params.write_type);
         let lock_deadline = context.deadline.min(coordinator.clock.monotonic() + timeout);
         while self.result.is_none() {
             if !self.retry_delay.is_zero() {
@@ -376,8 +376,12 @@ impl<U: Update> PendingUpdate<U> {
                 break;
             };
             context.trace_event(|| format!("Data with timestamp {conflict} shadows the update"));
-            self.retry_delay =
-                coordinator.conflict_delay(partition.table, conflict, self.conflict_wait)?;
+            self.retry_delay = coordinator.conflict_delay(
+                context,
+                partition.table,
+                conflict,
+                self.conflict_wait,
+            )?;
             if !self.retry_delay.is_zero() {
                 self.locks = None;
                 self.rows = SelectedRows::default();

@@ -771,11 +771,11 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn write_timeout(&self, kind: WriteType) -> Duration {
-        match kind {
+    pub(crate) fn write_timeout(&self, context: &RequestContext, kind: WriteType) -> Duration {
+        context.timeout_or(match kind {
             WriteType::Counter => self.timeouts.counter_write,
             _ => self.timeouts.write,
-        }
+        })
     }
 
     /// Stores hints for replicas that are not contacted.
@@ -795,7 +795,7 @@ impl Coordinator {
         let internode = &peers.internode;
         let context = &handler.context;
         let now = self.clock.monotonic();
-        let deadline = context.deadline.min(now + self.write_timeout(options.write_type));
+        let deadline = context.deadline.min(now + self.write_timeout(context, options.write_type));
         let trace = context.trace.as_ref();
         // Copy and unlock: responses may arrive before the last request is sent.
         let copy = |mutation: &MutationState| {
@@ -888,7 +888,8 @@ impl Coordinator {
                 options.pointer_epoch =
                     renewed.map_err(|error| to_indeterminate(error, kind, counts()))?;
             }
-            let deadline = self.clock.monotonic() + self.write_timeout(kind);
+            let deadline =
+                context.deadline.min(self.clock.monotonic() + self.write_timeout(context, kind));
             let is_full = StartError::is_memtable_full;
             match self.write_queue.retry(bytes, deadline, is_full, || write(options)).await {
                 Err(StartError::NeedsPointers(epoch)) => fence_epoch = Some(epoch),

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_storage::model::TableId;
 
@@ -44,12 +45,13 @@ impl Coordinator {
     /// InvalidRequest if that and the time already `waited` exceed half the write timeout.
     pub(crate) fn conflict_delay(
         &self,
+        context: &RequestContext,
         table: TableId,
         conflict: i64,
         waited: Duration,
     ) -> Result<Duration> {
         let delay = self.time_until(conflict.saturating_add(1));
-        if waited.saturating_add(delay) <= self.timeouts.write / 2 {
+        if waited.saturating_add(delay) <= context.timeout_or(self.timeouts.write) / 2 {
             return Ok(delay);
         }
         let schema = self.metadata.schema();

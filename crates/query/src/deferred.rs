@@ -11,6 +11,7 @@ use helenus_coordinator::{CounterUpdate, PendingUpdate, ReplicatedWrite, WriteSt
 use helenus_storage::ReadStatus;
 use helenus_storage::model::LogPosition;
 
+use crate::extension::TimedRequest;
 use crate::modify::Modification;
 use crate::roles::RoleStatement;
 use crate::schema_change::SchemaChange;
@@ -35,7 +36,7 @@ impl Execution {
     pub(crate) const COMPLETE: Execution = Execution::Complete { hold_until: None };
 
     pub(crate) fn deferred(work: RemainingWork) -> Execution {
-        Execution::Deferred(Deferred(work))
+        Execution::Deferred(Deferred(work, None))
     }
 
     /// Completes or defers a write whose success response is already written. `read_position` is
@@ -68,7 +69,7 @@ pub trait DeferredOutput: RequestMonitor {
 
 /// The remainder of a statement that could not complete inline. It borrows nothing from the
 /// request.
-pub struct Deferred(RemainingWork);
+pub struct Deferred(RemainingWork, Option<Box<TimedRequest>>);
 
 pub(crate) enum RemainingWork {
     Select(Box<SelectExecution>, Poll<ReadStatus>),
@@ -86,6 +87,11 @@ impl std::fmt::Debug for Deferred {
 }
 
 impl Deferred {
+    /// Makes the rest of the statement run under its own timeout.
+    pub(crate) fn set_timed(&mut self, request: TimedRequest) {
+        self.1 = Some(Box::new(request));
+    }
+
     /// Returns whether the statement was deferred because it exhausted its work budget. Such a
     /// statement has not written any data.
     pub fn has_exhausted_budget(&self) -> bool {
@@ -126,9 +132,14 @@ impl Deferred {
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
         let coordinator = &services.coordinator;
+        let timed = self.1.as_deref();
+        let context = timed.map_or(context, |timed| &timed.context);
         // The rarer statements are boxed to keep this future small for reads and blind writes.
         let (write, read_position) = match self.0 {
             RemainingWork::Select(select, status) => {
+                if let Some(timed) = timed {
+                    return Box::pin(timed.complete_select(select, status, services, output)).await;
+                }
                 return select.complete(status, services, context, output).await;
             }
             RemainingWork::Write(write, read_position) => {

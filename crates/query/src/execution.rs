@@ -25,7 +25,21 @@ use crate::select::SelectExecution;
 /// # Errors
 ///
 /// The caller must replace the response body with the returned error.
+#[inline]
 pub fn execute(
+    request: &Request<'_>,
+    prepared: &Arc<Prepared>,
+    budget: &mut Budget,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    match &prepared.extension {
+        None => execute_plan(request, prepared, budget, writer),
+        Some(extension) => extension.execute(request, prepared, budget, writer),
+    }
+}
+
+/// Like [`execute`], but ignores the statement's extension.
+pub(crate) fn execute_plan(
     request: &Request<'_>,
     prepared: &Arc<Prepared>,
     budget: &mut Budget,
@@ -91,6 +105,7 @@ pub fn execute(
                 keyspace: request.keyspace.map(str::to_owned),
                 account: request.context.account.clone(),
                 now: services.timestamps.next(),
+                timeout: request.context.timeout,
             }))))
         }
     }
@@ -123,6 +138,9 @@ pub fn execute_batch(
                 "Invalid statement in batch: only UPDATE, INSERT and DELETE statements are allowed.",
             ));
         };
+        if let Some(extension) = &prepared.extension {
+            extension.check_batch_member(request.services)?;
+        }
         request.meter.charge(prepared.execution_cost)?;
         request.meter.allocate(size_of::<WriteStatement<'_>>())?;
         write_statements

@@ -72,6 +72,12 @@ pub(crate) fn explain(
     writer: &mut ResponseWriter<'_>,
 ) -> Result<Explanation> {
     let mut out = Explanation::default();
+    if let Some(timeout) = request.context.timeout {
+        out.push(
+            "timeout",
+            format!("{} ms, in place of the configured timeouts", timeout.as_millis()),
+        );
+    }
     let (plans, batch) = match &explain.plan {
         Plan::Select(plan) => {
             if let Some(error) = &explain.filtering_error {

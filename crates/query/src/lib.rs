@@ -11,6 +11,7 @@ mod deferred;
 mod describe;
 mod execution;
 mod explain;
+mod extension;
 mod function;
 mod guardrails;
 mod internal_clients;

@@ -20,6 +20,7 @@ use helenus_telemetry::{OperationType, Span};
 
 use super::ddl::{DirectChange, check_no_markers, check_not_derived, resolve_keyspace};
 use super::explain::{self, ExplainPlan};
+use super::extension::{Extension, batch_member_timeout_error};
 use super::modify::{
     ModifyPlan, check_batch, compile_attributes, prepare_delete, prepare_insert, prepare_update,
 };
@@ -79,6 +80,7 @@ struct Signature {
     key_indexes: Vec<u16>,
     columns: Option<Vec<ColumnSpec>>,
     has_changeable_columns: bool,
+    extension: Option<Box<Extension>>,
 }
 
 /// A planned `BEGIN BATCH … APPLY BATCH`.
@@ -119,6 +121,8 @@ pub struct Prepared {
     /// Whether `ALTER` can change the result's columns or their UDT fields.
     pub has_changeable_columns: bool,
     pub(crate) plan: Plan,
+    /// Present if the statement uses CQL that Cassandra 5 lacks.
+    pub(crate) extension: Option<Box<Extension>>,
     /// The schema version that the statement was planned against.
     schema_version: u64,
     encoded_columns_by_version: [OnceLock<EncodedColumns>; 3],
@@ -337,7 +341,8 @@ fn parse_and_plan(
     let signature = Signature::default();
     let mut planner = Planner { schema, keyspace, text: &shared_text, meter, signature };
     let plan = planner.plan_statement(statement)?;
-    let Signature { markers, key_indexes, columns, has_changeable_columns } = planner.signature;
+    let Signature { markers, key_indexes, columns, has_changeable_columns, extension } =
+        planner.signature;
     let id = statement_id(keyspace, text);
     Ok(Prepared {
         id,
@@ -353,6 +358,7 @@ fn parse_and_plan(
         has_changeable_columns,
         columns,
         plan,
+        extension,
         schema_version: schema.epoch,
         encoded_columns_by_version: [const { OnceLock::new() }; 3],
         stats: OnceLock::new(),
@@ -389,6 +395,12 @@ impl Planner<'_> {
                     return Err(Error::invalid(format!("Cannot truncate virtual tables{hint}")));
                 }
                 check_not_derived(&table, DirectChange::Truncate)?;
+                if let Some(timeout) = &truncate.timeout {
+                    let mut compiler = new_compiler(self.schema, &table, self.meter)?;
+                    compiler.compile_timeout(timeout)?;
+                    self.signature.extension = compiler.take_extension();
+                    self.signature.markers = marker_specs(compiler.markers)?;
+                }
                 Plan::Truncate(table)
             }
             Statement::Batch(batch) => self.prepare_batch(batch)?,
@@ -408,6 +420,7 @@ impl Planner<'_> {
         let table = find_table(self.schema, self.keyspace, &select.table)?;
         let mut compiler = new_compiler(self.schema, &table, self.meter)?;
         let plan = select::prepare(&mut compiler, &table, select, self.text)?;
+        self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
         self.signature.markers = marker_specs(compiler.markers)?;
         self.signature.has_changeable_columns = select.selection == Selection::All
@@ -444,6 +457,7 @@ impl Planner<'_> {
         let table = find_table(self.schema, self.keyspace, table_name(statement))?;
         let mut compiler = new_compiler(self.schema, &table, self.meter)?;
         let plan = plan_modification(&mut compiler, &table, statement)?;
+        self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
         self.signature.markers = marker_specs(compiler.markers)?;
         Ok(Plan::Modify(Arc::new(plan)))
@@ -451,16 +465,22 @@ impl Planner<'_> {
 
     fn prepare_batch(&mut self, batch: ast::Batch) -> Result<Plan> {
         let mut batch_markers = Markers::default();
+        let mut extended_feature = None;
         let mut statements = Vec::with_capacity(batch.statements.len());
         for statement in &batch.statements {
             let table = find_table(self.schema, self.keyspace, table_name(statement))?;
             let mut compiler = new_compiler(self.schema, &table, self.meter)?;
             compiler.markers = batch_markers;
             statements.push(Arc::new(plan_modification(&mut compiler, &table, statement)?));
+            if compiler.timeout.is_some() {
+                return Err(batch_member_timeout_error());
+            }
+            extended_feature = extended_feature.or(compiler.extended_feature.get());
             batch_markers = compiler.markers;
         }
         let mut compiler = TermCompiler::new(self.schema, "[batch]", "[batch]", self.meter);
         compiler.markers = batch_markers;
+        compiler.extended_feature.set(extended_feature);
         let (timestamp, ttl) = compile_attributes(&mut compiler, &batch.attributes)?;
         if ttl.is_some() {
             return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
@@ -473,13 +493,14 @@ impl Planner<'_> {
         let plans: Vec<&ModifyPlan> = statements.iter().map(|plan| &**plan).collect();
         check_batch(kind, &plans, timestamp.is_some())?;
         // Drivers take the routing keyspace from the markers, so all markers must belong to one table.
-        // A marker for the batch timestamp belongs to no table.
+        // A marker for the batch timestamp or timeout belongs to no table.
         if let Some((first, rest)) = plans.split_first()
-            && timestamp.as_ref().is_none_or(|term| term.marker().is_none())
+            && timestamp.iter().chain(&compiler.timeout).all(|term| term.marker().is_none())
             && rest.iter().all(|plan| plan.table.id == first.table.id)
         {
             self.signature.key_indexes = compiler.markers.key_indexes(&first.table);
         }
+        self.signature.extension = compiler.take_extension();
         self.signature.markers = compiler.markers.finish()?;
         Ok(Plan::Batch(BatchPlan { kind, timestamp, statements }))
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
@@ -28,6 +29,8 @@ pub(crate) struct SchemaChange {
     pub(crate) keyspace: Option<String>,
     /// The statement's timestamp, in microseconds.
     pub(crate) now: i64,
+    /// The `USING TIMEOUT` of a truncation.
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl SchemaChange {
@@ -70,7 +73,7 @@ impl SchemaChange {
         let commit_result = match &self.prepared.plan {
             Plan::Truncate(table) => {
                 check_drop_table(limits)?;
-                services.coordinator.truncate(table, plan).await?
+                services.coordinator.truncate(table, self.timeout, plan).await?
             }
             _ => services.metadata.change(plan).await?,
         };

@@ -111,9 +111,14 @@ impl CounterLeader {
             return Err(Error::overloaded("the counter leader cannot reach enough replicas").into());
         }
         // The message's deadline does not apply: once the local shard is written, replicating it
-        // is useful even if the sender has stopped waiting.
-        let context =
+        // is useful even if the sender has stopped waiting. It can only extend the timeout.
+        let mut context =
             RequestContext { trace: context.trace, ..RequestContext::new(clock.wall_micros()) };
+        if time_remaining > coordinator.timeouts.counter_write {
+            let timeout = time_remaining.min(coordinator.write_timeout_max());
+            coordinator.record_write_timeout(timeout);
+            context.timeout = Some(timeout);
+        }
         let params = UpdateParams {
             consistency: request.consistency,
             write_type: WriteType::Counter,

@@ -143,8 +143,8 @@ impl Coordinator {
                     CounterMutation { placement_epoch, consistency, may_decline, mutation: record };
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
-                let deadline =
-                    context.deadline.min(peers.internode.deadline(self.timeouts.counter_write));
+                let timeout = context.timeout_or(self.timeouts.counter_write);
+                let deadline = context.deadline.min(peers.internode.deadline(timeout));
                 let trace = context.trace.as_ref();
                 match peers.internode.call(&leader.target, request.encode(), deadline, trace).await
                 {

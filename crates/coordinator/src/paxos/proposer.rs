@@ -177,7 +177,7 @@ impl Proposer {
         let timeout = if kind == TransactionKind::Write { timeouts.write } else { timeouts.read };
         Proposer {
             coordinator: coordinator.clone(),
-            context: context.with_deadline(started_at + timeout),
+            context: context.with_deadline(started_at + context.timeout_or(timeout)),
             partition,
             consistency,
             kind,
@@ -420,8 +420,9 @@ impl Proposer {
             pointer_quorum: Some(write_quorum(self.consistency)),
             ..options
         };
-        // The commit has a timeout of its own.
-        let context = RequestContext { deadline: Duration::MAX, ..self.context.clone() };
+        // The commit has a timeout of its own. That of a read may be too long for a write.
+        let timeout = self.context.timeout.filter(|_| self.kind == TransactionKind::Write);
+        let context = RequestContext { deadline: Duration::MAX, timeout, ..self.context.clone() };
         let start =
             self.coordinator.write(&context, &[&proposal.mutation], proposal.write_epoch, options);
         async move { Ok(start?.outcome().await?.unwrap_or_default()) }
@@ -748,8 +749,12 @@ impl Proposer {
     async fn pass_timestamp(&mut self, timestamp: i64) -> Result<()> {
         self.context.trace_event(|| format!("Data with timestamp {timestamp} shadows the update"));
         let Coordinator { clock, runtime, .. } = &*self.coordinator;
-        let delay =
-            self.coordinator.conflict_delay(self.partition.table, timestamp, self.conflict_wait)?;
+        let delay = self.coordinator.conflict_delay(
+            &self.context,
+            self.partition.table,
+            timestamp,
+            self.conflict_wait,
+        )?;
         self.conflict_wait += delay;
         if !delay.is_zero() {
             runtime.sleep(delay.min(self.time_remaining())).await;

@@ -102,7 +102,8 @@ impl PointRead {
     ) -> PointRead {
         PointRead {
             coordinator: coordinator.clone(),
-            request: context.with_deadline(plan.started_at + coordinator.timeouts.read),
+            request: context
+                .with_deadline(plan.started_at + context.timeout_or(coordinator.timeouts.read)),
             rows_hint: params.rows_hint.max(1),
             deferred: params.deferred,
             is_started: false,

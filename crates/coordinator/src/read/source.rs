@@ -426,7 +426,7 @@ impl Coordinator {
                     resume_from: from.clone(),
                     rows_max: rows_hint.max(1),
                     bytes_max: PAGE_BYTES_MAX,
-                    work_max: page_work_max(coordinator.timeouts.read),
+                    work_max: page_work_max(context.timeout_or(coordinator.timeouts.read)),
                 };
                 let pages = proposer(partition).read(Some(first_page)).await?;
                 return coordinator
@@ -532,7 +532,7 @@ impl Coordinator {
         tracker: ReadTracker,
     ) -> Result<Box<ReplicatedRead>> {
         let peers = self.require_peers()?;
-        let timeout = self.read_timeout(command);
+        let timeout = context.timeout_or(self.read_timeout(command));
         let options = ReadOptions {
             request: context.with_deadline(self.clock.monotonic() + timeout),
             keyspace: plan.keyspace,

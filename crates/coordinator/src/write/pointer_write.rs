@@ -108,7 +108,9 @@ impl Coordinator {
         Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
             let records: PerMutation<&[u8]> = records.iter().map(|record| &**record).collect();
             let mut options = options;
-            if let Err(error) = coordinator.await_pointers(pointer_write, consistency).await {
+            if let Err(error) =
+                coordinator.await_pointers(&context, pointer_write, consistency).await
+            {
                 if !Box::pin(coordinator.has_dropped_view(&state, &records, &error)).await {
                     // A timeout of type BATCH would tell the client that the batch will be replayed.
                     let is_logged = options.write_type == WriteType::Batch;
@@ -242,11 +244,12 @@ impl Coordinator {
             }
             let bytes = pointers.mutations.iter().map(Vec::len).sum();
             for consistency in [Some(first_level), second_level].into_iter().flatten() {
-                let deadline = self.clock.monotonic() + self.timeouts.write;
+                let timeout = context.timeout_or(self.timeouts.write);
+                let deadline = context.deadline.min(self.clock.monotonic() + timeout);
                 let write = || self.start_pointers(context, state, &pointers, consistency, options);
                 let is_full = StartError::is_memtable_full;
                 let write = self.write_queue.retry(bytes, deadline, is_full, write).await?;
-                self.await_pointers(write, consistency).await?;
+                self.await_pointers(context, write, consistency).await?;
             }
             next = pointers.next;
         }
@@ -291,13 +294,19 @@ impl Coordinator {
 
     /// Waits until pointers have reached `consistency`. This node counts as one of their replicas,
     /// so its commit log must have them before any other node can have the base rows.
-    async fn await_pointers(&self, write: WriteStart, consistency: Consistency) -> Result<()> {
+    async fn await_pointers(
+        &self,
+        context: &RequestContext,
+        write: WriteStart,
+        consistency: Consistency,
+    ) -> Result<()> {
         let Some(position) = write.outcome().await? else { return Ok(()) };
         if self.replica.engine().acknowledged_position() >= position {
             return Ok(());
         }
         let logged = self.replica.wait_until_logged(position);
-        let Some(result) = self.runtime.timeout(self.timeouts.write, logged).await else {
+        let timeout = context.timeout_or(self.timeouts.write);
+        let Some(result) = self.runtime.timeout(timeout, logged).await else {
             let counts = ResponseCounts { consistency, received: 0, block_for: 1 };
             let write_type = WriteType::Simple;
             let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };

@@ -63,7 +63,8 @@ pub(crate) struct ModifyPlan {
     pub(crate) term_size: TermSize,
 }
 
-/// Compiles `USING TIMESTAMP … AND TTL …`, registering bind markers in textual order.
+/// Compiles `USING TIMESTAMP … AND TTL …`, registering bind markers in textual order. A `TIMEOUT` is
+/// left in `compiler`.
 pub(crate) fn compile_attributes(
     compiler: &mut TermCompiler<'_>,
     attributes: &ast::Attributes,
@@ -77,9 +78,7 @@ pub(crate) fn compile_attributes(
                 let receiver = Receiver::new("[timestamp]", CqlType::Bigint);
                 timestamp = Some(compiler.compile(term, &receiver)?);
             }
-            ast::Attribute::Timeout(_) => {
-                return Err(Error::invalid("USING TIMEOUT is not supported"));
-            }
+            ast::Attribute::Timeout(term) => compiler.compile_timeout(term)?,
             ast::Attribute::Ttl(term) => {
                 ttl = Some(compiler.compile(term, &Receiver::new("[ttl]", CqlType::Int))?);
             }

@@ -33,7 +33,7 @@ impl Deadline {
         can_page: bool,
     ) -> Deadline {
         let now = services.clock.monotonic();
-        let timeout = read.timeout(&services.coordinator);
+        let timeout = context.timeout_or(read.timeout(&services.coordinator));
         if !can_page {
             return Deadline::Timeout(now + timeout);
         }

@@ -586,7 +586,8 @@ impl Attempts {
         let internode = internode.as_ref().ok_or(CoordinatorError::Standalone)?;
         let request = self.step.encode(self.schema_epoch, self.context.client);
         aggregate_metrics.bytes_exchanged.add(request.len() as u64);
-        let deadline = internode.deadline(coordinator.timeouts().range + STEP_DURATION);
+        let timeout = self.context.timeout_or(coordinator.timeouts().range);
+        let deadline = internode.deadline(timeout + STEP_DURATION);
         let trace = self.context.trace.as_ref();
         let response = internode.call(&peer.target, request, deadline, trace).await;
         let payload = response.map_err(|error| Error::server(error.to_string()))?;

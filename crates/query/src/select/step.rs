@@ -381,7 +381,8 @@ async fn respond(
     let timeout = context.deadline.saturating_sub(services.clock.monotonic());
     let response = runtime.timeout(timeout, async {
         let (step, client) = Step::decode(&services, payload, timeout).await?;
-        let context = &RequestContext { client, ..context.clone() };
+        // The sender has chosen the timeout, which may be that of the statement.
+        let context = &RequestContext { client, timeout: Some(timeout), ..context.clone() };
         let (partial, position) = step.run(&services, context, true).await?;
         let payload = workers.compute().run_for(client, move || partial.encode()).await;
         Ok((payload.map_err(|error| Error::overloaded(error.to_string()))??, position))

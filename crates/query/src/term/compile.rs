@@ -1,5 +1,6 @@
 //! Compiles terms, reporting type mismatches with Cassandra's errors.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::slice;
 
@@ -111,6 +112,10 @@ pub(crate) struct TermCompiler<'a> {
     pub(crate) meter: &'a Meter,
     /// The terms compiled so far.
     pub(crate) size: TermSize,
+    /// The name of a feature of `EXTENDED_CQL_LEVEL` that the statement uses, if any.
+    pub(crate) extended_feature: Cell<Option<&'static str>>,
+    /// The statement's `USING TIMEOUT`.
+    pub(crate) timeout: Option<Term>,
 }
 
 impl<'a> TermCompiler<'a> {
@@ -121,8 +126,16 @@ impl<'a> TermCompiler<'a> {
         table: &'a str,
         meter: &'a Meter,
     ) -> TermCompiler<'a> {
-        let markers = Markers::default();
-        TermCompiler { schema, keyspace, table, markers, meter, size: TermSize::default() }
+        TermCompiler {
+            schema,
+            keyspace,
+            table,
+            markers: Markers::default(),
+            meter,
+            size: TermSize::default(),
+            extended_feature: Cell::new(None),
+            timeout: None,
+        }
     }
 
     /// Charges for a part of the plan that holds `name` and a value of type `ty`.
