@@ -35,10 +35,12 @@ pub(super) fn apply(
     match &operation.action {
         Action::Set(term) => writer.set(&term.evaluate_assigned(&column.ty, context.environment)?),
         Action::Delete => writer.delete(),
-        Action::Add(add, term) => match reads.cells(scope, column.id, writer.row)?.pop() {
-            Some((_, current)) => writer.add(add, &current, &evaluate(term)?),
-            None => evaluate(term).map(drop),
-        },
+        Action::Arithmetic(operator, term) => {
+            match reads.cells(scope, column.id, writer.row)?.pop() {
+                Some((_, current)) => writer.calculate(operator, &current, &evaluate(term)?),
+                None => evaluate(term).map(drop),
+            }
+        }
         Action::Append(term) | Action::Put(term) => writer.add_elements(&evaluate(term)?, false),
         Action::Prepend(term) => writer.add_elements(&evaluate(term)?, true),
         Action::SetEntry(key, term) => writer.set_entry(&evaluate(key)?, &evaluate(term)?),
@@ -139,18 +141,19 @@ impl ColumnWriter<'_> {
         Ok(())
     }
 
-    fn add(&mut self, add: &Function, current: &[u8], operand: &TermValue<'_>) -> Result<()> {
-        if *operand == TermValue::Unset {
-            return Ok(());
-        }
+    /// Writes `current operator operand`. As in Cassandra 6, a null result changes nothing.
+    fn calculate(
+        &mut self,
+        operator: &Function,
+        current: &[u8],
+        operand: &TermValue<'_>,
+    ) -> Result<()> {
+        let Some(operand) = operand.bytes() else { return Ok(()) };
         let Environment { now, random, meter, .. } = *self.context.environment;
-        let sum =
-            add.call(&[Some(current), operand.bytes()], now, random, meter)?.ok_or_else(|| {
-                let column = &self.column.name;
-                Error::invalid(format!("Invalid null or empty operand in addition to {column}"))
-            })?;
-        self.context.guard.check_value(self.column, &sum)?;
-        self.push(self.live_cell(&sum))
+        let result = operator.call(&[Some(current), Some(operand)], now, random, meter)?;
+        let Some(result) = result else { return Ok(()) };
+        self.context.guard.check_value(self.column, &result)?;
+        self.push(self.live_cell(&result))
     }
 
     /// Sets the cell at `path`; null deletes it.

@@ -26,8 +26,8 @@ pub(crate) enum Action {
     /// Deletes the column. Unlike `Set` with null, this also deletes elements with the same
     /// timestamp.
     Delete,
-    /// Adds to a number or appends to a string with the type's `+`. Conditional updates only.
-    Add(Function, Term),
+    /// Applies the type's `+` or `-` to the current number or string. Conditional updates only.
+    Arithmetic(Function, Term),
     /// Appends elements to a list.
     Append(Term),
     /// Prepends elements to a list.
@@ -73,7 +73,7 @@ impl Action {
             Action::SetIndex(..)
                 | Action::RemoveIndex(_)
                 | Action::RemoveValues(_)
-                | Action::Add(..)
+                | Action::Arithmetic(..)
                 | Action::Increment(..)
         )
     }
@@ -127,7 +127,7 @@ pub(super) fn compile_assignment(
         }
         AssignmentOperation::Add(term) => {
             match arithmetic::operation(Operator::Add, &column.ty, &column.ty) {
-                Some(add) if is_conditional => Ok(Action::Add(
+                Some(add) if is_conditional => Ok(Action::Arithmetic(
                     Function::Scalar(add.into()),
                     compiler.compile(term, &column_receiver)?,
                 )),
@@ -135,7 +135,14 @@ pub(super) fn compile_assignment(
             }
         }
         AssignmentOperation::Subtract(term) => {
-            compile_subtraction(compiler, column, term, &column_receiver)
+            match arithmetic::operation(Operator::Subtract, &column.ty, &column.ty) {
+                Some(subtract) if is_conditional && !table.counter => {
+                    compiler.use_extension("subtraction in a conditional update");
+                    let operand = compiler.compile(term, &column_receiver)?;
+                    Ok(Action::Arithmetic(Function::Scalar(subtract.into()), operand))
+                }
+                _ => compile_subtraction(compiler, column, term, &column_receiver),
+            }
         }
         AssignmentOperation::Prepend(term) => match &column.ty {
             CqlType::List(_) => Ok(Action::Prepend(compiler.compile(term, &column_receiver)?)),
