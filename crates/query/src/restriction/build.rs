@@ -17,10 +17,10 @@ use super::merge::{
     ColumnRestriction, add_clustering_restriction, multi_column_restriction,
     single_column_restriction,
 };
-use super::relation::{ColumnPredicate, Relation, TupleTerm, compile, unindexed_like_error};
+use super::relation::{ColumnPredicate, Relation, TupleTerm, compile};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 use super::{
-    AnnOrdering, ColumnRef, IndexUsage, KeyComponentRestriction, PartitionRestriction,
+    AnnOrdering, ColumnRef, InTerms, IndexUsage, KeyComponentRestriction, PartitionRestriction,
     Restrictions, TokenBounds,
 };
 
@@ -96,7 +96,7 @@ impl<'t> RestrictionsBuilder<'t> {
                 ));
             }
             ast::Relation::Predicate { predicate: ast::Predicate::Like(_), .. } => {
-                return Err(unindexed_like_error(relation));
+                return Err(Error::invalid(format!("Cannot use {} with LIKE", self.kind.name())));
             }
             ast::Relation::Predicate { .. } => {}
         }
@@ -108,6 +108,10 @@ impl<'t> RestrictionsBuilder<'t> {
                 }
                 Relation::Token { predicate } => self.add_token(predicate)?,
             }
+        }
+        let non_key = self.non_key_columns.iter().map(|(_, restriction)| restriction);
+        if non_key.chain(&self.clustering_filters).any(ColumnRestriction::combines_like) {
+            compiler.use_extension("LIKE with another relation on the same column");
         }
         Ok(())
     }
@@ -209,7 +213,7 @@ impl<'t> RestrictionsBuilder<'t> {
         part: &ClusteringRestriction,
     ) -> impl Iterator<Item = RestrictedColumn<'t>> {
         let columns = self.table.clustering.get(part.first_column..part.end()).unwrap_or_default();
-        let operators = Vec::from_iter(part.operator());
+        let operators = vec![part.operator()];
         columns.iter().map(move |column| RestrictedColumn { column, operators: operators.clone() })
     }
 
@@ -220,7 +224,7 @@ impl<'t> RestrictionsBuilder<'t> {
         let restricted = restrictions.filter(|(_, restriction)| !restriction.is_empty());
         let columns = restricted.filter_map(|(column, restriction)| {
             let predicates = restriction.clone().into_predicates();
-            let operators = predicates.filter_map(|predicate| predicate.operator()).collect();
+            let operators = predicates.map(|predicate| predicate.operator()).collect();
             Some(RestrictedColumn { column: column.definition(self.table)?, operators })
         });
         columns.collect()
@@ -237,8 +241,7 @@ impl<'t> RestrictionsBuilder<'t> {
             self.restricted_columns(columns.zip(restrictions))
         };
         let partition = key_columns(ColumnKind::PartitionKey, &self.partition);
-        let is_range_read = (self.partition.iter())
-            .any(|part| part.is_empty() || part.is_slice() || part.has_contains());
+        let is_range_read = !self.partition.iter().all(ColumnRestriction::lists_values);
         let filters_partitions = is_range_read && !partition.is_empty();
         let mut clustering = key_columns(ColumnKind::Clustering, &self.clustering_filters);
         let filters_clustering =
@@ -263,7 +266,8 @@ impl<'t> RestrictionsBuilder<'t> {
                     "ANN ordering by vector requires all restricted column(s) to be indexed",
                 ));
             }
-            non_key.push(RestrictedColumn { column, operators: vec![IndexOperator::Nearest] });
+            non_key
+                .push(RestrictedColumn { column, operators: vec![Some(IndexOperator::Nearest)] });
         }
         let has_index = |columns: &[RestrictedColumn<'_>]| {
             columns.iter().any(|column| column.has_supporting_index(table))
@@ -395,8 +399,7 @@ impl<'t> RestrictionsBuilder<'t> {
         if missing.len() == self.partition.len() {
             return Ok(PartitionRestriction::None);
         }
-        let has_contains = self.partition.iter().any(ColumnRestriction::has_contains);
-        if missing.is_empty() && !has_slice && !has_contains {
+        if self.partition.iter().all(ColumnRestriction::lists_values) {
             let components = std::mem::take(&mut self.partition)
                 .into_iter()
                 .filter_map(key_component_restriction);
@@ -446,8 +449,8 @@ impl<'t> RestrictionsBuilder<'t> {
         if self.clustering_filters.iter().any(|restriction| !restriction.is_empty()) {
             if !may_filter {
                 return Err(Error::invalid(
-                    "Clustering columns can only be restricted with CONTAINS with a secondary \
-                     index or filtering",
+                    "Clustering columns can only be restricted with CONTAINS, LIKE or by a map \
+                     entry with a secondary index or filtering",
                 ));
             }
             for (index, restriction) in self.clustering_filters.drain(..).enumerate() {
@@ -551,6 +554,18 @@ fn push_filters(
     filters.extend(predicates.filter_map(|predicate| Filter::new(table, column, predicate)));
 }
 
+fn multi_column_slice_error() -> Error {
+    Error::invalid("Multi-column slice restrictions cannot be used for filtering.")
+}
+
+/// Returns the operands of a negated restriction, which must be in the single-column notation.
+fn single_column_values(restriction: ClusteringRestriction) -> Result<InTerms> {
+    match restriction.kind {
+        ClusteringRestrictionKind::InSingle(values) => Ok(values),
+        _ => Err(multi_column_slice_error()),
+    }
+}
+
 /// Converts a clustering restriction outside the usable prefix into row filters.
 fn push_clustering_filters(
     table: &Table,
@@ -568,9 +583,7 @@ fn push_clustering_filters(
             TupleTerm::Components(mut terms) if terms.len() == 1 => terms.pop(),
             _ => None,
         };
-        term.map(|term| (term, inclusive)).ok_or_else(|| {
-            Error::invalid("Multi-column slice restrictions cannot be used for filtering.")
-        })
+        term.map(|term| (term, inclusive)).ok_or_else(multi_column_slice_error)
     };
     match part.kind {
         ClusteringRestrictionKind::Equal { term: TupleTerm::Components(terms), .. } => {
@@ -579,10 +592,15 @@ fn push_clustering_filters(
             }
         }
         ClusteringRestrictionKind::InSingle(values) => push(first, FilterPredicate::In(values)),
-        ClusteringRestrictionKind::Slice { lower, upper } => {
-            let lower = lower.map(single_term);
-            let upper = upper.map(single_term);
-            push(first, FilterPredicate::Range(lower.transpose()?, upper.transpose()?));
+        ClusteringRestrictionKind::Slice { lower, upper, excluded } => {
+            let lower = lower.map(single_term).transpose()?;
+            let upper = upper.map(single_term).transpose()?;
+            if lower.is_some() || upper.is_some() {
+                push(first, FilterPredicate::Range(lower, upper));
+            }
+            for restriction in excluded {
+                push(first, FilterPredicate::NotIn(single_column_values(restriction)?));
+            }
         }
         ClusteringRestrictionKind::InTuples { .. } | ClusteringRestrictionKind::InMarker { .. }
             if end > first + 1 =>

@@ -17,7 +17,7 @@ use helenus_schema::{
 };
 
 use super::slices::{ClusteringRestriction, matching_tuples};
-use super::{ColumnRef, InTerms};
+use super::{ColumnRef, InTerms, null_value_error};
 
 /// Maximum size of a value that a legacy index stores or looks up.
 pub(crate) const LEGACY_VALUE_BYTES_MAX: usize = 65_535;
@@ -55,16 +55,25 @@ pub(crate) enum FilterPredicate {
     Entry(Term, Term),
     /// `LIKE term`
     Like(Term),
+    /// `NOT IN …` or `!= term`
+    NotIn(InTerms),
+    /// `NOT CONTAINS term` or `NOT CONTAINS KEY term`, depending on the target.
+    NotContains(IndexTarget, Term),
+    /// `column[key] != value`
+    UnequalEntry(Term, Term),
     /// One column of a multi-column `=` or `IN`, with all columns of that restriction.
     Component(Arc<(ClusteringRestriction, Vec<Column>)>),
 }
 
 impl FilterPredicate {
-    /// Returns the operator that an index must support. No index supports `IN`.
+    /// Returns the operator that an index must support. No index supports `IN` or a negation.
     pub(super) fn operator(&self) -> Option<IndexOperator> {
         match self {
             FilterPredicate::Equal(target, _) => Some(IndexOperator::Equal(*target)),
-            FilterPredicate::In(_) => None,
+            FilterPredicate::In(_)
+            | FilterPredicate::NotIn(_)
+            | FilterPredicate::NotContains(..)
+            | FilterPredicate::UnequalEntry(..) => None,
             FilterPredicate::Range(..) => Some(IndexOperator::Range),
             FilterPredicate::Entry(..) => Some(IndexOperator::Equal(IndexTarget::Entries)),
             FilterPredicate::Like(_) => Some(IndexOperator::Like(None)),
@@ -82,8 +91,9 @@ impl Filter {
     ) -> Option<Filter> {
         let definition = column.definition(table)?.clone();
         let operator = predicate.operator();
-        let target = match operator {
-            Some(IndexOperator::Equal(target)) => target,
+        let target = match &predicate {
+            FilterPredicate::Equal(target, _) | FilterPredicate::NotContains(target, _) => *target,
+            FilterPredicate::Entry(..) | FilterPredicate::UnequalEntry(..) => IndexTarget::Entries,
             _ => IndexTarget::Simple,
         };
         let reader = Arc::new(ColumnReader::new(table, &definition, target));
@@ -100,6 +110,12 @@ impl Filter {
         Some(Filter { column, definition, reader, indexes, predicate })
     }
 
+    /// Makes the index `name` the first choice. Returns `false` if it does not support this filter.
+    pub(super) fn prefer_index(&mut self, name: &str) -> bool {
+        self.indexes.sort_by_key(|index| index.definition.name != name);
+        self.index_name() == Some(name)
+    }
+
     pub(super) fn is_equality(&self) -> bool {
         self.predicate.operator() == Some(IndexOperator::Equal(IndexTarget::Simple))
     }
@@ -111,7 +127,7 @@ impl Filter {
 
     /// Returns the name of the index that is searched for this filter with the request's values.
     pub(crate) fn searched_index(&self, environment: &Environment<'_>) -> Result<Option<&str>> {
-        let filter = BoundFilter::new(self.bind(environment)?, None);
+        let filter = BoundFilter::new(self.bind(environment, true)?, None);
         let Some(lookup) = filter.lookups().first() else { return Ok(None) };
         let index = self.indexes.iter().find(|index| index.id == lookup.index);
         Ok(index.map(|index| index.definition.name.as_str()))
@@ -135,6 +151,15 @@ impl Filter {
             FilterPredicate::In(_) | FilterPredicate::Component(_) => format!("{name} IN ?"),
             FilterPredicate::Entry(..) => format!("{name}[?] = ?"),
             FilterPredicate::Like(_) => format!("{name} LIKE ?"),
+            FilterPredicate::NotIn(InTerms::List(terms)) if terms.len() == 1 => {
+                format!("{name} != ?")
+            }
+            FilterPredicate::NotIn(_) => format!("{name} NOT IN ?"),
+            FilterPredicate::NotContains(IndexTarget::Keys, _) => {
+                format!("{name} NOT CONTAINS KEY ?")
+            }
+            FilterPredicate::NotContains(..) => format!("{name} NOT CONTAINS ?"),
+            FilterPredicate::UnequalEntry(..) => format!("{name}[?] != ?"),
             FilterPredicate::Range(lower, upper) => {
                 let mut relations = Vec::new();
                 for (bound, operator) in [(lower, ">"), (upper, "<")] {
@@ -148,14 +173,25 @@ impl Filter {
         }
     }
 
-    /// Evaluates the filter's terms with the request's bound values.
-    pub(crate) fn bind(&self, environment: &Environment<'_>) -> Result<Vec<Predicate>> {
+    /// Evaluates the filter's terms with the request's bound values. With `allow_filtering`, a `LIKE`
+    /// pattern need not be of a kind that the column's index supports.
+    pub(crate) fn bind(
+        &self,
+        environment: &Environment<'_>,
+        allow_filtering: bool,
+    ) -> Result<Vec<Predicate>> {
         let name = &self.definition.name;
         let evaluate = |term: &Term| evaluate_operand(term, name, environment);
         let bound = |bound: &Option<(Term, bool)>| match bound {
             None => Ok(Bound::Unbounded),
             Some((term, true)) => evaluate(term).map(Bound::Included),
             Some((term, false)) => evaluate(term).map(Bound::Excluded),
+        };
+        let cell_path = |key: &Term| -> Result<Vec<u8>> {
+            let CqlType::Map(key_type, _) = self.definition.ty.unfrozen() else {
+                return Err(Error::invalid(format!("Column {name} cannot be used as a map")));
+            };
+            Ok(path::element(key_type, &evaluate(key)?)?)
         };
         let mut index = self.indexes.first();
         let condition = match &self.predicate {
@@ -181,18 +217,23 @@ impl Filter {
             }
             FilterPredicate::Range(lower, upper) => Condition::Range(bound(lower)?, bound(upper)?),
             FilterPredicate::Entry(key, value) => {
-                let CqlType::Map(key_type, _) = &self.definition.ty else {
-                    return Err(Error::invalid(format!("Column {name} cannot be used as a map")));
-                };
-                Condition::Entry(path::element(key_type, &evaluate(key)?)?, evaluate(value)?)
+                Condition::Entry(cell_path(key)?, evaluate(value)?)
             }
+            FilterPredicate::UnequalEntry(key, value) => {
+                Condition::UnequalEntry(cell_path(key)?, evaluate(value)?)
+            }
+            FilterPredicate::NotIn(values) => {
+                let values: Option<_> = values.evaluate(environment, name)?.into_iter().collect();
+                Condition::NotIn(values.ok_or_else(|| null_value_error(name))?)
+            }
+            FilterPredicate::NotContains(_, term) => Condition::NotContains(evaluate(term)?),
             FilterPredicate::Like(term) => {
                 let pattern = evaluate(term)?;
-                let (kind, text) = parse_pattern(&pattern)?;
+                let (kind, text) = parse_pattern(&self.definition.ty, &pattern)?;
                 let operator = IndexOperator::Like(Some(kind));
                 let mut indexes = self.indexes.iter();
                 index = indexes.find(|index| index.definition.supports(&self.definition, operator));
-                if index.is_none() {
+                if index.is_none() && !self.indexes.is_empty() && !allow_filtering {
                     return Err(unsupported_pattern_error(name, kind, text));
                 }
                 Condition::Like(kind, text.to_vec())
@@ -226,9 +267,13 @@ pub(super) fn evaluate_operand(
     Err(Error::invalid(format!("Unsupported {value} value for column {column}")))
 }
 
-/// Splits a `LIKE` pattern into its kind and text. `%` is a wildcard only at either end.
-pub(super) fn parse_pattern(pattern: &[u8]) -> Result<(LikeKind, &[u8])> {
+/// Splits a `LIKE` pattern into its kind and text. `%` is a wildcard only at either end, and only
+/// for the types of strings.
+pub(super) fn parse_pattern<'p>(ty: &CqlType, pattern: &'p [u8]) -> Result<(LikeKind, &'p [u8])> {
     let (kind, text) = match pattern {
+        _ if !matches!(ty, CqlType::Ascii | CqlType::Text | CqlType::Blob) => {
+            (LikeKind::Matches, pattern)
+        }
         [b'%', text @ .., b'%'] => (LikeKind::Contains, text),
         [b'%', text @ ..] => (LikeKind::Suffix, text),
         [text @ .., b'%'] => (LikeKind::Prefix, text),
@@ -248,7 +293,8 @@ fn unsupported_pattern_error(column: &str, kind: LikeKind, text: &[u8]) -> Error
         LikeKind::Contains => "%<term>%",
     };
     Error::invalid(format!(
-        "{column} LIKE '{form}' {} is only supported on properly indexed columns",
+        "{column} LIKE '{form}' {} is only supported on properly indexed columns or with \
+         ALLOW FILTERING",
         String::from_utf8_lossy(text)
     ))
 }

@@ -1,20 +1,26 @@
-//! Cassandra's rules for the `WHERE` clauses that indexes serve without `ALLOW FILTERING`.
+//! Cassandra's rules for the `WHERE` clauses that indexes serve without `ALLOW FILTERING`, and for
+//! index hints.
 
-use cql_lite::ast::QualifiedName;
+use std::borrow::Cow;
 
-use helenus_common::error::Error;
+use cql_lite::ast::{QualifiedName, Select};
+
+use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, Index, IndexClass, IndexOperator, Table};
+
+use super::Restrictions;
 
 /// The relations on one column.
 pub(super) struct RestrictedColumn<'t> {
     pub(super) column: &'t Column,
-    /// Empty for `IN`. Only collections have more than one.
-    pub(super) operators: Vec<IndexOperator>,
+    /// One for each relation, or `None` for a relation that no index supports. Two bounds count as
+    /// one relation.
+    pub(super) operators: Vec<Option<IndexOperator>>,
 }
 
 impl RestrictedColumn<'_> {
     fn is_supported_by(&self, index: &Index) -> bool {
-        self.operators.iter().any(|operator| index.supports(self.column, *operator))
+        self.operators.iter().flatten().any(|operator| index.supports(self.column, *operator))
     }
 
     /// Returns whether an index supports one of the relations.
@@ -38,6 +44,53 @@ pub(super) fn are_served(table: &Table, columns: &[&RestrictedColumn<'_>]) -> bo
     }
     let attached = table.indexes.iter().filter(|index| index.class == IndexClass::Sai);
     columns.iter().all(|column| attached.clone().any(|index| column.is_supported_by(index)))
+}
+
+/// Validates the index hints of `statement`, and returns `table` without the excluded indexes.
+pub(crate) fn without_excluded_indexes<'t>(
+    table: &'t Table,
+    statement: &Select,
+) -> Result<Cow<'t, Table>> {
+    let included = statement.included_indexes.as_deref().unwrap_or_default();
+    let excluded = statement.excluded_indexes.as_deref().unwrap_or_default();
+    for name in included.iter().chain(excluded) {
+        if name.keyspace.as_ref().is_some_and(|keyspace| keyspace.as_str() != table.keyspace) {
+            return Err(Error::invalid(format!(
+                "Index {name} is not in the same keyspace as the queried table."
+            )));
+        }
+        if !table.indexes.iter().any(|index| index.name == name.name.as_str()) {
+            return Err(Error::invalid(format!(
+                "Table {} doesn't have an index named {name}",
+                table.name
+            )));
+        }
+    }
+    if excluded.is_empty() {
+        return Ok(Cow::Borrowed(table));
+    }
+    let mut table = table.clone();
+    table.indexes.retain(|index| excluded.iter().all(|name| name.name.as_str() != index.name));
+    Ok(Cow::Owned(table))
+}
+
+impl Restrictions {
+    /// Makes the filters prefer the indexes in `names`, each of which must serve a restriction.
+    pub(crate) fn include_indexes(&mut self, names: &[QualifiedName]) -> Result<()> {
+        for name in names {
+            let name = name.name.as_str();
+            let mut is_used = self.nearest.as_ref().is_some_and(|ann| ann.index_name == name);
+            for filter in &mut self.filters {
+                is_used |= filter.prefer_index(name);
+            }
+            if !is_used {
+                return Err(Error::invalid(format!(
+                    "The included index {name} is also excluded, or serves no restriction of this query"
+                )));
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns the error for `expr(name, …)`, which none of the index classes supports.

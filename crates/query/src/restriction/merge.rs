@@ -16,10 +16,11 @@ pub(super) struct ColumnRestriction {
     pub(super) in_values: Option<InTerms>,
     pub(super) lower: Option<(Term, bool)>,
     pub(super) upper: Option<(Term, bool)>,
-    pub(super) contains: Vec<Term>,
-    pub(super) contains_keys: Vec<Term>,
-    pub(super) entries: Vec<(Term, Term)>,
-    pub(super) like: Option<Term>,
+    /// The operands of `!=` and `NOT IN`.
+    pub(super) excluded: Vec<InTerms>,
+    /// The relations on the elements of a collection.
+    pub(super) elements: Vec<FilterPredicate>,
+    pub(super) likes: Vec<Term>,
 }
 
 impl ColumnRestriction {
@@ -27,32 +28,42 @@ impl ColumnRestriction {
     pub(super) fn is_empty(&self) -> bool {
         self.equal.is_none()
             && self.in_values.is_none()
-            && self.like.is_none()
+            && self.likes.is_empty()
             && !self.is_slice()
             && !self.has_contains()
     }
 
-    /// Returns whether there is a lower or upper bound.
+    /// Returns whether there is a bound or an excluded value.
     pub(super) fn is_slice(&self) -> bool {
-        self.lower.is_some() || self.upper.is_some()
+        self.lower.is_some() || self.upper.is_some() || !self.excluded.is_empty()
     }
 
-    /// Whether there is a `CONTAINS`, `CONTAINS KEY` or map entry relation.
+    /// Whether there is a `[NOT] CONTAINS [KEY]` or map entry relation.
     pub(super) fn has_contains(&self) -> bool {
-        !self.contains.is_empty() || !self.contains_keys.is_empty() || !self.entries.is_empty()
+        !self.elements.is_empty()
+    }
+
+    /// Returns whether the relations name the column's values, with `=` or `IN`.
+    pub(super) fn lists_values(&self) -> bool {
+        self.equal.is_some() || self.in_values.is_some()
+    }
+
+    /// Returns whether there is a `LIKE` and another relation.
+    pub(super) fn combines_like(&self) -> bool {
+        self.likes.len() + usize::from(self.is_slice()) > 1
     }
 
     /// Converts the relations to filter predicates, merging the two bounds of a slice.
     pub(super) fn into_predicates(self) -> impl Iterator<Item = FilterPredicate> {
-        let equal = |target| move |term| FilterPredicate::Equal(target, term);
-        let range = self.is_slice().then_some(FilterPredicate::Range(self.lower, self.upper));
-        (self.equal.into_iter().map(equal(IndexTarget::Simple)))
+        let equal = self.equal.map(|term| FilterPredicate::Equal(IndexTarget::Simple, term));
+        let has_bound = self.lower.is_some() || self.upper.is_some();
+        let range = has_bound.then_some(FilterPredicate::Range(self.lower, self.upper));
+        (equal.into_iter())
             .chain(self.in_values.map(FilterPredicate::In))
             .chain(range)
-            .chain(self.like.map(FilterPredicate::Like))
-            .chain(self.contains.into_iter().map(equal(IndexTarget::Values)))
-            .chain(self.contains_keys.into_iter().map(equal(IndexTarget::Keys)))
-            .chain(self.entries.into_iter().map(|(key, value)| FilterPredicate::Entry(key, value)))
+            .chain(self.excluded.into_iter().map(FilterPredicate::NotIn))
+            .chain(self.likes.into_iter().map(FilterPredicate::Like))
+            .chain(self.elements)
     }
 
     /// Adds a relation on the column called `name`.
@@ -71,10 +82,23 @@ impl ColumnRestriction {
                     return Err(duplicate_bound_error("end", name));
                 }
             }
-            ColumnPredicate::Contains(term) => self.contains.push(term),
-            ColumnPredicate::ContainsKey(term) => self.contains_keys.push(term),
-            ColumnPredicate::Entry(key, value) => self.entries.push((key, value)),
-            ColumnPredicate::Like(term) => self.like = Some(term),
+            ColumnPredicate::NotIn(values) => self.excluded.push(values),
+            ColumnPredicate::Like(term) => self.likes.push(term),
+            ColumnPredicate::Contains(term) => {
+                self.elements.push(FilterPredicate::Equal(IndexTarget::Values, term));
+            }
+            ColumnPredicate::ContainsKey(term) => {
+                self.elements.push(FilterPredicate::Equal(IndexTarget::Keys, term));
+            }
+            ColumnPredicate::NotContains(target, term) => {
+                self.elements.push(FilterPredicate::NotContains(target, term));
+            }
+            ColumnPredicate::Entry(key, value) => {
+                self.elements.push(FilterPredicate::Entry(key, value))
+            }
+            ColumnPredicate::UnequalEntry(key, value) => {
+                self.elements.push(FilterPredicate::UnequalEntry(key, value));
+            }
         }
         Ok(())
     }
@@ -89,19 +113,22 @@ impl ColumnRestriction {
         if self.in_values.is_some() {
             return Err(multiple_relations_error(name, "a IN"));
         }
-        if self.like.is_some() {
-            return Err(multiple_relations_error(name, "a LIKE"));
-        }
-        if self.is_slice() {
+        if !self.has_contains() {
             return match predicate {
-                ColumnPredicate::GreaterThan(..) | ColumnPredicate::LessThan(..) => Ok(()),
+                ColumnPredicate::GreaterThan(..)
+                | ColumnPredicate::LessThan(..)
+                | ColumnPredicate::NotIn(_)
+                | ColumnPredicate::Like(_) => Ok(()),
+                _ if !self.likes.is_empty() => Err(multiple_relations_error(name, "a LIKE")),
                 _ => Err(equality_and_slice_error(name)),
             };
         }
         match predicate {
             ColumnPredicate::Contains(_)
             | ColumnPredicate::ContainsKey(_)
-            | ColumnPredicate::Entry(..) => Ok(()),
+            | ColumnPredicate::NotContains(..)
+            | ColumnPredicate::Entry(..)
+            | ColumnPredicate::UnequalEntry(..) => Ok(()),
             _ => Err(Error::invalid(format!(
                 "Collection column {name} can only be restricted by CONTAINS, CONTAINS KEY, or \
                  map-entry equality"
@@ -140,15 +167,28 @@ pub(super) fn single_column_restriction(
         ColumnPredicate::In(values) => ClusteringRestrictionKind::InSingle(values),
         ColumnPredicate::GreaterThan(term, inclusive) => {
             let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
-            ClusteringRestrictionKind::Slice { lower: Some(bound), upper: None }
+            ClusteringRestrictionKind::Slice {
+                lower: Some(bound),
+                upper: None,
+                excluded: Vec::new(),
+            }
         }
         ColumnPredicate::LessThan(term, inclusive) => {
             let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
-            ClusteringRestrictionKind::Slice { lower: None, upper: Some(bound) }
+            ClusteringRestrictionKind::Slice {
+                lower: None,
+                upper: Some(bound),
+                excluded: Vec::new(),
+            }
+        }
+        ColumnPredicate::NotIn(values) => {
+            excluding(first, ClusteringRestrictionKind::InSingle(values))
         }
         ColumnPredicate::Contains(_)
         | ColumnPredicate::ContainsKey(_)
+        | ColumnPredicate::NotContains(..)
         | ColumnPredicate::Entry(..)
+        | ColumnPredicate::UnequalEntry(..)
         | ColumnPredicate::Like(_) => return None,
     };
     Some(ClusteringRestriction { first_column: first, kind })
@@ -162,20 +202,37 @@ pub(super) fn multi_column_restriction(
 ) -> ClusteringRestriction {
     let kind = match predicate {
         TuplePredicate::Equal(term) => ClusteringRestrictionKind::Equal { count, term },
+        TuplePredicate::Not(predicate) => {
+            excluding(first, multi_column_restriction(first, count, *predicate).kind)
+        }
         TuplePredicate::In(tuples) => ClusteringRestrictionKind::InTuples { count, tuples },
         TuplePredicate::InMarker(term, types) => {
             ClusteringRestrictionKind::InMarker { term, types }
         }
         TuplePredicate::GreaterThan(term, inclusive) => {
             let bound = TupleBound { term, count, inclusive, nullable: false };
-            ClusteringRestrictionKind::Slice { lower: Some(bound), upper: None }
+            ClusteringRestrictionKind::Slice {
+                lower: Some(bound),
+                upper: None,
+                excluded: Vec::new(),
+            }
         }
         TuplePredicate::LessThan(term, inclusive) => {
             let bound = TupleBound { term, count, inclusive, nullable: false };
-            ClusteringRestrictionKind::Slice { lower: None, upper: Some(bound) }
+            ClusteringRestrictionKind::Slice {
+                lower: None,
+                upper: Some(bound),
+                excluded: Vec::new(),
+            }
         }
     };
     ClusteringRestriction { first_column: first, kind }
+}
+
+/// Returns the slice of all values except those that an equality or `IN` matches.
+fn excluding(first_column: usize, kind: ClusteringRestrictionKind) -> ClusteringRestrictionKind {
+    let excluded = vec![ClusteringRestriction { first_column, kind }];
+    ClusteringRestrictionKind::Slice { lower: None, upper: None, excluded }
 }
 
 /// Adds `new` to `restrictions`, merging it with an existing restriction on the same columns.
@@ -211,8 +268,12 @@ pub(super) fn add_clustering_restriction(
             _,
         ) => Err(multiple_relations_error(&existing_names, "a IN")),
         (
-            ClusteringRestrictionKind::Slice { lower, upper },
-            ClusteringRestrictionKind::Slice { lower: new_lower, upper: new_upper },
+            ClusteringRestrictionKind::Slice { lower, upper, excluded },
+            ClusteringRestrictionKind::Slice {
+                lower: new_lower,
+                upper: new_upper,
+                excluded: new_excluded,
+            },
         ) => {
             if first != new.first_column {
                 return Err(Error::invalid(format!(
@@ -228,6 +289,7 @@ pub(super) fn add_clustering_restriction(
             }
             *lower = lower.take().or(new_lower);
             *upper = upper.take().or(new_upper);
+            excluded.extend(new_excluded);
             Ok(())
         }
         (ClusteringRestrictionKind::Slice { .. }, _) => {

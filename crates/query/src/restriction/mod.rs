@@ -25,10 +25,11 @@ use helenus_schema::{Column, ColumnKind, Table};
 
 pub(crate) use build::{ALLOW_FILTERING, RestrictionsBuilder, StatementKind};
 pub(crate) use filter::{Filter, LEGACY_VALUE_BYTES_MAX};
+pub(crate) use index::without_excluded_indexes;
 pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
 pub(crate) use nearest::{AnnOrdering, check_vector, vector_components};
-pub(crate) use relation::find_column;
+pub(crate) use relation::{UNINDEXED_LIKE, find_column};
 pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
 pub(crate) use view::view_restrictions;
 

@@ -6,10 +6,13 @@ use cql_lite::types::names::maybe_quote;
 
 use crate::term::{Receiver, Term, TermCompiler};
 use helenus_common::error::{Error, Result};
-use helenus_schema::{Column, IndexOperator, Table};
+use helenus_schema::{Column, IndexOperator, IndexTarget, Table};
 
 use super::index::custom_expression_error;
 use super::{ColumnRef, InTerms};
+
+/// The name of a feature in errors.
+pub(crate) const UNINDEXED_LIKE: &str = "LIKE without an index";
 
 /// A predicate on a single value.
 #[derive(Debug, Clone)]
@@ -30,6 +33,12 @@ pub(crate) enum ColumnPredicate {
     Entry(Term, Term),
     /// `LIKE term`
     Like(Term),
+    /// `NOT IN …`, or `!= term` as a list of one.
+    NotIn(InTerms),
+    /// `NOT CONTAINS term` or `NOT CONTAINS KEY term`, depending on the target.
+    NotContains(IndexTarget, Term),
+    /// `column[key] != value`
+    UnequalEntry(Term, Term),
 }
 
 /// A compiled relation.
@@ -80,6 +89,8 @@ pub(crate) enum TuplePredicate {
     GreaterThan(TupleTerm, bool),
     /// `< (…)`, or `<= (…)` if the flag is set.
     LessThan(TupleTerm, bool),
+    /// `!= (…)` or `NOT IN …`: the negation of an equality or `IN`.
+    Not(Box<TuplePredicate>),
 }
 
 /// Looks up a column by name, failing with Cassandra's error if it does not exist.
@@ -112,6 +123,9 @@ pub(crate) fn compile(
     if matches!(predicate, Predicate::IsNotNull) {
         return Err(Error::invalid(format!("Unsupported restriction: {relation}")));
     }
+    if let Some(operator) = negated_operator(predicate) {
+        compiler.use_extension(operator);
+    }
     match target {
         RelationTarget::Column(name) => {
             compile_single_column(compiler, table, name, predicate, relation)
@@ -133,10 +147,17 @@ fn unsupported_relation_error(operator: &str, relation: &ast::Relation) -> Error
     Error::invalid(format!("Unsupported \"{operator}\" relation: {relation}"))
 }
 
-pub(super) fn unindexed_like_error(relation: &ast::Relation) -> Error {
-    Error::invalid(format!(
-        "LIKE restriction is only supported on properly indexed columns. {relation} is not valid."
-    ))
+/// Describes the operator of `predicate`, if it is a negation.
+fn negated_operator(predicate: &Predicate) -> Option<&'static str> {
+    match predicate {
+        Predicate::Compare { operator: CompareOperator::NotEqual, .. } => {
+            Some("!= in a WHERE clause")
+        }
+        Predicate::NotIn(_) | Predicate::NotContains(_) | Predicate::NotContainsKey(_) => {
+            Some(operator_name(predicate))
+        }
+        _ => None,
+    }
 }
 
 /// Returns the operator as it appears in Cassandra's messages.
@@ -158,13 +179,17 @@ fn operator_name(predicate: &Predicate) -> &'static str {
 fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
     let name = &column.name;
     let ty = &column.ty;
-    if matches!(predicate, Predicate::ContainsKey(_)) && !matches!(ty.unfrozen(), CqlType::Map(..))
-    {
-        return Err(Error::invalid(format!("Cannot use CONTAINS KEY on non-map column {name}")));
+    let operator = operator_name(predicate);
+    let tests_keys = matches!(predicate, Predicate::ContainsKey(_) | Predicate::NotContainsKey(_));
+    if tests_keys && !matches!(ty.unfrozen(), CqlType::Map(..)) {
+        return Err(Error::invalid(format!("Cannot use {operator} on non-map column {name}")));
     }
-    let is_contains = matches!(predicate, Predicate::Contains(_) | Predicate::ContainsKey(_));
+    let is_contains =
+        tests_keys || matches!(predicate, Predicate::Contains(_) | Predicate::NotContains(_));
     if is_contains && !ty.is_collection() {
-        return Err(Error::invalid(format!("Cannot use CONTAINS on non-collection column {name}")));
+        return Err(Error::invalid(format!(
+            "Cannot use {operator} on non-collection column {name}"
+        )));
     }
     if ty.is_udt() && ty.is_multi_cell() {
         return Err(Error::invalid(format!(
@@ -173,11 +198,10 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
     }
     if ty.is_collection() && ty.is_multi_cell() && !is_contains {
         return Err(Error::invalid(format!(
-            "Collection column '{name}' ({ty}) cannot be restricted by a '{}' relation",
-            operator_name(predicate)
+            "Collection column '{name}' ({ty}) cannot be restricted by a '{operator}' relation"
         )));
     }
-    let is_slice = matches!(predicate, Predicate::Between { .. })
+    let is_slice = matches!(predicate, Predicate::Between { .. } | Predicate::NotIn(_))
         || matches!(predicate, Predicate::Compare { operator, .. }
             if !matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual));
     if is_slice && ty.contains_duration() {
@@ -230,11 +254,19 @@ fn compile_single_column(
                 compiler.compile(term, &element_receiver(column, true))?,
             )]
         }
+        Predicate::NotContains(term) => {
+            let term = compiler.compile(term, &element_receiver(column, false))?;
+            vec![ColumnPredicate::NotContains(IndexTarget::Values, term)]
+        }
+        Predicate::NotContainsKey(term) => {
+            let term = compiler.compile(term, &element_receiver(column, true))?;
+            vec![ColumnPredicate::NotContains(IndexTarget::Keys, term)]
+        }
         Predicate::Like(term) => {
             let term = compiler.compile(term, &receiver)?;
             if !table.indexes.iter().any(|index| index.supports(column, IndexOperator::Like(None)))
             {
-                return Err(unindexed_like_error(relation));
+                compiler.use_extension(UNINDEXED_LIKE);
             }
             vec![ColumnPredicate::Like(term)]
         }
@@ -243,9 +275,11 @@ fn compile_single_column(
     for test in &predicates {
         let terms = match test {
             ColumnPredicate::Equal(term)
+            | ColumnPredicate::Like(term)
             | ColumnPredicate::GreaterThan(term, _)
             | ColumnPredicate::LessThan(term, _) => std::slice::from_ref(term),
-            ColumnPredicate::In(InTerms::List(terms)) => terms,
+            ColumnPredicate::In(InTerms::List(terms))
+            | ColumnPredicate::NotIn(InTerms::List(terms)) => terms,
             _ => &[],
         };
         for term in terms.iter() {
@@ -258,7 +292,7 @@ fn compile_single_column(
         .collect())
 }
 
-/// Compiles a comparison, `BETWEEN` or `IN` on a single value.
+/// Compiles a comparison, `BETWEEN` or `[NOT] IN` on a single value. `IN` with one value is `=`.
 fn scalar_predicates(
     compiler: &mut TermCompiler<'_>,
     receiver: &Receiver,
@@ -267,17 +301,14 @@ fn scalar_predicates(
 ) -> Result<Vec<ColumnPredicate>> {
     Ok(vec![match predicate {
         Predicate::Compare { operator, value } => {
-            let operator = *operator;
-            if operator == CompareOperator::NotEqual {
-                return Err(unsupported_relation_error("!=", relation));
-            }
             let term = compiler.compile(value, receiver)?;
             match operator {
                 CompareOperator::Less => ColumnPredicate::LessThan(term, false),
                 CompareOperator::LessOrEqual => ColumnPredicate::LessThan(term, true),
                 CompareOperator::Greater => ColumnPredicate::GreaterThan(term, false),
                 CompareOperator::GreaterOrEqual => ColumnPredicate::GreaterThan(term, true),
-                CompareOperator::Equal | CompareOperator::NotEqual => ColumnPredicate::Equal(term),
+                CompareOperator::Equal => ColumnPredicate::Equal(term),
+                CompareOperator::NotEqual => ColumnPredicate::NotIn(InTerms::List(vec![term])),
             }
         }
         Predicate::Between { low, high } => {
@@ -288,31 +319,32 @@ fn scalar_predicates(
                 ColumnPredicate::LessThan(high, true),
             ]);
         }
-        Predicate::In(values) => in_predicate(compiler, receiver, values)?,
+        Predicate::In(values) => match in_terms(compiler, receiver, values)? {
+            InTerms::List(mut terms) if terms.len() == 1 => {
+                ColumnPredicate::Equal(terms.swap_remove(0))
+            }
+            terms => ColumnPredicate::In(terms),
+        },
+        Predicate::NotIn(values) => ColumnPredicate::NotIn(in_terms(compiler, receiver, values)?),
         other => return Err(unsupported_relation_error(operator_name(other), relation)),
     }])
 }
 
-/// Compiles an `IN`. A single-value list is equivalent to `=`.
-fn in_predicate(
+fn in_terms(
     compiler: &mut TermCompiler<'_>,
     receiver: &Receiver,
     values: &InValues,
-) -> Result<ColumnPredicate> {
+) -> Result<InTerms> {
     Ok(match values {
         InValues::List(terms) => {
             let terms = terms.iter().map(|term| compiler.compile(term, receiver));
-            let mut terms = terms.collect::<Result<Vec<_>>>()?;
-            match terms.len() {
-                1 => ColumnPredicate::Equal(terms.swap_remove(0)),
-                _ => ColumnPredicate::In(InTerms::List(terms)),
-            }
+            InTerms::List(terms.collect::<Result<_>>()?)
         }
         InValues::Marker(marker) => {
             let list = CqlType::List(Box::new(receiver.ty.clone())).canonical();
             let list = Receiver::new(format!("in({})", receiver.name), list);
             let term = compiler.compile_marker(marker, &list);
-            ColumnPredicate::In(InTerms::Marker { term, element: receiver.ty.clone() })
+            InTerms::Marker { term, element: receiver.ty.clone() }
         }
     })
 }
@@ -333,19 +365,23 @@ fn compile_map_entry(
             )));
         }
         CqlType::Map(..) if !column.ty.is_multi_cell() => {
-            return Err(Error::invalid(format!(
-                "Map-entry equality predicates on frozen map column {name} are not supported"
-            )));
+            compiler.use_extension("a restriction on an entry of a frozen map");
         }
         CqlType::Map(..) => {}
         _ => return Err(Error::invalid(format!("Column {name} cannot be used as a map"))),
     }
-    let Predicate::Compare { operator: CompareOperator::Equal, value } = predicate else {
-        return Err(Error::invalid("Only EQ relations are supported on map entries"));
+    let (entry_predicate, value): (fn(Term, Term) -> ColumnPredicate, _) = match predicate {
+        Predicate::Compare { operator: CompareOperator::Equal, value } => {
+            (ColumnPredicate::Entry, value)
+        }
+        Predicate::Compare { operator: CompareOperator::NotEqual, value } => {
+            (ColumnPredicate::UnequalEntry, value)
+        }
+        _ => return Err(Error::invalid("Only = and != relations are supported on map entries")),
     };
     let key = compiler.compile(key, &element_receiver(column, true))?;
     let value = compiler.compile(value, &element_receiver(column, false))?;
-    Ok(Relation::Single { column: column_ref, predicate: ColumnPredicate::Entry(key, value) })
+    Ok(Relation::Single { column: column_ref, predicate: entry_predicate(key, value) })
 }
 
 /// Resolves the columns of a tuple, which must be consecutive clustering columns.
@@ -433,35 +469,25 @@ fn compile_multi_column(
     let (first, columns) = tuple_columns(table, names, relation)?;
     let predicates = match predicate {
         Predicate::Compare { operator, value } => {
-            if *operator == CompareOperator::NotEqual {
-                return Err(unsupported_relation_error("!=", relation));
-            }
             let term = tuple_term(compiler, &columns, value)?;
             vec![match operator {
                 CompareOperator::Less => TuplePredicate::LessThan(term, false),
                 CompareOperator::LessOrEqual => TuplePredicate::LessThan(term, true),
                 CompareOperator::Greater => TuplePredicate::GreaterThan(term, false),
                 CompareOperator::GreaterOrEqual => TuplePredicate::GreaterThan(term, true),
-                CompareOperator::Equal | CompareOperator::NotEqual => TuplePredicate::Equal(term),
+                CompareOperator::Equal => TuplePredicate::Equal(term),
+                CompareOperator::NotEqual => {
+                    TuplePredicate::Not(Box::new(TuplePredicate::Equal(term)))
+                }
             }]
         }
         Predicate::Between { low, high } => vec![
             TuplePredicate::GreaterThan(tuple_term(compiler, &columns, low)?, true),
             TuplePredicate::LessThan(tuple_term(compiler, &columns, high)?, true),
         ],
-        Predicate::In(InValues::List(terms)) => {
-            let terms = terms.iter().map(|term| tuple_term(compiler, &columns, term));
-            match <[_; 1]>::try_from(terms.collect::<Result<Vec<_>>>()?) {
-                Ok([tuple]) => vec![TuplePredicate::Equal(tuple)],
-                Err(tuples) => vec![TuplePredicate::In(tuples)],
-            }
-        }
-        Predicate::In(InValues::Marker(marker)) => {
-            let types: Vec<CqlType> = columns.iter().map(|column| column.ty.clone()).collect();
-            let tuple = CqlType::Tuple(types.clone());
-            let list = CqlType::List(Box::new(tuple)).canonical();
-            let receiver = Receiver::new(format!("in{}", tuple_name(&columns)), list);
-            vec![TuplePredicate::InMarker(compiler.compile_marker(marker, &receiver), types)]
+        Predicate::In(values) => vec![tuple_in_predicate(compiler, &columns, values)?],
+        Predicate::NotIn(values) => {
+            vec![TuplePredicate::Not(Box::new(tuple_in_predicate(compiler, &columns, values)?))]
         }
         other => return Err(unsupported_relation_error(operator_name(other), relation)),
     };
@@ -470,6 +496,30 @@ fn compile_multi_column(
         .into_iter()
         .map(|test| Relation::Multi { first, count, predicate: test })
         .collect())
+}
+
+/// Compiles an `IN` on a tuple of columns. With one tuple, it is `=`.
+fn tuple_in_predicate(
+    compiler: &mut TermCompiler<'_>,
+    columns: &[&Column],
+    values: &InValues,
+) -> Result<TuplePredicate> {
+    Ok(match values {
+        InValues::List(terms) => {
+            let terms = terms.iter().map(|term| tuple_term(compiler, columns, term));
+            match <[_; 1]>::try_from(terms.collect::<Result<Vec<_>>>()?) {
+                Ok([tuple]) => TuplePredicate::Equal(tuple),
+                Err(tuples) => TuplePredicate::In(tuples),
+            }
+        }
+        InValues::Marker(marker) => {
+            let types: Vec<CqlType> = columns.iter().map(|column| column.ty.clone()).collect();
+            let tuple = CqlType::Tuple(types.clone());
+            let list = CqlType::List(Box::new(tuple)).canonical();
+            let receiver = Receiver::new(format!("in{}", tuple_name(columns)), list);
+            TuplePredicate::InMarker(compiler.compile_marker(marker, &receiver), types)
+        }
+    })
 }
 
 fn compile_token(
@@ -504,6 +554,9 @@ fn compile_token(
         return Err(Error::invalid(format!(
             "IN cannot be used with the token function: {relation}"
         )));
+    }
+    if negated_operator(predicate).is_some() {
+        return Err(unsupported_relation_error(operator_name(predicate), relation));
     }
     let predicates = scalar_predicates(compiler, &receiver, predicate, relation)?;
     Ok(predicates.into_iter().map(|test| Relation::Token { predicate: test }).collect())

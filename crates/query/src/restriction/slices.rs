@@ -6,7 +6,8 @@
 //!
 //! A slice can need several ranges because tuples compare in value order, while positions follow
 //! the clustering order, which may be descending. `(a, b) > (1, 2)` means `a = 1 AND b > 2` or `a >
-//! 1`, and these two ranges are adjacent only if both columns have the same direction.
+//! 1`, and these two ranges are adjacent only if both columns have the same direction. `!=` and
+//! `NOT IN` are slices too, from which each excluded value cuts its prefix.
 
 use cql_lite::types::CqlType;
 use cql_lite::types::key::encode_component;
@@ -19,7 +20,10 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget};
 
 use super::relation::TupleTerm;
-use super::{InTerms, charge_product, check_in_values, null_value_error, unset_value_error};
+use super::{
+    COMBINATIONS_MAX, InTerms, charge_product, check_in_values, null_value_error,
+    too_many_combinations_error, unset_value_error,
+};
 
 /// A restriction on consecutive clustering columns.
 #[derive(Debug, Clone)]
@@ -56,12 +60,14 @@ pub(crate) enum ClusteringRestrictionKind {
         /// The columns' types.
         types: Vec<CqlType>,
     },
-    /// A range between two optional bounds.
+    /// A range between two optional bounds, without some values.
     Slice {
         /// The lower bound.
         lower: Option<TupleBound>,
         /// The upper bound.
         upper: Option<TupleBound>,
+        /// The equalities and `IN` restrictions that are negated. They start at the same column.
+        excluded: Vec<ClusteringRestriction>,
     },
 }
 
@@ -126,9 +132,10 @@ impl ClusteringRestriction {
             | ClusteringRestrictionKind::InTuples { count, .. } => *count,
             ClusteringRestrictionKind::InSingle(_) => 1,
             ClusteringRestrictionKind::InMarker { types, .. } => types.len(),
-            ClusteringRestrictionKind::Slice { lower, upper } => {
+            ClusteringRestrictionKind::Slice { lower, upper, excluded } => {
                 let count = |bound: &Option<TupleBound>| bound.as_ref().map_or(0, |b| b.count);
-                count(lower).max(count(upper))
+                let excluded_counts = excluded.iter().map(|part| part.end() - part.first_column);
+                excluded_counts.fold(count(lower).max(count(upper)), usize::max)
             }
         };
         self.first_column + count
@@ -146,8 +153,17 @@ impl ClusteringRestriction {
 
     /// Returns the operator that an index on one of the columns must support.
     pub(super) fn operator(&self) -> Option<IndexOperator> {
-        let equal = self.is_equal().then_some(IndexOperator::Equal(IndexTarget::Simple));
-        equal.or(self.is_slice().then_some(IndexOperator::Range))
+        match &self.kind {
+            ClusteringRestrictionKind::Equal { .. } => {
+                Some(IndexOperator::Equal(IndexTarget::Simple))
+            }
+            ClusteringRestrictionKind::Slice { lower, upper, .. }
+                if lower.is_some() || upper.is_some() =>
+            {
+                Some(IndexOperator::Range)
+            }
+            _ => None,
+        }
     }
 }
 
@@ -261,37 +277,83 @@ pub(crate) fn slices(
         return Ok(vec![range]);
     }
     let mut prefixes: Vec<Vec<u8>> = vec![Vec::new()];
-    let mut ranges = None;
     for restriction in restrictions {
         let restricted_columns = columns.get(restriction.first_column..).unwrap_or_default();
-        if let ClusteringRestrictionKind::Slice { lower, upper } = &restriction.kind {
-            ranges = Some(slice_ranges(&prefixes, lower, upper, restricted_columns, environment)?);
-            break;
+        if let ClusteringRestrictionKind::Slice { lower, upper, excluded } = &restriction.kind {
+            let ranges = slice_ranges(&prefixes, lower, upper, restricted_columns, environment)?;
+            if excluded.is_empty() {
+                return Ok(coalesce(ranges));
+            }
+            let gaps = excluded_ranges(&prefixes, excluded, restricted_columns, environment)?;
+            return Ok(subtract(coalesce(ranges), &coalesce(gaps)));
         }
         let tuples = matching_tuples(restriction, restricted_columns, environment)?;
         if tuples.is_empty() {
             return Ok(Vec::new());
         }
-        charge_product(
-            prefixes.iter().map(Vec::len),
-            tuples.iter().map(|tuple| total_len(tuple)),
-            "rows",
-            environment,
-        )?;
-        let mut extended_prefixes = Vec::with_capacity(prefixes.len() * tuples.len());
-        for prefix in &prefixes {
-            for tuple in &tuples {
-                let mut prefix = prefix.clone();
-                push_values(&mut prefix, tuple, restricted_columns)?;
-                extended_prefixes.push(prefix);
-            }
-        }
-        prefixes = extended_prefixes;
+        prefixes = extend_prefixes(&prefixes, &tuples, restricted_columns, environment)?;
     }
-    let ranges = ranges.unwrap_or_else(|| {
-        prefixes.iter().map(|prefix| PositionRange::for_prefix(prefix)).collect()
-    });
-    Ok(coalesce(ranges))
+    Ok(coalesce(prefixes.iter().map(|prefix| PositionRange::for_prefix(prefix)).collect()))
+}
+
+/// Returns each of `prefixes` followed by each of `tuples`.
+fn extend_prefixes(
+    prefixes: &[Vec<u8>],
+    tuples: &[Vec<Vec<u8>>],
+    columns: &[Column],
+    environment: &Environment<'_>,
+) -> Result<Vec<Vec<u8>>> {
+    charge_product(
+        prefixes.iter().map(Vec::len),
+        tuples.iter().map(|tuple| total_len(tuple)),
+        "rows",
+        environment,
+    )?;
+    let mut extended_prefixes = Vec::with_capacity(prefixes.len() * tuples.len());
+    for prefix in prefixes {
+        for tuple in tuples {
+            let mut prefix = prefix.clone();
+            push_values(&mut prefix, tuple, columns)?;
+            extended_prefixes.push(prefix);
+        }
+    }
+    Ok(extended_prefixes)
+}
+
+/// Returns the ranges of the values that `excluded` matches, within each prefix.
+fn excluded_ranges(
+    prefixes: &[Vec<u8>],
+    excluded: &[ClusteringRestriction],
+    columns: &[Column],
+    environment: &Environment<'_>,
+) -> Result<Vec<PositionRange>> {
+    let mut tuples = Vec::new();
+    for restriction in excluded {
+        tuples.append(&mut matching_tuples(restriction, columns, environment)?);
+        if tuples.len() > COMBINATIONS_MAX {
+            return Err(too_many_combinations_error("rows"));
+        }
+    }
+    let prefixes = extend_prefixes(prefixes, &tuples, columns, environment)?;
+    Ok(prefixes.iter().map(|prefix| PositionRange::for_prefix(prefix)).collect())
+}
+
+/// Returns the parts of `ranges` outside `gaps`. Both must be ascending and disjoint.
+fn subtract(ranges: Vec<PositionRange>, gaps: &[PositionRange]) -> Vec<PositionRange> {
+    let mut remainder = Vec::with_capacity(ranges.len() + gaps.len());
+    for PositionRange { mut start, end } in ranges {
+        let first = gaps.partition_point(|gap| gap.end <= start);
+        for gap in gaps.iter().skip(first).take_while(|gap| gap.start < end) {
+            if start < gap.start {
+                remainder.push(PositionRange { start, end: gap.start.clone() });
+            }
+            start = gap.end.clone();
+        }
+        if start < end {
+            remainder.push(PositionRange { start, end });
+        }
+    }
+    remainder
 }
 
 /// Returns the clustering values of each selected row. `restrictions` must cover every clustering

@@ -80,8 +80,9 @@ fn split_relation(relation: &ast::Relation) -> Result<(&[Identifier], &Predicate
         ));
     };
     match target {
-        RelationTarget::Column(column) | RelationTarget::Element { column, .. } => {
-            Ok((std::slice::from_ref(column), predicate))
+        RelationTarget::Column(column) => Ok((std::slice::from_ref(column), predicate)),
+        RelationTarget::Element { .. } => {
+            Err(Error::invalid("Cannot restrict a map entry when defining a materialized view"))
         }
         RelationTarget::Tuple { columns, .. } => Ok((columns.as_slice(), predicate)),
         RelationTarget::Token { .. } => {
@@ -131,8 +132,10 @@ impl Test<'_> {
                     }
                     continue;
                 };
-                if let (Predicate::Like(_), [pattern]) = (self.predicate, values.as_mut_slice()) {
-                    let (kind, text) = parse_pattern(pattern)?;
+                if let (Predicate::Like(_), [pattern], [column]) =
+                    (self.predicate, values.as_mut_slice(), self.columns.as_slice())
+                {
+                    let (kind, text) = parse_pattern(&column.ty, pattern)?;
                     restriction.operator = like_operator(kind);
                     *pattern = text.to_vec();
                 }

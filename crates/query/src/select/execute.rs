@@ -20,12 +20,14 @@ use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
 use crate::config::GuardrailConfig;
 use crate::deferred::{DeferredOutput, Execution, RemainingWork};
+use crate::extension::require_level;
 use crate::guardrails::read::{result_size_warning, result_too_large, tombstone_warning};
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
 use crate::masks::ColumnMasks;
 use crate::request::Request;
 use crate::restriction::{
-    Filter, PartitionRestriction, decorate_key, partition_keys, retain_within, slices, token_range,
+    Filter, PartitionRestriction, UNINDEXED_LIKE, decorate_key, partition_keys, retain_within,
+    slices, token_range,
 };
 use crate::row::PooledRow;
 use crate::services::Services;
@@ -133,7 +135,7 @@ impl BoundSelect {
                 "SERIAL/LOCAL_SERIAL consistency may only be requested for one partition at a time",
             ));
         }
-        let mut progress = new_progress(plan, limits, sort_limit, masks, environment)?;
+        let mut progress = new_progress(services, plan, limits, sort_limit, masks, environment)?;
         if plan.table.source == TableSource::Stored {
             push_down_filter(&mut command, &mut progress);
         }
@@ -967,6 +969,7 @@ fn check_top_k(
 
 #[inline(always)]
 fn new_progress(
+    services: &Services,
     plan: &SelectPlan,
     limits: SelectLimits,
     sort_limit: u64,
@@ -980,7 +983,11 @@ fn new_progress(
     if !filters.is_empty() || ordering.is_some() {
         let mut predicates = Vec::new();
         for filter in filters {
-            predicates.append(&mut filter.bind(environment)?);
+            predicates.append(&mut filter.bind(environment, plan.allow_filtering)?);
+        }
+        // Whether an index supports a pattern is known only once that is bound.
+        if predicates.iter().any(helenus_schema::Predicate::is_unindexed_like) {
+            require_level(services, UNINDEXED_LIKE)?;
         }
         let mut nearest = None;
         if let Some(ordering) = ordering {
@@ -1104,6 +1111,6 @@ fn read_command(
         distinct: plan.distinct,
         tombstones_max,
         selection: RowSelection::All,
-        bypass_cache: false,
+        bypass_cache: plan.bypass_cache,
     })
 }

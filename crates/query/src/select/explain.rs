@@ -88,6 +88,9 @@ pub(crate) fn explain(
     }
     explainer.push_slices(&slices, out)?;
     explainer.push_base(out);
+    if is_stored && plan.bypass_cache {
+        out.push("cache", "bypassed: the read adds no blocks to the block cache");
+    }
     explainer.push_filters(is_pushed_down, out);
     explainer.push_result(&environment, out)?;
     if is_stored {

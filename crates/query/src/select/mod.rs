@@ -80,6 +80,7 @@ pub(crate) struct SelectPlan {
     /// Present if there are aggregates or groups.
     aggregates: Option<Arc<Aggregates>>,
     scan_limit: Option<ScanLimitTerm>,
+    bypass_cache: bool,
     restrictions: Restrictions,
     distinct: bool,
     /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.

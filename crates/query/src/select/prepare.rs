@@ -8,7 +8,7 @@ use cql_lite::wire::ColumnSpec;
 
 use crate::restriction::{
     ALLOW_FILTERING, ColumnRef, IndexUsage, Restrictions, RestrictionsBuilder, StatementKind,
-    find_column,
+    find_column, without_excluded_indexes,
 };
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -42,17 +42,7 @@ pub(crate) fn prepare(
     let clauses = statement.relations.len() + statement.group_by.len() + statement.order_by.len();
     compiler.meter.charge(2 * clauses * (clauses + outputs.len()))?;
     let only_static = selects_only_static(table, &outputs);
-    let mut builder =
-        RestrictionsBuilder::new(table, StatementKind::Select, statement.allow_filtering);
-    for relation in &statement.relations {
-        builder.add(compiler, relation)?;
-    }
-    builder.add_orderings(compiler, &statement.order_by)?;
-    let implicit_filtering = compiler
-        .schema
-        .keyspace(&table.keyspace)
-        .is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
-    let restrictions = builder.finish(only_static, implicit_filtering)?;
+    let restrictions = compile_restrictions(compiler, table, statement, only_static)?;
     if statement.distinct {
         check_distinct(table, statement, &outputs, &restrictions)?;
     }
@@ -86,6 +76,12 @@ pub(crate) fn prepare(
         limit_term(compiler, statement.per_partition_limit.as_ref(), "[per_partition_limit]")?;
     let is_scan = table.source == TableSource::Stored && !restrictions.partition.selects_keys();
     let scan_limit = compile_scan_limit(compiler, statement, aggregates.as_ref(), is_scan)?;
+    if statement.bypass_cache {
+        compiler.use_extension("BYPASS CACHE");
+    }
+    if let Some(timeout) = &statement.timeout {
+        compiler.compile_timeout(timeout)?;
+    }
     let mut needed_columns = NeededColumns::default();
     for output in outputs.iter() {
         needed_columns.add_selector(output);
@@ -126,6 +122,7 @@ pub(crate) fn prepare(
         selectors: outputs,
         aggregates: aggregates.map(Arc::new),
         scan_limit,
+        bypass_cache: statement.bypass_cache,
         restrictions,
         distinct: statement.distinct,
         limit,
@@ -133,6 +130,35 @@ pub(crate) fn prepare(
         reversed,
         sort,
     })
+}
+
+/// Compiles the `WHERE` clause, an `ANN OF` ordering and the index hints.
+fn compile_restrictions(
+    compiler: &mut TermCompiler<'_>,
+    table: &Table,
+    statement: &ast::Select,
+    only_static: bool,
+) -> Result<Restrictions> {
+    for names in [&statement.included_indexes, &statement.excluded_indexes].into_iter().flatten() {
+        compiler.use_extension("index hints");
+        // Hints are matched by linear searches, and the table may be copied.
+        let searched = table.indexes.len() + statement.relations.len();
+        compiler.meter.charge(20 * names.len() * searched + 100 * table.column_count())?;
+    }
+    let table = without_excluded_indexes(table, statement)?;
+    let mut builder =
+        RestrictionsBuilder::new(&table, StatementKind::Select, statement.allow_filtering);
+    for relation in &statement.relations {
+        builder.add(compiler, relation)?;
+    }
+    builder.add_orderings(compiler, &statement.order_by)?;
+    let implicit_filtering = compiler
+        .schema
+        .keyspace(&table.keyspace)
+        .is_some_and(|keyspace| keyspace.kind == KeyspaceKind::Virtual);
+    let mut restrictions = builder.finish(only_static, implicit_filtering)?;
+    restrictions.include_indexes(statement.included_indexes.as_deref().unwrap_or_default())?;
+    Ok(restrictions)
 }
 
 /// Quotes names that contain upper-case letters inside the JSON key, as Cassandra does.
