@@ -8,7 +8,7 @@ import sys
 
 # The module for a seed is the entry at the seed's index, modulo the length. The first
 # seed of each cycle also has a case of `tombstones`.
-MODULES = ["dml", "expressions", "dml", "schemas", "dml", "expressions", "index", "views"]
+MODULES = ["dml", "expressions", "dml", "schemas", "dml", "expressions", "index", "views", "compact"]
 
 parser = argparse.ArgumentParser(prog="tests/conformance/run differential", description=__doc__)
 parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="seed of the first case (default: random)")

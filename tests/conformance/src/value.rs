@@ -118,7 +118,7 @@ fn format_literal(ty: &CqlType, bytes: &[u8]) -> Result<String> {
             let fields = fields.map(|((name, ty), v)| format!("{name}: {}", display(ty, v)));
             ('{', fields.collect(), '}')
         }
-        CqlType::Blob => return Ok(format!("0x{}", hex(bytes))),
+        CqlType::Blob | CqlType::Legacy(_) => return Ok(format!("0x{}", hex(bytes))),
         CqlType::Custom(class) if class.ends_with(".LegacyTimeUUIDType") => {
             return format_scalar(&CqlType::Timeuuid, bytes);
         }
