@@ -12,6 +12,7 @@ mod replica;
 mod resumption;
 mod scan;
 mod short_pages;
+mod views;
 mod workload;
 
 use std::cell::{Cell, RefCell};
