@@ -275,3 +275,29 @@ fn options_that_do_not_match_the_input_are_reported() {
     fixture.expect("COPY k.t TO STDOUT WITH SKIPROWS = 1", true, "no effect");
     fixture.expect("COPY k.t TO STDOUT WITH BEGINTOKEN = 2 AND ENDTOKEN = 1", false, "greater");
 }
+
+#[test]
+fn compact_tables_round_trip() {
+    let fixture = Fixture::new(
+        "(k int, a int, b 'CompositeType(Int32Type, UTF8Type)', c int, PRIMARY KEY (k, a, b, c)) \
+         WITH COMPACT STORAGE",
+    );
+    fixture.run(
+        "INSERT INTO k.t (k, a) VALUES (1, 1); INSERT INTO k.t (k, a, b) VALUES (1, 1, '2:x');
+         INSERT INTO k.t (k, a, b, c) VALUES (1, 1, 0xffff00040000000300, 4);
+         CREATE TABLE k.s (k int PRIMARY KEY, v text) WITH COMPACT STORAGE;
+         INSERT INTO k.s (k, v) VALUES (1, 'x')",
+    );
+    for (table, row_count) in [("k.t", 3), ("k.s", 1)] {
+        let select = format!("SELECT * FROM {table}");
+        let rows = fixture.run(&select);
+        assert_eq!(rows.lines().count(), row_count);
+        for file in ["rows.csv", "rows.jsonl"] {
+            fixture.run(&format!("COPY {table} TO '{file}'; TRUNCATE {table}"));
+            fixture.run(&format!("COPY {table} FROM '{file}'"));
+            assert_eq!(fixture.run(&select), rows, "{file}");
+        }
+    }
+    fixture.write("gap.csv", "1,1,,4\n");
+    fixture.expect("COPY k.t FROM 'gap.csv'", false, "null");
+}

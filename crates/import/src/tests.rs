@@ -9,7 +9,7 @@ use helenus_platform::checksum::crc32;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
 use helenus_platform::random::{Random, SeededRandom};
-use helenus_schema::Schema;
+use helenus_schema::{CompactLayout, Schema};
 use helenus_storage::model::{
     DroppedColumns, KeyspaceId, PartitionBound, RowRef, TableSpan, Token,
 };
@@ -156,6 +156,22 @@ fn files_may_end_inside_partitions_and_range_tombstones() {
     let (file_count, divided_rows) = setup.converted_rows(1);
     assert!(file_count > 9 * 12);
     assert_eq!(divided_rows, rows);
+}
+
+#[test]
+fn compact_tables_keep_their_layout_and_rows() {
+    let setup = Setup::new(&["compact_prefixes"]);
+    assert_eq!(setup.plan().unwrap().tables[0].table.compact, Some(CompactLayout::Dense));
+    // Two of the rows have only a prefix, which precedes the values of a descending composite.
+    assert_eq!(setup.converted_rows(u64::MAX).1.len(), 5);
+
+    let setup = Setup::new(&["compact_named"]);
+    let plan = setup.plan().unwrap();
+    let table = &plan.tables[0].table;
+    let names: Vec<&str> = table.visible_columns().map(|column| column.name.as_str()).collect();
+    assert_eq!(names, ["k", "a", "b"]);
+    assert!(table.dropped.contains_key("c"));
+    assert_eq!(setup.convert(&plan, 0, u64::MAX).unwrap().len(), 1);
 }
 
 #[test]

@@ -1,0 +1,59 @@
+//! Compact tables: the behaviour that cannot be recorded from Cassandra.
+
+use cql_lite::parser::parse_statements;
+use helenus_cluster::members::EXTENDED_CQL_LEVEL;
+use helenus_cluster::state::ClusterState;
+use helenus_platform::random::SeededRandom;
+use helenus_schema::Change;
+
+use super::harness::TestNode;
+use super::schema_from;
+use crate::ddl::executable_description;
+
+fn describe(node: &TestNode) -> String {
+    node.services.metadata.schema().table("ks", "t").unwrap().create_statement(true)
+}
+
+#[test]
+fn a_description_recreates_a_compact_table() {
+    for (columns, alteration) in [
+        ("k int PRIMARY KEY, value int, a text", "DROP a"),
+        ("k int, a 'CompositeType(LongType)', b int, PRIMARY KEY (k, a, b)", "RENAME b TO c"),
+        ("k int, a int, PRIMARY KEY (k, a)", "DROP COMPACT STORAGE"),
+        ("k int PRIMARY KEY, a counter", "DROP COMPACT STORAGE"),
+    ] {
+        let node = TestNode::with_keyspace();
+        let options = "COMPACT STORAGE AND comment = 'a\n*/ b'";
+        node.run(&format!("CREATE TABLE t ({columns}) WITH {options}")).unwrap();
+        node.run(&format!("ALTER TABLE t {alteration}")).unwrap();
+        let description = describe(&node);
+
+        let other = TestNode::with_keyspace();
+        for statement in parse_statements(&executable_description(&description)).unwrap() {
+            other.run(statement.text).unwrap();
+        }
+        assert_eq!(describe(&other), description);
+    }
+}
+
+#[test]
+fn compact_tables_and_composites_need_their_feature_level() {
+    let schema = schema_from(&[
+        "CREATE TABLE a (k int PRIMARY KEY, v int) WITH COMPACT STORAGE",
+        "CREATE TABLE b (k int PRIMARY KEY, v list<'CompositeType(LongType)'>)",
+        "CREATE TABLE c (k int PRIMARY KEY, v 'ListType(LongType)')",
+        "CREATE TYPE u (v 'LexicalUUIDType')",
+    ]);
+    let table = |name| Change::PutTable(schema.table("ks", name).unwrap().clone());
+    let user_type = Change::PutType(schema.user_type("ks", "u").unwrap().clone());
+    let mut state = ClusterState::empty().unwrap();
+    for (change, is_new) in
+        [(table("a"), true), (table("b"), true), (table("c"), false), (user_type, true)]
+    {
+        for level in [EXTENDED_CQL_LEVEL - 1, EXTENDED_CQL_LEVEL] {
+            state.feature_level = level;
+            let result = state.with_derived_changes(vec![change.clone()], &SeededRandom::new(1));
+            assert_eq!(result.is_err(), is_new && level < EXTENDED_CQL_LEVEL, "{change:?}");
+        }
+    }
+}
