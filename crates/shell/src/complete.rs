@@ -540,10 +540,13 @@ impl CompletionContext<'_> {
             }
             ("WITH" | "AND", _) => {
                 let mut options = with_description(TableOptions::NAMES, "option");
-                options.extend(keywords(["CLUSTERING ORDER BY"]));
+                options.extend(keywords(["CLUSTERING ORDER BY", "COMPACT STORAGE"]));
                 options
             }
-            ("DROP" | "RENAME", Some("TABLE")) => self.column_names(),
+            ("DROP", Some("TABLE")) => {
+                [self.column_names(), keywords(["COMPACT STORAGE"])].concat()
+            }
+            ("RENAME", Some("TABLE")) => self.column_names(),
             ("REPLICATION" | "COMPACTION" | "COMPRESSION" | "CACHING", _) => keywords(["= {"]),
             ("TOMBSTONE_GC", _) => {
                 with_description(["= {'mode': 'repair'}", "= {'mode': 'timeout'}"], "value")
