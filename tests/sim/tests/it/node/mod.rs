@@ -30,6 +30,7 @@ mod tombstones;
 mod truncate;
 mod undrop;
 mod upgrade;
+mod view_upkeep;
 mod view_writes;
 mod whole_files;
 
