@@ -315,6 +315,16 @@ groups:
           description: Change log consumers are behind. Restore a quorum for the table's keyspace.
           runbook: docs/monitoring.md#helenuscdcpublishlag
 
+      - alert: HelenusViewNotBuilt
+        expr: max by (cluster) (helenus_view_builds_pending) > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has a materialized view that is not built
+          description: Reads of the view fail. Run helenus viewbuildstatus to see what it waits for.
+          runbook: docs/monitoring.md#helenusviewnotbuilt
+
       - alert: HelenusBackupOverdue
         expr: |
           time() - max by (cluster) (helenus_backup_last_success_timestamp_seconds)

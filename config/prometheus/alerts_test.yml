@@ -447,6 +447,19 @@ tests:
         exp_samples:
           - {labels: '{instance="a"}', value: 1}
 
+  - name: HelenusViewNotBuilt
+    interval: 1m
+    input_series:
+      - {series: 'helenus_view_builds_pending{cluster="a"}', values: 1x90}
+      - {series: 'helenus_view_builds_pending{cluster="b"}', values: 1x30 0x59}
+    alert_rule_test:
+      - {eval_time: 50m, alertname: HelenusViewNotBuilt, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 70m
+        expr: count by (cluster) (ALERTS{alertname="HelenusViewNotBuilt",alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+
   - name: HelenusAuditRecordsDropped
     interval: 1m
     input_series:
