@@ -19,6 +19,7 @@ mod masks;
 mod modify;
 mod number;
 mod prepared;
+mod regexp;
 mod request;
 mod restriction;
 mod roles;
