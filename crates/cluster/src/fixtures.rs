@@ -51,7 +51,7 @@ pub fn state(options: &BTreeMap<String, String>, members: Vec<Member>) -> Cluste
         id: empty.schema.next_keyspace_id(),
         name: "ks".to_owned(),
         kind: KeyspaceKind::User,
-        options: KeyspaceOptions { replication: options.clone(), durable_writes: true },
+        options: KeyspaceOptions::new(options.clone(), true),
     };
     let mut changes = vec![Change::Schema(helenus_schema::Change::PutKeyspace(definition))];
     changes.extend(members.into_iter().map(Change::PutMember));
@@ -73,7 +73,7 @@ pub fn altered_state(
         id: keyspace.id,
         name: keyspace.name.clone(),
         kind: keyspace.kind,
-        options: KeyspaceOptions { replication: new_options.clone(), durable_writes: true },
+        options: KeyspaceOptions::new(new_options.clone(), true),
     };
     let change = Change::Schema(helenus_schema::Change::PutKeyspace(definition));
     state.with_changes(state.epoch + 1, ProposalId([2; 16]), &[change]).unwrap()

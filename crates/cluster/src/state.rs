@@ -207,7 +207,7 @@ impl ClusterState {
             if matches!(change, helenus_schema::Change::PutTable(table) if table.is_view()) {
                 self.require_level(crate::members::VIEWS_LEVEL, "materialized views")?;
             }
-            if let Some(feature) = change.legacy_feature() {
+            if let Some(feature) = change.legacy_feature().or(change.cassandra_6_feature()) {
                 self.require_level(crate::members::EXTENDED_CQL_LEVEL, feature)?;
             }
         }

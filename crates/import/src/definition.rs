@@ -65,7 +65,7 @@ pub(crate) fn placeholder_options() -> KeyspaceOptions {
     let options =
         [("class", "org.apache.cassandra.locator.SimpleStrategy"), ("replication_factor", "1")];
     let replication = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    KeyspaceOptions { replication, durable_writes: true }
+    KeyspaceOptions::new(replication, true)
 }
 
 impl Script {

@@ -3,6 +3,7 @@
 //! A row holds its values in column order: partition key, clustering key, then the remaining
 //! columns by name.
 
+mod annotations;
 mod clients;
 mod estimates;
 mod gossip;
@@ -14,6 +15,7 @@ mod views;
 
 use std::sync::Arc;
 
+use cql_lite::ast::AnnotationKind;
 use helenus_common::config::{Live, Settings};
 use helenus_coordinator::config::Timeouts;
 use helenus_internode::Internode;
@@ -126,6 +128,12 @@ impl VirtualTableProvider for NodeVirtualTables {
                 self.coordinator_latency(schema, OperationType::Write)
             }
             ("system_views", "statement_stats") => self.statement_stats(schema),
+            ("system_views", "schema_comments") => {
+                annotations::rows(schema, AnnotationKind::Comment)
+            }
+            ("system_views", "schema_security_labels") => {
+                annotations::rows(schema, AnnotationKind::SecurityLabel)
+            }
             ("system_views", "queries") => self.queries(),
             ("system_views", "system_properties") => system_properties(),
             ("system_views", "helenus") => self.helenus_rows(),

@@ -11,7 +11,6 @@ use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
-use helenus_schema::print::create_type;
 use helenus_schema::{Index, Keyspace, KeyspaceKind, Schema, Table};
 
 use super::services::Services;
@@ -124,10 +123,10 @@ fn index_element(table: &Table, index: &Index) -> Element {
     Element { keyspace, kind: "index", name, statement: Some(index.create_statement(table)) }
 }
 
-fn type_element(udt: &UdtType, with_statement: bool) -> Element {
+fn type_element(keyspace: &Keyspace, udt: &UdtType, with_statement: bool) -> Element {
+    let statement = with_statement.then(|| keyspace.create_type_statement(udt));
     let keyspace = maybe_quote(&udt.keyspace);
     let name = maybe_quote_type(&udt.name);
-    let statement = with_statement.then(|| create_type(udt));
     Element { keyspace, kind: "type", name, statement }
 }
 
@@ -178,7 +177,11 @@ fn describe_keyspace(
     out: &mut Vec<Element>,
 ) {
     out.push(keyspace_element(keyspace, true));
-    out.extend(types_in_dependency_order(keyspace).into_iter().map(|udt| type_element(udt, true)));
+    out.extend(
+        types_in_dependency_order(keyspace)
+            .into_iter()
+            .map(|udt| type_element(keyspace, udt, true)),
+    );
     // The `cdc` option of their base table recreates the CDC tables, and views follow their base.
     for table in keyspace.tables.values().filter(|table| !table.is_derived()) {
         describe_table(schema, table, with_internals, out);
@@ -248,7 +251,7 @@ fn describe_elements(
         }
         DescribeTarget::Types => {
             for keyspace in keyspaces_in_scope()? {
-                out.extend(keyspace.types.values().map(|udt| type_element(udt, false)));
+                out.extend(keyspace.types.values().map(|udt| type_element(keyspace, udt, false)));
             }
             return Ok((out, true));
         }
@@ -299,7 +302,7 @@ fn describe_elements(
             let udt = keyspace.types.get(name.name.as_str()).ok_or_else(|| {
                 not_found("User defined type", name, &format!("'{}'", keyspace.name))
             })?;
-            out.push(type_element(udt, true));
+            out.push(type_element(keyspace, udt, true));
         }
         DescribeTarget::Any(name) => {
             describe_by_name(schema, current_keyspace, name, with_internals, &mut out)?

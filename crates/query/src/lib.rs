@@ -6,6 +6,7 @@ mod audit;
 mod authorize;
 mod bindings;
 pub mod config;
+mod constraint;
 pub mod ddl;
 mod deferred;
 mod describe;

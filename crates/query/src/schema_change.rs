@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
+use helenus_cluster::members::EXTENDED_CQL_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_common::identity::Identity;
@@ -62,6 +63,9 @@ impl SchemaChange {
                         meter: &Meter::new(WorkClass::Exempt, self.account.clone()),
                     };
                     let plan = ddl::plan(&state.schema, &context, statement)?;
+                    if let Some(feature) = &plan.extended_cql {
+                        state.require_level(EXTENDED_CQL_LEVEL, feature)?;
+                    }
                     let changes = state.with_derived_changes(plan.changes, &*services.random)?;
                     DdlPlan { changes, ..plan }
                 }

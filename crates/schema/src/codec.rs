@@ -43,6 +43,12 @@ pub(super) fn decode_table(
     if table.masks.keys().any(|column| table.column_by_id(*column).is_none()) {
         return Err(Error::message("mask on an unknown column"));
     }
+    if let Some(constraints) = &table.constraints
+        && table.columns().filter(|column| constraints.contains_key(&column.id)).count()
+            < constraints.len()
+    {
+        return Err(Error::message("constraint on an unknown column"));
+    }
     if table.dropped.iter().any(|(name, dropped)| *name != dropped.column.name) {
         return Err(Error::message("dropped column listed under another name"));
     }

@@ -47,6 +47,8 @@ pub fn sample_table() -> Table {
         source: TableSource::Stored,
         view: None,
         compact: None,
+        constraints: None,
+        annotations: None,
     };
     let map = CqlType::Map(Box::new(CqlType::Text), Box::new(CqlType::Udt(sample_type())));
     table.insert_column(column(1, "k", CqlType::Int, ColumnKind::PartitionKey, 0));

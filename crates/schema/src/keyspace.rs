@@ -8,6 +8,7 @@ use helenus_storage::model::KeyspaceId;
 use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
+use super::annotation::Annotations;
 use super::table::Table;
 
 /// The category of a keyspace.
@@ -26,7 +27,7 @@ pub enum KeyspaceKind {
     Virtual = 2,
 }
 
-/// The options of `CREATE KEYSPACE ... WITH`.
+/// The options of `CREATE KEYSPACE ... WITH`, and the texts of `COMMENT ON` and `SECURITY LABEL`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct KeyspaceOptions {
     /// The replication options, including the strategy's fully qualified Java name under `class`.
@@ -35,6 +36,20 @@ pub struct KeyspaceOptions {
     /// Stored for compatibility. Helenus always writes to the commit log.
     #[n(1)]
     pub durable_writes: bool,
+    /// The keyspace's comment and security label, if it has either. Requires feature level 3.
+    #[n(2)]
+    pub annotations: Option<Annotations>,
+    /// The texts of the keyspace's types by type name, if there are any. They are not part of the
+    /// types, which every table that uses them embeds. Requires feature level 3.
+    #[n(3)]
+    pub type_annotations: Option<BTreeMap<String, Annotations>>,
+}
+
+impl KeyspaceOptions {
+    /// Creates the options of a keyspace without comments or security labels.
+    pub fn new(replication: BTreeMap<String, String>, durable_writes: bool) -> KeyspaceOptions {
+        KeyspaceOptions { replication, durable_writes, annotations: None, type_annotations: None }
+    }
 }
 
 /// A keyspace with its tables and types.

@@ -4,11 +4,13 @@
 //! which produce the next snapshot when applied. Everything is ordered by name or id, so iteration
 //! order is the same on every node. Successive snapshots share what a change does not touch.
 
+mod annotation;
 pub mod cdc;
 mod change;
 mod codec;
 mod column;
 mod compact;
+mod constraint;
 mod derived;
 mod error;
 #[cfg(any(test, feature = "fixtures"))]
@@ -39,9 +41,13 @@ use error::Result;
 use totals::Totals;
 use view::Views;
 
+pub use annotation::Annotations;
 pub use change::{Change, KeyspaceDefinition};
 pub use column::{Column, ColumnKind};
 pub use compact::{CompactLayout, uncomment_compact_table};
+pub use constraint::{
+    ColumnConstraint, ConstraintComparison, ConstraintOperator, ConstraintSubject,
+};
 pub use error::SchemaError;
 pub use index::{
     BoundFilter, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget, LikeKind,

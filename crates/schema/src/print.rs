@@ -29,7 +29,7 @@ pub fn map_literal(map: &BTreeMap<String, String>) -> String {
 }
 
 impl Keyspace {
-    /// Returns the `CREATE KEYSPACE` statement.
+    /// Returns the `CREATE KEYSPACE` statement, and those for its comment and security label.
     pub fn create_statement(&self) -> String {
         let name = maybe_quote(&self.name);
         if self.kind == KeyspaceKind::Virtual {
@@ -48,15 +48,24 @@ impl Keyspace {
             // Writing to a String cannot fail.
             let _ = write!(replication, ", {}: {}", string_literal(name), string_literal(value));
         }
-        format!(
+        let mut script = vec![format!(
             "CREATE KEYSPACE {name} WITH replication = {replication}}}  AND durable_writes = {};",
             self.options.durable_writes
-        )
+        )];
+        script.extend(self.annotation_statements());
+        script.join("\n")
+    }
+
+    /// Returns the `CREATE TYPE` statement of one of the keyspace's types, and those for its
+    /// comments and security labels.
+    pub fn create_type_statement(&self, udt: &UdtType) -> String {
+        let mut script = vec![create_type(udt)];
+        script.extend(self.type_annotation_statements(udt));
+        script.join("\n")
     }
 }
 
-/// Returns the `CREATE TYPE` statement.
-pub fn create_type(udt: &UdtType) -> String {
+fn create_type(udt: &UdtType) -> String {
     let fields: Vec<String> =
         udt.fields.iter().map(|(name, ty)| format!("    {} {ty}", maybe_quote(name))).collect();
     format!(
@@ -81,7 +90,10 @@ impl Table {
         let suffix = if is_static { " static" } else { "" };
         let mask = self.masks.get(&column.id).filter(|_| is_current());
         let mask = mask.map(|mask| format!(" MASKED WITH {}", mask.to_cql(&column.ty)));
-        format!("{} {}{suffix}{}", maybe_quote(&column.name), column.ty, mask.unwrap_or_default())
+        let mask = mask.unwrap_or_default();
+        let check = self.check_clause(column).filter(|_| is_current());
+        let check = check.map(|clause| format!(" {clause}")).unwrap_or_default();
+        format!("{} {}{suffix}{mask}{check}", maybe_quote(&column.name), column.ty)
     }
 
     /// Returns the `CREATE TABLE` or `CREATE MATERIALIZED VIEW` statement. With `with_internals`,
@@ -114,6 +126,7 @@ impl Table {
                 script.push(format!("ALTER TABLE {name} ADD {};", self.column_definition(readded)));
             }
         }
+        script.extend(self.annotation_statements());
         let script = script.join("\n");
         if self.compact.is_some() { self.comment_out(&script) } else { script }
     }

@@ -2,12 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cql_lite::ast::AnnotationKind;
 use helenus_common::encoding;
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use minicbor::{Decode, Encode};
 
+use super::annotation::Annotations;
 use super::column::{Column, ColumnKind};
 use super::compact::CompactLayout;
+use super::constraint::ColumnConstraint;
 use super::index::Index;
 use super::mask::ColumnMask;
 use super::options::TableOptions;
@@ -91,6 +94,13 @@ pub struct Table {
     /// The layout, if the table is `WITH COMPACT STORAGE`. Requires feature level 3.
     #[cbor(n(16), decode_with = "encoding::strict")]
     pub compact: Option<CompactLayout>,
+    /// The constraints of existing columns, if there are any. Requires feature level 3.
+    #[cbor(n(17), decode_with = "encoding::strict")]
+    pub constraints: Option<BTreeMap<ColumnId, Vec<ColumnConstraint>>>,
+    /// The table's security label and the texts of its columns, if there are any. Requires feature
+    /// level 3.
+    #[n(18)]
+    pub annotations: Option<Annotations>,
 }
 
 impl Table {
@@ -120,6 +130,8 @@ impl Table {
             source: TableSource::Stored,
             view: None,
             compact: None,
+            constraints: None,
+            annotations: None,
         }
     }
 
@@ -176,13 +188,16 @@ impl Table {
         list.insert(index, column);
     }
 
-    /// Removes a static or regular column by name, together with its mask.
+    /// Removes a static or regular column by name, together with its mask, constraints and texts.
     pub fn remove_column(&mut self, name: &str) -> Option<Column> {
         for kind in [ColumnKind::Static, ColumnKind::Regular] {
             let list = self.columns_of_kind_mut(kind);
             if let Some(index) = list.iter().position(|c| c.name == name) {
                 let column = list.remove(index);
                 self.masks.remove(&column.id);
+                self.set_column_constraints(column.id, Vec::new());
+                self.annotate(Some(&column), AnnotationKind::Comment, None);
+                self.annotate(Some(&column), AnnotationKind::SecurityLabel, None);
                 return Some(column);
             }
         }

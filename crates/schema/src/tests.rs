@@ -11,10 +11,10 @@ use super::fixtures::{sample_table, sample_type};
 use super::*;
 
 fn sample_changes() -> Vec<Change> {
-    let options = KeyspaceOptions {
-        replication: BTreeMap::from([("class".to_owned(), "SimpleStrategy".to_owned())]),
-        durable_writes: true,
-    };
+    let options = KeyspaceOptions::new(
+        BTreeMap::from([("class".to_owned(), "SimpleStrategy".to_owned())]),
+        true,
+    );
     vec![
         Change::PutKeyspace(KeyspaceDefinition {
             id: KeyspaceId(70),

@@ -275,7 +275,7 @@ mod tests {
             id: keyspace.id,
             name: keyspace.name.clone(),
             kind: keyspace.kind,
-            options: helenus_schema::KeyspaceOptions { replication, durable_writes: true },
+            options: helenus_schema::KeyspaceOptions::new(replication, true),
         });
         let after = before.with_changes(2, ProposalId([2; 16]), &[altered.into()]).unwrap();
         assert_eq!(after.ring_epoch, 2);

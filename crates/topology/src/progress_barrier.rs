@@ -144,7 +144,7 @@ mod tests {
             id: keyspace.id,
             name: "ks".to_owned(),
             kind: keyspace.kind,
-            options: KeyspaceOptions { replication: simple_strategy(3), durable_writes: true },
+            options: KeyspaceOptions::new(simple_strategy(3), true),
         };
         let pending = apply(&before, Change::Schema(helenus_schema::Change::PutKeyspace(raised)));
         let in_transition =

@@ -149,7 +149,7 @@ fn read_keyspace(reader: &mut Reader<'_>) -> DecodeResult<KeyspaceDefinition> {
         _ => return Err(error),
     };
     let durable_writes = read_bool(reader)?;
-    let options = KeyspaceOptions { replication: read_map(reader)?, durable_writes };
+    let options = KeyspaceOptions::new(read_map(reader)?, durable_writes);
     Ok(KeyspaceDefinition { id, name, kind, options })
 }
 
@@ -195,6 +195,8 @@ fn read_table(reader: &mut Reader<'_>) -> DecodeResult<Table> {
         source,
         view: None,
         compact: None,
+        constraints: None,
+        annotations: None,
     };
     for column in columns {
         table.insert_column(column);

@@ -128,6 +128,9 @@ impl Authorizer<'_> {
                 masked_table = Some(result_table);
                 let conditions = plan.conditions.columns().iter();
                 probed_columns.extend(conditions.map(|condition| condition.column));
+                if let Some(constraints) = &plan.constraints {
+                    probed_columns.extend(constraints.probed_columns());
+                }
             }
         }
         masked_table.map_or(Ok(None), |table| self.result_masks(table, &probed_columns))

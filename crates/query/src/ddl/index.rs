@@ -77,9 +77,7 @@ pub(super) fn create(
     if let Some(Index { name: other, .. }) = table.indexes.iter().find(is_equivalent) {
         return already_exists(format!("Index {name} is a duplicate of existing index {other}"));
     }
-    if !is_valid_name(&name, NAME_CHARS_MAX) {
-        return Err(Error::config(format!("Illegal index name {name}")));
-    }
+    check_index_name(&name)?;
     let index = Index { name, column: column.id, target, class: class?, options };
     match index.class {
         IndexClass::Legacy => {}
@@ -89,6 +87,13 @@ pub(super) fn create(
     let mut table = Table::clone(table);
     table.insert_index(index);
     Ok(DdlPlan { warnings, ..update_table(table) })
+}
+
+pub(super) fn check_index_name(name: &str) -> Result<()> {
+    if is_valid_name(name, NAME_CHARS_MAX) {
+        return Ok(());
+    }
+    Err(Error::config(format!("Illegal index name {name}")))
 }
 
 pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
@@ -179,7 +184,7 @@ fn index_class(class_name: Option<&String>) -> Result<IndexClass> {
     }
 }
 
-fn default_name(table: &Table, column: &Column) -> String {
+pub(super) fn default_name(table: &Table, column: &Column) -> String {
     let mut name = format!("{}_{}_idx", table.name, column.name);
     name.retain(|c| c.is_ascii_alphanumeric() || c == '_');
     name

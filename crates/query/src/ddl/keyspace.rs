@@ -26,8 +26,8 @@ pub(super) fn create(
         // Unlike other statements, this one needs no permission on the keyspace itself.
         check_modifiable(schema, name).map_err(|error| Error::invalid(error.message))?;
     }
-    let NativeProperties { properties: specified_properties, mut warnings } =
-        parse_properties(&statement.properties)?;
+    let native = parse_properties(&statement.properties)?;
+    let specified_properties = &native.properties;
     let Some(map) = specified_properties.map("replication")? else {
         return Err(Error::invalid("Missing mandatory option 'replication'"));
     };
@@ -41,10 +41,7 @@ pub(super) fn create(
     let mut guard = DefinitionGuard::new(context.limits);
     guard.check_new_keyspace(schema, name)?;
     let replication = replication::normalize(context, name, map, None, &mut guard)?;
-    let options = KeyspaceOptions {
-        replication,
-        durable_writes: durable_writes(&specified_properties, true)?,
-    };
+    let options = KeyspaceOptions::new(replication, durable_writes(specified_properties, true)?);
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: schema.next_keyspace_id(),
         name: name.to_owned(),
@@ -52,8 +49,7 @@ pub(super) fn create(
         options,
     });
     let plan = DdlPlan::keyspace(change, SchemaChangeKind::Created, name);
-    warnings.extend(guard.into_warnings());
-    Ok(DdlPlan { warnings, ..plan })
+    Ok(DdlPlan { warnings: guard.into_warnings(), ..plan }.with_foreign_options(native))
 }
 
 pub(super) fn alter(
@@ -65,8 +61,8 @@ pub(super) fn alter(
     if !system::is_replicated(name) {
         check_modifiable(schema, name)?;
     }
-    let NativeProperties { properties: specified_properties, mut warnings } =
-        parse_properties(&statement.properties)?;
+    let native = parse_properties(&statement.properties)?;
+    let specified_properties = &native.properties;
     let Some(keyspace) = schema.keyspace(name) else {
         return handle_missing_keyspace(name, statement.if_exists);
     };
@@ -76,7 +72,7 @@ pub(super) fn alter(
         let previous = Some(&keyspace.options.replication);
         options.replication = replication::normalize(context, name, map, previous, &mut guard)?;
     }
-    options.durable_writes = durable_writes(&specified_properties, options.durable_writes)?;
+    options.durable_writes = durable_writes(specified_properties, options.durable_writes)?;
     let change = Change::PutKeyspace(KeyspaceDefinition {
         id: keyspace.id,
         name: name.to_owned(),
@@ -84,12 +80,12 @@ pub(super) fn alter(
         options,
     });
     let plan = DdlPlan::keyspace(change, SchemaChangeKind::Updated, name);
-    warnings.extend(guard.into_warnings());
+    let mut warnings = guard.into_warnings();
     if name == "system_auth" {
         let warning = "The replication of system_auth has no effect: every node stores all roles";
         warnings.push(warning.to_owned());
     }
-    Ok(DdlPlan { warnings, ..plan })
+    Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
 pub(super) fn drop(
@@ -109,7 +105,7 @@ pub(super) fn drop(
 
 /// Applies the checks that do not depend on whether the keyspace exists.
 fn parse_properties(list: &[Property]) -> Result<NativeProperties> {
-    let native = NativeProperties::of_keyspace(&properties(list)?)?;
+    let native = NativeProperties::of_keyspace(properties(list)?)?;
     let specified_properties = &native.properties;
     specified_properties.check_names(&PROPERTY_NAMES)?;
     if specified_properties

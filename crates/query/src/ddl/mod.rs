@@ -4,7 +4,9 @@
 //! The caller proposes the changes to the metadata log. If another entry commits first, it plans
 //! again against the newer schema (decision D6).
 
+mod annotation;
 mod compact;
+mod constraint;
 mod derived;
 mod dropped_type;
 mod index;
@@ -13,6 +15,7 @@ mod keyspace;
 mod mask;
 mod replication;
 mod table_alter;
+mod table_copy;
 mod table_create;
 mod table_drop;
 mod unsupported;
@@ -32,9 +35,12 @@ use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
-use helenus_schema::{Change, Keyspace, KeyspaceKind, Properties, Property, Schema};
+use helenus_schema::{
+    Change, Keyspace, KeyspaceKind, NativeProperties, Properties, Property, Schema,
+};
 
 use crate::config::GuardrailConfig;
+use crate::guardrails::definition::DefinitionGuard;
 
 /// Cassandra's limit.
 const KEYSPACE_NAME_CHARS_MAX: usize = 48;
@@ -85,26 +91,35 @@ pub struct DdlPlan {
     pub event: Option<SchemaChange>,
     /// Warnings for the client.
     pub warnings: Vec<String>,
+    /// Names the syntax of feature level 3 that the statement uses, if `changes` may not show it.
+    pub extended_cql: Option<String>,
 }
 
 impl DdlPlan {
     fn keyspace(change: Change, kind: SchemaChangeKind, keyspace: &str) -> DdlPlan {
         let event = SchemaChange::keyspace(kind, keyspace);
-        DdlPlan { changes: vec![change], event: Some(event), warnings: Vec::new() }
+        DdlPlan { changes: vec![change], event: Some(event), ..DdlPlan::default() }
     }
 
     fn table(change: Change, kind: SchemaChangeKind, keyspace: &str, name: &str) -> DdlPlan {
         let event = SchemaChange::object(kind, SchemaTarget::Table, keyspace, name);
-        DdlPlan { changes: vec![change], event: Some(event), warnings: Vec::new() }
+        DdlPlan { changes: vec![change], event: Some(event), ..DdlPlan::default() }
     }
 
     fn user_type(change: Change, kind: SchemaChangeKind, keyspace: &str, name: &str) -> DdlPlan {
         let event = SchemaChange::object(kind, SchemaTarget::Type, keyspace, name);
-        DdlPlan { changes: vec![change], event: Some(event), warnings: Vec::new() }
+        DdlPlan { changes: vec![change], event: Some(event), ..DdlPlan::default() }
     }
 
     fn no_op() -> DdlPlan {
         DdlPlan::default()
+    }
+
+    /// Adds the warnings and the requirement of the options of other servers.
+    fn with_foreign_options(mut self, native: NativeProperties) -> DdlPlan {
+        self.warnings.splice(0..0, native.warnings);
+        self.extended_cql = self.extended_cql.or(native.foreign_option);
+        self
     }
 }
 
@@ -115,6 +130,8 @@ pub fn plan(schema: &Schema, context: &DdlContext<'_>, statement: &Statement) ->
         Statement::AlterKeyspace(alter) => keyspace::alter(schema, context, alter),
         Statement::DropKeyspace(drop) => keyspace::drop(schema, context, drop),
         Statement::CreateTable(create) => table_create::create(schema, context, create),
+        Statement::CreateTableLike(create) => table_copy::create(schema, context, create),
+        Statement::Annotate(annotate) => annotation::annotate(schema, context, annotate),
         Statement::AlterTable(alter) => table_alter::alter(schema, context, alter),
         Statement::DropTable(drop) => table_drop::drop(schema, context, drop),
         Statement::CreateType(create) => user_type::create(schema, context, create),
@@ -188,4 +205,14 @@ fn properties<'a>(list: impl IntoIterator<Item = &'a ast::Property>) -> Result<P
         properties.add(property.name.as_str(), value)?;
     }
     Ok(properties)
+}
+
+/// Applies the guardrail on the properties of a table or view, and translates those of other
+/// servers.
+fn native_table_properties(
+    mut properties: Properties,
+    guard: &mut DefinitionGuard<'_>,
+) -> Result<NativeProperties> {
+    guard.check_properties(&mut properties)?;
+    Ok(NativeProperties::of_table(properties)?)
 }

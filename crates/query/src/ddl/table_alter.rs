@@ -13,13 +13,16 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
 
 use super::compact;
+use super::constraint::{add_declared_constraints, set_constraints};
 use super::derived::{DirectChange, check_not_derived};
 use super::dropped_type::{can_readd, without_user_types};
 use super::index::check_not_indexed;
 use super::mask::set_mask;
 use super::table_create::check_non_frozen_udt;
 use super::view::check_altered_base;
-use super::{DdlContext, DdlPlan, check_modifiable, properties, resolve_keyspace};
+use super::{
+    DdlContext, DdlPlan, check_modifiable, native_table_properties, properties, resolve_keyspace,
+};
 
 /// The cost of moving a column when another is inserted or removed before it, in nanoseconds.
 const SHIFT_COST: usize = 4;
@@ -41,7 +44,7 @@ pub(super) fn alter(
     check_not_derived(old_table, DirectChange::Alter)?;
     let mut table = Table::clone(old_table);
     let mut guard = DefinitionGuard::new(context.limits);
-    let mut warnings = Vec::new();
+    let mut plan = DdlPlan::no_op();
     if changes_columns(&statement.alteration) {
         guard.check_alter_columns()?;
     }
@@ -54,7 +57,12 @@ pub(super) fn alter(
                 set_mask(schema, context, &mut table, column.as_str(), mask.as_ref())?;
             }
         }
-        TableAlteration::Check { .. } => return Err(Error::unsupported("CHECK")),
+        TableAlteration::Check { if_exists, column, constraints } => {
+            if !if_exists || table.column(column.as_str()).is_some() {
+                set_constraints(&mut table, column.as_str(), constraints, context.meter)?;
+            }
+            plan.extended_cql = Some("column constraints".to_owned());
+        }
         TableAlteration::Add { if_not_exists, columns } => {
             for column in columns {
                 context.meter.charge(SHIFT_COST * table.column_count())?;
@@ -77,9 +85,9 @@ pub(super) fn alter(
         }
         TableAlteration::DropCompactStorage => compact::drop_compact_storage(&mut table)?,
         TableAlteration::Properties(list) => {
-            let mut specified_properties = properties(list)?;
-            guard.check_properties(&mut specified_properties)?;
-            set_options(&mut table, &specified_properties)?;
+            let native = native_table_properties(properties(list)?, &mut guard)?;
+            let specified_properties = &native.properties;
+            set_options(&mut table, specified_properties)?;
             table.options.preserve_expiry(&old_table.options, context.now);
             if ["compaction", "compression", "default_time_to_live"]
                 .iter()
@@ -87,19 +95,21 @@ pub(super) fn alter(
             {
                 guard.check_options(&table.options)?;
             }
-            warnings = table.options.warnings(&specified_properties);
+            plan.warnings = table.options.warnings(specified_properties);
+            plan = plan.with_foreign_options(native);
         }
     }
     check_altered_base(schema, old_table, &table)?;
-    warnings.splice(0..0, guard.into_warnings());
+    plan.warnings.splice(0..0, guard.into_warnings());
     // Repeating the option creates the log of a table on which an older version has set it.
     let lacks_change_log = table.options.cdc && !table.has_change_log();
     if table == **old_table && !lacks_change_log {
-        return Ok(DdlPlan { warnings, ..DdlPlan::no_op() });
+        return Ok(plan);
     }
     let change = Change::PutTable(Arc::new(table));
-    let plan = DdlPlan::table(change, SchemaChangeKind::Updated, keyspace, name);
-    Ok(DdlPlan { warnings, ..plan })
+    let DdlPlan { changes, event, .. } =
+        DdlPlan::table(change, SchemaChangeKind::Updated, keyspace, name);
+    Ok(DdlPlan { changes, event, ..plan })
 }
 
 fn changes_columns(alteration: &TableAlteration) -> bool {
@@ -159,6 +169,7 @@ fn add_column(
     let id = previous_id.unwrap_or_else(|| table.allocate_column_id());
     let name = name.to_owned();
     table.insert_column(Column { id, name, ty, kind, position: 0, descending: false });
+    add_declared_constraints(table, definition, context.meter)?;
     set_mask(schema, context, table, definition.name.as_str(), definition.mask.as_ref())
 }
 
@@ -270,7 +281,7 @@ fn rename_column(
     Ok(())
 }
 
-fn set_options(table: &mut Table, specified_properties: &Properties) -> Result<()> {
+pub(super) fn set_options(table: &mut Table, specified_properties: &Properties) -> Result<()> {
     if specified_properties.has("id") {
         return Err(Error::config("Cannot alter table id."));
     }

@@ -16,10 +16,11 @@ use helenus_schema::{
 };
 
 use super::compact;
+use super::constraint::add_declared_constraints;
 use super::mask::set_mask;
 use super::{
-    DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
-    resolve_keyspace,
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name,
+    native_table_properties, properties, resolve_keyspace,
 };
 
 /// Cassandra's limit, chosen so that `<name>-<uuid>`, the table's directory name in a snapshot,
@@ -40,25 +41,16 @@ pub(super) fn create(
     check_modifiable(schema, keyspace)?;
     let tables = &existing_keyspace(schema, keyspace)?.tables;
     if tables.contains_key(name) {
-        if statement.if_not_exists {
-            return Ok(DdlPlan::no_op());
-        }
-        let kind =
-            ErrorKind::AlreadyExists { keyspace: keyspace.to_owned(), table: name.to_owned() };
-        return Err(Error::new(
-            kind,
-            format!("Cannot add already existing table \"{name}\" to keyspace \"{keyspace}\""),
-        ));
+        return plan_for_existing(keyspace, name, statement.if_not_exists);
     }
     let mut guard = DefinitionGuard::new(context.limits);
     if compact::is_requested(statement) {
         guard.check_compact_table()?;
     }
-    let mut table_properties = specified_properties(statement)?;
-    guard.check_properties(&mut table_properties)?;
+    let native = native_table_properties(specified_properties(statement)?, &mut guard)?;
     guard.check_columns(name, statement.columns.len())?;
     guard.check_new_table(schema, name)?;
-    let options = TableOptions::new(&table_properties)?;
+    let options = TableOptions::new(&native.properties)?;
     guard.check_options(&options)?;
     let types = column_types(schema, context, keyspace, statement, name)?;
     for column in &statement.columns {
@@ -72,7 +64,7 @@ pub(super) fn create(
     let is_counter_table = check_static_and_counter_columns(statement, &key, &types, &options)?;
     let mut table = Table {
         id: schema.next_table_id(),
-        uuid: table_uuid(&table_properties, context)?,
+        uuid: table_uuid(&native.properties, context)?,
         keyspace: keyspace.to_owned(),
         name: name.to_owned(),
         partition_key: Vec::new(),
@@ -88,9 +80,11 @@ pub(super) fn create(
         source: TableSource::Stored,
         view: None,
         compact: None,
+        constraints: None,
+        annotations: None,
     };
     let mut warnings = guard.into_warnings();
-    warnings.extend(table.options.warnings(&table_properties));
+    warnings.extend(table.options.warnings(&native.properties));
     add_columns(&mut table, statement, &key, types, &descending);
     if compact::is_requested(statement) {
         compact::apply(&mut table)?;
@@ -98,10 +92,29 @@ pub(super) fn create(
     for column in statement.columns.iter().filter(|column| column.mask.is_some()) {
         set_mask(schema, context, &mut table, column.name.as_str(), column.mask.as_ref())?;
     }
+    for column in &statement.columns {
+        add_declared_constraints(&mut table, column, context.meter)?;
+    }
     check_name(keyspace, name)?;
     let change = Change::PutTable(Arc::new(table));
     let plan = DdlPlan::table(change, SchemaChangeKind::Created, keyspace, name);
-    Ok(DdlPlan { warnings, ..plan })
+    Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
+}
+
+/// Plans the creation of a table whose name is taken.
+pub(super) fn plan_for_existing(
+    keyspace: &str,
+    name: &str,
+    if_not_exists: bool,
+) -> Result<DdlPlan> {
+    if if_not_exists {
+        return Ok(DdlPlan::no_op());
+    }
+    let kind = ErrorKind::AlreadyExists { keyspace: keyspace.to_owned(), table: name.to_owned() };
+    Err(Error::new(
+        kind,
+        format!("Cannot add already existing table \"{name}\" to keyspace \"{keyspace}\""),
+    ))
 }
 
 /// The primary key column names, whether declared inline or in a PRIMARY KEY clause.

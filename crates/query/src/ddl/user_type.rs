@@ -17,6 +17,7 @@ use crate::type_name;
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Change, Column, Keyspace, Schema, Table};
 
+use super::annotation::remove_type_annotations;
 use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace, resolve_keyspace};
 
 pub(super) fn create(
@@ -58,7 +59,9 @@ pub(super) fn create(
     let udt = UdtType { keyspace: keyspace.to_owned(), name: name.to_owned(), fields };
     let change = Change::PutType(Arc::new(udt));
     check_sizes(std::slice::from_ref(&change))?;
-    let plan = DdlPlan::user_type(change, SchemaChangeKind::Created, keyspace, name);
+    let mut plan = DdlPlan::user_type(change, SchemaChangeKind::Created, keyspace, name);
+    // The restore of one table may have left the texts of a type that it did not need.
+    plan.changes.extend(remove_type_annotations(existing_keyspace(schema, keyspace)?, name));
     Ok(DdlPlan { warnings: guard.into_warnings(), ..plan })
 }
 
@@ -319,5 +322,7 @@ pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) 
         }
     }
     let change = Change::DropType { keyspace: keyspace_name.to_owned(), name: name.to_owned() };
-    Ok(DdlPlan::user_type(change, SchemaChangeKind::Dropped, keyspace_name, name))
+    let mut plan = DdlPlan::user_type(change, SchemaChangeKind::Dropped, keyspace_name, name);
+    plan.changes.extend(remove_type_annotations(keyspace, name));
+    Ok(plan)
 }

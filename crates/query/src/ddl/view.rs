@@ -17,7 +17,8 @@ use helenus_schema::{
 
 use super::table_create::{check_key_type, check_name, table_uuid};
 use super::{
-    DdlContext, DdlPlan, check_modifiable, existing_keyspace, properties, resolve_keyspace,
+    DdlContext, DdlPlan, check_modifiable, existing_keyspace, native_table_properties, properties,
+    resolve_keyspace,
 };
 use crate::bindings::Bindings;
 use crate::guardrails::definition::DefinitionGuard;
@@ -61,11 +62,12 @@ pub(super) fn create(
         return Err(Error::invalid("Materialized views are not supported on counter tables"));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    let mut specified = properties(statement.options.iter().filter_map(|option| match option {
+    let specified = properties(statement.options.iter().filter_map(|option| match option {
         TableOption::Property(property) => Some(property),
         _ => None,
     }))?;
-    guard.check_properties(&mut specified)?;
+    let native = native_table_properties(specified, &mut guard)?;
+    let specified = &native.properties;
     guard.check_new_view(base, schema.views_of(base.id).len(), name)?;
     if base.options.gc_grace_seconds == 0 {
         return Err(Error::invalid(format!(
@@ -85,18 +87,19 @@ pub(super) fn create(
     }
     check_covers_base_key(base, &key, name)?;
     let view = view_definition(schema, context, base, &key, statement)?;
-    let options = TableOptions::new(&specified)?;
+    let options = TableOptions::new(specified)?;
     check_options(&options)?;
     let mut warnings = guard.into_warnings();
-    warnings.extend(options.warnings(&specified));
+    warnings.extend(options.warnings(specified));
 
-    let uuid = table_uuid(&specified, context)?;
+    let uuid = table_uuid(specified, context)?;
     let mut table = Table::new(schema.next_table_id(), uuid, keyspace, name, options);
     table.view = Some(view);
     add_columns(&mut table, statement, &selected, &key, &order);
     check_name(keyspace, name)?;
     let change = Change::PutTable(Arc::new(table));
-    Ok(DdlPlan { warnings, ..DdlPlan::table(change, SchemaChangeKind::Created, keyspace, name) })
+    let plan = DdlPlan::table(change, SchemaChangeKind::Created, keyspace, name);
+    Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
 pub(super) fn alter(
@@ -108,13 +111,14 @@ pub(super) fn alter(
         return Ok(DdlPlan::no_op());
     };
     let mut guard = DefinitionGuard::new(context.limits);
-    let mut specified = properties(&statement.properties)?;
-    guard.check_properties(&mut specified)?;
+    let specified = properties(&statement.properties)?;
+    let native = native_table_properties(specified, &mut guard)?;
+    let specified = &native.properties;
     if specified.has("id") {
         return Err(Error::config("Cannot alter table id."));
     }
     let mut view = Table::clone(old);
-    view.options = view.options.with_properties(&specified)?;
+    view.options = view.options.with_properties(specified)?;
     if view.options.gc_grace_seconds == 0 {
         return Err(Error::invalid(format!(
             "Cannot alter gc_grace_seconds of a materialized view to 0, {GC_GRACE_REASON}"
@@ -123,13 +127,13 @@ pub(super) fn alter(
     check_options(&view.options)?;
     view.options.preserve_expiry(&old.options, context.now);
     let mut warnings = guard.into_warnings();
-    warnings.extend(view.options.warnings(&specified));
+    warnings.extend(view.options.warnings(specified));
     if view == **old {
-        return Ok(DdlPlan { warnings, ..DdlPlan::no_op() });
+        return Ok(DdlPlan { warnings, ..DdlPlan::no_op() }.with_foreign_options(native));
     }
     let change = Change::PutTable(Arc::new(view));
     let plan = DdlPlan::table(change, SchemaChangeKind::Updated, &old.keyspace, &old.name);
-    Ok(DdlPlan { warnings, ..plan })
+    Ok(DdlPlan { warnings, ..plan }.with_foreign_options(native))
 }
 
 pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {

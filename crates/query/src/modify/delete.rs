@@ -11,6 +11,7 @@ use helenus_schema::{ColumnKind, Table};
 
 use super::compact;
 use super::condition;
+use super::constraints::check_deletable;
 use super::operation::{Operation, compile_deletion};
 use super::plan::{ModifyKind, ModifyPlan, Target, check_counter_attributes, compile_attributes};
 
@@ -35,6 +36,7 @@ pub(crate) fn prepare(
                 column.name
             )));
         }
+        check_deletable(table, column)?;
         let action = compile_deletion(compiler, column, target)?;
         let operation = Operation { column: column.clone(), action };
         match column_ref.kind {
@@ -89,7 +91,7 @@ pub(crate) fn prepare(
     };
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
-    Ok(ModifyPlan {
+    let plan = ModifyPlan {
         term_size: compiler.size,
         table: Arc::clone(table),
         kind: ModifyKind::Delete,
@@ -100,7 +102,9 @@ pub(crate) fn prepare(
         regulars,
         statics,
         conditions,
-    })
+        constraints: None,
+    };
+    plan.with_constraints(compiler.meter)
 }
 
 /// Returns the error for a column deletion that does not specify the full clustering key.

@@ -193,6 +193,9 @@ impl WriteRequest<'_> {
             // The terms are evaluated after the read, when the request can no longer restart.
             let bound_bytes = bindings.bytes();
             meter.anticipate(plan.term_size.evaluation_cost(bound_bytes))?;
+            if let Some(constraints) = &plan.constraints {
+                meter.anticipate(constraints.cost_max(plan.term_size.value_bytes(bound_bytes)))?;
+            }
             meter.charge(STORED_COLUMN_COST * plan.table.column_count())?;
             meter.allocate(bound_bytes)?;
             let keyspace = self.request.keyspace_id(&plan.table)?;

@@ -195,7 +195,7 @@ pub(crate) fn prepare(
     }
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
-    Ok(ModifyPlan {
+    let plan = ModifyPlan {
         term_size: compiler.size,
         table: Arc::clone(table),
         kind: ModifyKind::Insert,
@@ -206,5 +206,7 @@ pub(crate) fn prepare(
         regulars,
         statics,
         conditions: if statement.if_not_exists { Conditions::NotExists } else { Conditions::None },
-    })
+        constraints: None,
+    };
+    plan.with_constraints(compiler.meter)
 }

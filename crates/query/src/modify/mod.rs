@@ -9,6 +9,7 @@ mod batch;
 mod cells;
 mod compact;
 mod condition;
+mod constraints;
 mod counters;
 mod delete;
 mod execute;

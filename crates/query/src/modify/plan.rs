@@ -11,6 +11,7 @@ use helenus_common::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::condition::Conditions;
+use super::constraints::WriteConstraints;
 use super::operation::{Action, Operation};
 
 /// The data that a statement modifies within each selected partition.
@@ -59,6 +60,8 @@ pub(crate) struct ModifyPlan {
     pub(crate) statics: Vec<Operation>,
     /// The `IF` clause.
     pub(crate) conditions: Conditions,
+    /// The constraints on what the statement writes, if the table has any.
+    pub(crate) constraints: Option<Box<WriteConstraints>>,
     /// The size of all terms.
     pub(crate) term_size: TermSize,
 }

@@ -34,6 +34,7 @@ impl ModifyPlan {
             && !self.conditions.is_conditional()
             && !self.table.counter
             && self.table.compact.is_none()
+            && self.constraints.is_none()
             && self.partition.iter().all(|part| matches!(part, KeyComponentRestriction::Equal(_)))
             && self
                 .regulars

@@ -59,7 +59,7 @@ pub(crate) fn prepare(
     };
     regulars.sort_by_key(|operation| operation.column.id);
     statics.sort_by_key(|operation| operation.column.id);
-    Ok(ModifyPlan {
+    let plan = ModifyPlan {
         term_size: compiler.size,
         table: Arc::clone(table),
         kind: ModifyKind::Update,
@@ -70,5 +70,7 @@ pub(crate) fn prepare(
         regulars,
         statics,
         conditions,
-    })
+        constraints: None,
+    };
+    plan.with_constraints(compiler.meter)
 }

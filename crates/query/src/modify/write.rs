@@ -247,6 +247,9 @@ impl ModifyPlan {
         let row_cost = ROW_COST + OPERATION_COST * (self.regulars.len() + self.statics.len());
         environment.meter.charge(keys.len() * target.len() * row_cost)?;
         for key in &keys {
+            if let Some(constraints) = &self.constraints {
+                constraints.check_partition_key(&self.table, &key.key, environment.meter)?;
+            }
             let previous_bytes = mutations.bytes;
             self.write_partition((keyspace, key), &target, times, context, reads, mutations)?;
             // The size of the rows is limited, so it need not be known beforehand.
@@ -333,7 +336,7 @@ impl ModifyPlan {
                 let row = row.finish().map_err(storage_error)?;
                 bytes += row.len();
                 check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
-                check_indexed_values(&self.table, &key.key, &[], &row, context.guard)?;
+                self.check_row(key, &[], &row, context)?;
                 table.static_row(&row).map_err(storage_error)?;
             }
         }
@@ -353,9 +356,7 @@ impl ModifyPlan {
                 let is_single_row = rows.len() == 1;
                 let mut written_positions = BTreeSet::new();
                 for values in rows {
-                    if self.table.compact.is_some() {
-                        compact::check_clustering(&self.table, values)?;
-                    }
+                    self.check_clustering(values, context)?;
                     let (position, original_key) = clustering_position(&self.table, values)?;
                     // Skip duplicate rows, so that a counter is not incremented twice.
                     if !is_single_row && !written_positions.insert(position.clone()) {
@@ -388,13 +389,40 @@ impl ModifyPlan {
                         context.environment.meter.allocate(position.len() + row.len())?;
                     }
                     check_mutation_size(&self.table, &key.key, bytes, context.bytes_max)?;
-                    check_indexed_values(&self.table, &key.key, &position, &row, context.guard)?;
+                    self.check_row(key, &position, &row, context)?;
                     table.row(&position, &row);
                 }
             }
         }
         (mutations.bytes, mutations.counters) = (bytes, counters);
         check_mutation_size(&self.table, &key.key, mutations.counters.bytes, context.bytes_max)
+    }
+
+    #[inline]
+    fn check_clustering(&self, values: &[Vec<u8>], context: &WriteContext<'_>) -> Result<()> {
+        if self.table.compact.is_some() {
+            compact::check_clustering(&self.table, values)?;
+        }
+        if let Some(constraints) = &self.constraints {
+            constraints.check_clustering(&self.table, values, context.environment.meter)?;
+        }
+        Ok(())
+    }
+
+    /// Checks an encoded row against the constraints and indexes. `position` is empty for a static
+    /// row.
+    #[inline]
+    fn check_row(
+        &self,
+        key: &PartitionKey,
+        position: &[u8],
+        row: &[u8],
+        context: &WriteContext<'_>,
+    ) -> Result<()> {
+        if let Some(constraints) = &self.constraints {
+            constraints.check_cells(row, context.environment.meter)?;
+        }
+        check_indexed_values(&self.table, &key.key, position, row, context.guard)
     }
 
     fn fill_row(

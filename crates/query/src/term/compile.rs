@@ -37,8 +37,13 @@ pub(crate) struct TermSize {
 impl TermSize {
     /// Returns a generous estimate of the cost of evaluating the terms, in nanoseconds.
     pub(crate) fn evaluation_cost(&self, bound_bytes: usize) -> usize {
-        let input_cost = 32 * (64 + self.literal_bytes + bound_bytes);
-        input_cost.saturating_mul(4_usize.saturating_pow(self.growing_calls))
+        self.value_bytes(bound_bytes).saturating_mul(32)
+    }
+
+    /// Returns a generous estimate of the total size of the terms' values.
+    pub(crate) fn value_bytes(&self, bound_bytes: usize) -> usize {
+        let input_bytes = 64 + self.literal_bytes + bound_bytes;
+        input_bytes.saturating_mul(4_usize.saturating_pow(self.growing_calls))
     }
 }
 

@@ -4,15 +4,23 @@
 //! with a warning. None is stored. An option that promises a behaviour, such as transactions, is
 //! rejected instead.
 
-use std::collections::BTreeMap;
-
 use super::parse::{check_at_least, check_probability};
 use crate::error::{Result, invalid_option};
 use crate::properties::{Properties, Property};
 
-/// ScyllaDB's variants of the compressors. Helenus trains no dictionaries.
-const DICTIONARY_COMPRESSORS: [(&str, &str); 2] =
-    [("LZ4WithDictsCompressor", "LZ4Compressor"), ("ZstdWithDictsCompressor", "ZstdCompressor")];
+const CASSANDRA_6: &str = "Cassandra 6's";
+const SCYLLA: &str = "ScyllaDB's";
+
+/// The origin, name and replacement of each compressor with a dictionary. Helenus trains none.
+const DICTIONARY_COMPRESSORS: [(&str, &str, &str); 3] = [
+    (CASSANDRA_6, "ZstdDictionaryCompressor", "ZstdCompressor"),
+    (SCYLLA, "LZ4WithDictsCompressor", "LZ4Compressor"),
+    (SCYLLA, "ZstdWithDictsCompressor", "ZstdCompressor"),
+];
+
+/// The sub-options of Cassandra 6's `ZstdDictionaryCompressor`.
+const TRAINING_OPTIONS: [&str; 3] =
+    ["training_max_dictionary_size", "training_max_total_sample_size", "training_min_frequency"];
 
 /// The properties of a statement, without those of other servers.
 #[derive(Debug)]
@@ -22,16 +30,23 @@ pub struct NativeProperties {
     /// One warning for each option that was ignored or replaced. Cassandra 6's `DESCRIBE` prints
     /// its defaults for every keyspace and table, so those have none.
     pub warnings: Vec<String>,
+    /// The first option of Cassandra 6 or ScyllaDB, as in "ScyllaDB's option tablets". Those need
+    /// feature level 3.
+    pub foreign_option: Option<String>,
 }
 
 impl NativeProperties {
+    fn new(properties: Properties) -> NativeProperties {
+        NativeProperties { properties, warnings: Vec::new(), foreign_option: None }
+    }
+
     /// Translates the properties of `CREATE KEYSPACE` or `ALTER KEYSPACE`.
     ///
     /// # Errors
     ///
     /// Fails if another server's option has an invalid value.
-    pub fn of_keyspace(properties: &Properties) -> Result<NativeProperties> {
-        let mut native = NativeProperties { properties: properties.clone(), warnings: Vec::new() };
+    pub fn of_keyspace(properties: Properties) -> Result<NativeProperties> {
+        let mut native = NativeProperties::new(properties);
         native.remove_fast_path(&["simple", "up"])?;
         native.remove_scylla_map("tablets")?;
         Ok(native)
@@ -42,8 +57,8 @@ impl NativeProperties {
     /// # Errors
     ///
     /// Fails if another server's option has an invalid value, or turns on transactions.
-    pub fn of_table(properties: &Properties) -> Result<NativeProperties> {
-        let mut native = NativeProperties { properties: properties.clone(), warnings: Vec::new() };
+    pub fn of_table(properties: Properties) -> Result<NativeProperties> {
+        let mut native = NativeProperties::new(properties);
         // Cassandra 3.
         native.remove_read_repair_chance("dclocal_read_repair_chance")?;
         native.remove_read_repair_chance("read_repair_chance")?;
@@ -52,26 +67,39 @@ impl NativeProperties {
         native.remove_fast_path(&["keyspace", "simple", "up"])?;
         native.require_default("transactional_mode", "off")?;
         native.require_default("transactional_migration_from", "none")?;
+        native.remove_suboption(CASSANDRA_6, "compaction", "parallelize_output_shards");
         // ScyllaDB.
         native.remove_paxos_grace_seconds()?;
         native.remove_scylla_map("per_partition_rate_limit")?;
         native.remove_scylla_map("tablets")?;
-        native.remove_scylla_suboption("caching", "enabled");
-        native.remove_scylla_suboption("tombstone_gc", "propagation_delay_in_seconds");
+        native.remove_suboption(SCYLLA, "caching", "enabled");
+        native.remove_suboption(SCYLLA, "tombstone_gc", "propagation_delay_in_seconds");
         native.replace_incremental_compaction();
         native.replace_dictionary_compressor();
         Ok(native)
     }
 
+    fn record(&mut self, origin: &str, name: &str) {
+        self.foreign_option.get_or_insert_with(|| format!("{origin} option {name}"));
+    }
+
+    fn remove(&mut self, origin: &str, name: &str) {
+        if self.properties.has(name) {
+            self.properties.remove(name);
+            self.record(origin, name);
+        }
+    }
+
     fn ignore(&mut self, origin: &str, name: &str) {
-        self.properties.remove(name);
+        self.remove(origin, name);
         self.warnings.push(format!("Ignoring {origin} option {name}"));
     }
 
     fn remove_read_repair_chance(&mut self, name: &str) -> Result<()> {
         if let Some(chance) = self.properties.double(name)? {
             check_probability(name, chance)?;
-            self.ignore("obsolete table", name);
+            self.properties.remove(name);
+            self.warnings.push(format!("Ignoring obsolete table option {name}"));
         }
         Ok(())
     }
@@ -94,7 +122,7 @@ impl NativeProperties {
                 )));
             }
         }
-        self.ignore("Cassandra 6's", "auto_repair");
+        self.ignore(CASSANDRA_6, "auto_repair");
         Ok(())
     }
 
@@ -103,7 +131,7 @@ impl NativeProperties {
         let is_valid = match self.properties.get("fast_path") {
             None => return Ok(()),
             Some(Property::Text(text)) if text.eq_ignore_ascii_case(strategies[0]) => {
-                self.properties.remove("fast_path");
+                self.remove(CASSANDRA_6, "fast_path");
                 return Ok(());
             }
             Some(Property::Text(text)) => strategies.contains(&text.to_lowercase().as_str()),
@@ -115,7 +143,7 @@ impl NativeProperties {
                 strategies.join("', '")
             )));
         }
-        self.ignore("Cassandra 6's", "fast_path");
+        self.ignore(CASSANDRA_6, "fast_path");
         Ok(())
     }
 
@@ -127,7 +155,7 @@ impl NativeProperties {
                 "{name} = '{value}' is not supported by Helenus; use '{default}'"
             )));
         }
-        self.properties.remove(name);
+        self.remove(CASSANDRA_6, name);
         Ok(())
     }
 
@@ -135,57 +163,61 @@ impl NativeProperties {
         let name = "paxos_grace_seconds";
         if let Some(seconds) = self.properties.int(name)? {
             check_at_least(name, seconds, 0)?;
-            self.ignore("ScyllaDB's", name);
+            self.ignore(SCYLLA, name);
         }
         Ok(())
     }
 
     fn remove_scylla_map(&mut self, name: &str) -> Result<()> {
         if self.properties.map(name)?.is_some() {
-            self.ignore("ScyllaDB's", name);
+            self.ignore(SCYLLA, name);
         }
         Ok(())
     }
 
-    fn remove_scylla_suboption(&mut self, option: &str, name: &str) {
+    fn remove_suboption(&mut self, origin: &str, option: &str, name: &str) {
         let Some(map) = self.properties.map_mut(option) else { return };
         if map.remove(name).is_some() {
-            self.warnings.push(format!("Ignoring ScyllaDB's option {option}.{name}"));
+            self.record(origin, &format!("{option}.{name}"));
+            self.warnings.push(format!("Ignoring {origin} option {option}.{name}"));
         }
     }
 
     /// ScyllaDB's incremental strategy is size-tiered compaction over runs of small SSTables.
     fn replace_incremental_compaction(&mut self) {
-        let Some(map) = self.properties.map_mut("compaction") else { return };
-        let classes = ("IncrementalCompactionStrategy", "SizeTieredCompactionStrategy");
-        let Some(warning) = replace_class(map, "class", classes) else { return };
-        self.warnings.push(warning);
-        self.remove_scylla_suboption("compaction", "space_amplification_goal");
-        self.remove_scylla_suboption("compaction", "sstable_size_in_mb");
+        let strategies = (SCYLLA, "IncrementalCompactionStrategy", "SizeTieredCompactionStrategy");
+        if self.replace_class("compaction", "class", strategies) {
+            self.remove_suboption(SCYLLA, "compaction", "space_amplification_goal");
+            self.remove_suboption(SCYLLA, "compaction", "sstable_size_in_mb");
+        }
     }
 
     fn replace_dictionary_compressor(&mut self) {
-        let Some(map) = self.properties.map_mut("compression") else { return };
         for key in ["class", "sstable_compression"] {
-            for classes in DICTIONARY_COMPRESSORS {
-                if let Some(warning) = replace_class(map, key, classes) {
-                    self.warnings.push(warning);
+            for compressors in DICTIONARY_COMPRESSORS {
+                if self.replace_class("compression", key, compressors) {
+                    for name in TRAINING_OPTIONS {
+                        self.remove_suboption(CASSANDRA_6, "compression", name);
+                    }
                 }
             }
         }
     }
-}
 
-/// Replaces the class under `key` if it is `foreign`, in any package, and then returns a warning.
-fn replace_class(
-    map: &mut BTreeMap<String, String>,
-    key: &str,
-    (foreign, native): (&str, &str),
-) -> Option<String> {
-    let class = map.get_mut(key)?;
-    if class.rsplit('.').next() != Some(foreign) {
-        return None;
+    /// Replaces the class under `key` if it is `foreign`, in any package. Returns whether it was.
+    fn replace_class(
+        &mut self,
+        option: &str,
+        key: &str,
+        (origin, foreign, native): (&str, &str, &str),
+    ) -> bool {
+        let class = self.properties.map_mut(option).and_then(|map| map.get_mut(key));
+        let Some(class) = class.filter(|class| class.rsplit('.').next() == Some(foreign)) else {
+            return false;
+        };
+        native.clone_into(class);
+        self.record(origin, foreign);
+        self.warnings.push(format!("Using {native} in place of {origin} {foreign}"));
+        true
     }
-    *class = native.to_owned();
-    Some(format!("Using {native} in place of ScyllaDB's {foreign}"))
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cql_lite::types::text::parse_hex;
 
 use super::{
-    Caching, NativeProperties, ReadRepair, RowsCached, TableOptions, TombstoneGc, compaction,
-    compression, speculative,
+    Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc, compaction, compression,
+    speculative,
 };
 use crate::Property;
 use crate::cdc::TTL_SECONDS_DEFAULT;
@@ -58,9 +58,9 @@ impl TableOptions {
         Ok(options)
     }
 
-    /// Applies `properties` on top of these options and validates the result.
+    /// Applies `properties` on top of these options and validates the result. The options of other
+    /// servers must have been [translated](super::NativeProperties).
     pub fn with_properties(mut self, properties: &Properties) -> Result<TableOptions> {
-        let properties = &NativeProperties::of_table(properties)?.properties;
         properties.check_names(&Self::NAMES)?;
         self.set_scalars(properties)?;
         match properties.map("cdc") {
@@ -194,9 +194,7 @@ impl TableOptions {
                 names.push(name.to_owned());
             }
         }
-        // An invalid option has already been rejected.
-        let native = NativeProperties::of_table(changed);
-        let mut warnings = native.map(|native| native.warnings).unwrap_or_default();
+        let mut warnings = Vec::new();
         for (option, current, default, is_ignored, warning) in [
             (
                 "compaction",

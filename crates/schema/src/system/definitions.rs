@@ -178,6 +178,10 @@ const TABLES: &[&str] = &[
      errors bigint, max_micros bigint, p50_micros bigint, p95_micros bigint, p99_micros bigint, \
      rows_read bigint, rows_returned bigint, statement text, tombstones bigint, \
      total_micros bigint, trace_id uuid",
+    "system_views.schema_comments (object_type text, keyspace_name text) (table_name text, \
+     column_name text, udt_name text, field_name text) comment text",
+    "system_views.schema_security_labels (object_type text, keyspace_name text) (table_name text, \
+     column_name text, udt_name text, field_name text) security_label text",
 ];
 
 /// A parsed table definition.

@@ -50,7 +50,7 @@ pub fn is_replicated(keyspace: &str) -> bool {
 }
 
 pub(super) fn default_options(keyspace: &str) -> KeyspaceOptions {
-    KeyspaceOptions { replication: default_replication(keyspace), durable_writes: true }
+    KeyspaceOptions::new(default_replication(keyspace), true)
 }
 
 fn default_replication(keyspace: &str) -> BTreeMap<String, String> {
@@ -103,6 +103,8 @@ fn build_table(id: TableId, definition: &definitions::TableDefinition) -> Table 
         source: TableSource::Virtual,
         view: None,
         compact: None,
+        constraints: None,
+        annotations: None,
     }
 }
 

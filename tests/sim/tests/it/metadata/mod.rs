@@ -55,7 +55,7 @@ async fn create_keyspace(node: Node, name: String) -> Result<ChangeOutcome, Erro
             id: state.schema.next_keyspace_id(),
             name: name.clone(),
             kind: KeyspaceKind::User,
-            options: KeyspaceOptions { replication, durable_writes: true },
+            options: KeyspaceOptions::new(replication, true),
         }))])
     };
     node.metadata().change(plan).await
