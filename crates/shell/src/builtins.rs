@@ -1,7 +1,7 @@
 //! Built-in function and type names for completion and suggestions.
 
 /// The native functions.
-pub(super) const FUNCTIONS: [&str; 56] = [
+pub(super) const FUNCTIONS: [&str; 60] = [
     "abs",
     "approx_count_distinct",
     "approx_percentile",
@@ -23,8 +23,11 @@ pub(super) const FUNCTIONS: [&str; 56] = [
     "current_timeuuid",
     "exp",
     "floor",
+    "format_bytes",
+    "format_time",
     "from_json",
     "int_as_blob",
+    "length",
     "log",
     "log10",
     "map_keys",
@@ -35,6 +38,7 @@ pub(super) const FUNCTIONS: [&str; 56] = [
     "min",
     "min_timeuuid",
     "now",
+    "octet_length",
     "round",
     "scanned_fraction",
     "similarity_cosine",

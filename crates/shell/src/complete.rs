@@ -101,8 +101,22 @@ const DESCRIBE_TARGETS: [&str; 16] = [
     "TYPE",
     "TYPES",
 ];
-const OPERATORS: [&str; 10] =
-    ["=", "IN (", "<", ">", "<=", ">=", "CONTAINS", "CONTAINS KEY", "LIKE", "BETWEEN"];
+const OPERATORS: [&str; 14] = [
+    "=",
+    "IN (",
+    "<",
+    ">",
+    "<=",
+    ">=",
+    "CONTAINS",
+    "CONTAINS KEY",
+    "LIKE",
+    "BETWEEN",
+    "!=",
+    "NOT IN (",
+    "NOT CONTAINS",
+    "NOT CONTAINS KEY",
+];
 const SAI_OPTIONS: [&str; 4] =
     ["'ascii'", "'case_sensitive'", "'normalize'", "'similarity_function'"];
 const SCHEMA_OBJECTS: [&str; 10] = [
@@ -610,9 +624,11 @@ impl CompletionContext<'_> {
                 candidates.extend(with_description(FUNCTIONS.into_iter().chain(MASKS), "function"));
                 candidates
             }
-            ("SELECT", "FILTERING") => keywords(["USING SAMPLE", "USING TIME LIMIT"]),
-            ("SELECT", "USING") => keywords(["SAMPLE", "TIME LIMIT"]),
-            (_, "USING") => keywords(["TIMESTAMP", "TTL"]),
+            ("SELECT", "FILTERING") => {
+                keywords(["BYPASS CACHE", "USING SAMPLE", "USING TIME LIMIT", "USING TIMEOUT"])
+            }
+            ("SELECT", "USING") => keywords(["SAMPLE", "TIME LIMIT", "TIMEOUT"]),
+            (_, "USING") => keywords(["TIMEOUT", "TIMESTAMP", "TTL"]),
             _ if self.is_column(last) && previous == Some("BY") && self.has_word("ORDER") => {
                 keywords(["ANN OF", "ASC", "DESC", "LIMIT"])
             }
@@ -637,6 +653,8 @@ impl CompletionContext<'_> {
                 "LIMIT",
                 "PER PARTITION LIMIT",
                 "ALLOW FILTERING",
+                "BYPASS CACHE",
+                "USING TIMEOUT",
                 "ASC",
                 "DESC",
             ]),
@@ -717,7 +735,10 @@ mod tests {
     fn completes_analytics() {
         assert_eq!(candidates_at("SELECT approx_p|"), ["approx_percentile"]);
         let select = "SELECT count(*) FROM users ALLOW FILTERING";
-        assert_eq!(candidates_at(&format!("{select} |")), ["USING SAMPLE", "USING TIME LIMIT"]);
+        assert_eq!(
+            candidates_at(&format!("{select} |")),
+            ["BYPASS CACHE", "USING SAMPLE", "USING TIME LIMIT", "USING TIMEOUT"]
+        );
         assert_eq!(candidates_at(&format!("{select} USING S|")), ["SAMPLE"]);
     }
 
