@@ -138,6 +138,9 @@ fn filter_round_trips_and_corruption_does_not_panic() {
         equal("set", true, 3),
         predicate("text", true, Condition::Like(LikeKind::Prefix, vec![b'a', 0xff])),
         predicate("z", false, Condition::Entry(vec![1], vec![2])),
+        predicate("z", false, Condition::UnequalEntry(vec![1], vec![2])),
+        predicate("number", false, Condition::NotIn(vec![vec![1], vec![2]])),
+        predicate("set", false, Condition::NotContains(vec![3])),
     ];
     let nearest = NearestNeighbors { index: IndexId(7), vector: vec![1.0, -2.0], limit: 1000 };
     let filter = BoundFilter::new(predicates, Some(nearest));

@@ -53,6 +53,35 @@ fn assert_refused(cluster: &SimCluster, node: usize, subject: &str) {
 }
 
 #[test]
+fn extended_cql_is_refused_until_the_finalization() {
+    let cluster = upgraded_cluster(46, 3);
+    cluster.ddl("CREATE TABLE k.e (p int, c int, v int, x text, m frozen<map<int, int>>, PRIMARY KEY (p, c))");
+    let statements = [
+        "SELECT v FROM k.e WHERE p = 1 AND c != 1",
+        "SELECT v FROM k.e WHERE p = 1 AND (c) NOT IN ((1))",
+        "SELECT v FROM k.e WHERE m NOT CONTAINS 1 ALLOW FILTERING",
+        "SELECT v FROM k.e WHERE m[1] = 1 ALLOW FILTERING",
+        "SELECT v FROM k.e WHERE x LIKE 'a%' ALLOW FILTERING",
+        "SELECT v FROM k.e WITH excluded_indexes = {}",
+        "SELECT sum(length(x)) FROM k.e",
+        "SELECT v FROM k.e BYPASS CACHE",
+        "SELECT v FROM k.e USING TIMEOUT 5s",
+        "INSERT INTO k.e (p, c, x) VALUES (1, 1, format_time(1))",
+        "UPDATE k.e SET v -= 1 WHERE p = 1 AND c = 1 IF EXISTS",
+        "BEGIN BATCH DELETE FROM k.e WHERE p = 1 AND c != 1; DELETE FROM k.e WHERE p = 2; APPLY BATCH",
+        "TRUNCATE k.e USING TIMEOUT 1m",
+    ];
+    for cql in statements {
+        let error = cluster.execute(0, cql, Consistency::All).unwrap_err();
+        assert!(error.message.contains("helenus finalizeupgrade"), "{cql}: {error:?}");
+    }
+    cluster.admin(0, FinalizeUpgrade).unwrap();
+    for cql in statements {
+        cluster.execute(0, cql, Consistency::All).unwrap();
+    }
+}
+
+#[test]
 fn level_rises_only_with_the_command() {
     let cluster = upgraded_cluster(1, 3);
     cluster.run_for(Duration::from_secs(20));

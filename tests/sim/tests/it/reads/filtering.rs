@@ -16,7 +16,7 @@ const ROUNDS: usize = 60;
 
 impl ReadCluster {
     /// Applies a write to the replicas among `nodes` only.
-    fn write_to(&self, nodes: &[usize], cql: &str, options: QueryOptions<'_>) {
+    pub(super) fn write_to(&self, nodes: &[usize], cql: &str, options: QueryOptions<'_>) {
         self.history.borrow_mut().push(format!("{nodes:?}: {cql}"));
         let others = Vec::from_iter(self.nodes().filter(|node| !nodes.contains(node)));
         self.set_behavior(&others, Behavior::RejectWrites);

@@ -4,6 +4,7 @@
 //! single replica. Expected results are read from the latter without involving a coordinator. The
 //! storage crate's model test covers that local read path.
 
+mod extended_cql;
 mod faults;
 mod filtering;
 mod nearest;
