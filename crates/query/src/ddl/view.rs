@@ -407,8 +407,9 @@ fn add_columns(
             None => (ColumnKind::PartitionKey, index),
             Some(position) => (ColumnKind::Clustering, position),
         };
-        let descending = kind == ColumnKind::Clustering
-            && order.get(position).map_or(column.descending, |(_, descending)| *descending);
+        // Without an explicit order, a column keeps that of the base, even in the partition key.
+        let explicit = order.get(position).filter(|_| kind == ColumnKind::Clustering);
+        let descending = explicit.map_or(column.descending, |(_, descending)| *descending);
         view.insert_column(Column { kind, position, descending, ..Column::clone(column) });
     }
     for column in selected {

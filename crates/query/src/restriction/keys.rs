@@ -82,6 +82,10 @@ pub(crate) fn partition_keys(
         // Equal decimals can have different encodings, which are distinct partitions.
         values.sort_by(|a, b| compare(&column.ty, a, b).then_with(|| a.cmp(b)));
         values.dedup();
+        // A view's partition key may have a descending clustering column of its base table.
+        if column.descending {
+            values.reverse();
+        }
         let prefix_sizes = keys.iter().map(|key| key.iter().map(Vec::len).sum());
         charge_product(prefix_sizes, values.iter().map(Vec::len), "partitions", environment)?;
         let extended_keys = keys.iter().flat_map(|key| {
