@@ -347,17 +347,45 @@ def test_replicated_target_keeps_its_own_keyspace(source, migrate, tmp_path):
         assert_same(source, target, f"SELECT a, {with_write_times('lv')} FROM spread.t")
 
 
+def test_views_are_built_after_the_copy(source, target, migrate):
+    execute(source, f"""
+        CREATE KEYSPACE viewed {REPLICATION};
+        CREATE TABLE viewed.t (k int, c int, v text, w int, PRIMARY KEY (k, c));
+        CREATE MATERIALIZED VIEW viewed.by_v AS SELECT k, c, v, w FROM viewed.t
+            WHERE k IS NOT NULL AND c > 0 AND v IS NOT NULL PRIMARY KEY (v, c, k)
+            WITH CLUSTERING ORDER BY (c DESC, k ASC);
+        INSERT INTO viewed.t (k, c, v, w) VALUES (1, 0, 'filtered', 1);
+        INSERT INTO viewed.t (k, c, v, w) VALUES (1, 1, 'old', 2);
+        INSERT INTO viewed.t (k, c, v) VALUES (2, 2, 'a');
+        INSERT INTO viewed.t (k, c, w) VALUES (3, 3, 4);
+        UPDATE viewed.t SET v = 'a' WHERE k = 1 AND c = 1""")
+    migrate("viewed", "--schema")
+    assert rows(target, "SELECT view_name FROM system_schema.views WHERE keyspace_name = 'viewed'") == []
+    assert "viewed.by_v: built" in migrate("viewed")
+    assert_same(source, target, "SELECT v, c, k, w FROM viewed.by_v")
+    output = migrate("viewed", "--verify")
+    assert "viewed.by_v: 2 rows counted" in output and "drifted" not in output
+
+    # This is the state after an interruption between the last row and the creation of the view.
+    target.execute("DROP MATERIALIZED VIEW viewed.by_v")
+    assert "viewed.by_v does not exist in the target" in migrate("viewed", "--verify", code=1)
+    assert "rows copied" not in migrate("viewed")
+    assert_same(source, target, "SELECT v, c, k, w FROM viewed.by_v")
+
+
 def test_check_reports_unsupported_objects(source, target, migrate):
     execute(source, f"""
         CREATE KEYSPACE odd {REPLICATION};
         CREATE TABLE odd.plain (k int PRIMARY KEY, v int);
         CREATE TABLE odd.masked (k int PRIMARY KEY, v int MASKED WITH DEFAULT);
-        CREATE TABLE odd.custom (k int PRIMARY KEY, v 'org.apache.cassandra.db.marshal.LexicalUUIDType');
         CREATE MATERIALIZED VIEW odd.by_v AS SELECT * FROM odd.plain
             WHERE k IS NOT NULL AND v IS NOT NULL PRIMARY KEY (v, k)""")
+    source.execute("CREATE FUNCTION odd.pick(a int, b int) CALLED ON NULL INPUT RETURNS int LANGUAGE java AS 'return b;'")
+    source.execute("CREATE AGGREGATE odd.last(int) SFUNC pick STYPE int")
+    source.execute("CREATE TABLE odd.custom (k int PRIMARY KEY, v int MASKED WITH odd.pick(0))")
     output = migrate("odd", "--check", code=1)
-    reported = re.findall(r"^unsupported: ([\w .]+):", output, re.MULTILINE)
-    assert sorted(reported) == ["materialized view odd.by_v", "table odd.custom", "table odd.masked"]
+    reported = re.findall(r"^unsupported: ([^:]+):", output, re.MULTILINE)
+    assert sorted(reported) == ["aggregate odd.last(int)", "function odd.pick(int, int)", "table odd.custom", "table odd.masked"]
     tables = "SELECT table_name FROM system_schema.tables WHERE keyspace_name = 'odd'"
     migrate("odd", code=1)
     assert rows(target, tables) == []

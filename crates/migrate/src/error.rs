@@ -45,6 +45,8 @@ pub enum MigrateError {
     Dropped { table: String },
     #[error("{table} does not exist in the target; migrate it first")]
     NotMigrated { table: String },
+    #[error("{table} lacks constraints in the target; complete its copy, which sets them")]
+    LacksConstraints { table: String },
     #[error(
         "{table} purges tombstones in the target, so a copy could resurrect deleted data; run \
          --schema before dual writes begin"
@@ -163,6 +165,10 @@ pub enum Unsupported {
     Keyspace(Box<Unsupported>),
     #[error("it has other columns in the target; alter or drop it there")]
     OtherColumns,
+    #[error("it has constraints in the target that the source lacks; drop them until the cutover")]
+    OtherConstraints,
+    #[error("it has another definition in the target; drop it there")]
+    OtherDefinition,
     #[error(
         "a role without the UNMASK permission would copy masked values; grant it and pass \
          --unmasked"

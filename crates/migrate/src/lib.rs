@@ -7,6 +7,7 @@
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the command reports to its user")]
 
 mod checkpoint;
+mod completion;
 mod copy;
 mod error;
 mod layout;
@@ -39,9 +40,9 @@ use schema::SchemaPlan;
 use session::{Session, Side};
 
 /// The text that follows the options in `--help`.
-pub const HELP: &str = "Without a step option, creates the missing schema and copies the \
-    data. An interrupted copy resumes when the command is run again without --restart. The \
-    connection options apply to the target. See docs/migration.md for the cutover \
+pub const HELP: &str = "Without a step option, creates the missing schema, copies the \
+    data and builds the views. An interrupted copy resumes when the command is run again without \
+    --restart. The connection options apply to the target. See docs/migration.md for the cutover \
     procedure.\n\nExamples:\n  \
     helenus migrate --from cassandra1 --check\n  \
     helenus migrate --from cassandra1 --to helenus1 --schema\n  \
@@ -98,7 +99,7 @@ pub struct MigrateOptions {
     /// Report what cannot be migrated, and change nothing
     #[arg(long, group = "step", help_heading = STEPS)]
     check: bool,
-    /// Create the schema and suspend tombstone purging; run this before dual writes begin
+    /// Create the schema without views and suspend tombstone purging; run this before dual writes begin
     #[arg(long, group = "step", help_heading = STEPS)]
     schema: bool,
     /// Compare the values, write times and expiry times of both clusters
@@ -274,6 +275,10 @@ impl Migration<'_> {
         let (copied, remaining): (Vec<_>, Vec<_>) = plan.layouts().partition(is_copied);
         let file = self.options.checkpoint.display();
         if remaining.is_empty() && !copied.is_empty() {
+            // An earlier run may have ended after its last row.
+            if self.runtime.block_on(self.complete_schema(plan))? {
+                return Ok(());
+            }
             return Err(MigrateError::AlreadyCopied(self.options.checkpoint.clone()));
         }
         for layout in copied {
@@ -283,6 +288,14 @@ impl Migration<'_> {
             // Writes of an interrupted run may still be queued in the target.
             self.runtime.block_on(async { self.runtime.sleep(copy::SETTLE_TIME).await });
         }
+        for table in &plan.tables {
+            if !table.layouts.iter().all(|layout| is_copied(&layout)) {
+                self.runtime.block_on(completion::suspend_constraints(
+                    &self.sessions.target,
+                    &table.source,
+                ))?;
+            }
+        }
         for layout in remaining {
             let result = self.for_each_range(layout, "copied", async |job, sessions, range| {
                 copy::copy_range(job, sessions, range, &checkpoint).await
@@ -291,6 +304,8 @@ impl Migration<'_> {
             result.map_err(|error| MigrateError::Resumable(Box::new(error)))?;
             saved?;
         }
+        let completed = self.runtime.block_on(self.complete_schema(plan));
+        completed.map_err(|error| MigrateError::Resumable(Box::new(error)))?;
         Ok(())
     }
 
@@ -310,6 +325,7 @@ impl Migration<'_> {
         if total > 0 {
             return Err(MigrateError::Differences(total));
         }
+        self.verify_derived(plan)?;
         println!("No differences.");
         Ok(())
     }
@@ -358,9 +374,6 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         println!("Tables that can be migrated: {}", plan.tables.len());
         return Ok(());
     }
-    if options.finish {
-        return runtime.block_on(plan.resume_purging(&sessions.target));
-    }
     if options.schema {
         runtime.block_on(plan.create(&sessions.target))?;
         return runtime.block_on(plan.suspend_purging(&sessions.target));
@@ -382,6 +395,11 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
     if options.verify {
         plan.require_tables()?;
         return migration.verify(&plan);
+    }
+    if options.finish {
+        plan.require_tables()?;
+        runtime.block_on(migration.complete_schema(&plan))?;
+        return runtime.block_on(plan.resume_purging(&sessions.target));
     }
     plan.require_suspended_purging()?;
     runtime.block_on(plan.create(&sessions.target))?;

@@ -4,12 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use cql_lite::parser::parse_statements;
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
+use helenus_platform::random::SeededRandom;
 use helenus_query::config::GuardrailConfig;
 use helenus_query::ddl::{self, DdlContext};
-use helenus_schema::{Schema, Table};
+use helenus_schema::{ColumnKind, Schema, Table};
 
+use super::completion::{ViewPlan, check_clauses};
 use super::error::Unsupported;
 use super::layout::{Layout, qualified_name};
 use super::session::Session;
@@ -18,6 +21,9 @@ use super::{MigrateError, MigrateOptions, Result, Sessions};
 /// The `gc_grace_seconds` of a target table until the cutover. If a dual-written tombstone were
 /// purged, the copy could resurrect the data that it deleted.
 const SUSPENDED_GC_GRACE: i32 = i32::MAX;
+const VIEW_KIND: &str = "materialized_view";
+/// The kinds of objects in the target whose definitions are compared with the source's.
+const PLANNED_KINDS: [&str; 3] = ["type", "table", VIEW_KIND];
 const SYSTEM_KEYSPACES: [&str; 7] = [
     "system",
     "system_accord",
@@ -44,22 +50,28 @@ impl<'a> Planner<'a> {
         Ok(planner)
     }
 
-    /// Applies one statement and returns its warnings.
-    fn apply(&mut self, text: &str) -> Result<Vec<String>, Unsupported> {
-        let statement = cql_lite::parser::parse(text)?;
-        let epoch = self.schema.epoch + 1;
-        let context = DdlContext {
-            keyspace: None,
-            now: 0,
-            uuid: u128::from(epoch).to_be_bytes(),
-            datacenters: self.datacenters,
-            limits: &GuardrailConfig::default(),
-            meter: &helenus_platform::meter::Meter::unlimited(),
-        };
-        let plan = ddl::plan(&self.schema, &context, &statement)
-            .map_err(|error| Unsupported::Rejected(Box::new(error)))?;
-        self.schema = self.schema.apply_all(&plan.changes, epoch)?;
-        Ok(plan.warnings)
+    /// Applies all statements of `script` or none, and returns their warnings.
+    fn apply(&mut self, script: &str) -> Result<Vec<String>, Unsupported> {
+        let mut schema = self.schema.clone();
+        let mut warnings = Vec::new();
+        for parsed in parse_statements(script)? {
+            let epoch = schema.epoch + 1;
+            let context = DdlContext {
+                keyspace: None,
+                now: 0,
+                uuid: u128::from(epoch).to_be_bytes(),
+                datacenters: self.datacenters,
+                limits: &GuardrailConfig::default(),
+                meter: &helenus_platform::meter::Meter::unlimited(),
+            };
+            let plan = ddl::plan(&schema, &context, &parsed.statement)
+                .map_err(|error| Unsupported::Rejected(Box::new(error)))?;
+            let changes = schema.with_derived_changes(plan.changes, &SeededRandom::new(epoch))?;
+            schema = schema.apply_all(&changes, epoch)?;
+            warnings.extend(plan.warnings);
+        }
+        self.schema = schema;
+        Ok(warnings)
     }
 }
 
@@ -79,7 +91,11 @@ async fn describe(session: &Session, keyspace: &str) -> Result<Vec<Object>> {
             statement
         },
         kind,
-        name: name.trim_matches('"').to_owned(),
+        name: name
+            .strip_prefix('"')
+            .and_then(|rest| rest.strip_suffix('"'))
+            .unwrap_or(&name)
+            .to_owned(),
     };
     Ok(rows.into_iter().map(object).collect())
 }
@@ -91,7 +107,9 @@ async fn user_keyspaces(session: &Session) -> Result<BTreeSet<String>> {
 
 /// A table that can be migrated.
 pub(super) struct TablePlan {
-    source: Arc<Table>,
+    pub(super) source: Arc<Table>,
+    /// Whether the table existed in the target before this run, without some of its constraints.
+    pub(super) lacks_constraints: bool,
     /// The target's `gc_grace_seconds`, if the table existed there before this run.
     target_gc_grace: Option<i32>,
     pub(super) layouts: Vec<Layout>,
@@ -103,7 +121,8 @@ pub(super) struct TablePlan {
 #[derive(Default)]
 pub(super) struct SchemaPlan {
     pub(super) tables: Vec<TablePlan>,
-    /// The objects that the target lacks and their statements, in dependency order.
+    pub(super) views: Vec<ViewPlan>,
+    /// The other objects that the target lacks and their statements, in dependency order.
     missing: Vec<(String, String)>,
     /// Objects that cannot be migrated, with the reasons.
     pub(super) unsupported: Vec<String>,
@@ -178,7 +197,7 @@ impl SchemaPlan {
             Vec::new()
         };
         let mut target_planner = Planner::with_keyspace(keyspace, datacenters)?;
-        for object in existing.iter().filter(|object| ["type", "table"].contains(&&*object.kind)) {
+        for object in existing.iter().filter(|object| PLANNED_KINDS.contains(&&*object.kind)) {
             target_planner.apply(&object.statement)?;
         }
 
@@ -199,11 +218,18 @@ impl SchemaPlan {
                     let result = Planner { schema: Schema::new(), datacenters }.apply(&statement);
                     result.map_err(|error| Unsupported::Keyspace(Box::new(error)))
                 }
+                // Only Cassandra 6 describes these. They are reported below.
+                "trigger" => continue,
                 _ if kind == "type" || is_table_included => planner.apply(&statement),
                 _ => continue,
             };
-            if let Some(table) = planner.schema.table(keyspace, &name).filter(|_| kind == "table") {
-                let copy = target_planner.schema.table(keyspace, &name).map(Arc::as_ref);
+            let planned = planner.schema.table(keyspace, &name).filter(|_| result.is_ok());
+            let copy = target_planner.schema.table(keyspace, &name).map(Arc::as_ref);
+            if let Some(view) = planned.filter(|_| kind == VIEW_KIND) {
+                self.add_view(view, copy, &label, statement);
+                continue;
+            }
+            if let Some(table) = planned.filter(|_| kind == "table") {
                 match table_problem(source, options, table, copy).await? {
                     Some(problem) => result = Err(problem),
                     None => statement = self.add_table(table, copy),
@@ -234,6 +260,28 @@ impl SchemaPlan {
         Ok(())
     }
 
+    fn add_view(
+        &mut self,
+        view: &Arc<Table>,
+        copy: Option<&Table>,
+        label: &str,
+        statement: String,
+    ) {
+        let definition = |table: &Table| {
+            let view = table.view.as_ref();
+            (shape(table), view.map(|view| (view.base.clone(), view.where_clause.clone())))
+        };
+        if copy.is_some_and(|copy| definition(copy) != definition(view)) {
+            self.unsupported.push(format!("{label}: {}", Unsupported::OtherDefinition));
+            return;
+        }
+        if copy.is_none() {
+            self.notes.push(format!("{label} is created and built after the copy"));
+        }
+        let missing = copy.is_none().then_some(statement);
+        self.views.push(ViewPlan { source: Arc::clone(view), missing });
+    }
+
     /// Includes a table, and returns the statement that creates it with purging suspended.
     fn add_table(&mut self, table: &Arc<Table>, copy: Option<&Table>) -> String {
         if table.options.cdc && copy.is_none() {
@@ -251,6 +299,7 @@ impl SchemaPlan {
         }
         self.tables.push(TablePlan {
             source: table.clone(),
+            lacks_constraints: copy.is_some_and(|copy| !includes_constraints(copy, table)),
             target_gc_grace: copy.map(|copy| copy.options.gc_grace_seconds),
             layouts,
             identity: String::new(),
@@ -264,14 +313,10 @@ impl SchemaPlan {
         self.tables.iter().flat_map(|table| &table.layouts)
     }
 
-    /// Creates the objects that the target lacks.
+    /// Creates the objects that the target lacks, except for views.
     pub(super) async fn create(&self, target: &Session) -> Result<()> {
         for (label, statement) in &self.missing {
-            target.query(statement).await.map_err(|cause| MigrateError::Create {
-                object: label.clone(),
-                cause: Box::new(cause),
-            })?;
-            println!("Created {label}.");
+            create_object(target, label, statement).await?;
         }
         Ok(())
     }
@@ -327,7 +372,6 @@ impl SchemaPlan {
 
     /// Gives each suspended table the source's `gc_grace_seconds`.
     pub(super) async fn resume_purging(&self, target: &Session) -> Result<()> {
-        self.require_tables()?;
         for TablePlan { source, target_gc_grace, .. } in &self.tables {
             if source.options.gc_grace_seconds == SUSPENDED_GC_GRACE {
                 println!(
@@ -341,6 +385,29 @@ impl SchemaPlan {
         println!("Tombstone purging has resumed.");
         Ok(())
     }
+}
+
+/// Runs the statements that create an object and set its comments and security labels.
+pub(super) async fn create_object(target: &Session, label: &str, script: &str) -> Result<()> {
+    for parsed in parse_statements(script).map_err(Unsupported::from)? {
+        target.query(parsed.text).await.map_err(|cause| MigrateError::Create {
+            object: label.to_owned(),
+            cause: Box::new(cause),
+        })?;
+    }
+    println!("Created {label}.");
+    Ok(())
+}
+
+fn shape(table: &Table) -> Vec<(String, CqlType, ColumnKind, bool)> {
+    table.columns().map(|c| (c.name.clone(), c.ty.clone(), c.kind, c.descending)).collect()
+}
+
+/// Returns whether each constrained column of `other` has the same constraints in `table`.
+fn includes_constraints(table: &Table, other: &Table) -> bool {
+    check_clauses(other).all(|(column, clause)| {
+        table.column(&column.name).and_then(|column| table.check_clause(column)) == Some(clause)
+    })
 }
 
 async fn set_gc_grace(target: &Session, table: &Table, seconds: i32) -> Result<()> {
@@ -361,11 +428,11 @@ async fn table_problem(
     table: &Table,
     copy: Option<&Table>,
 ) -> Result<Option<Unsupported>> {
-    let shape = |table: &Table| -> Vec<_> {
-        table.columns().map(|c| (c.name.clone(), c.ty.clone(), c.kind, c.descending)).collect()
-    };
     if copy.is_some_and(|copy| shape(copy) != shape(table) || copy.compact != table.compact) {
         return Ok(Some(Unsupported::OtherColumns));
+    }
+    if copy.is_some_and(|copy| !includes_constraints(table, copy)) {
+        return Ok(Some(Unsupported::OtherConstraints));
     }
     if !table.masks.is_empty() && !options.unmasked {
         return Ok(Some(Unsupported::Masked));

@@ -1,0 +1,170 @@
+//! The parts of a schema that follow the copy: constraints and materialized views.
+//!
+//! A source can hold rows that predate a constraint and violate it, so constraints are suspended
+//! during the copy. The rows of a view are never copied: the target builds it from its base table.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use cql_lite::types::names::maybe_quote;
+use cql_lite::wire::QueryOptions;
+use helenus_platform::clock::Clock;
+use helenus_platform::runtime::Runtime;
+use helenus_schema::{Column, Table};
+
+use super::layout::{Layout, qualified_name};
+use super::scan::RecordScanner;
+use super::schema::{SchemaPlan, create_object};
+use super::session::Session;
+use super::{MigrateError, Migration, PROGRESS_LINE_INTERVAL, Result};
+
+const BUILD_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The page size of a scan of a view's keys.
+const KEY_PAGE_ROWS: u32 = 1000;
+
+/// A materialized view that can be migrated.
+pub(super) struct ViewPlan {
+    pub(super) source: Arc<Table>,
+    /// The statement that creates it, if the target lacks it.
+    pub(super) missing: Option<String>,
+}
+
+/// Returns the columns of `table` that have constraints, with their `CHECK` clauses.
+pub(super) fn check_clauses(table: &Table) -> impl Iterator<Item = (&Column, String)> {
+    table.columns().filter_map(|column| Some((column, table.check_clause(column)?)))
+}
+
+async fn alter_column(
+    target: &Session,
+    table: &Table,
+    column: &Column,
+    clause: &str,
+) -> Result<()> {
+    let name = qualified_name(table);
+    let statement = format!("ALTER TABLE {name} ALTER {} {clause}", maybe_quote(&column.name));
+    let result = target.query(&statement).await;
+    result.map_err(|cause| MigrateError::Alter { table: name, cause: Box::new(cause) })?;
+    Ok(())
+}
+
+/// Removes the constraints of `table` from the target, until [`Migration::complete_schema`].
+pub(super) async fn suspend_constraints(target: &Session, table: &Table) -> Result<()> {
+    if table.constraints.is_none() {
+        return Ok(());
+    }
+    for (column, _) in check_clauses(table) {
+        alter_column(target, table, column, "DROP CHECK").await?;
+    }
+    println!("Suspended the constraints of {} for the copy.", qualified_name(table));
+    Ok(())
+}
+
+impl Migration<'_> {
+    /// Gives the target's tables the source's constraints, creates the missing views, and waits
+    /// until all views are built. Returns whether any of that was still to be done when `plan` was
+    /// loaded.
+    pub(super) async fn complete_schema(&self, plan: &SchemaPlan) -> Result<bool> {
+        let target = &self.sessions.target;
+        let mut had_work = false;
+        for table in plan.tables.iter().filter(|table| table.source.constraints.is_some()) {
+            for (column, clause) in check_clauses(&table.source) {
+                alter_column(target, &table.source, column, &clause).await?;
+            }
+            println!("The constraints of {} are in effect.", qualified_name(&table.source));
+            had_work |= table.lacks_constraints;
+        }
+        for view in &plan.views {
+            if let Some(statement) = &view.missing {
+                let label = format!("materialized view {}", qualified_name(&view.source));
+                create_object(target, &label, statement).await?;
+                had_work = true;
+            }
+        }
+        for view in &plan.views {
+            had_work |= self.await_build(&view.source).await?;
+        }
+        Ok(had_work)
+    }
+
+    /// Waits until the target has built `view`. Returns whether it had to wait.
+    async fn await_build(&self, view: &Table) -> Result<bool> {
+        let name = qualified_name(view);
+        let query = "SELECT keyspace_name, view_name, CAST(keys_built AS text) \
+                     FROM system.view_builds_in_progress";
+        let mut last_line = None;
+        loop {
+            let builds = self.sessions.target.query_text::<3>(query).await?;
+            let build = builds.iter().find(|row| row[0] == view.keyspace && row[1] == view.name);
+            let Some([.., rows]) = build else { break };
+            let now = self.clock.monotonic();
+            if last_line.is_none_or(|last| now >= last + PROGRESS_LINE_INTERVAL) {
+                last_line = Some(now);
+                eprintln!("{name}: building, {rows} rows so far; see `helenus viewbuildstatus`");
+            }
+            self.runtime.sleep(BUILD_POLL_INTERVAL).await;
+        }
+        let query = "SELECT keyspace_name, view_name FROM system.built_views";
+        let built = self.sessions.target.query_text(query).await?;
+        if !built.contains(&[view.keyspace.clone(), view.name.clone()]) {
+            return Err(MigrateError::Dropped { table: name });
+        }
+        println!("{name}: built");
+        Ok(last_line.is_some())
+    }
+
+    /// Fails if the target lacks a constraint or a view, and compares the views' numbers of rows.
+    ///
+    /// A difference in those is not an error: the target's view follows from its base table, which
+    /// has been compared, whereas Cassandra's views drift from theirs.
+    pub(super) fn verify_derived(&self, plan: &SchemaPlan) -> Result<()> {
+        if let Some(table) = plan.tables.iter().find(|table| table.lacks_constraints) {
+            return Err(MigrateError::LacksConstraints { table: qualified_name(&table.source) });
+        }
+        for view in &plan.views {
+            let name = qualified_name(&view.source);
+            if view.missing.is_some() {
+                return Err(MigrateError::NotMigrated { table: name });
+            }
+            self.runtime.block_on(self.await_build(&view.source))?;
+            let (source_rows, target_rows) = self.count_rows(&view.source)?;
+            if source_rows != target_rows {
+                println!(
+                    "note: {name} has {target_rows} rows in the target and {source_rows} in the \
+                     source. Unless its base table differs or is being written, the source's view \
+                     has drifted from it"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the number of rows of `view` in the source and in the target.
+    fn count_rows(&self, view: &Table) -> Result<(u64, u64)> {
+        let keys = Table { regulars: Vec::new(), ..view.clone() };
+        let source_rows = AtomicU64::new(0);
+        let target_rows = AtomicU64::new(0);
+        let page_rows = self.options.rate.map_or(KEY_PAGE_ROWS, |rate| rate.min(KEY_PAGE_ROWS));
+        let page_size = i32::try_from(page_rows).ok();
+        for layout in Layout::of(&keys) {
+            self.for_each_range(&layout, "counted", async |job, sessions, range| {
+                let now = job.migration.now();
+                let options = QueryOptions { page_size, ..sessions.source.options(now) };
+                let mut scan = RecordScanner::new(job.layout, range).rows;
+                while let Some(page) = sessions.source.next_page(&mut scan, options).await? {
+                    source_rows.fetch_add(page.len() as u64, Ordering::Relaxed);
+                    if !job.advance(page.len()).await {
+                        return Ok(());
+                    }
+                }
+                let options = QueryOptions { page_size, ..sessions.target.options(now) };
+                let mut scan = RecordScanner::new(job.layout, range).rows;
+                while let Some(page) = sessions.target.next_page(&mut scan, options).await? {
+                    target_rows.fetch_add(page.len() as u64, Ordering::Relaxed);
+                }
+                Ok(())
+            })?;
+        }
+        Ok((source_rows.into_inner(), target_rows.into_inner()))
+    }
+}
