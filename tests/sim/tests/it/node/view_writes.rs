@@ -5,9 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions, WriteType};
+use helenus_admin::{SweepView, ViewName};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_common::context::RequestContext;
+use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::WriteOptions;
 use helenus_coordinator::views::pointer_deletion;
 use helenus_internode::Verb;
@@ -183,6 +185,38 @@ fn hint_that_predates_a_fence_gets_its_pointer() {
     for fence in [Fence::Create, Fence::Sweep] {
         Script::new(2).check_across(fence, insert_as_hints, |_| {});
     }
+}
+
+/// Runs a sweep between the pointers and the base rows of writes that follow its fence. Returns the
+/// number of rows that the view has afterwards.
+fn view_rows_after_overtaking_sweep() -> usize {
+    let script = Script::new(2);
+    let cluster = &script.cluster;
+    script.create_view();
+    // The sweep commits its fence, and then waits for this replica.
+    cluster.stop(3);
+    script.await_quiet();
+    let command = SweepView(ViewName { keyspace: "k".to_owned(), view: "by_v".to_owned() });
+    let sweep = cluster.spawn(cluster.admin_request(0, command.into()));
+    script.await_quiet();
+    script.reject_base_rows();
+    insert_as_hints(cluster);
+    assert!(sweep.get().is_none());
+
+    cluster.restart(3);
+    cluster.await_all_up();
+    cluster.run_until("the sweep has ended", || sweep.get().is_some());
+    assert!(sweep.get().unwrap().is_ok());
+    assert!(script.count("t") < ROWS, "no row is in flight");
+    script.rejected.set(None);
+    script.await_rows("t");
+    script.count("by_v")
+}
+
+#[test]
+fn sweep_keeps_the_pointers_of_writes_in_flight() {
+    assert_eq!(view_rows_after_overtaking_sweep(), ROWS);
+    assert!(InjectedFault::SweepBeforeFence.scope(view_rows_after_overtaking_sweep) < ROWS);
 }
 
 #[test]
