@@ -82,6 +82,11 @@ impl Table {
         self.columns().filter(|column| !self.is_hidden(column))
     }
 
+    /// Returns whether the table has clustering columns that are not hidden.
+    pub fn has_declared_clustering(&self) -> bool {
+        self.is_clustered() && self.compact != Some(CompactLayout::Static)
+    }
+
     /// Returns the only regular column of a dense table.
     pub fn dense_value_column(&self) -> Option<&Column> {
         self.regulars.first().filter(|_| self.compact == Some(CompactLayout::Dense))

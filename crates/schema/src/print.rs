@@ -8,8 +8,8 @@ use cql_lite::types::names::{maybe_quote, maybe_quote_type};
 use cql_lite::types::text::{hex, java_double, print_uuid};
 
 use super::{
-    Column, ColumnKind, CompactLayout, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions,
-    TableSource, View,
+    Column, ColumnKind, DroppedColumn, Keyspace, KeyspaceKind, Table, TableOptions, TableSource,
+    View,
 };
 
 const LOCATOR_PACKAGE: &str = "org.apache.cassandra.locator.";
@@ -173,7 +173,7 @@ impl Table {
             [column] => maybe_quote(&column.name),
             components => format!("({})", column_names(components)),
         };
-        if !self.is_clustered() || self.compact == Some(CompactLayout::Static) {
+        if !self.has_declared_clustering() {
             return format!("PRIMARY KEY ({partition})");
         }
         format!("PRIMARY KEY ({partition}, {})", column_names(&self.clustering))

@@ -188,7 +188,7 @@ fn push_statement(
         ModifyKind::Delete => "DELETE from",
     };
     out.push("statement", format!("{verb} {}", table_name(table)));
-    if !table.is_clustered() {
+    if !table.has_declared_clustering() {
         return Ok(());
     }
     match &plan.target {

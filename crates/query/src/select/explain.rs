@@ -226,7 +226,7 @@ impl SelectExplainer<'_> {
 
     fn push_slices(&self, slices: &[PositionRange], out: &mut Explanation) -> Result<()> {
         let table = &self.plan.table;
-        if !table.is_clustered() {
+        if !table.has_declared_clustering() {
             return Ok(());
         }
         if self.bound.command.distinct {

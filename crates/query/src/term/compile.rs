@@ -240,6 +240,10 @@ impl<'a> TermCompiler<'a> {
             self.meter.charge(cost::arithmetic(length))?;
         }
         let bytes = encode_constant(literal.kind, &literal.text, ty)?;
+        if matches!(ty, CqlType::Legacy(_)) {
+            // Its constant may be a blob.
+            cql_lite::types::validate(ty, &bytes)?;
+        }
         Ok(Term::Constant(Some(bytes.into())))
     }
 
