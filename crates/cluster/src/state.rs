@@ -244,7 +244,8 @@ impl ClusterState {
         }
         Err(Error::invalid(format!(
             "Cannot use {feature} until the upgrade is finalized: the cluster is at feature level \
-             {}, and this needs {level}. Upgrade every node, then run `helenus finalizeupgrade`",
+             {}, and this needs {level}. Upgrade every node, then run `helenus finalizeupgrade`; \
+             in an embedded database, call `Session::finalize_upgrade`",
             self.feature_level
         )))
     }
