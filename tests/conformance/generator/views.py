@@ -101,7 +101,8 @@ class View:
 
 def generate(rng):
     base = Base(rng)
-    yield from map(step, base.create())
+    # Cassandra removes view rows by the real clock, so the case's frozen clock must be ahead of it.
+    yield from (step(statement, "elapse 3600") for statement in base.create())
     views = []
     for number in range(240):
         if number in (0, 120):
