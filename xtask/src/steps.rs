@@ -285,6 +285,7 @@ pub(crate) const EXTENDED: &[Step] = &[
             "differential=\"tests/conformance/run differential --seed $(date +%s)\"",
             "$differential --statements 10000",
             "NODES=3 $differential --module lwt --statements 3000",
+            "CASSANDRA_VERSION=6.0-alpha2 $differential --module cassandra6 --statements 4000",
         ],
     },
     Step {
