@@ -33,7 +33,12 @@ use crate::read::{Read, ReadParams, is_finished};
 use crate::requests::Coordinator;
 
 /// The size of the buffered base rows, which one row may exceed.
-const BUFFER_BYTES_MAX: usize = 4 << 20;
+const BUFFER_BYTES_MAX: usize = 2 << 20;
+/// The size of the base rows to fetch at once. Clients' pages also end at a size, and the rows
+/// beyond it are wasted.
+const FETCH_BYTES_TARGET: usize = 512 << 10;
+/// The most pointers to resolve at once before the size of their rows is known.
+const FIRST_FETCH_POINTERS: usize = 128;
 /// A partition is reported to the sweep once a read has met this many stale pointers in it.
 const STALE_POINTERS_TO_REPORT: u64 = 64;
 
@@ -178,7 +183,7 @@ impl ViewRead {
             unresolved: VecDeque::new(),
             batch_end: BatchEnd::Full,
             batch_pointers: params.rows_hint.clamp(1, BATCH_POINTERS_MAX as u64) as usize,
-            fetch_pointers: BATCH_POINTERS_MAX,
+            fetch_pointers: FIRST_FETCH_POINTERS,
             partition_pointers: if command.distinct { 1 } else { command.rows_per_partition_max },
             consumed,
             partition: PartitionCounts { rows, ..PartitionCounts::default() },
@@ -308,15 +313,14 @@ impl ViewRead {
     /// resolved again in smaller groups. A single pointer cannot overflow.
     fn add_base_rows(&mut self, rows: BaseRows) {
         let count = rows.pointers.len();
+        let rows_in_target = (FETCH_BYTES_TARGET * rows.matches).checked_div(rows.bytes);
+        let pointers_max = (2 * self.fetch_pointers).min(BATCH_POINTERS_MAX);
+        self.fetch_pointers = rows_in_target.unwrap_or(pointers_max).clamp(1, pointers_max);
         if rows.has_overflowed {
-            self.fetch_pointers = (rows.matches / 2).max(1);
             for (pointer, _) in rows.pointers.into_iter().rev() {
                 self.unresolved.push_front(pointer);
             }
             return;
-        }
-        if rows.bytes < BUFFER_BYTES_MAX / 4 {
-            self.fetch_pointers = (2 * self.fetch_pointers).min(BATCH_POINTERS_MAX);
         }
         let stale = count - rows.matches;
         let ViewReader { coordinator, request, mapping, .. } = &*self.reader;
