@@ -32,10 +32,11 @@ pub(super) struct Completion {
     pub(super) candidates: Vec<Candidate>,
 }
 
-const STATEMENT_KEYWORDS: [&str; 17] = [
+const STATEMENT_KEYWORDS: [&str; 19] = [
     "ALTER",
     "APPLY BATCH",
     "BEGIN",
+    "COMMENT ON",
     "COPY",
     "CREATE",
     "DELETE",
@@ -46,6 +47,7 @@ const STATEMENT_KEYWORDS: [&str; 17] = [
     "INSERT INTO",
     "LIST",
     "REVOKE",
+    "SECURITY LABEL ON",
     "SELECT",
     "TRUNCATE",
     "UPDATE",
@@ -597,6 +599,9 @@ impl CompletionContext<'_> {
         let first = self.words.first().map_or("", |word| word.upper.as_str());
         match (first, last) {
             (_, "FROM" | "INTO" | "UPDATE" | "TRUNCATE" | "TABLE") => self.tables(),
+            ("COMMENT" | "SECURITY", "ON") => {
+                keywords(["COLUMN", "FIELD", "KEYSPACE", "TABLE", "TYPE"])
+            }
             (_, "ORDER" | "GROUP") => keywords(["BY"]),
             ("BEGIN", "BEGIN") => keywords(["BATCH", "COUNTER BATCH", "UNLOGGED BATCH"]),
             ("BEGIN", "BATCH" | ";") => {

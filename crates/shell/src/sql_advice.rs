@@ -17,8 +17,8 @@ const OFFSET: &str = "CQL has no OFFSET. Page through the result (HELP PAGING), 
     the\nlast row with a restriction such as clustering_column > value.";
 const HAVING: &str = "CQL has no HAVING. Filter the groups in the client. For the largest ones, \
     use\nORDER BY alias DESC LIMIT n ALLOW FILTERING.";
-const NOT_NULL: &str = "CQL has no NOT NULL constraint; remove it. Only primary key columns are \
-    required.";
+const NOT_NULL: &str = "A primary key column is always required; remove NOT NULL. For a column that \
+    ALTER TABLE\nadds, write CHECK NOT NULL.";
 const AUTO_INCREMENT: &str = "CQL has no auto-increment. Use a uuid column and insert uuid(), or a \
     timeuuid and now().";
 const TYPE_LENGTH: &str =
@@ -285,9 +285,13 @@ impl<'a> Tokens<'a> {
         // In `ADD column text STATIC`, the column is named `column`.
         let precedes_name_and_type = self.is_word(next)
             && self.is_word(next + 1)
-            && !self.is(next + 1, &["static", "masked"]);
+            && !self.is(next + 1, &["static", "masked", "check"]);
+        let allows_not_null = self.is(index - 1, &["check", "and"])
+            || (self.is(0, &["create"])
+                && !self.is(index - 1, &["key"])
+                && !self.is(next + 1, &["primary"]));
         let advice = match self.source(index).to_ascii_lowercase().as_str() {
-            "not" if self.is(next, &["null"]) => NOT_NULL,
+            "not" if self.is(next, &["null"]) && !allows_not_null => NOT_NULL,
             "column" if self.is(index - 1, &["add"]) && precedes_name_and_type => ADD_COLUMN,
             "auto_increment" | "autoincrement" if !is_name => AUTO_INCREMENT,
             "foreign" if self.is(next, &["key"]) && self.is(next + 1, &["("]) => FOREIGN_KEY,
@@ -329,7 +333,8 @@ mod tests {
             ("SELECT * FROM t LIMIT 10 OFFSET 20", OFFSET),
             ("SELECT * FROM t LIMIT 20, 10", OFFSET),
             ("SELECT k, count(*) FROM t GROUP BY k HAVING count(*) > 1", HAVING),
-            ("CREATE TABLE t (k int NOT NULL PRIMARY KEY)", NOT_NULL),
+            ("CREATE TABLE t (k int PRIMARY KEY NOT NULL)", NOT_NULL),
+            ("ALTER TABLE t ADD v int NOT NULL", NOT_NULL),
             ("CREATE TABLE t (k int PRIMARY KEY AUTO_INCREMENT)", AUTO_INCREMENT),
             ("ALTER TABLE t ADD v VARCHAR(20)", TYPE_LENGTH),
             ("CREATE TABLE t (k int PRIMARY KEY, FOREIGN KEY (k) REFERENCES u (k))", FOREIGN_KEY),
@@ -384,6 +389,7 @@ mod tests {
             "DELETE FROM t # WHERE k = 1",
             "DELETE v FROM t",
             "ALTER TABLE t ADD column text STATIC x",
+            "CREATE TABLE t (k int PRIMARY KEY, v int NOT NULL, w int CHECK NOT NULL x",
             "SELECT count(distinct), current_timestamp FROM t WHERE current_timestamp = 1 x",
             "INSERT INTO t (current_timestamp) VALUES (current_timestamp()) x",
             "INSERT INTO t (a, b) VALUES ((1, 2), (3, 4)) IF NOT EXISTS x",

@@ -2,6 +2,7 @@
 //! `tests/conformance/`.
 
 mod compact;
+mod constraints;
 mod ddl;
 mod deferred;
 mod explain;

@@ -166,6 +166,28 @@ fn limits_and_differences_from_cassandra() {
 }
 
 #[test]
+fn copies_comments_and_constraints_respect_permissions() {
+    let cluster = start(secured(2, 1, "p"));
+    let mut root = log_in(&cluster, 0, "cassandra", "p");
+    root.run_all(&[
+        CREATE_KEYSPACE,
+        "CREATE TABLE k.t (a int PRIMARY KEY, b int MASKED WITH DEFAULT CHECK b > 0)",
+        "CREATE USER clerk WITH PASSWORD 'p'",
+        "GRANT CREATE ON KEYSPACE k TO clerk",
+    ]);
+    let mut clerk = log_in(&cluster, 0, "clerk", "p");
+    let copy = "CREATE TABLE k.copy LIKE k.t";
+    clerk.assert_reports(copy, "no SELECT permission");
+    clerk.assert_reports("COMMENT ON COLUMN k.t.b IS 'x'", "no ALTER permission");
+    clerk.assert_reports("SECURITY LABEL ON KEYSPACE k IS 'x'", "no ALTER permission");
+
+    root.run_all(&["GRANT SELECT ON k.t TO clerk", "GRANT MODIFY ON k.t TO clerk"]);
+    clerk.run_all(&[copy, "COMMENT ON COLUMN k.copy.b IS 'x'"]);
+    // Whether the difference satisfies the constraint would reveal the masked value.
+    clerk.assert_reports("UPDATE k.t SET b -= 5 WHERE a = 1 IF EXISTS", "no UNMASK");
+}
+
+#[test]
 fn revocation_warns_about_a_down_node_and_reaches_it_in_a_snapshot() {
     let cluster = start(secured(3, 3, "p"));
     let mut root = log_in(&cluster, 0, "cassandra", "p");
