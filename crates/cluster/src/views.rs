@@ -17,6 +17,10 @@ use minicbor::{Decode, Encode};
 use crate::change::Change;
 use crate::state::ClusterState;
 
+/// Pointers share timestamps, because distinct ones would take almost as much space as their keys.
+/// The timestamps still follow the clock, on which incremental repair relies.
+const TIMESTAMP_RESOLUTION_MICROS: i64 = 10_000_000;
+
 /// What the cluster records about a materialized view, apart from its definition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ViewState {
@@ -32,7 +36,8 @@ pub struct ViewState {
 impl ViewState {
     /// Returns the timestamp of a pointer that is written at `now_micros`.
     pub fn pointer_timestamp(&self, now_micros: i64) -> i64 {
-        now_micros.max(self.fence_micros)
+        let rounded_micros = now_micros - now_micros.rem_euclid(TIMESTAMP_RESOLUTION_MICROS);
+        rounded_micros.max(self.fence_micros)
     }
 }
 
