@@ -10,6 +10,7 @@ use cql_lite::wire::class_name;
 
 use helenus_common::error::{Error, Result};
 use helenus_schema::Schema;
+use helenus_schema::type_codec::own_component_count;
 
 const VECTOR_DIMENSIONS_MAX: i32 = 8192;
 
@@ -34,7 +35,7 @@ pub(crate) fn check_size(ty: &CqlType) -> Result<()> {
                 "Types cannot be nested more than {NESTING_DEPTH_MAX} levels deep"
             )));
         }
-        *remaining = remaining.checked_sub(1).ok_or_else(|| {
+        *remaining = remaining.checked_sub(own_component_count(ty)).ok_or_else(|| {
             Error::invalid(format!(
                 "A type cannot have more than {TYPE_COMPONENTS_MAX} component types"
             ))

@@ -75,8 +75,17 @@ pub(super) fn fit_size_limit<'a>(types: impl Iterator<Item = &'a CqlType>) -> bo
     types.into_iter().all(|ty| fits_budget(ty, &mut remaining))
 }
 
+/// Returns the number of component types that `ty` counts as, apart from its children. The class
+/// name of a composite has about 40 bytes for each of its components.
+pub fn own_component_count(ty: &CqlType) -> usize {
+    match ty {
+        CqlType::Legacy(legacy) => 1 + legacy.class.len() / 40,
+        _ => 1,
+    }
+}
+
 fn fits_budget(ty: &CqlType, remaining: &mut usize) -> bool {
-    let Some(decremented) = remaining.checked_sub(1) else { return false };
+    let Some(decremented) = remaining.checked_sub(own_component_count(ty)) else { return false };
     *remaining = decremented;
     ty.children().into_iter().all(|child| fits_budget(child, remaining))
 }

@@ -57,3 +57,12 @@ fn compact_tables_and_composites_need_their_feature_level() {
         }
     }
 }
+
+#[test]
+fn the_components_of_a_composite_count_towards_the_size_of_a_type() {
+    let node = TestNode::with_keyspace();
+    node.run(&format!("CREATE TYPE u (a 'CompositeType({})')", "LongType,".repeat(1_000))).unwrap();
+    let create = format!("CREATE TYPE v (a tuple<{}>)", ["u"; 100].join(", "));
+    let error = node.run(&create).err().unwrap();
+    assert!(error.message.contains("component types"), "{}", error.message);
+}
