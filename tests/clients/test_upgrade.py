@@ -11,6 +11,7 @@ import threading
 
 import pytest
 from cassandra import ConsistencyLevel, InvalidRequest
+from cassandra.protocol import ConfigurationException, SyntaxException
 from cassandra.query import SimpleStatement
 from cluster import BINARY, Nodes
 from launcher import DEADLINE_SECONDS, Node, wait_for
@@ -19,6 +20,46 @@ PREVIOUS_BINARY = os.environ.get("PREVIOUS_BINARY")
 # Acknowledged rounds through each running node, before the upgrade takes its next step.
 ROUNDS_PER_STEP = 10
 ENABLE_CDC = "ALTER TABLE k.t WITH cdc = true"
+REPLICATION = "replication = {'class': 'SimpleStrategy', 'replication_factor': 3}"
+COMPOSITE = "'CompositeType(Int32Type, UTF8Type)'"
+# The statements that each feature level introduces. None depends on another.
+NEW_STATEMENTS = {
+    3: [
+        "CREATE MATERIALIZED VIEW k.by_b AS SELECT * FROM k.t"
+        " WHERE a IS NOT NULL AND b IS NOT NULL PRIMARY KEY (b, a)",
+        "CREATE TABLE k.dense (a int, b int, c int, PRIMARY KEY (a, b)) WITH COMPACT STORAGE",
+        f"CREATE TABLE k.composite (a int PRIMARY KEY, b {COMPOSITE})",
+        f"ALTER TABLE k.other ADD composite {COMPOSITE}",
+        f"CREATE TYPE k.with_composite (a {COMPOSITE})",
+        "CREATE TABLE k.checked (a int PRIMARY KEY, b int NOT NULL)",
+        "ALTER TABLE k.other ALTER n CHECK n > -100",
+        "ALTER TABLE k.other ADD checked text CHECK JSON",
+        "CREATE TABLE k.alike LIKE k.copy",
+        "COMMENT ON KEYSPACE k IS 'a comment'",
+        "COMMENT ON TABLE k.other IS 'a comment'",
+        "SECURITY LABEL ON COLUMN k.other.n IS 'a label'",
+        "SELECT a FROM k.other WHERE n != 1 ALLOW FILTERING",
+        "SELECT a FROM k.other WHERE a = 1 AND b NOT IN (1, 2)",
+        "SELECT a FROM k.other WHERE m NOT CONTAINS 1 ALLOW FILTERING",
+        "SELECT a FROM k.other WHERE m NOT CONTAINS KEY 1 ALLOW FILTERING",
+        "SELECT a FROM k.other WHERE name LIKE 'a%' ALLOW FILTERING",
+        "DELETE FROM k.other WHERE a = 1 AND b != 1",
+        "SELECT length(name) FROM k.other",
+        "SELECT octet_length(name) FROM k.other",
+        "SELECT format_bytes(n) FROM k.other",
+        "SELECT format_time(n) FROM k.other",
+        "UPDATE k.other SET n -= 1 WHERE a = 1 AND b = 1 IF EXISTS",
+        "SELECT a FROM k.other USING TIMEOUT 20s",
+        "INSERT INTO k.other (a, b) VALUES (1, 1) USING TIMEOUT 20s",
+        "SELECT a FROM k.other BYPASS CACHE",
+        f"CREATE KEYSPACE six WITH {REPLICATION} AND fast_path = 'simple'",
+        "ALTER KEYSPACE k WITH tablets = {'enabled': 'false'}",
+        "CREATE TABLE k.six (a int PRIMARY KEY) WITH transactional_mode = 'off'",
+        "ALTER TABLE k.other WITH paxos_grace_seconds = 1",
+        "ALTER TABLE k.other WITH caching = {'keys': 'ALL', 'enabled': 'true'}",
+        "ALTER TABLE k.other WITH compaction = {'class': 'IncrementalCompactionStrategy'}",
+    ],
+}
 
 
 def quorum(cql):
@@ -142,12 +183,19 @@ def test_rolling_upgrade_and_rollback(tmp_path):
         assert old_level < new_level or PREVIOUS_BINARY
         with nodes.session(first).cluster as setup:
             session = setup.connect()
-            session.execute("CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 3}")
+            session.execute(f"CREATE KEYSPACE k WITH {REPLICATION}")
             session.execute("CREATE TABLE k.t (a int PRIMARY KEY, b int)")
             session.execute("CREATE TABLE k.copy (a int PRIMARY KEY)")
+            session.execute("CREATE TABLE k.other (a int, b int, n int, name text, m map<int, int>, PRIMARY KEY (a, b))")
         load = Load(nodes)
         cleanup.callback(load.close)
         load.await_progress()
+
+        new_statements = [cql for level in range(old_level + 1, new_level + 1) for cql in NEW_STATEMENTS[level]]
+        # The upgrade may refuse only what the older binary refuses too.
+        for cql in new_statements:
+            with pytest.raises((InvalidRequest, SyntaxException, ConfigurationException)):
+                execute(cql)
 
         install([first, second], is_new=True)
         if old_level < new_level:
@@ -157,9 +205,10 @@ def test_rolling_upgrade_and_rollback(tmp_path):
         install([third], is_new=True)
         assert describe(first)["feature_level"] == old_level
         assert ("not finalized" in first.command("describecluster")) == (old_level < new_level)
-        if old_level == 1:
-            with pytest.raises(InvalidRequest, match="helenus finalizeupgrade"):
-                execute(ENABLE_CDC)
+        for cql in new_statements:
+            with pytest.raises(InvalidRequest, match="until the upgrade is finalized.*helenus finalizeupgrade"):
+                execute(cql)
+        execute("ALTER TABLE k.other WITH comment = 'an option' AND read_repair_chance = 0")
 
         # The older binary must read the metadata and the SSTables that the new one writes.
         execute("ALTER TABLE k.copy ADD c int")
@@ -170,6 +219,8 @@ def test_rolling_upgrade_and_rollback(tmp_path):
         install(nodes.members, is_new=True)
         second.command("finalizeupgrade")
         wait_for(lambda: all(describe(member)["feature_level"] == new_level for member in nodes.members))
+        for cql in new_statements:
+            execute(cql)
         execute(ENABLE_CDC)
         first_captured = next(load.keys)
         load.await_progress()
@@ -185,6 +236,10 @@ def test_rolling_upgrade_and_rollback(tmp_path):
         assert acknowledged <= {row.a for row in execute("SELECT a FROM k.t")}
         captured = {key for key in acknowledged if key > first_captured}
         wait_for(lambda: captured <= {row.a for row in execute("SELECT a FROM k.t_cdc_log")})
+        if new_statements:
+            built = "SELECT view_name FROM system.built_views"
+            wait_for(lambda: execute(built).one())
+            assert acknowledged <= {row.a for row in execute("SELECT a FROM k.by_b")}
         load.close()
         assert not load.failures
         print(f"{len(load.acknowledged)} acknowledged writes, no failed request")

@@ -345,11 +345,12 @@ fn newer_archive_is_refused_untouched() {
 #[test]
 fn embedded_database_rolls_back_until_it_is_finalized() {
     let dir = TempDir::new();
-    let enable_cdc = "CREATE TABLE k.c (a int PRIMARY KEY) WITH cdc = true";
+    let new_statement = "CREATE TABLE k.c (a int CHECK a > 0 PRIMARY KEY)";
     open_embedded(dir.path(), FEATURE_LEVEL - 1).unwrap().close().unwrap();
     let upgraded = open_embedded(dir.path(), FEATURE_LEVEL).unwrap();
     upgraded.query(CREATE_KEYSPACE, ()).unwrap();
-    assert!(upgraded.query(enable_cdc, ()).is_err());
+    let error = upgraded.query(new_statement, ()).err().unwrap().to_string();
+    assert!(error.contains("Session::finalize_upgrade"), "{error}");
     upgraded.close().unwrap();
 
     let rolled_back = open_embedded(dir.path(), FEATURE_LEVEL - 1).unwrap();
@@ -358,7 +359,7 @@ fn embedded_database_rolls_back_until_it_is_finalized() {
 
     let upgraded = open_embedded(dir.path(), FEATURE_LEVEL).unwrap();
     assert!(upgraded.finalize_upgrade().unwrap());
-    upgraded.query(enable_cdc, ()).unwrap();
+    upgraded.query(new_statement, ()).unwrap();
     upgraded.close().unwrap();
     let error = open_embedded(dir.path(), FEATURE_LEVEL - 1).unwrap_err().to_string();
     assert!(error.contains("use Helenus "), "{error}");

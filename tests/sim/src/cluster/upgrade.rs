@@ -4,6 +4,7 @@
 //! older binary may serve.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -14,6 +15,7 @@ use helenus_node::Node;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_platform::runtime::Runtime;
 use helenus_replica::local_tables;
+use helenus_schema::Table;
 
 use super::faults::random_millis;
 use super::workload::Inspector;
@@ -23,12 +25,17 @@ use crate::harness::Machine;
 /// The level of the older binary.
 pub(super) const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 /// The verbs that the newest level introduces.
-const NEW_VERBS: [Verb; 4] = [Verb::Aggregate, Verb::Cdc, Verb::CdcDrain, Verb::SnapshotRead];
-/// Statements that use the newest level if it is active.
-const NEW_STATEMENTS: [&str; 3] = [
-    "SELECT count(*) FROM sim.rows",
-    "CREATE TABLE IF NOT EXISTS sim.captured (k int PRIMARY KEY) WITH cdc = true",
-    "INSERT INTO sim.captured (k) VALUES (1)",
+const NEW_VERBS: [Verb; 0] = [];
+/// Statements that use the newest level if it is active, and those that prepare for them.
+const NEW_STATEMENTS: [&str; 7] = [
+    "CREATE TABLE IF NOT EXISTS sim.checked (k int PRIMARY KEY, v int CHECK v > 0)",
+    "CREATE TABLE IF NOT EXISTS sim.dense (k int, c int, PRIMARY KEY (k, c)) WITH COMPACT STORAGE",
+    "CREATE TABLE IF NOT EXISTS sim.base (k int PRIMARY KEY, v int)",
+    "CREATE MATERIALIZED VIEW IF NOT EXISTS sim.base_by_v AS SELECT * FROM sim.base \
+     WHERE k IS NOT NULL AND v IS NOT NULL PRIMARY KEY (v, k)",
+    "COMMENT ON COLUMN sim.base.v IS 'a comment'",
+    "INSERT INTO sim.base (k, v) VALUES (1, 1)",
+    "SELECT k FROM sim.base WHERE v != 2 ALLOW FILTERING BYPASS CACHE",
 ];
 /// Part of the reason with which an older binary stops or refuses to start.
 const REFUSAL: &str = "but this binary supports only level";
@@ -76,8 +83,14 @@ fn new_level_usage(node: &Node) -> Option<String> {
         }
     }
     let state = node.metadata().state();
-    if let Some(table) = state.schema.tables().values().find(|t| t.options.cdc_role.is_some()) {
-        return Some(format!("stores the CDC table {}", table.name));
+    let is_new = |table: &&Arc<Table>| {
+        table.is_view()
+            || table.compact.is_some()
+            || table.constraints.is_some()
+            || table.annotations.is_some()
+    };
+    if let Some(table) = state.schema.tables().values().find(is_new) {
+        return Some(format!("stores the table {}", table.name));
     }
     sent_new_verb(node).map(|verb| format!("sent {verb:?}"))
 }
@@ -192,8 +205,8 @@ impl Simulation {
                 Ok(())
             }
         })?;
-        if self.serving_nodes().any(|(_, node)| sent_new_verb(&node).is_some()) {
-            self.count("new verbs sent", 1);
+        if self.serving_nodes().any(|(_, node)| new_level_usage(&node).is_some()) {
+            self.count("new level used", 1);
         }
         Ok(())
     }

@@ -237,7 +237,7 @@ fn upgrades_roll_back_until_they_are_finalized() {
     // A replay of a single seed need not contain everything.
     if seeds(SEEDS).count() as u64 >= SEEDS {
         for event in
-            ["rollbacks", "finalizations during faults", "older binaries refused", "new verbs sent"]
+            ["rollbacks", "finalizations during faults", "older binaries refused", "new level used"]
         {
             assert!(events.contains_key(event), "no {event} on any seed");
         }

@@ -10,7 +10,7 @@ use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_sim::SimCluster;
 
 const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
-const ENABLE_CDC: &str = "CREATE TABLE k.c (a int PRIMARY KEY) WITH cdc = true";
+const NEW_STATEMENT: &str = "CREATE TABLE k.c (a int CHECK a > 0 PRIMARY KEY)";
 
 /// Starts three of `machines` older binaries.
 fn old_cluster(seed: u64, machines: usize) -> SimCluster {
@@ -87,7 +87,7 @@ fn level_rises_only_with_the_command() {
     cluster.run_for(Duration::from_secs(20));
     assert_eq!(level(&cluster, 0), OLD_LEVEL);
     assert_eq!(cluster.admin(0, DescribeCluster).unwrap()["pending_feature_level"], FEATURE_LEVEL);
-    let error = cluster.execute(0, ENABLE_CDC, Consistency::One).unwrap_err();
+    let error = cluster.execute(0, NEW_STATEMENT, Consistency::One).unwrap_err();
     assert!(format!("{error:?}").contains("helenus finalizeupgrade"), "{error:?}");
 
     install(&cluster, 1, OLD_LEVEL);
@@ -100,7 +100,7 @@ fn level_rises_only_with_the_command() {
     assert_eq!(cluster.admin(2, FinalizeUpgrade).unwrap()["previous_level"], OLD_LEVEL);
     assert_eq!(cluster.admin(0, FinalizeUpgrade).unwrap()["previous_level"], FEATURE_LEVEL);
     assert!(cluster.admin(0, DescribeCluster).unwrap()["pending_feature_level"].is_null());
-    cluster.ddl(ENABLE_CDC);
+    cluster.ddl(NEW_STATEMENT);
 
     cluster.stop(1);
     cluster.machines[1].binary_level.set(OLD_LEVEL);
