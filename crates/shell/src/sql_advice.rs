@@ -30,8 +30,7 @@ const TRANSACTION: &str = "CQL has no multi-statement transactions; each stateme
     once.\nGroup writes with BEGIN BATCH ... APPLY BATCH, or guard a write with IF.";
 const IS_NULL: &str = "CQL cannot search for nulls. Select the column and filter in the client.\n\
     In an IF condition, write column = null.";
-const NOT_EQUAL: &str = "CQL has no <> or NOT IN. In WHERE, list the wanted values with IN (a, b), \
-    or filter\nin the client. In an IF condition, write column != value.";
+const NOT_EQUAL: &str = "CQL has no <>. Write column != value.";
 const COUNT_DISTINCT: &str = "CQL has no count(DISTINCT ...). For an estimate, use \
     approx_count_distinct(column).\nFor one row per value, use GROUP BY column ALLOW FILTERING.";
 const CURRENT_TIMESTAMP: &str = "Call it as a function: current_timestamp().";
@@ -271,7 +270,6 @@ impl<'a> Tokens<'a> {
             "," if is_between_rows => SEVERAL_ROWS,
             "is" if context.has_condition && self.is(next, &["null"]) => IS_NULL,
             "<" if context.has_condition && self.is(next, &[">"]) => NOT_EQUAL,
-            "not" if context.has_condition && self.is(next, &["in"]) => NOT_EQUAL,
             "distinct" if is_in_count && self.is_word(next) => COUNT_DISTINCT,
             "current_timestamp" if self.must_be_value(index, context, true) => CURRENT_TIMESTAMP,
             _ => return None,
@@ -346,7 +344,6 @@ mod tests {
             ("ROLLBACK", TRANSACTION),
             ("SELECT * FROM t WHERE v IS NULL", IS_NULL),
             ("SELECT * FROM t WHERE v <> 1", NOT_EQUAL),
-            ("SELECT * FROM t WHERE v NOT IN (1, 2)", NOT_EQUAL),
             ("SELECT count(DISTINCT v) FROM t", COUNT_DISTINCT),
             ("INSERT INTO t (k, v) VALUES (1, CURRENT_TIMESTAMP)", CURRENT_TIMESTAMP),
             ("UPDATE t SET v = CURRENT_TIMESTAMP WHERE k = 1", CURRENT_TIMESTAMP),
