@@ -86,6 +86,9 @@ pub struct WriteOptions {
     /// A quorum level that pointers must reach as well if they are written again, because the write
     /// takes effect even if it misses `consistency`.
     pub pointer_quorum: Option<Consistency>,
+    /// Whether to wait for exactly the replicas that exist, so that an unlogged write at `ALL` is
+    /// available even if the replication factor is higher.
+    pub awaits_existing_replicas: bool,
 }
 
 impl WriteOptions {
@@ -111,6 +114,7 @@ impl WriteOptions {
             skips_previous_replicas: false,
             pointer_epoch: 0,
             pointer_quorum: None,
+            awaits_existing_replicas: false,
         }
     }
 
@@ -621,8 +625,11 @@ impl Coordinator {
         let mut replica_sets = PerMutation::with_capacity(records.len());
         let mut local_records = PerMutation::<&[u8]>::new();
         for record in records {
-            let plan =
+            let mut plan =
                 self.plan_write(&state, record, consistency, options.skips_previous_replicas)?;
+            if options.awaits_existing_replicas {
+                plan.await_existing_replicas();
+            }
             plan.ensure_available(consistency)?;
             let WritePlan { placement, replicas, mut alive, block_for } = plan;
             let local_index =

@@ -77,7 +77,8 @@ impl Step<'_> {
             yield_per_page: false,
             deferred: false,
         };
-        let read = coordinator.read(&self.request, self.keyspace, command, params)?;
+        let read =
+            coordinator.read_existing_replicas(&self.request, self.keyspace, command, params)?;
         let pause_at = context.clock.monotonic() + read.timeout(coordinator) / 2;
         let page = BasePage::new(self.mapping.clone());
         let mut task =

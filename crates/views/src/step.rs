@@ -37,7 +37,7 @@ pub(crate) struct Step<'a> {
     pub(crate) state: Arc<ClusterState>,
     pub(crate) mapping: Arc<ViewMapping>,
     pub(crate) keyspace: KeyspaceId,
-    /// The level that reaches every replica.
+    /// The level that reaches every replica that exists.
     pub(crate) consistency: Consistency,
     pub(crate) request: RequestContext,
 }
@@ -79,21 +79,9 @@ impl ViewService {
         if !down.is_empty() {
             return Err(ViewError::Blocked(format!("replicas that are down: {}", down.join(", "))));
         }
-        let consistency = match placement.replicas(0).natural.len() {
-            replicas if replicas == placement.factors.total() => Consistency::All,
-            // `ALL` is unavailable if the replication factor exceeds the number of nodes.
-            1 => Consistency::One,
-            2 => Consistency::Two,
-            3 => Consistency::Three,
-            replicas => {
-                return Err(ViewError::Blocked(format!(
-                    "more nodes or a lower replication factor: keyspace {} has {replicas} of its \
-                     {} replicas",
-                    mapping.view.keyspace,
-                    placement.factors.total()
-                )));
-            }
-        };
+        // A single node has no peers, with which to run a replicated read or write.
+        let has_one_replica = placement.replicas(0).natural.len() == 1;
+        let consistency = if has_one_replica { Consistency::One } else { Consistency::All };
         let request = RequestContext::new(self.context.clock.wall_micros());
         Ok(Step { service: self, state, mapping, keyspace, consistency, request })
     }
@@ -183,7 +171,10 @@ impl Step<'_> {
                 records.push(record);
             }
             let write_type = WriteType::UnloggedBatch;
-            let options = WriteOptions::new(self.consistency, write_type, records.len());
+            let options = WriteOptions {
+                awaits_existing_replicas: true,
+                ..WriteOptions::new(self.consistency, write_type, records.len())
+            };
             let epoch = self.state.required_epoch();
             let write = context.coordinator.write(&self.request, &records, epoch, options)?;
             position = position.max(write.outcome().await?.unwrap_or(LogPosition::START));

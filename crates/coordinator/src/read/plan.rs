@@ -61,6 +61,8 @@ struct PlanOptions {
     prefer_local: bool,
     /// Whether a range read gives up all spare replicas but one in order to send fewer requests.
     merge_ranges: bool,
+    /// The responses required, in place of those of the consistency level.
+    responses: Option<usize>,
 }
 
 /// Consecutive partitions that are read from the same nodes.
@@ -170,12 +172,31 @@ impl Coordinator {
             return Ok(None);
         }
         let prefer_local = is_speculation_disabled(params.speculative_retry);
-        let options = PlanOptions { prefer_local, merge_ranges: false };
+        let options = PlanOptions { prefer_local, merge_ranges: false, responses: None };
         let subreads = self.plan_subreads(&placement, params.consistency, command, options)?;
         let has_spare =
             |subread: &Subread| subread.contacts.replicas.len() > subread.contacts.block_for;
         let epoch = state.required_epoch();
         Ok(subreads.iter().any(has_spare).then_some(ReadPlan { keyspace, subreads, epoch }))
+    }
+
+    /// Plans a read of every replica, if the keyspace has fewer than its replication factor.
+    pub(super) fn plan_existing_replicas(
+        &self,
+        keyspace: KeyspaceId,
+        command: &ReadCommand,
+    ) -> Result<Option<ReadPlan>> {
+        let state = self.metadata.state();
+        let placement = self.locator.placement(&state, keyspace)?;
+        // Every token has the same number of replicas.
+        let replicas = placement.replicas(0).natural.len();
+        if replicas == 0 || replicas >= placement.replication_factor() {
+            return Ok(None);
+        }
+        let responses = Some(replicas);
+        let options = PlanOptions { prefer_local: false, merge_ranges: false, responses };
+        let subreads = self.plan_subreads(&placement, Consistency::All, command, options)?;
+        Ok(Some(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
     }
 
     /// Selects the replicas of a read. Only the executor records trace events.
@@ -238,7 +259,7 @@ impl Coordinator {
         if is_all_local && !is_incomplete && !is_impaired() {
             return Ok(Route::Local);
         }
-        let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete };
+        let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete, responses: None };
         let subreads = self.plan_subreads(&placement, consistency, command, options)?;
         Ok(Route::Replicas(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
     }
@@ -249,9 +270,9 @@ impl Coordinator {
         placement: &Placement,
         consistency: Consistency,
         command: &ReadCommand,
-        PlanOptions { prefer_local, merge_ranges }: PlanOptions,
+        PlanOptions { prefer_local, merge_ranges, responses }: PlanOptions,
     ) -> Result<Vec<Subread>> {
-        let block_for = placement.block_for(consistency);
+        let block_for = responses.map_or_else(|| placement.block_for(consistency), BlockFor::Any);
         let groups = match &command.partitions {
             Partitions::Single(key) => {
                 self.group_keys(placement, &block_for, consistency, std::slice::from_ref(key))?
@@ -448,7 +469,7 @@ impl Planner for Coordinator {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
         let mut subreads = Vec::new();
-        let options = PlanOptions { prefer_local: false, merge_ranges: false };
+        let options = PlanOptions { prefer_local: false, merge_ranges: false, responses: None };
         for command in &commands {
             subreads.extend(self.plan_subreads(&placement, consistency, command, options)?);
         }

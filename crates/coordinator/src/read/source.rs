@@ -383,6 +383,39 @@ impl Coordinator {
         })
     }
 
+    /// Like [`Self::read`], but `ALL` needs only the replicas that exist, even if the replication
+    /// factor is higher.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few replicas of some partition are up. Such a read also fails if the ring changes.
+    pub fn read_existing_replicas(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        keyspace: KeyspaceId,
+        command: ReadCommand,
+        params: ReadParams<'_>,
+    ) -> Result<Read> {
+        let consistency = params.consistency;
+        if consistency == Consistency::All
+            && let Some(plan) = self.plan_existing_replicas(keyspace, &command)?
+        {
+            let from = params.paging_position(&command);
+            let tracker = ReadTracker::default();
+            let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
+            let source = Source::Replicas(read);
+            return Ok(Read {
+                keyspace,
+                consistency,
+                command,
+                source,
+                pending_error: None,
+                _span: None,
+            });
+        }
+        self.read(context, keyspace, command, params)
+    }
+
     /// Returns the Paxos rounds of a serial read, or `None` if it needs none. As in Cassandra, a
     /// range read at a serial level is an ordinary quorum read.
     fn start_serial_read(

@@ -100,7 +100,7 @@ impl BaseRead {
         command.columns = columns.clone();
         command.bypass_cache = bypass_cache;
         let params = ReadParams { deferred, ..read_params(reader, consistency, pointers.len()) };
-        let read = reader.coordinator.read(&reader.request, reader.keyspace, command, params)?;
+        let read = reader.read(command, params)?;
         let rows = BaseRows {
             pointers,
             order,

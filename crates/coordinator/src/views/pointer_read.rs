@@ -87,7 +87,7 @@ impl PointerRead {
         });
         let params = read_params(reader, pointers_max, yield_per_page);
         let params = ReadParams { resume_point, deferred, ..params };
-        let read = reader.coordinator.read(&reader.request, reader.keyspace, command, params)?;
+        let read = reader.read(command, params)?;
         Ok(PointerRead { reader: Arc::clone(reader), read, batch, yield_per_page })
     }
 

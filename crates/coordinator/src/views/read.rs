@@ -132,6 +132,7 @@ impl Coordinator {
             mapping: Arc::clone(mapping),
             keyspace,
             consistency: params.consistency,
+            is_sweep: false,
         };
         let aliases = KeyAliases::translate(mapping, &mut command.partitions)?;
         let read = Box::new(ViewRead::new(reader, aliases, stage, &command, &params));

@@ -8,7 +8,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::Result;
 use helenus_schema::ViewMapping;
 use helenus_storage::model::KeyspaceId;
-use helenus_storage::{Budget, ReadStatus, Sink};
+use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::{Counter, Registry};
 
 use crate::read::{Read, ReadParams};
@@ -47,9 +47,20 @@ pub(super) struct ViewReader {
     pub(super) mapping: Arc<ViewMapping>,
     pub(super) keyspace: KeyspaceId,
     pub(super) consistency: Consistency,
+    /// Whether the reads serve a sweep rather than a client.
+    pub(super) is_sweep: bool,
 }
 
 impl ViewReader {
+    /// Plans a read of the view's pointers or of its base table.
+    pub(super) fn read(&self, command: ReadCommand, params: ReadParams<'_>) -> Result<Read> {
+        let ViewReader { coordinator, request, keyspace, .. } = self;
+        if self.is_sweep {
+            return coordinator.read_existing_replicas(request, *keyspace, command, params);
+        }
+        coordinator.read(request, *keyspace, command, params)
+    }
+
     /// Returns the consistency level without Paxos. No pointer is a Paxos value: it is on a quorum
     /// before its base row is proposed.
     pub(super) fn plain_consistency(&self) -> Consistency {

@@ -1,4 +1,5 @@
 //! The reads with which a sweep finds stale pointers. They also work on a view that is not built.
+//! `ALL` means the replicas that exist, as in [`Coordinator::read_existing_replicas`].
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -146,6 +147,7 @@ impl Coordinator {
             mapping: Arc::clone(mapping),
             keyspace: keyspace.id,
             consistency,
+            is_sweep: true,
         }))
     }
 }

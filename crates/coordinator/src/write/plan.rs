@@ -41,6 +41,12 @@ pub(super) fn is_local(placement: &Placement, token: Token, consistency: Consist
 }
 
 impl WritePlan {
+    /// Requires a response from each natural and pending replica, and no more.
+    #[cold]
+    pub(super) fn await_existing_replicas(&mut self) {
+        self.block_for = BlockFor::Any(self.replicas.natural.len() + self.replicas.pending.len());
+    }
+
     /// Checks that enough replicas are up. ANY always passes, because a hint suffices.
     pub(super) fn ensure_available(&self, consistency: Consistency) -> Result<()> {
         match consistency {

@@ -11,6 +11,7 @@ use helenus_admin::{
     ViewStatus,
 };
 use helenus_backup::RestoreSummary;
+use helenus_cluster::view_build::ScanKind;
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
@@ -143,6 +144,26 @@ fn small_view_is_built_at_once_and_then_left_alone() {
         assert!(before.0 > 0 && before.1 > epoch + 1, "{before:?}");
         cluster.run_for(Duration::from_secs(60));
         assert_eq!(scans(), before);
+    }
+}
+
+#[test]
+fn upkeep_reaches_every_replica_if_the_factor_exceeds_the_nodes() {
+    for nodes in [2, 4] {
+        let cluster = start(nodes, 9);
+        create_view(&cluster);
+        for node in 0..nodes {
+            assert_eq!(stored_pointers(&cluster, node), ROWS as u64);
+        }
+        write(&cluster, 0..ROWS, |row| format!("new{row}"));
+        cluster.run_for(Duration::from_secs(1));
+        sweep(&cluster);
+        let state = cluster.node(0).metadata().state();
+        let view = state.schema.table("k", "v").unwrap().id;
+        let scan = state.view_build(view).scan(ScanKind::Sweep).unwrap();
+        assert_eq!((scan.live_pointers, scan.discarded), (ROWS as u64, ROWS as u64));
+        assert_eq!(cluster.count_rows(0, "SELECT * FROM k.v", One), ROWS);
+        assert!(cluster.execute(0, "SELECT * FROM k.v", All).is_err());
     }
 }
 
