@@ -36,7 +36,7 @@ const DESCRIBE_KEYWORDS: [&str; 7] =
     ["AGGREGATES", "CLUSTER", "FUNCTIONS", "KEYSPACES", "SCHEMA", "TABLES", "TYPES"];
 
 /// Server messages that mention a name, as `(prefix, suffix, kind)`.
-const MESSAGE_PATTERNS: [(&str, &str, NameKind); 17] = [
+const MESSAGE_PATTERNS: [(&str, &str, NameKind); 18] = [
     ("Undefined column name ", " in table", NameKind::Column),
     ("Undefined column name ", "", NameKind::Column),
     ("Unknown column '", "'", NameKind::Column),
@@ -45,6 +45,7 @@ const MESSAGE_PATTERNS: [(&str, &str, NameKind); 17] = [
     ("table ", " does not exist", NameKind::Table),
     ("Table '", "' doesn't exist", NameKind::Table),
     ("Table '", "' not found", NameKind::Table),
+    ("Base table '", "' doesn't exist", NameKind::Table),
     ("'", "' not found in keyspace", NameKind::Table),
     ("keyspace ", " does not exist", NameKind::Keyspace),
     ("Keyspace '", "' do", NameKind::Keyspace),
@@ -164,7 +165,8 @@ fn locate_syntax_error(error: &ErrorBody, statement: &str) -> (Option<Span>, Opt
     let word = statement.get(span.start..span.end).unwrap_or_default();
     let is_word = !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphabetic());
     let is_keyword = Keyword::lookup(word.as_bytes()).is_some();
-    if !is_word || is_keyword {
+    // A message without a position is about a rule other than the grammar's.
+    if !is_word || is_keyword || reported_position.is_none() {
         return (Some(span), None);
     }
     let expected = local_error.and_then(|local_error| local_error.expected);
@@ -285,7 +287,9 @@ fn suggest_name(
         .map(String::as_str)
         .or(keyspace)
         .and_then(|name| schema.keyspaces.get(name));
+    let is_view = target_keyspace.is_some_and(|metadata| metadata.views.contains(name));
     match name_kind {
+        NameKind::Table if is_describe && is_view => Some("DESCRIBE MATERIALIZED VIEW".to_owned()),
         NameKind::Keyspace => {
             closest_match(name, schema.keyspaces.keys().map(String::as_str)).map(str::to_owned)
         }
@@ -362,6 +366,7 @@ mod tests {
         };
         let mut keyspace = Keyspace::default();
         keyspace.tables.insert("users".to_owned(), vec![column("id"), column("name")]);
+        keyspace.views.insert("by_name".to_owned());
         let mut schema = Schema::default();
         schema.keyspaces.insert("app".to_owned(), keyspace);
         schema
@@ -380,6 +385,14 @@ mod tests {
         assert!(text.ends_with("\n    FORM users\n    ^^^^ did you mean FROM?\n"), "{text}");
         let text = render(ErrorKind::Syntax, "line 0:-1 no viable alternative", "SELECT * FROM");
         assert!(text.ends_with("  SELECT * FROM\n               ^\n"), "{text}");
+    }
+
+    #[test]
+    fn broken_rule_suggests_no_keyword() {
+        let statement = "CREATE TABLE t (k int PRIMARY KEY, a text CHECK LENGTH(a) < 4)";
+        let message = parse(statement).unwrap_err().message;
+        let text = render(ErrorKind::Syntax, &message, statement);
+        assert!(text.ends_with(" ^\n"), "{text}");
     }
 
     #[test]
@@ -402,6 +415,16 @@ mod tests {
                 "Invalid STRING constant (1) for \"id\" of type int",
                 "INSERT INTO users (id) VALUES ('1')",
                 "\n                                 ^^^",
+            ),
+            (
+                "Table 'by_name' not found in keyspace 'app'",
+                "DESCRIBE TABLE by_name",
+                "^^^^^^^ did you mean DESCRIBE MATERIALIZED VIEW?",
+            ),
+            (
+                "Base table 'usres' doesn't exist",
+                "CREATE MATERIALIZED VIEW v AS SELECT * FROM usres PRIMARY KEY (id)",
+                "^^^^^ did you mean users?",
             ),
             ("keyspace apq does not exist", "SELECT * FROM apq.users", "^^^ did you mean app?"),
         ];

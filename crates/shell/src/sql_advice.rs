@@ -17,8 +17,13 @@ const OFFSET: &str = "CQL has no OFFSET. Page through the result (HELP PAGING), 
     the\nlast row with a restriction such as clustering_column > value.";
 const HAVING: &str = "CQL has no HAVING. Filter the groups in the client. For the largest ones, \
     use\nORDER BY alias DESC LIMIT n ALLOW FILTERING.";
-const NOT_NULL: &str = "A primary key column is always required; remove NOT NULL. For a column that \
-    ALTER TABLE\nadds, write CHECK NOT NULL.";
+const KEY_NOT_NULL: &str = "A primary key column is always required; remove NOT NULL.";
+const ALTER_NOT_NULL: &str = "In ALTER TABLE, write CHECK NOT NULL, as in ADD name type CHECK NOT \
+    NULL\nor ALTER name CHECK NOT NULL.";
+const CHECK_PARENTHESES: &str =
+    "A constraint follows its column's type, without parentheses: age int CHECK age >= 0.";
+const VIEW: &str = "CQL has only materialized views. Write MATERIALIZED VIEW; see\n\
+    HELP CREATE_MATERIALIZED_VIEW.";
 const AUTO_INCREMENT: &str = "CQL has no auto-increment. Use a uuid column and insert uuid(), or a \
     timeuuid and now().";
 const TYPE_LENGTH: &str =
@@ -213,6 +218,7 @@ impl<'a> Tokens<'a> {
         let table = if self.is(3, &["."]) { 4 } else { 2 };
         let found = match self.source(0).to_ascii_lowercase().as_str() {
             "create" | "drop" if self.is(1, &["database"]) => (1, DATABASE),
+            "create" | "alter" | "drop" if self.is(1, &["view"]) => (1, VIEW),
             "create" if self.is(1, &["unique"]) && self.is(2, &["index"]) => (1, UNIQUE_INDEX),
             "begin" if self.is(1, &[";"]) => (0, TRANSACTION),
             "begin" | "start" if self.is(1, &["transaction", "work"]) => (0, TRANSACTION),
@@ -288,8 +294,11 @@ impl<'a> Tokens<'a> {
             || (self.is(0, &["create"])
                 && !self.is(index - 1, &["key"])
                 && !self.is(next + 1, &["primary"]));
+        let is_misplaced_not_null = self.is(next, &["null"]) && !allows_not_null;
         let advice = match self.source(index).to_ascii_lowercase().as_str() {
-            "not" if self.is(next, &["null"]) && !allows_not_null => NOT_NULL,
+            "not" if is_misplaced_not_null && self.is(0, &["create"]) => KEY_NOT_NULL,
+            "not" if is_misplaced_not_null => ALTER_NOT_NULL,
+            "check" if !is_name && self.is(next, &["("]) => CHECK_PARENTHESES,
             "column" if self.is(index - 1, &["add"]) && precedes_name_and_type => ADD_COLUMN,
             "auto_increment" | "autoincrement" if !is_name => AUTO_INCREMENT,
             "foreign" if self.is(next, &["key"]) && self.is(next + 1, &["("]) => FOREIGN_KEY,
@@ -331,8 +340,11 @@ mod tests {
             ("SELECT * FROM t LIMIT 10 OFFSET 20", OFFSET),
             ("SELECT * FROM t LIMIT 20, 10", OFFSET),
             ("SELECT k, count(*) FROM t GROUP BY k HAVING count(*) > 1", HAVING),
-            ("CREATE TABLE t (k int PRIMARY KEY NOT NULL)", NOT_NULL),
-            ("ALTER TABLE t ADD v int NOT NULL", NOT_NULL),
+            ("CREATE TABLE t (k int PRIMARY KEY NOT NULL)", KEY_NOT_NULL),
+            ("ALTER TABLE t ADD v int NOT NULL", ALTER_NOT_NULL),
+            ("ALTER TABLE t ALTER v SET NOT NULL", ALTER_NOT_NULL),
+            ("CREATE TABLE t (k int PRIMARY KEY, v int CHECK (v > 0))", CHECK_PARENTHESES),
+            ("CREATE VIEW v AS SELECT * FROM t", VIEW),
             ("CREATE TABLE t (k int PRIMARY KEY AUTO_INCREMENT)", AUTO_INCREMENT),
             ("ALTER TABLE t ADD v VARCHAR(20)", TYPE_LENGTH),
             ("CREATE TABLE t (k int PRIMARY KEY, FOREIGN KEY (k) REFERENCES u (k))", FOREIGN_KEY),
@@ -385,6 +397,8 @@ mod tests {
             "DELETE FROM t WHRE k = 1",
             "DELETE FROM t # WHERE k = 1",
             "DELETE v FROM t",
+            "SELECT * FROM t WHERE v NOT IN (1, 2) LIMT 1",
+            "CREATE TABLE check (k int PRIMARY KEY) x",
             "ALTER TABLE t ADD column text STATIC x",
             "CREATE TABLE t (k int PRIMARY KEY, v int NOT NULL, w int CHECK NOT NULL x",
             "SELECT count(distinct), current_timestamp FROM t WHERE current_timestamp = 1 x",
