@@ -85,3 +85,12 @@ GRANT readers TO app;
 CREATE TABLE missed (id int PRIMARY KEY, v text) WITH gc_grace_seconds = 2147483647;
 CREATE TABLE captured (id int PRIMARY KEY, v text) WITH cdc = {'enabled': true, 'ttl': 630720000};
 INSERT INTO captured (id, v) VALUES (1, 'published');
+
+CREATE TABLE checked (
+    id int CHECK id > 0 PRIMARY KEY,
+    v text NOT NULL CHECK JSON AND LENGTH() < 9 AND OCTET_LENGTH() >= 1 AND REGEXP() != '0+'
+);
+INSERT INTO checked (id, v) VALUES (1, '[]');
+COMMENT ON KEYSPACE k IS 'a keyspace';
+COMMENT ON FIELD address.zip IS 'a field';
+SECURITY LABEL ON COLUMN checked.v IS 'a column';
