@@ -316,7 +316,10 @@ impl CompletionContext<'_> {
             (Some("LOGIN"), "LOGIN") => self.roles(),
             (Some("SOURCE" | "LOGIN" | "HISTORY" | "CLEAR" | "EXIT" | "QUIT"), _) => Vec::new(),
             (Some(_), "VIEW" | "EXISTS") if self.names_view() => self.views(),
-            (Some("CREATE"), "FROM") => self.tables(),
+            (Some("CREATE"), "FROM" | "LIKE") if !self.has_word("WHERE") => self.tables(),
+            (Some("CREATE"), last) if self.has_word("FROM") && !self.has_word("WITH") => {
+                self.view_definition_candidates(last)
+            }
             (Some("DESCRIBE" | "DESC"), last) => self.describe_candidates(last),
             (Some("COPY"), last) => self.copy_candidates(last),
             (Some(first @ ("GRANT" | "REVOKE" | "LIST")), last) => {
@@ -527,6 +530,18 @@ impl CompletionContext<'_> {
         }
     }
 
+    /// Returns what may follow the base table in `CREATE MATERIALIZED VIEW`, before its options.
+    fn view_definition_candidates(&self, last: &str) -> Vec<Candidate> {
+        match last {
+            "WHERE" | "AND" | "(" | "," => self.column_names(),
+            _ if self.in_parentheses() => Vec::new(),
+            _ if self.has_word("PRIMARY") => keywords(["WITH"]),
+            _ if !self.has_word("WHERE") => keywords(["WHERE"]),
+            _ if self.is_column(last) => keywords(["IS NOT NULL"]),
+            _ => keywords(["AND", "PRIMARY KEY ("]),
+        }
+    }
+
     fn ddl_candidates(&self, last: &str, previous: Option<&str>) -> Vec<Candidate> {
         let second = self.words.get(1).map(|word| word.upper.as_str());
         match (last, second) {
@@ -549,7 +564,7 @@ impl CompletionContext<'_> {
             }
             ("ALTER", Some("TABLE")) => self.column_names(),
             (_, Some("TABLE")) if previous == Some("ALTER") && self.words.len() > 3 => {
-                keywords(["DROP MASKED", "MASKED WITH"])
+                keywords(["CHECK", "DROP CHECK", "DROP MASKED", "MASKED WITH"])
             }
             ("WITH" | "AND", Some("KEYSPACE")) => {
                 with_description(["durable_writes", "replication"], "option")
@@ -590,7 +605,8 @@ impl CompletionContext<'_> {
                 keywords(["ADD", "ALTER", "DROP", "RENAME", "WITH", "AND"])
             }
             Some("TYPE") if is_alter => keywords(["ADD", "RENAME", "TO", "AND"]),
-            Some("MATERIALIZED") => keywords(["AS SELECT", "PRIMARY KEY", "FROM", "WHERE", "WITH"]),
+            Some("MATERIALIZED") if is_alter => keywords(["WITH", "AND"]),
+            Some("MATERIALIZED") => keywords(["AS SELECT", "FROM", "AND"]),
             _ => keywords(["WITH", "AND", "IF EXISTS", "PRIMARY KEY", "STATIC"]),
         }
     }
@@ -602,6 +618,8 @@ impl CompletionContext<'_> {
             ("COMMENT" | "SECURITY", "ON") => {
                 keywords(["COLUMN", "FIELD", "KEYSPACE", "TABLE", "TYPE"])
             }
+            ("COMMENT" | "SECURITY", "KEYSPACE") => self.keyspaces(),
+            ("SELECT", "NOT") => keywords(["CONTAINS", "CONTAINS KEY", "IN ("]),
             (_, "ORDER" | "GROUP") => keywords(["BY"]),
             ("BEGIN", "BEGIN") => keywords(["BATCH", "COUNTER BATCH", "UNLOGGED BATCH"]),
             ("BEGIN", "BATCH" | ";") => {
@@ -760,6 +778,19 @@ mod tests {
         assert_eq!(candidates_at("DESC INDEX app.|"), ["by_name"]);
         assert_eq!(candidates_at("DROP MATERIALIZED VIEW b|"), ["by_email"]);
         assert_eq!(candidates_at("DESC MATERIALIZED VIEW app.|"), ["by_email"]);
+    }
+
+    #[test]
+    fn completes_views_constraints_and_negations() {
+        let view = "CREATE MATERIALIZED VIEW v AS SELECT * FROM users";
+        assert_eq!(candidates_at(&format!("{view} |")), ["WHERE"]);
+        assert_eq!(candidates_at(&format!("{view} WHERE na|")), ["name"]);
+        assert_eq!(candidates_at(&format!("{view} WHERE name |")), ["IS NOT NULL"]);
+        let key = format!("{view} WHERE name IS NOT NULL PRIMARY KEY (name, i|");
+        assert_eq!(candidates_at(&key), ["id"]);
+        assert_eq!(candidates_at("CREATE TABLE copies LIKE us|"), ["users"]);
+        assert_eq!(candidates_at("ALTER TABLE users ALTER name C|"), ["CHECK"]);
+        assert_eq!(candidates_at("SELECT * FROM users WHERE id NOT I|"), ["IN ("]);
     }
 
     #[test]
