@@ -28,6 +28,7 @@ pub enum CompactLayout {
 const WARNING_START: &str = "/*\nWarning: Table ";
 const WARNING_END: &str = "(this should not be used to reproduce this schema)\n\n";
 const COMMENT_END: &str = "\n*/";
+const ESCAPE_NOTE: &str = "(a space was added after every asterisk, to keep this comment intact)\n";
 
 impl Table {
     /// Makes a new table compact: without clustering columns, its regular columns become static.
@@ -101,7 +102,14 @@ impl Table {
     }
 
     /// Wraps the statements of a compact table in the comment that Cassandra prints.
+    ///
+    /// A name or literal must not end the comment: whoever replays the output would run the rest of
+    /// it as statements.
     pub(crate) fn comment_out(&self, script: &str) -> String {
+        let mut script = script.to_owned();
+        if script.contains("*/") {
+            script = format!("{ESCAPE_NOTE}{}", script.replace('*', "* "));
+        }
         format!(
             "{WARNING_START}{}.{} omitted because it has constructs not compatible with CQL (was \
              created via legacy API).\nApproximate structure, for reference:\n\
@@ -122,6 +130,9 @@ pub fn uncomment_compact_table(description: &str) -> Option<String> {
     }
     let (_, rest) = comment.split_once(WARNING_END)?;
     let (script, after) = rest.rsplit_once(COMMENT_END)?;
+    if let Some(escaped) = script.strip_prefix(ESCAPE_NOTE) {
+        return Some(format!("{before}{}{after}", escaped.replace("* ", "*")));
+    }
     Some(format!("{before}{script}{after}"))
 }
 

@@ -37,6 +37,20 @@ fn a_description_recreates_a_compact_table() {
 }
 
 #[test]
+fn a_name_or_literal_cannot_end_the_comment_around_a_compact_table() {
+    let text = "* **/ DROP TABLE ks.other; /*";
+    for (column, comment) in [(text, ""), ("v", text)] {
+        let node = TestNode::with_keyspace();
+        let columns = format!("k int PRIMARY KEY, \"{column}\" int");
+        let options = format!("COMPACT STORAGE AND comment = '{comment}'");
+        node.run(&format!("CREATE TABLE t ({columns}) WITH {options}")).unwrap();
+        let description = describe(&node);
+        assert!(parse_statements(&description).unwrap().is_empty(), "{description}");
+        assert!(executable_description(&description).contains(text), "{description}");
+    }
+}
+
+#[test]
 fn compact_tables_and_composites_need_their_feature_level() {
     let schema = schema_from(&[
         "CREATE TABLE a (k int PRIMARY KEY, v int) WITH COMPACT STORAGE",
