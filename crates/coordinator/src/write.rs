@@ -86,9 +86,9 @@ pub struct WriteOptions {
     /// A quorum level that pointers must reach as well if they are written again, because the write
     /// takes effect even if it misses `consistency`.
     pub pointer_quorum: Option<Consistency>,
-    /// Whether to wait for exactly the replicas that exist, so that an unlogged write at `ALL` is
-    /// available even if the replication factor is higher.
-    pub awaits_existing_replicas: bool,
+    /// Whether an unlogged write settles for all replicas if fewer exist than `consistency` needs,
+    /// because the replication factor exceeds the number of nodes.
+    pub is_capped_to_replicas: bool,
 }
 
 impl WriteOptions {
@@ -114,7 +114,7 @@ impl WriteOptions {
             skips_previous_replicas: false,
             pointer_epoch: 0,
             pointer_quorum: None,
-            awaits_existing_replicas: false,
+            is_capped_to_replicas: false,
         }
     }
 
@@ -627,8 +627,8 @@ impl Coordinator {
         for record in records {
             let mut plan =
                 self.plan_write(&state, record, consistency, options.skips_previous_replicas)?;
-            if options.awaits_existing_replicas {
-                plan.await_existing_replicas();
+            if options.is_capped_to_replicas {
+                plan.cap_to_replicas();
             }
             plan.ensure_available(consistency)?;
             let WritePlan { placement, replicas, mut alive, block_for } = plan;

@@ -172,7 +172,7 @@ impl Step<'_> {
             }
             let write_type = WriteType::UnloggedBatch;
             let options = WriteOptions {
-                awaits_existing_replicas: true,
+                is_capped_to_replicas: true,
                 ..WriteOptions::new(self.consistency, write_type, records.len())
             };
             let epoch = self.state.required_epoch();

@@ -41,10 +41,12 @@ pub(super) fn is_local(placement: &Placement, token: Token, consistency: Consist
 }
 
 impl WritePlan {
-    /// Requires a response from each natural and pending replica, and no more.
-    #[cold]
-    pub(super) fn await_existing_replicas(&mut self) {
-        self.block_for = BlockFor::Any(self.replicas.natural.len() + self.replicas.pending.len());
+    /// Requires all natural and pending replicas instead of more responses than they can give.
+    pub(super) fn cap_to_replicas(&mut self) {
+        let replicas = self.replicas.natural.len() + self.replicas.pending.len();
+        if replicas > 0 && self.block_for.total() > replicas {
+            self.block_for = BlockFor::Any(replicas);
+        }
     }
 
     /// Checks that enough replicas are up. ANY always passes, because a hint suffices.

@@ -283,6 +283,8 @@ impl Coordinator {
             deferred: base_options.deferred,
             is_blind: true,
             skips_previous_replicas: base_options.skips_previous_replicas,
+            // Hints and batches of writes at a lower level need a quorum, which may not exist.
+            is_capped_to_replicas: consistency == Consistency::Quorum,
             // A view has no views.
             pointer_epoch: u64::MAX,
             ..WriteOptions::new(consistency, WriteType::UnloggedBatch, records.len())

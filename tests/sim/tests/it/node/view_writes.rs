@@ -187,6 +187,30 @@ fn hint_that_predates_a_fence_gets_its_pointer() {
     }
 }
 
+#[test]
+fn fenced_hint_is_delivered_if_the_nodes_are_too_few_for_a_quorum() {
+    let script = Script::new(9);
+    let cluster = &script.cluster;
+    cluster.ddl("CREATE TABLE k.other (a int PRIMARY KEY)");
+    script.reject_base_rows();
+    // Both rows are in one hint. The build repairs only that of `k.t`.
+    let other_row = "INSERT INTO k.other (a) VALUES (0)";
+    let batch = format!("BEGIN UNLOGGED BATCH {}; {other_row} APPLY BATCH", insert(0));
+    cluster.execute(0, &batch, Consistency::One).unwrap();
+    script.create_view();
+    let has_row = || cluster.count_rows(3, "SELECT a FROM k.other", Consistency::NodeLocal) == 1;
+    assert!(!has_row());
+
+    script.rejected.set(None);
+    cluster.run_until("the hint has arrived", || {
+        cluster.run_for(Duration::from_secs(1));
+        has_row()
+    });
+    // A client's write is not capped.
+    let error = cluster.execute(0, &insert(1), Consistency::Quorum).unwrap_err();
+    assert!(matches!(error.kind, ErrorKind::Unavailable { .. }), "{error:?}");
+}
+
 /// Runs a sweep between the pointers and the base rows of writes that follow its fence. Returns the
 /// number of rows that the view has afterwards.
 fn view_rows_after_overtaking_sweep() -> usize {
