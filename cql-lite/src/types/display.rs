@@ -46,10 +46,15 @@ fn write_unfrozen(ty: &CqlType, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         }
         CqlType::Udt(udt) => f.write_str(&maybe_quote_type(&udt.name)),
         CqlType::Frozen(inner) => write_frozen(inner, f),
-        CqlType::Custom(class) => write!(f, "'{class}'"),
-        CqlType::Legacy(legacy) => write!(f, "'{}'", legacy.class),
+        CqlType::Custom(class) => write_class(class, f),
+        CqlType::Legacy(legacy) => write_class(&legacy.class, f),
         native => f.write_str(native_name(native)),
     }
+}
+
+/// Writes a class name as a string literal. The keyspace of a `UserType` in it may contain quotes.
+fn write_class(class: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    write!(f, "'{}'", class.replace('\'', "''"))
 }
 
 fn write_parameterized(name: &str, types: &[&CqlType], f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -51,6 +51,18 @@ fn a_name_or_literal_cannot_end_the_comment_around_a_compact_table() {
 }
 
 #[test]
+fn a_quote_cannot_end_the_class_name_of_a_composite() {
+    let node = TestNode::with_keyspace();
+    let class = "CompositeType(UserType(ks'';x,61,62:Int32Type))";
+    node.run(&format!("CREATE TABLE t (k int PRIMARY KEY, v '{class}')")).unwrap();
+    let description = describe(&node);
+
+    let other = TestNode::with_keyspace();
+    other.run(&description).unwrap();
+    assert_eq!(describe(&other), description);
+}
+
+#[test]
 fn compact_tables_and_composites_need_their_feature_level() {
     let schema = schema_from(&[
         "CREATE TABLE a (k int PRIMARY KEY, v int) WITH COMPACT STORAGE",
