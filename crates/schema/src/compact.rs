@@ -4,6 +4,7 @@
 //! without row markers. Statements cannot see the columns that were not declared, so
 //! `DROP COMPACT STORAGE` only has to clear [`Table::compact`].
 
+use cql_lite::parser::parse_statements;
 use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use minicbor::{Decode, Encode};
@@ -124,8 +125,8 @@ impl Table {
 /// `DESCRIBE TABLE` or the `schema.cql` of a snapshot. Returns `None` if there is no such comment.
 pub fn uncomment_compact_table(description: &str) -> Option<String> {
     let (before, comment) = description.split_once(WARNING_START)?;
-    // Otherwise the text is part of a literal.
-    if !before.is_empty() && !before.trim_end().ends_with(';') {
+    // If the text is part of a name or literal, `before` has an unclosed quote.
+    if parse_statements(before).is_err() {
         return None;
     }
     let (_, rest) = comment.split_once(WARNING_END)?;

@@ -63,6 +63,18 @@ fn a_quote_cannot_end_the_class_name_of_a_composite() {
 }
 
 #[test]
+fn a_name_or_literal_is_not_taken_for_the_comment_around_a_compact_table() {
+    let text = ";/*\nWarning: Table (this should not be used to reproduce this schema)\n\n\n*/";
+    for (column, comment) in [(text, ""), ("v", text)] {
+        let node = TestNode::with_keyspace();
+        let columns = format!("k int PRIMARY KEY, \"{column}\" int");
+        node.run(&format!("CREATE TABLE t ({columns}) WITH comment = '{comment}'")).unwrap();
+        let description = describe(&node);
+        assert_eq!(executable_description(&description), description);
+    }
+}
+
+#[test]
 fn compact_tables_and_composites_need_their_feature_level() {
     let schema = schema_from(&[
         "CREATE TABLE a (k int PRIMARY KEY, v int) WITH COMPACT STORAGE",
