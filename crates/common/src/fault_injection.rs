@@ -62,6 +62,13 @@ pub enum InjectedFault {
     BaseRowBeforePointer,
     /// The sweep of a view deletes pointers that are newer than its fence.
     SweepBeforeFence,
+    /// A transaction gets no promise for the partitions that it only reads, and does not validate
+    /// them. That allows write skew.
+    TransactionSkipsReadSet,
+    /// A transaction commits its primary partition before the others.
+    PrimaryCommittedFirst,
+    /// A proposer overwrites a transaction's lock without resolving its primary partition.
+    LockPresumedDead,
 }
 
 thread_local! {
