@@ -20,6 +20,7 @@ use super::operation::TopologyOperation;
 use super::repair_history::FullRepair;
 use super::suspension::SkippedRanges;
 use super::table_set::TableSet;
+use super::transactions::TransactionChange;
 use super::view_build::BuildChange;
 
 const PAYLOAD_VERSION: u8 = 3;
@@ -202,6 +203,9 @@ pub enum Change {
     /// A change to the [build state](crate::view_build) of materialized views.
     #[n(71)]
     ViewBuild(#[n(0)] BuildChange),
+    /// A change to the [state](crate::transactions) of a transactional table.
+    #[n(80)]
+    Transactions(#[n(0)] TransactionChange),
 }
 
 impl From<helenus_schema::Change> for Change {

@@ -37,6 +37,7 @@ pub mod suspension;
 pub mod table_set;
 pub mod token_steps;
 mod topology_snapshot;
+pub mod transactions;
 pub mod transport;
 pub mod view_build;
 pub mod views;

@@ -21,6 +21,8 @@ pub const CDC_LEVEL: u32 = 2;
 pub const ENCRYPTION_LEVEL: u32 = 2;
 /// The feature level from which tables can have materialized views.
 pub const VIEWS_LEVEL: u32 = 3;
+/// The feature level from which tables can be transactional.
+pub const TRANSACTIONS_LEVEL: u32 = 3;
 /// The feature level of compact tables, composite types, and the CQL of Cassandra 6 and ScyllaDB.
 pub const EXTENDED_CQL_LEVEL: u32 = 3;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.

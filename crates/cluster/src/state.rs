@@ -28,6 +28,7 @@ use super::replica_repairs::ReplicaRepairs;
 use super::ring::Ring;
 use super::suspension::SkippedRanges;
 use super::topology_snapshot::TopologySnapshot;
+use super::transactions::{TransactionState, TransactionStates};
 use super::view_build::ViewBuilds;
 use super::views::{ViewState, ViewStates};
 use helenus_schema::{Schema, Table, TableSource, system};
@@ -96,6 +97,8 @@ pub struct ClusterState {
     pub(crate) views: ViewStates,
     /// Which views are built, and the progress of their scans.
     pub(crate) view_builds: Arc<ViewBuilds>,
+    /// The state of each table that is or was transactional.
+    pub(crate) transactions: TransactionStates,
     /// The bound of each keyspace's last Paxos repair.
     paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
     /// The epoch of each table's last truncation.
@@ -139,6 +142,7 @@ impl ClusterState {
             encryption: Arc::default(),
             views: ViewStates::default(),
             view_builds: Arc::default(),
+            transactions: TransactionStates::default(),
             paxos_repairs: Arc::default(),
             truncation_epochs: Arc::default(),
             recent_proposals: Arc::default(),
@@ -146,7 +150,7 @@ impl ClusterState {
     }
 
     /// Returns the epoch that a peer must reach to serve a request based on this state: that of the
-    /// last schema change, placement change or view fence. Later entries may not reach a peer while
+    /// last schema change, placement change or fence. Later entries may not reach a peer while
     /// there is no leader, and must not delay requests.
     pub fn required_epoch(&self) -> u64 {
         self.schema
@@ -154,6 +158,7 @@ impl ClusterState {
             .max(self.ring_epoch)
             .max(self.ownership_epoch)
             .max(self.view_fence_epoch())
+            .max(self.transaction_fence_epoch())
     }
 
     /// Returns whether `host` has reported that it finished streaming for the current ring and, if
@@ -192,8 +197,7 @@ impl ClusterState {
     ///
     /// # Errors
     ///
-    /// Fails on a name conflict, or if the changes enable CDC or create a view below its
-    /// feature level.
+    /// Fails on a name conflict, or if the changes use a feature below its feature level.
     pub fn with_derived_changes(
         &self,
         changes: Vec<helenus_schema::Change>,
@@ -206,6 +210,10 @@ impl ClusterState {
         for change in &changes {
             if matches!(change, helenus_schema::Change::PutTable(table) if table.is_view()) {
                 self.require_level(crate::members::VIEWS_LEVEL, "materialized views")?;
+            }
+            if matches!(change, helenus_schema::Change::PutTable(table) if table.is_transactional())
+            {
+                self.require_level(crate::members::TRANSACTIONS_LEVEL, "transactional_mode")?;
             }
             if let Some(feature) = change.legacy_feature().or(change.cassandra_6_feature()) {
                 self.require_level(crate::members::EXTENDED_CQL_LEVEL, feature)?;
@@ -388,6 +396,7 @@ impl ClusterState {
         new_state.roles = self.next_roles(changes)?;
         EncryptionState::apply(&mut new_state.encryption, changes, epoch);
         new_state.views.apply(&self.schema, &new_state.schema, changes, epoch);
+        new_state.advance_transactions(self, changes);
         for change in &schema_delta {
             if let helenus_schema::Change::Truncate { table } = change
                 && new_state.schema.table_by_id(*table).is_some()
@@ -461,7 +470,8 @@ impl ClusterState {
                     let bound = new_state.paxos_repaired(*keyspace).max(*ballot);
                     Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
                 }
-                Change::MasterKey { .. } | Change::DataKeys(_) | Change::ViewBuild(_) => {}
+                Change::MasterKey { .. } | Change::DataKeys(_) => {}
+                Change::ViewBuild(_) | Change::Transactions(_) => {}
                 Change::Schema(_) | Change::Role(_) | Change::FenceViews { .. } => {}
             }
         }
@@ -699,6 +709,7 @@ impl ClusterState {
             history_epoch: (self.history_epoch > 0).then_some(self.history_epoch),
             views: self.views.encoded(),
             view_builds: self.view_builds.encoded(),
+            transactions: self.transactions.encoded(),
         };
         let mut bytes = vec![STATE_VERSION];
         encoding::encode_into(&encoded, &mut bytes);
@@ -731,6 +742,7 @@ impl ClusterState {
         state.transition = encoded.transition.map(Arc::new);
         state.views = ViewStates::new(encoded.views.unwrap_or_default());
         state.view_builds = Arc::new(encoded.view_builds.unwrap_or_default());
+        state.transactions = TransactionStates::new(encoded.transactions.unwrap_or_default());
         Ok(state)
     }
 }
@@ -793,6 +805,8 @@ struct EncodedState {
     views: Option<BTreeMap<TableId, ViewState>>,
     #[n(13)]
     view_builds: Option<ViewBuilds>,
+    #[n(14)]
+    transactions: Option<BTreeMap<TableId, TransactionState>>,
 }
 
 impl EncodedState {

@@ -57,7 +57,7 @@ pub use keyspace::{Keyspace, KeyspaceKind, KeyspaceOptions};
 pub use mask::ColumnMask;
 pub use options::{
     Caching, MAX_TTL_SECONDS, NativeProperties, PreviousGrace, ReadRepair, RowsCached,
-    TableOptions, TombstoneGc,
+    TableOptions, TombstoneGc, TransactionalMode,
 };
 pub use properties::{Properties, Property};
 pub use table::{DroppedColumn, Table, TableSource};

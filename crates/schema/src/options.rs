@@ -93,6 +93,38 @@ pub enum TombstoneGc {
     Timeout,
 }
 
+/// The `transactional_mode` table option.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TransactionalMode {
+    /// Transactions cannot use the table.
+    #[n(0)]
+    Off,
+    /// Every write is a Paxos value. Ordinary reads keep their consistency level.
+    #[n(1)]
+    MixedReads,
+    /// Every write is a Paxos value, and every read of listed partitions is serial.
+    #[n(2)]
+    Full,
+}
+
+impl TransactionalMode {
+    /// Returns Cassandra's name for the mode.
+    pub fn name(self) -> &'static str {
+        match self {
+            TransactionalMode::Off => "off",
+            TransactionalMode::MixedReads => "mixed_reads",
+            TransactionalMode::Full => "full",
+        }
+    }
+
+    /// Returns the mode with this name, in any case.
+    fn from_name(name: &str) -> Option<TransactionalMode> {
+        let modes = [Self::Off, Self::MixedReads, Self::Full];
+        modes.into_iter().find(|mode| mode.name().eq_ignore_ascii_case(name))
+    }
+}
+
 /// The options of a table.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct TableOptions {
@@ -172,6 +204,9 @@ pub struct TableOptions {
     /// not a CQL option.
     #[n(23)]
     pub previous_grace: Option<PreviousGrace>,
+    /// The transactional mode, unless it is off.
+    #[cbor(n(24), decode_with = "encoding::strict")]
+    pub transactional_mode: Option<TransactionalMode>,
 }
 
 /// A table's `gc_grace_seconds` before it was raised.
@@ -228,6 +263,7 @@ impl Default for TableOptions {
             tombstone_gc: TombstoneGc::Repair,
             expired_until_micros: None,
             previous_grace: None,
+            transactional_mode: None,
         }
     }
 }

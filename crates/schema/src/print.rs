@@ -237,8 +237,12 @@ impl TableOptions {
             format!("memtable_flush_period_in_ms = {}", self.memtable_flush_period_in_ms),
             format!("min_index_interval = {}", self.min_index_interval),
             format!("read_repair = {}", string_literal(self.read_repair.name())),
-            format!("speculative_retry = {}", string_literal(&self.speculative_retry)),
         ];
+        // Cassandra 5 lacks this option, so the default is omitted.
+        if let Some(mode) = self.transactional_mode {
+            options.push(format!("transactional_mode = '{}'", mode.name()));
+        }
+        options.push(format!("speculative_retry = {}", string_literal(&self.speculative_retry)));
         // Cassandra lacks this option, so the default is omitted.
         if self.tombstone_gc == crate::TombstoneGc::Timeout {
             options.push("tombstone_gc = {'mode': 'timeout'}".to_owned());

@@ -13,7 +13,7 @@ use super::compact::CompactLayout;
 use super::constraint::ColumnConstraint;
 use super::index::Index;
 use super::mask::ColumnMask;
-use super::options::TableOptions;
+use super::options::{TableOptions, TransactionalMode};
 use super::view::View;
 
 /// The source of a table's rows.
@@ -231,6 +231,18 @@ impl Table {
     /// covered them.
     pub fn purge_requires_repair(&self) -> bool {
         !self.is_view() && self.options.purge_requires_repair()
+    }
+
+    /// Returns the `transactional_mode` option.
+    #[inline]
+    pub fn transactional_mode(&self) -> TransactionalMode {
+        self.options.transactional_mode.unwrap_or(TransactionalMode::Off)
+    }
+
+    /// Returns whether every write of the table is a Paxos value.
+    #[inline]
+    pub fn is_transactional(&self) -> bool {
+        self.transactional_mode() != TransactionalMode::Off
     }
 
     /// Returns the storage engine's configuration for this table.

@@ -5,7 +5,8 @@
 //! served after the fence therefore sees every write that the fence did not reject.
 //!
 //! While there are views, a change of the ring waits in the same way. A node that appends pointers
-//! together with their base rows can then rely on being their only replica.
+//! together with their base rows can then rely on being their only replica. So does the
+//! [seal](crate::transactions) of a transactional table.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -59,7 +60,8 @@ impl WriteGate {
     pub(super) fn advance(&self, state: Arc<ClusterState>) {
         let mut receiver = self.receiver.lock();
         let previous = self.current.load_full();
-        let is_fence = state.view_fence_epoch() > previous.state.view_fence_epoch();
+        let is_fence = state.view_fence_epoch() > previous.state.view_fence_epoch()
+            || state.has_transaction_changes_since(&previous.state);
         let moves_views = state.schema.has_views() && state.ring_epoch > previous.state.ring_epoch;
         if !is_fence && !moves_views {
             let sender = previous.sender.clone();

@@ -1,9 +1,9 @@
 //! Options of other servers: Cassandra 3, Cassandra 6 and ScyllaDB.
 //!
 //! Their schemas must load unchanged, so these options are validated and then removed or replaced,
-//! with a warning. None is stored. An option that promises a behaviour, such as transactions, is
-//! rejected instead.
+//! with a warning. None is stored.
 
+use super::TransactionalMode;
 use super::parse::{check_at_least, check_probability};
 use crate::error::{Result, invalid_option};
 use crate::properties::{Properties, Property};
@@ -56,7 +56,7 @@ impl NativeProperties {
     ///
     /// # Errors
     ///
-    /// Fails if another server's option has an invalid value, or turns on transactions.
+    /// Fails if another server's option has an invalid value.
     pub fn of_table(properties: Properties) -> Result<NativeProperties> {
         let mut native = NativeProperties::new(properties);
         // Cassandra 3.
@@ -65,8 +65,10 @@ impl NativeProperties {
         // Cassandra 6.
         native.remove_auto_repair()?;
         native.remove_fast_path(&["keyspace", "simple", "up"])?;
-        native.require_default("transactional_mode", "off")?;
-        native.require_default("transactional_migration_from", "none")?;
+        if native.properties.has("transactional_mode") {
+            native.record(CASSANDRA_6, "transactional_mode");
+        }
+        native.remove_migration_from()?;
         native.remove_suboption(CASSANDRA_6, "compaction", "parallelize_output_shards");
         // ScyllaDB.
         native.remove_paxos_grace_seconds()?;
@@ -147,15 +149,21 @@ impl NativeProperties {
         Ok(())
     }
 
-    fn require_default(&mut self, name: &str, default: &str) -> Result<()> {
-        if let Some(value) = self.properties.text(name)?
-            && !value.eq_ignore_ascii_case(default)
-        {
+    /// The cluster tracks a migration itself, so a statement can neither force nor skip one.
+    fn remove_migration_from(&mut self) -> Result<()> {
+        let name = "transactional_migration_from";
+        let Some(value) = self.properties.text(name)? else { return Ok(()) };
+        if value.eq_ignore_ascii_case("none") {
+            self.remove(CASSANDRA_6, name);
+            return Ok(());
+        }
+        if TransactionalMode::from_name(value).is_none() {
             return Err(invalid_option(format!(
-                "{name} = '{value}' is not supported by Helenus; use '{default}'"
+                "Invalid value '{value}' for option '{name}': must be 'none', 'off', \
+                 'mixed_reads' or 'full'"
             )));
         }
-        self.remove(CASSANDRA_6, name);
+        self.ignore(CASSANDRA_6, name);
         Ok(())
     }
 

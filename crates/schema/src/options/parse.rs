@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use cql_lite::types::text::parse_hex;
 
 use super::{
-    Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc, compaction, compression,
-    speculative,
+    Caching, ReadRepair, RowsCached, TableOptions, TombstoneGc, TransactionalMode, compaction,
+    compression, speculative,
 };
 use crate::Property;
 use crate::cdc::TTL_SECONDS_DEFAULT;
@@ -24,7 +24,7 @@ const MEMTABLES: [&str; 3] = ["default", "skiplist", "trie"];
 
 impl TableOptions {
     /// The option names allowed after `WITH`, besides `CLUSTERING ORDER` and `COMPACT STORAGE`.
-    pub const NAMES: [&str; 21] = [
+    pub const NAMES: [&str; 22] = [
         "additional_write_policy",
         "allow_auto_snapshot",
         "bloom_filter_fp_chance",
@@ -46,6 +46,7 @@ impl TableOptions {
         "read_repair",
         "speculative_retry",
         "tombstone_gc",
+        "transactional_mode",
     ];
 
     /// Returns the validated options of a new table.
@@ -102,6 +103,9 @@ impl TableOptions {
         }
         if let Some(map) = properties.map("tombstone_gc")? {
             self.tombstone_gc = parse_tombstone_gc(map)?;
+        }
+        if let Some(text) = properties.text("transactional_mode")? {
+            self.transactional_mode = parse_transactional_mode(text)?;
         }
         if let Some(text) = properties.text("memtable")? {
             if !MEMTABLES.contains(&text) {
@@ -288,6 +292,17 @@ fn parse_tombstone_gc(map: &BTreeMap<String, String>) -> Result<TombstoneGc> {
              by Helenus"
                 .to_owned(),
         )),
+    }
+}
+
+fn parse_transactional_mode(text: &str) -> Result<Option<TransactionalMode>> {
+    match TransactionalMode::from_name(text) {
+        Some(TransactionalMode::Off) => Ok(None),
+        Some(mode) => Ok(Some(mode)),
+        None => Err(invalid_option(format!(
+            "Invalid value '{text}' for option 'transactional_mode': must be 'off', \
+             'mixed_reads' or 'full'"
+        ))),
     }
 }
 

@@ -1,0 +1,277 @@
+//! The state of each table that is or was transactional.
+//!
+//! The schema's `transactional_mode` routes writes through Paxos at once, but transactions also
+//! require that no earlier plain write can still change what a quorum reads:
+//!
+//! ```text
+//! ALTER or bulk load                     seal                 CREATE
+//!        |                                |                     |
+//!        +--> Draining -------------------+--> Repairing --> Enabled
+//!
+//! ALTER to 'off', in any phase --> Disabling --> Off
+//! ```
+//!
+//! Each of these statements is a *fence*: acceptors reject Paxos rounds that were planned before it.
+//! From the *seal* on, replicas reject plain writes that were created before the fence.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use helenus_storage::model::TableId;
+use minicbor::{Decode, Encode};
+
+use crate::change::Change;
+use crate::state::ClusterState;
+use crate::view_build::BuildChange;
+
+/// The progress of a table's last change of `transactional_mode`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum TransactionPhase {
+    /// The mode is off, and no lock depends on a decision in the table.
+    #[default]
+    #[n(0)]
+    Off,
+    /// Plain writes from before the fence are being completed.
+    #[n(1)]
+    Draining,
+    /// The table is sealed, and a repair is making its replicas equal.
+    #[n(2)]
+    Repairing,
+    /// Transactions may use the table.
+    #[n(3)]
+    Enabled,
+    /// The mode is off, and transactions from before the fence may be unresolved.
+    #[n(4)]
+    Disabling,
+}
+
+impl TransactionPhase {
+    /// Returns the name that operators see.
+    pub fn name(self) -> &'static str {
+        match self {
+            TransactionPhase::Off => "off",
+            TransactionPhase::Draining => "draining",
+            TransactionPhase::Repairing => "repairing",
+            TransactionPhase::Enabled => "enabled",
+            TransactionPhase::Disabling => "disabling",
+        }
+    }
+
+    /// Returns the phase that follows once this one's work is done, or `None` if it has no work.
+    pub fn next(self) -> Option<TransactionPhase> {
+        match self {
+            TransactionPhase::Draining => Some(TransactionPhase::Repairing),
+            TransactionPhase::Repairing => Some(TransactionPhase::Enabled),
+            TransactionPhase::Disabling => Some(TransactionPhase::Off),
+            TransactionPhase::Enabled | TransactionPhase::Off => None,
+        }
+    }
+}
+
+/// What the cluster records about a table that is or was transactional.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TransactionState {
+    /// The progress since the last fence.
+    #[n(0)]
+    pub phase: TransactionPhase,
+    /// The epoch of the last fence, or 0 if the table was created transactional and had none.
+    #[n(1)]
+    pub fence_epoch: u64,
+    /// Replicas reject plain writes that were created before this epoch. It never decreases.
+    #[n(2)]
+    pub sealed_epoch: u64,
+    /// Whether a `DROP` is resolving the table's transactions, so that no new one may start.
+    #[n(3)]
+    pub is_closed: bool,
+}
+
+/// A change to a [`TransactionState`]. It is ignored if the table has none.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum TransactionChange {
+    /// The work of a phase is done. Ignored unless the table still has this fence and phase.
+    #[n(0)]
+    FinishPhase {
+        /// The table.
+        #[n(0)]
+        table: TableId,
+        /// The fence after which the work started.
+        #[n(1)]
+        fence_epoch: u64,
+        /// The finished phase.
+        #[n(2)]
+        phase: TransactionPhase,
+    },
+    /// Fences a table and sets [`TransactionState::is_closed`].
+    #[n(1)]
+    Close(#[n(0)] TableId),
+    /// Clears [`TransactionState::is_closed`], because the table was not dropped.
+    #[n(2)]
+    Reopen(#[n(0)] TableId),
+}
+
+impl From<TransactionChange> for Change {
+    fn from(change: TransactionChange) -> Change {
+        Change::Transactions(change)
+    }
+}
+
+/// The state of every table that has one.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TransactionStates {
+    states: Arc<BTreeMap<TableId, TransactionState>>,
+    /// The highest fence epoch of `states`, or 0.
+    fence_epoch: u64,
+    /// The highest sealed epoch of `states`, or 0.
+    sealed_epoch: u64,
+}
+
+impl TransactionStates {
+    pub(crate) fn new(states: BTreeMap<TableId, TransactionState>) -> TransactionStates {
+        let mut all = TransactionStates { states: Arc::new(states), ..Self::default() };
+        all.update_epochs();
+        all
+    }
+
+    /// Returns the states for a snapshot, which omits them if there is none.
+    pub(crate) fn encoded(&self) -> Option<BTreeMap<TableId, TransactionState>> {
+        (!self.states.is_empty()).then(|| BTreeMap::clone(&self.states))
+    }
+
+    fn get_mut(&mut self, table: TableId) -> Option<&mut TransactionState> {
+        Arc::make_mut(&mut self.states).get_mut(&table)
+    }
+
+    fn fence(&mut self, table: TableId, phase: TransactionPhase, epoch: u64) {
+        let state = Arc::make_mut(&mut self.states).entry(table).or_default();
+        state.phase = phase;
+        state.fence_epoch = epoch;
+    }
+
+    fn apply(&mut self, change: TransactionChange, epoch: u64) {
+        match change {
+            TransactionChange::FinishPhase { table, fence_epoch, phase } => {
+                if let Some(state) = self.get_mut(table)
+                    && state.fence_epoch == fence_epoch
+                    && state.phase == phase
+                    && let Some(next) = phase.next()
+                {
+                    state.phase = next;
+                    if phase == TransactionPhase::Draining {
+                        state.sealed_epoch = fence_epoch;
+                    }
+                }
+            }
+            TransactionChange::Close(table) => {
+                if let Some(state) = self.get_mut(table) {
+                    state.is_closed = true;
+                    state.fence_epoch = epoch;
+                }
+            }
+            TransactionChange::Reopen(table) => {
+                if let Some(state) = self.get_mut(table) {
+                    state.is_closed = false;
+                }
+            }
+        }
+    }
+
+    fn update_epochs(&mut self) {
+        self.fence_epoch = self.states.values().map(|state| state.fence_epoch).max().unwrap_or(0);
+        self.sealed_epoch = self.states.values().map(|state| state.sealed_epoch).max().unwrap_or(0);
+    }
+}
+
+impl ClusterState {
+    /// Returns the state of a table, or `None` if it never was transactional.
+    pub fn transaction_state(&self, table: TableId) -> Option<&TransactionState> {
+        self.transactions.states.get(&table)
+    }
+
+    /// Iterates over the tables that are or were transactional.
+    pub fn transaction_states(&self) -> impl Iterator<Item = (TableId, TransactionState)> + '_ {
+        self.transactions.states.iter().map(|(table, state)| (*table, *state))
+    }
+
+    /// Returns whether `BEGIN TRANSACTION` may use a table.
+    pub fn are_transactions_enabled(&self, table: TableId) -> bool {
+        let state = self.transaction_state(table);
+        state.is_some_and(|state| state.phase == TransactionPhase::Enabled && !state.is_closed)
+    }
+
+    /// Returns whether a table is about to be dropped, and so must not hold a new decision.
+    pub fn is_closed_for_drop(&self, table: TableId) -> bool {
+        self.transaction_state(table).is_some_and(|state| state.is_closed)
+    }
+
+    /// Returns the epoch of a table's last fence, or 0 if it had none.
+    #[inline]
+    pub fn transaction_fence(&self, table: TableId) -> u64 {
+        self.transaction_state(table).map_or(0, |state| state.fence_epoch)
+    }
+
+    /// Returns the epoch of the last fence of any table, or 0.
+    #[inline]
+    pub fn transaction_fence_epoch(&self) -> u64 {
+        self.transactions.fence_epoch
+    }
+
+    /// Returns the highest [`TransactionState::sealed_epoch`] of any table, or 0.
+    #[inline]
+    pub fn sealed_epoch(&self) -> u64 {
+        self.transactions.sealed_epoch
+    }
+
+    /// Returns whether a table rejects plain writes that were created at `write_epoch`.
+    pub fn is_sealed_against(&self, table: TableId, write_epoch: u64) -> bool {
+        self.transaction_state(table).is_some_and(|state| write_epoch < state.sealed_epoch)
+    }
+
+    /// Returns whether a [`TransactionState`] may have changed since `earlier`.
+    pub fn has_transaction_changes_since(&self, earlier: &ClusterState) -> bool {
+        !Arc::ptr_eq(&self.transactions.states, &earlier.transactions.states)
+    }
+
+    /// Updates the states for the entry that led from `old` to this state.
+    pub(crate) fn advance_transactions(&mut self, old: &ClusterState, changes: &[Change]) {
+        let epoch = self.epoch;
+        let all = &mut self.transactions;
+        for entry in self.schema.tables().changes_since(old.schema.tables()) {
+            let id = *entry.key;
+            let Some(table) = entry.new else {
+                if all.states.contains_key(&id) {
+                    Arc::make_mut(&mut all.states).remove(&id);
+                }
+                continue;
+            };
+            if table.is_transactional() == entry.old.is_some_and(|old| old.is_transactional()) {
+                continue;
+            }
+            if !table.is_transactional() {
+                all.fence(id, TransactionPhase::Disabling, epoch);
+            } else if entry.old.is_none() && old.bulk_load_of(id).is_none() {
+                all.fence(id, TransactionPhase::Enabled, 0);
+            } else {
+                all.fence(id, TransactionPhase::Draining, epoch);
+            }
+        }
+        for change in changes {
+            match change {
+                Change::Transactions(change) => all.apply(*change, epoch),
+                // The rows bypass Paxos, and reach the replicas at different times.
+                Change::ViewBuild(BuildChange::StartLoad(load)) => {
+                    for id in load.tables.iter() {
+                        if self.schema.table_by_id(id).is_some_and(|t| t.is_transactional()) {
+                            all.fence(id, TransactionPhase::Draining, epoch);
+                        }
+                    }
+                }
+                _ => {}
+            }
+        }
+        if self.has_transaction_changes_since(old) {
+            self.transactions.update_epochs();
+        }
+    }
+}
