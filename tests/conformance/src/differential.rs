@@ -1,6 +1,7 @@
 //! Differential testing: runs the same statements on Cassandra and on Helenus.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::{Duration, Instant};
 
 use regex_lite::Regex;
@@ -12,6 +13,9 @@ use crate::{RETRY_TIMEOUT, Result};
 
 /// Later differences in a case are usually consequences of the first ones.
 const MAX_REPORTS_PER_CASE: usize = 3;
+/// Cassandra does not report whether a transaction's condition held. A generated one therefore
+/// inserts a row, which this query then reads.
+const WITNESS_QUERY: &str = "SELECT k FROM witness ";
 
 /// The contents of `known-differences.toml`, which documents the fields.
 #[derive(Debug, Deserialize)]
@@ -102,6 +106,59 @@ pub struct Stats {
     pub known: BTreeMap<String, usize>,
     /// Differences that no rule explains.
     pub unexplained: usize,
+    /// The outcomes of `BEGIN TRANSACTION` on Cassandra.
+    pub transactions: TransactionStats,
+}
+
+/// Counts transactions by their outcome.
+#[derive(Debug, Default)]
+pub struct TransactionStats {
+    /// All transactions.
+    pub total: usize,
+    rejected: usize,
+    server_errors: usize,
+    read_only: usize,
+    unconditional: usize,
+    conditional: usize,
+    conditions_held: usize,
+}
+
+impl TransactionStats {
+    fn count(&mut self, cql: &str, outcome: &Outcome) {
+        let has_rows = outcome.0.last().is_some_and(|line| line != NO_ROWS);
+        if cql.starts_with(WITNESS_QUERY) && outcome.error_class().is_none() && has_rows {
+            self.conditions_held += 1;
+        }
+        if !cql.starts_with("BEGIN TRANSACTION") {
+            return;
+        }
+        self.total += 1;
+        let has_writes = ["INSERT ", "UPDATE ", "DELETE "].iter().any(|verb| cql.contains(verb));
+        match outcome.error_class() {
+            Some("ServerError") => self.server_errors += 1,
+            Some(_) => self.rejected += 1,
+            None if cql.contains(" END IF ") => self.conditional += 1,
+            None if has_writes => self.unconditional += 1,
+            None => self.read_only += 1,
+        }
+    }
+}
+
+impl fmt::Display for TransactionStats {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            formatter,
+            "{} transactions on Cassandra: {} applied ({} under a condition), {} with a false \
+             condition, {} read-only, {} rejected, {} server errors",
+            self.total,
+            self.unconditional + self.conditions_held,
+            self.conditions_held,
+            self.conditional.saturating_sub(self.conditions_held),
+            self.read_only,
+            self.rejected,
+            self.server_errors,
+        )
+    }
 }
 
 /// Runs `step`. With `retry`, waits for background work such as the build of an index or view.
@@ -137,6 +194,7 @@ pub fn compare(
         expected.0.retain(|line| !line.starts_with(OVERSIZED_PAGE));
         stats.statements += 1;
         stats.succeeded += usize::from(expected.error_class().is_none());
+        stats.transactions.count(&step.cql, &expected);
         // A write that only Helenus accepts would make the data diverge.
         if !is_read && let Some(id) = known.find(&request, &expected, None) {
             *stats.known.entry(id.to_owned()).or_default() += 1;

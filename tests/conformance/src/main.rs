@@ -143,8 +143,18 @@ fn permissions(cassandra: &str, helenus: &str, file: &str, known: &str) -> Resul
 
 /// Prints the totals, and returns the percentage of statements that succeeded on Cassandra.
 fn summarize(stats: Stats) -> Result<usize> {
-    let Stats { statements, succeeded, cassandra_warnings, helenus_warnings, known, unexplained } =
-        stats;
+    let Stats {
+        statements,
+        succeeded,
+        cassandra_warnings,
+        helenus_warnings,
+        known,
+        unexplained,
+        transactions,
+    } = stats;
+    if transactions.total > 0 {
+        println!("{transactions}");
+    }
     if cassandra_warnings > 0 {
         println!(
             "tombstone warnings: {cassandra_warnings} by Cassandra, {helenus_warnings} by Helenus"

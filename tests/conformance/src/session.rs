@@ -75,7 +75,17 @@ impl Session {
     }
 
     pub(crate) fn close(mut self) -> Result<()> {
-        self.run("DROP KEYSPACE IF EXISTS $ks")
+        const DROP_KEYSPACE: &str = "DROP KEYSPACE IF EXISTS $ks";
+        if self.run(DROP_KEYSPACE).is_ok() {
+            return Ok(());
+        }
+        // Cassandra 6 does not drop a keyspace that has transactional tables.
+        let cql = "SELECT table_name FROM system_schema.tables WHERE keyspace_name = '$ks'";
+        let tables = self.execute(&CaseStep { cql: cql.to_owned(), ..CaseStep::default() })?;
+        for literal in &tables.0 {
+            self.run(&format!("DROP TABLE $ks.\"{}\"", literal.trim_matches('\'')))?;
+        }
+        self.run(DROP_KEYSPACE)
     }
 
     pub(crate) fn run(&mut self, cql: &str) -> Result<()> {
