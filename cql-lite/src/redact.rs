@@ -27,6 +27,8 @@ pub fn redact_passwords(text: &str) -> Cow<'_, str> {
     let mut in_role_statement = false;
     // The kinds of the two preceding tokens, latest first.
     let mut previous = [TokenKind::from(Symbol::Semicolon); 2];
+    // A variable of a transaction may be named `user` or `role`.
+    let mut follows_let = false;
     loop {
         let offset = lexer.offset();
         let Ok(token) = lexer.next_token() else {
@@ -34,7 +36,7 @@ pub fn redact_passwords(text: &str) -> Cow<'_, str> {
             let has_password = words.any(|word| word.eq_ignore_ascii_case(b"password"));
             return if has_password { mask_from(text, offset) } else { Cow::Borrowed(text) };
         };
-        if introduces_credentials(previous, token.kind) {
+        if !follows_let && introduces_credentials(previous, token.kind) {
             if !is_well_formed && parse_statements(text).is_err() {
                 return mask_from(text, end_of_safe_prefix(lexer, token));
             }
@@ -56,6 +58,7 @@ pub fn redact_passwords(text: &str) -> Cow<'_, str> {
             }
             _ => {}
         }
+        follows_let = token.source(text).eq_ignore_ascii_case("let");
         previous = [token.kind, previous[0]];
     }
 }
@@ -159,6 +162,7 @@ mod tests {
             "CREATE TABEL t (k int)",
             "CREATE ROLE r WITH LOGIN = true",
             "LOGIN u;",
+            "BEGIN TRANSACTION LET a = (SELECT * FROM t); LET user = (SELECT * FORM t);",
             "SELECT 'never closed",
         ] {
             assert!(matches!(redact_passwords(text), Cow::Borrowed(_)), "{text}");

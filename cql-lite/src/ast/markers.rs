@@ -3,8 +3,9 @@
 use super::{
     AssignmentOperation, Attribute, Attributes, BindMarker, ColumnConstraint, ColumnDefinition,
     ColumnMask, ConditionPart, Delete, DeleteTarget, IfClause, InValues, Insert, InsertSource,
-    JsonValue, Modification, PathStep, Predicate, Relation, RelationTarget, Select, Selection,
-    Selector, Statement, TableAlteration, Term, Update,
+    JsonValue, Modification, OutputValue, PathStep, Predicate, Relation, RelationTarget, Select,
+    Selection, Selector, Statement, TableAlteration, Term, Transaction, TransactionCondition,
+    TransactionOutput, Update,
 };
 
 impl Statement {
@@ -30,14 +31,9 @@ impl<'a> MarkerCollector<'a> {
             Statement::Delete(delete) => self.delete(delete),
             Statement::Batch(batch) => {
                 self.attributes(&batch.attributes);
-                for statement in &batch.statements {
-                    match statement {
-                        Modification::Insert(insert) => self.insert(insert),
-                        Modification::Update(update) => self.update(update),
-                        Modification::Delete(delete) => self.delete(delete),
-                    }
-                }
+                self.modifications(&batch.statements);
             }
+            Statement::Transaction(transaction) => self.transaction(transaction),
             Statement::Truncate(truncate) => self.terms(truncate.timeout.iter()),
             Statement::Explain(statement) => self.statement(statement),
             Statement::CreateTable(create) => self.columns(&create.columns),
@@ -53,6 +49,52 @@ impl<'a> MarkerCollector<'a> {
             }
             Statement::CreateAggregate(create) => self.terms(create.initial_state.iter()),
             _ => {}
+        }
+    }
+
+    fn modifications(&mut self, statements: &'a [Modification]) {
+        for statement in statements {
+            match statement {
+                Modification::Insert(insert) => self.insert(insert),
+                Modification::Update(update) => self.update(update),
+                Modification::Delete(delete) => self.delete(delete),
+            }
+        }
+    }
+
+    fn transaction(&mut self, transaction: &'a Transaction) {
+        for variable in &transaction.variables {
+            self.select(&variable.select);
+        }
+        match &transaction.output {
+            Some(TransactionOutput::Select(select)) => self.select(select),
+            Some(TransactionOutput::Values(values)) => {
+                for value in values {
+                    if let OutputValue::Reference(reference) = value {
+                        self.path(&reference.path);
+                    }
+                }
+            }
+            None => {}
+        }
+        for branch in &transaction.branches {
+            if let Some(condition) = &branch.condition {
+                self.transaction_condition(condition);
+            }
+            self.modifications(&branch.statements);
+        }
+    }
+
+    fn transaction_condition(&mut self, condition: &'a TransactionCondition) {
+        match condition {
+            TransactionCondition::Compare { left, right, .. } => self.terms([left, right]),
+            TransactionCondition::IsNull(reference)
+            | TransactionCondition::IsNotNull(reference) => self.path(&reference.path),
+            TransactionCondition::And(operands) | TransactionCondition::Or(operands) => {
+                for operand in operands {
+                    self.transaction_condition(operand);
+                }
+            }
         }
     }
 
@@ -210,6 +252,7 @@ impl<'a> MarkerCollector<'a> {
                 self.terms(arithmetic.rest.iter().map(|step| &step.operand));
             }
             Term::Negate(negate) => self.term(&negate.operand),
+            Term::Reference(reference) => self.path(&reference.path),
         }
     }
 

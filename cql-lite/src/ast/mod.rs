@@ -17,6 +17,7 @@ mod schema;
 mod select;
 mod table;
 mod term;
+mod transaction;
 mod type_name;
 
 pub use annotation::*;
@@ -30,6 +31,7 @@ pub use schema::*;
 pub use select::*;
 pub use table::*;
 pub use term::*;
+pub use transaction::*;
 pub use type_name::*;
 
 /// A CQL statement.
@@ -45,6 +47,8 @@ pub enum Statement {
     Delete(Box<Delete>),
     /// `BEGIN BATCH … APPLY BATCH`
     Batch(Batch),
+    /// `BEGIN TRANSACTION … COMMIT TRANSACTION`
+    Transaction(Box<Transaction>),
     /// `USE keyspace`
     Use(Identifier),
     /// `TRUNCATE [TABLE] table`
@@ -127,7 +131,7 @@ pub enum Statement {
     ListSuperusers,
     /// `DESCRIBE`
     Describe(Describe),
-    /// `EXPLAIN statement`, an extension. The statement is a `SELECT`, `INSERT`, `UPDATE`, `DELETE`
-    /// or batch.
+    /// `EXPLAIN statement`, an extension. The statement is a `SELECT`, `INSERT`, `UPDATE`,
+    /// `DELETE`, batch or transaction.
     Explain(Box<Statement>),
 }

@@ -212,7 +212,7 @@ pub enum BatchKind {
     Counter,
 }
 
-/// A statement that is allowed in a batch.
+/// A statement that is allowed in a batch or a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Modification {
     /// INSERT

@@ -1,6 +1,6 @@
 //! Terms: value expressions that, unlike selectors, cannot refer to columns.
 
-use super::{Identifier, NativeType, Position, QualifiedName, TypeName};
+use super::{Identifier, NativeType, Position, QualifiedName, Reference, TypeName};
 
 /// A value expression.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,6 +31,8 @@ pub enum Term {
     Arithmetic(Arithmetic<Term>),
     /// `-term`
     Negate(Box<Negate<Term>>),
+    /// A value that a `LET` has read; only in the conditions and values of a transaction.
+    Reference(Box<Reference>),
 }
 
 impl Term {
@@ -48,6 +50,7 @@ impl Term {
             Term::Cast(cast) => cast.position,
             Term::Arithmetic(arithmetic) => arithmetic.first.position(),
             Term::Negate(negate) => negate.position,
+            Term::Reference(reference) => reference.variable.position,
         }
     }
 }

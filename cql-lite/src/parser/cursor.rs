@@ -38,6 +38,8 @@ pub(super) struct Parser<'a> {
     height: usize,
     /// The first position at which the nesting limit was exceeded.
     nesting_overflow_position: Option<Position>,
+    /// Whether a term may be a reference to a variable of a transaction.
+    allows_references: bool,
 }
 
 /// Saved parser state for backtracking.
@@ -65,6 +67,7 @@ impl<'a> Parser<'a> {
             depth: 0,
             height: 0,
             nesting_overflow_position: None,
+            allows_references: false,
         }
     }
 
@@ -90,6 +93,22 @@ impl<'a> Parser<'a> {
     pub(super) fn next_marker_index(&mut self) -> usize {
         self.marker_count += 1;
         self.marker_count - 1
+    }
+
+    pub(super) fn allows_references(&self) -> bool {
+        self.allows_references
+    }
+
+    /// Runs `rule` with references allowed or forbidden in terms.
+    pub(super) fn allowing_references<T>(
+        &mut self,
+        allowed: bool,
+        rule: impl FnOnce(&mut Self) -> ParseResult<T>,
+    ) -> ParseResult<T> {
+        let outer = std::mem::replace(&mut self.allows_references, allowed);
+        let result = rule(self);
+        self.allows_references = outer;
+        result
     }
 
     pub(super) fn checkpoint(&self) -> Checkpoint<'a> {

@@ -1,8 +1,9 @@
 //! A recursive descent parser that produces a [`Statement`].
 //!
 //! Each grammar rule is one method. Rules decide with a few tokens of lookahead; the only
-//! backtracking is at a `(` that may start a type hint, so parsing takes linear time. Only nested
-//! terms, types and relations recurse, up to [`NESTING_MAX`] levels.
+//! backtracking is at a `(` that may start a type hint, and at the `SELECT` and the conditions of a
+//! transaction, so parsing takes linear time. Only nested terms, types, relations and conditions
+//! recurse, up to [`NESTING_MAX`] levels.
 //!
 //! Error messages and the tokens that they point to match Cassandra's.
 
@@ -25,6 +26,7 @@ mod select;
 mod statement;
 mod table;
 mod term;
+mod transaction;
 mod type_name;
 
 pub use cursor::{NESTING_MAX, TOKENS_MAX};

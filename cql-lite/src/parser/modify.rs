@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
-    Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal, LiteralKind, Modification,
-    Term, Truncate, Update,
+    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind,
+    Delete, DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal,
+    LiteralKind, Modification, Term, Truncate, Update,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -129,8 +129,8 @@ impl Parser<'_> {
         self.expect(Keyword::Set)?;
         let assignments = self.assignments()?;
         self.expect(Keyword::Where)?;
-        let relations = self.relations()?;
-        let condition = self.if_clause()?;
+        let relations = self.allowing_references(false, Self::relations)?;
+        let condition = self.allowing_references(false, Self::if_clause)?;
         Ok(Update { table, attributes, assignments, relations, condition })
     }
 
@@ -218,12 +218,16 @@ impl Parser<'_> {
     ) -> ParseResult<AssignmentOperation> {
         let rhs_column = self.column()?;
         self.advance();
-        let term = self.term()?;
+        let mut term = self.term()?;
         if is_addition {
             self.check_same_column(column, &rhs_column, "X = X +<value>")?;
             return Ok(AssignmentOperation::Add(term));
         }
         self.check_same_column(column, &rhs_column, "X = X -<value>")?;
+        // Outside of transactions, `c - a + b` means `c - (a + b)`, as in Cassandra.
+        if self.allows_references() {
+            invert_additive_operators(&mut term);
+        }
         Ok(AssignmentOperation::Subtract(term))
     }
 
@@ -262,8 +266,8 @@ impl Parser<'_> {
         let table = self.table_name()?;
         let attributes = self.delete_attributes()?;
         self.expect(Keyword::Where)?;
-        let relations = self.relations()?;
-        let condition = self.if_clause()?;
+        let relations = self.allowing_references(false, Self::relations)?;
+        let condition = self.allowing_references(false, Self::if_clause)?;
         Ok(Delete { targets, table, attributes, relations, condition })
     }
 
@@ -293,17 +297,33 @@ impl Parser<'_> {
         self.expect(Keyword::Batch)?;
         let attributes = self.attributes()?;
         let mut statements = Vec::new();
-        loop {
-            let statement = match self.peek().kind {
-                TokenKind::Keyword(Keyword::Insert) => Modification::Insert(self.insert()?),
-                TokenKind::Keyword(Keyword::Update) => Modification::Update(self.update()?),
-                TokenKind::Keyword(Keyword::Delete) => Modification::Delete(self.delete()?),
-                _ => break,
-            };
+        while let Some(statement) = self.modification()? {
             statements.push(statement);
             self.eat(Symbol::Semicolon);
         }
         self.expect_all(&[Keyword::Apply, Keyword::Batch])?;
         Ok(Batch { kind, attributes, statements })
+    }
+
+    /// Parses an INSERT, UPDATE or DELETE if one is next.
+    pub(super) fn modification(&mut self) -> ParseResult<Option<Modification>> {
+        Ok(Some(match self.peek().kind {
+            TokenKind::Keyword(Keyword::Insert) => Modification::Insert(self.insert()?),
+            TokenKind::Keyword(Keyword::Update) => Modification::Update(self.update()?),
+            TokenKind::Keyword(Keyword::Delete) => Modification::Delete(self.delete()?),
+            _ => return Ok(None),
+        }))
+    }
+}
+
+/// Turns the `a + b` of `c = c - a + b` into the `a - b` of the equivalent `c -= a - b`.
+fn invert_additive_operators(term: &mut Term) {
+    let Term::Arithmetic(chain) = term else { return };
+    for step in &mut chain.rest {
+        step.operator = match step.operator {
+            ArithmeticOperator::Add => ArithmeticOperator::Subtract,
+            ArithmeticOperator::Subtract => ArithmeticOperator::Add,
+            multiplicative => multiplicative,
+        };
     }
 }

@@ -18,7 +18,7 @@ pub struct ScriptStatement<'a> {
 }
 
 /// Parses semicolon-separated statements. All positions, including those of errors, are relative to
-/// the whole input. Semicolons inside BEGIN … APPLY BATCH do not end the batch.
+/// the whole input. Semicolons inside a batch or a transaction do not end it.
 pub fn parse_statements(input: &str) -> Result<Vec<ScriptStatement<'_>>, SyntaxError> {
     let mut parser = Parser::new(input);
     let mut statements = Vec::new();
@@ -53,14 +53,15 @@ pub struct SplitScript<'a> {
 }
 
 /// Splits `input` into statements, so that a shell can send each verbatim and detect incomplete
-/// input. Semicolons in strings, comments and batches are ignored. After a lexical error, such as
-/// an unclosed quote, the remaining text becomes `rest`.
+/// input. Semicolons in strings, comments, batches and transactions are ignored. After a lexical
+/// error, such as an unclosed quote, the remaining text becomes `rest`.
 pub fn split_statements(input: &str) -> SplitScript<'_> {
     let mut lexer = Lexer::new(input);
     let mut complete = Vec::new();
     // The byte range of the current statement.
     let mut span: Option<(usize, usize)> = None;
-    let mut in_batch = false;
+    let mut in_block = false;
+    let mut follows_commit = false;
     let mut follows_explain = false;
     let mut previous = TokenKind::End;
     loop {
@@ -75,15 +76,20 @@ pub fn split_statements(input: &str) -> SplitScript<'_> {
             let rest = span.and_then(|(start, end)| input.get(start..end)).unwrap_or_default();
             return SplitScript { complete, rest };
         }
-        if token.kind == Symbol::Semicolon.into() && !in_batch {
+        if token.kind == Symbol::Semicolon.into() && !in_block {
             complete.extend(span.take().and_then(|(start, end)| input.get(start..end)));
             continue;
         }
-        in_batch = match token.kind {
+        let is_word = |word: &str| {
+            token.kind == TokenKind::Identifier && token.source(input).eq_ignore_ascii_case(word)
+        };
+        in_block = match token.kind {
             TokenKind::Keyword(Keyword::Begin) if span.is_none() || follows_explain => true,
             TokenKind::Keyword(Keyword::Batch) if previous == Keyword::Apply.into() => false,
-            _ => in_batch,
+            _ if follows_commit && is_word("transaction") => false,
+            _ => in_block,
         };
+        follows_commit = is_word("commit");
         follows_explain = span.is_none() && is_explain(&token, input);
         previous = token.kind;
         span = Some((span.map_or(token.start, |(start, _)| start), token.end));

@@ -236,7 +236,7 @@ impl Parser<'_> {
     }
 
     /// Parses an optional `.field` or `[key]`.
-    fn path_step(&mut self) -> ParseResult<Option<PathStep>> {
+    pub(super) fn path_step(&mut self) -> ParseResult<Option<PathStep>> {
         if self.eat(Symbol::Dot) {
             return Ok(Some(PathStep::Field(self.identifier()?)));
         }

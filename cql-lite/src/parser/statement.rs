@@ -22,6 +22,9 @@ impl Parser<'_> {
             Keyword::Insert => self.insert().map(Box::new).map(Statement::Insert),
             Keyword::Update => self.update().map(Box::new).map(Statement::Update),
             Keyword::Delete => self.delete().map(Box::new).map(Statement::Delete),
+            Keyword::Begin if self.nth_at_word(1, "transaction") => {
+                self.transaction().map(Box::new).map(Statement::Transaction)
+            }
             Keyword::Begin => self.batch().map(Statement::Batch),
             Keyword::Use => {
                 self.advance();
@@ -46,7 +49,7 @@ impl Parser<'_> {
     fn explain(&mut self) -> ParseResult<Statement> {
         self.advance();
         if !EXPLAINABLE.iter().any(|keyword| self.at(*keyword)) {
-            return self.mismatch("SELECT, INSERT, UPDATE, DELETE or BEGIN BATCH");
+            return self.mismatch("SELECT, INSERT, UPDATE, DELETE or BEGIN");
         }
         self.statement().map(Box::new).map(Statement::Explain)
     }

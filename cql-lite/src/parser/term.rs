@@ -24,6 +24,7 @@ impl Parser<'_> {
                 TokenKind::Symbol(Symbol::Plus) => ArithmeticOperator::Add,
                 TokenKind::Symbol(Symbol::Minus) => ArithmeticOperator::Subtract,
                 kind if may_follow_term(kind) => return Ok(None),
+                _ if parser.allows_references() => return parser.negative_addend(),
                 _ if parser.at_select_extension() => return Ok(None),
                 _ => return parser.no_viable_alternative(),
             };
@@ -34,6 +35,17 @@ impl Parser<'_> {
             parser.arithmetic_step(operator, Self::product).map(Some)
         })?;
         Ok(chain(first, rest, Term::Arithmetic))
+    }
+
+    /// Parses the optional `-1` of `a.x -1`, which lexes as one number.
+    fn negative_addend(&mut self) -> ParseResult<Option<ArithmeticStep<Term>>> {
+        let next = self.peek();
+        let is_number = matches!(next.kind, TokenKind::Integer | TokenKind::Float);
+        if !is_number || !next.source(self.input()).starts_with('-') {
+            return Ok(None);
+        }
+        let operator = ArithmeticOperator::Add;
+        Ok(Some(ArithmeticStep { operator, operand: self.product()?, position: next.position }))
     }
 
     /// Consumes the next token as `operator` and parses its right operand.
@@ -99,6 +111,7 @@ impl Parser<'_> {
             TokenKind::Symbol(Symbol::OpenBrace) => self.braced_literal(),
             TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized_term(),
             TokenKind::Keyword(Keyword::Cast) if self.nth_at(1, Symbol::OpenParen) => self.cast(),
+            _ if self.at_reference() => self.reference().map(Box::new).map(Term::Reference),
             _ => self.function_call().map(Box::new).map(Term::Function),
         }
     }
@@ -240,9 +253,10 @@ impl Parser<'_> {
         let checkpoint = self.checkpoint();
         if let Some(type_name) = self.parenthesized_type() {
             // A parenthesized string is a tuple, unless a term follows and makes it a custom type
-            // hint.
-            let is_tuple =
-                matches!(type_name.kind, TypeKind::Custom(_)) && !self.begins_simple_term();
+            // hint. Likewise, a reference looks like the name of a user-defined type.
+            let may_be_term =
+                matches!(type_name.kind, TypeKind::Custom(_)) || self.allows_references();
+            let is_tuple = may_be_term && !self.begins_simple_term();
             if !is_tuple {
                 let term = self.nested(Self::simple_term)?;
                 return Ok(Term::TypeHint(Box::new(TypeHint { type_name, term, position })));
@@ -273,6 +287,7 @@ impl Parser<'_> {
                 symbol,
                 Symbol::OpenParen | Symbol::OpenBracket | Symbol::OpenBrace | Symbol::Question
             ),
+            _ if self.at_reference() => self.nth_at(1, Symbol::Dot),
             kind => Self::begins_literal(kind) || self.function_name_length().is_ok(),
         }
     }

@@ -10,6 +10,7 @@ mod schema;
 mod select;
 mod table;
 mod term;
+mod transaction;
 
 use std::fmt::{Display, Formatter, Result, Write};
 
@@ -113,6 +114,7 @@ impl Display for Statement {
             Statement::Update(update) => update.fmt(f),
             Statement::Delete(delete) => delete.fmt(f),
             Statement::Batch(batch) => batch.fmt(f),
+            Statement::Transaction(transaction) => transaction.fmt(f),
             Statement::Use(keyspace) => write!(f, "USE {keyspace}"),
             Statement::Truncate(truncate) => truncate.fmt(f),
             Statement::CreateKeyspace(create) => create.fmt(f),

@@ -25,6 +25,7 @@ impl Display for Term {
             Term::Arithmetic(arithmetic) => arithmetic.fmt(f),
             // The space keeps the minus from being lexed as part of a number.
             Term::Negate(negate) => write!(f, "- {}", negate.operand),
+            Term::Reference(reference) => reference.fmt(f),
         }
     }
 }

@@ -74,6 +74,9 @@ fn incomplete_statement_is_returned_as_rest() {
         ("BEGIN BATCH DELETE FROM t WHERE a = 1;", 0, "BEGIN BATCH DELETE FROM t WHERE a = 1;"),
         ("BEGIN BATCH APPLY BATCH; x y;", 2, ""),
         ("explain BEGIN BATCH a; b; APPLY BATCH; x", 1, "x"),
+        ("BEGIN TRANSACTION SELECT a.commit; x;", 0, "BEGIN TRANSACTION SELECT a.commit; x;"),
+        ("BEGIN TRANSACTION a; b; commit /* ; */ Transaction; x", 1, "x"),
+        ("EXPLAIN BEGIN TRANSACTION IF a THEN b; END IF COMMIT TRANSACTION; x;", 2, ""),
         ("SELECT explain BEGIN; x", 1, "x"),
         ("not cql at all;", 1, ""),
     ] {

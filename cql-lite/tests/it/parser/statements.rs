@@ -3,10 +3,11 @@
 
 use cql_lite::parse;
 
-const CORPUS: [&str; 6] = [
+const CORPUS: [&str; 7] = [
     include_str!("statements/drivers.cql"),
     include_str!("statements/select.cql"),
     include_str!("statements/modify.cql"),
+    include_str!("statements/transaction.cql"),
     include_str!("statements/table.cql"),
     include_str!("statements/schema.cql"),
     include_str!("statements/auth.cql"),

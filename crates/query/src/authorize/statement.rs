@@ -250,6 +250,7 @@ impl Authorizer<'_> {
             | S::Update(_)
             | S::Delete(_)
             | S::Batch(_)
+            | S::Transaction(_)
             | S::Use(_)
             | S::Truncate(_)
             | S::Describe(_)

@@ -52,7 +52,7 @@ impl TermCompiler<'_> {
         Ok(match term {
             ast::Term::Literal(literal) => Constant(literal.kind),
             ast::Term::Marker(_) => Untyped,
-            ast::Term::Null(_) | ast::Term::Udt(_) => Contextual(None),
+            ast::Term::Null(_) | ast::Term::Udt(_) | ast::Term::Reference(_) => Contextual(None),
             ast::Term::TypeHint(hint) => Typed(self.resolve_type(&hint.type_name)?),
             ast::Term::Cast(cast) => Typed(type_name::native_type(cast.target)),
             ast::Term::Function(call) => self

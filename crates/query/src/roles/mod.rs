@@ -236,6 +236,7 @@ impl<'a> Planner<'a> {
             | S::Update(_)
             | S::Delete(_)
             | S::Batch(_)
+            | S::Transaction(_)
             | S::Use(_)
             | S::Truncate(_)
             | S::Describe(_)

@@ -138,6 +138,7 @@ impl Display for ColumnName<'_, Term> {
             Term::Literal(literal) => f.write_str(&literal.text),
             Term::Null(_) => f.write_str("NULL"),
             Term::Marker(_) => f.write_str("?"),
+            Term::Reference(reference) => reference.fmt(f),
             Term::List(list) => write!(f, "[{}]", self.list(&list.elements)),
             Term::Set(set) => write!(f, "{{{}}}", self.list(&set.elements)),
             Term::Tuple(tuple) => write!(f, "({})", self.list(&tuple.elements)),

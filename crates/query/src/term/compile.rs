@@ -197,6 +197,10 @@ impl<'a> TermCompiler<'a> {
                 let name = function::cast_function(cast.target);
                 self.compile_call(&name, slice::from_ref(&cast.term), receiver)
             }
+            ast::Term::Reference(reference) => Err(Error::invalid(format!(
+                "Cannot resolve reference to tuple '{}'.",
+                reference.variable.name
+            ))),
             ast::Term::Arithmetic(chain) => self.compile_arithmetic(chain, receiver),
             ast::Term::Negate(negate) => {
                 self.compile_call(NEGATE, slice::from_ref(&negate.operand), receiver)

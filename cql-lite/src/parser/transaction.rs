@@ -1,0 +1,215 @@
+//! `BEGIN TRANSACTION … COMMIT TRANSACTION`
+//!
+//! `TRANSACTION`, `LET`, `THEN`, `ELSE`, `END` and `COMMIT` are not keywords, so they remain valid
+//! as names everywhere.
+
+use super::cursor::{ParseResult, Parser};
+use crate::ast::{
+    Branch, Let, Modification, OutputValue, Reference, Term, Transaction, TransactionCondition,
+    TransactionOutput,
+};
+use crate::lexer::{Keyword, Symbol, TokenKind};
+
+/// Maximum depth of parentheses around conditions. Each level reads its tokens once more.
+const CONDITION_NESTING_MAX: usize = 16;
+
+impl Parser<'_> {
+    /// Parses a transaction, starting at `BEGIN`.
+    pub(super) fn transaction(&mut self) -> ParseResult<Transaction> {
+        self.advance();
+        self.advance();
+        let mut variables = Vec::new();
+        while self.eat_word("let") {
+            variables.push(self.variable()?);
+            self.expect(Symbol::Semicolon)?;
+        }
+        let mut output = None;
+        if self.at(Keyword::Select) {
+            output = Some(self.output()?);
+            self.expect(Symbol::Semicolon)?;
+        }
+        let branches = self.allowing_references(true, Self::branches)?;
+        self.expect_word("COMMIT")?;
+        self.expect_word("TRANSACTION")?;
+        Ok(Transaction { variables, output, branches })
+    }
+
+    fn expect_word(&mut self, word: &'static str) -> ParseResult<()> {
+        if self.eat_word(word) { Ok(()) } else { self.mismatch(word) }
+    }
+
+    /// Parses what follows `LET`.
+    fn variable(&mut self) -> ParseResult<Let> {
+        let name = self.identifier()?;
+        self.expect(Symbol::Equal)?;
+        self.expect(Symbol::OpenParen)?;
+        if !self.at(Keyword::Select) {
+            return self.mismatch(Keyword::Select.token_name());
+        }
+        let select = self.select()?;
+        self.expect(Symbol::CloseParen)?;
+        Ok(Let { name, select })
+    }
+
+    fn output(&mut self) -> ParseResult<TransactionOutput> {
+        if self.has_from_clause() {
+            return self.select().map(Box::new).map(TransactionOutput::Select);
+        }
+        self.advance();
+        self.comma_separated(Self::output_value).map(TransactionOutput::Values)
+    }
+
+    /// Returns whether `FROM` occurs before the next semicolon.
+    fn has_from_clause(&mut self) -> bool {
+        let checkpoint = self.checkpoint();
+        let found = loop {
+            match self.advance().kind {
+                TokenKind::Keyword(Keyword::From) => break true,
+                TokenKind::Symbol(Symbol::Semicolon) | TokenKind::End | TokenKind::Invalid => {
+                    break false;
+                }
+                _ => {}
+            }
+        };
+        self.restore(checkpoint);
+        found
+    }
+
+    fn output_value(&mut self) -> ParseResult<OutputValue> {
+        let position = self.position();
+        if !self.eat(Symbol::OpenBracket) {
+            return self.allowing_references(true, Self::reference).map(OutputValue::Reference);
+        }
+        self.expect_word("applied")?;
+        self.expect(Symbol::CloseBracket)?;
+        Ok(OutputValue::Applied(position))
+    }
+
+    /// Returns whether a reference is allowed and next.
+    pub(super) fn at_reference(&mut self) -> bool {
+        self.allows_references()
+            && Self::is_identifier(self.peek().kind)
+            && !self.nth_at(1, Symbol::OpenParen)
+            && self.function_name_length().is_err()
+    }
+
+    /// Parses `variable`, or `variable.column` with any element and field accesses.
+    pub(super) fn reference(&mut self) -> ParseResult<Reference> {
+        let variable = self.identifier()?;
+        if !self.eat(Symbol::Dot) {
+            return Ok(Reference { variable, column: None, path: Vec::new() });
+        }
+        let (column, path) = self.chained(Self::identifier, Self::path_step)?;
+        Ok(Reference { variable, column: Some(column), path })
+    }
+
+    fn branches(&mut self) -> ParseResult<Vec<Branch>> {
+        if !self.at(Keyword::If) {
+            return Ok(vec![Branch { condition: None, statements: self.writes()? }]);
+        }
+        let mut branches = Vec::new();
+        loop {
+            let mut condition = None;
+            if self.eat(Keyword::If) {
+                condition = Some(self.disjunction(0)?);
+                self.expect_word("THEN")?;
+            }
+            let is_else = condition.is_none();
+            branches.push(Branch { condition, statements: self.writes()? });
+            if is_else || !self.eat_word("else") {
+                break;
+            }
+        }
+        self.expect_word("END")?;
+        self.expect(Keyword::If)?;
+        Ok(branches)
+    }
+
+    fn writes(&mut self) -> ParseResult<Vec<Modification>> {
+        let mut statements = Vec::new();
+        while let Some(statement) = self.modification()? {
+            statements.push(statement);
+            self.expect(Symbol::Semicolon)?;
+        }
+        Ok(statements)
+    }
+
+    /// Parses conditions joined by `OR`, inside `depth` pairs of parentheses.
+    fn disjunction(&mut self, depth: usize) -> ParseResult<TransactionCondition> {
+        let mut alternatives = Vec::new();
+        loop {
+            let operands = self.and_separated(|parser| parser.simple_condition(depth))?;
+            alternatives.push(join(operands, TransactionCondition::And));
+            if !self.eat(Keyword::Or) {
+                return Ok(join(alternatives, TransactionCondition::Or));
+            }
+        }
+    }
+
+    fn simple_condition(&mut self, depth: usize) -> ParseResult<TransactionCondition> {
+        if self.at_parenthesized_condition() {
+            let position = self.advance().position;
+            if depth == CONDITION_NESTING_MAX {
+                let message = format!(
+                    "{position} condition nested too deeply (more than {CONDITION_NESTING_MAX} \
+                     levels)"
+                );
+                return self.semantic_error(position, message);
+            }
+            let condition = self.nested(|parser| parser.disjunction(depth + 1))?;
+            self.expect(Symbol::CloseParen)?;
+            return Ok(condition);
+        }
+        let left = self.term()?;
+        if let Some(operator) = self.compare_operator() {
+            return Ok(TransactionCondition::Compare { left, operator, right: self.term()? });
+        }
+        let Term::Reference(reference) = left else { return self.no_viable_alternative() };
+        if !self.eat(Keyword::Is) {
+            return self.no_viable_alternative();
+        }
+        let is_negated = self.eat(Keyword::Not);
+        self.expect(Keyword::Null)?;
+        if is_negated {
+            return Ok(TransactionCondition::IsNotNull(*reference));
+        }
+        Ok(TransactionCondition::IsNull(*reference))
+    }
+
+    /// Returns whether a parenthesis is next that encloses a condition rather than a term. The
+    /// token after the matching parenthesis decides.
+    fn at_parenthesized_condition(&mut self) -> bool {
+        if !self.at(Symbol::OpenParen) {
+            return false;
+        }
+        let checkpoint = self.checkpoint();
+        self.advance();
+        let mut depth = 1_usize;
+        while depth > 0 {
+            match self.advance().kind {
+                TokenKind::Symbol(Symbol::OpenParen) => depth += 1,
+                TokenKind::Symbol(Symbol::CloseParen) => depth -= 1,
+                TokenKind::End | TokenKind::Invalid => break,
+                _ => {}
+            }
+        }
+        let is_condition = depth > 0
+            || self.at(Keyword::And)
+            || self.at(Keyword::Or)
+            || self.at(Symbol::CloseParen)
+            || self.nth_at_word(0, "then");
+        self.restore(checkpoint);
+        is_condition
+    }
+}
+
+/// Returns the only operand, or `wrap` of several.
+fn join(
+    operands: Vec<TransactionCondition>,
+    wrap: fn(Vec<TransactionCondition>) -> TransactionCondition,
+) -> TransactionCondition {
+    match <[TransactionCondition; 1]>::try_from(operands) {
+        Ok([only]) => only,
+        Err(operands) => wrap(operands),
+    }
+}
