@@ -53,6 +53,18 @@ const STATEMENT_KEYWORDS: [&str; 19] = [
     "UPDATE",
     "USE",
 ];
+/// What may start a statement or clause of a transaction.
+const TRANSACTION_KEYWORDS: [&str; 9] = [
+    "COMMIT TRANSACTION",
+    "DELETE",
+    "ELSE",
+    "END IF",
+    "IF",
+    "INSERT INTO",
+    "LET",
+    "SELECT",
+    "UPDATE",
+];
 const COMMANDS: [&str; 17] = [
     "CAPTURE",
     "CLEAR",
@@ -173,6 +185,8 @@ struct CompletionContext<'a> {
     all_words: Vec<Word>,
     /// The keyspace qualifier, if the word being completed follows a dot.
     qualifier: Option<String>,
+    /// Whether the words are those of one statement or clause of a transaction.
+    in_transaction: bool,
 }
 
 /// Returns the completions at byte offset `cursor` in `text`.
@@ -204,6 +218,8 @@ pub(super) fn complete(
     let (preceding, partial_text) =
         typed_text.split_at_checked(word_start).unwrap_or((typed_text, ""));
     let mut words = tokenize(preceding);
+    let mut all_words = tokenize(text.get(statement_start..).unwrap_or_default());
+    let in_transaction = enter_transaction(&mut words, &mut all_words);
     // The statement that follows EXPLAIN is completed as if it stood alone.
     if words.len() > 1 && words.first().is_some_and(|word| word.upper == "EXPLAIN") {
         words.remove(0);
@@ -213,8 +229,8 @@ pub(super) fn complete(
         words.pop();
         qualifier = words.pop().map(|word| word.name);
     }
-    let all_words = self::tokenize(text.get(statement_start..).unwrap_or_default());
-    let context = CompletionContext { schema, keyspace, words, all_words, qualifier };
+    let context =
+        CompletionContext { schema, keyspace, words, all_words, qualifier, in_transaction };
     let is_lowercase = partial_text.chars().any(char::is_lowercase);
     let mut candidates = context.candidates();
     for candidate in &mut candidates {
@@ -226,6 +242,31 @@ pub(super) fn complete(
     candidates.retain(|candidate| candidate.text.to_lowercase().starts_with(&prefix));
     candidates.dedup_by(|a, b| a.text == b.text);
     Completion { start: statement_start + word_start, candidates }
+}
+
+/// If the cursor is in a transaction, keeps only the words of the statement or clause around it,
+/// which is then completed as if it stood alone. `words` are those before the cursor.
+fn enter_transaction(words: &mut Vec<Word>, all_words: &mut Vec<Word>) -> bool {
+    let is = |index: usize, upper: &str| words.get(index).is_some_and(|word| word.upper == upper);
+    let begin = usize::from(is(0, "EXPLAIN"));
+    if !is(begin, "BEGIN") || !is(begin + 1, "TRANSACTION") {
+        return false;
+    }
+    let mut start = begin + 2;
+    for index in begin + 2..words.len() {
+        let ends_block = is(index, "IF") && is(index - 1, "END");
+        if is(index, ";") || is(index, "THEN") || is(index, "ELSE") || ends_block {
+            start = index + 1;
+        } else if is(index, "SELECT") {
+            start = index;
+        }
+    }
+    words.drain(..start);
+    all_words.drain(..start.min(all_words.len()));
+    if let Some(end) = all_words.iter().position(|word| word.upper == ";") {
+        all_words.truncate(end);
+    }
+    true
 }
 
 /// Returns the start offset of the last word in `text`, including its opening quote.
@@ -294,6 +335,12 @@ impl CompletionContext<'_> {
         };
         let first = self.words.first().map(|word| word.upper.as_str());
         match (first, word(1).unwrap_or_default()) {
+            (None, _) if self.in_transaction => keywords(TRANSACTION_KEYWORDS),
+            (Some("LET"), "=") => keywords(["(SELECT"]),
+            (Some("LET"), "(") => keywords(["SELECT"]),
+            (Some("IF"), _) => keywords(["AND", "IS NOT NULL", "IS NULL", "OR", "THEN"]),
+            (Some("END"), "END") => keywords(["IF"]),
+            (Some("COMMIT"), "COMMIT") => keywords(["TRANSACTION"]),
             (None, _) => {
                 let mut first_words: Vec<_> =
                     STATEMENT_KEYWORDS.into_iter().chain(COMMANDS).collect();
@@ -579,6 +626,12 @@ impl CompletionContext<'_> {
             }
             ("RENAME", Some("TABLE")) => self.column_names(),
             ("REPLICATION" | "COMPACTION" | "COMPRESSION" | "CACHING", _) => keywords(["= {"]),
+            ("TRANSACTIONAL_MODE", _) => {
+                with_description(["= 'full'", "= 'mixed_reads'", "= 'off'"], "value")
+            }
+            ("=", _) if previous == Some("TRANSACTIONAL_MODE") => {
+                with_description(["'full'", "'mixed_reads'", "'off'"], "value")
+            }
             ("TOMBSTONE_GC", _) => {
                 with_description(["= {'mode': 'repair'}", "= {'mode': 'timeout'}"], "value")
             }
@@ -621,7 +674,9 @@ impl CompletionContext<'_> {
             ("COMMENT" | "SECURITY", "KEYSPACE") => self.keyspaces(),
             ("SELECT", "NOT") => keywords(["CONTAINS", "CONTAINS KEY", "IN ("]),
             (_, "ORDER" | "GROUP") => keywords(["BY"]),
-            ("BEGIN", "BEGIN") => keywords(["BATCH", "COUNTER BATCH", "UNLOGGED BATCH"]),
+            ("BEGIN", "BEGIN") => {
+                keywords(["BATCH", "COUNTER BATCH", "TRANSACTION", "UNLOGGED BATCH"])
+            }
             ("BEGIN", "BATCH" | ";") => {
                 keywords(["APPLY BATCH", "DELETE", "INSERT INTO", "UPDATE"])
             }
@@ -752,6 +807,24 @@ mod tests {
         assert_eq!(candidates_at("DESC TABLE us|"), ["users"]);
         assert_eq!(candidates_at("CREATE TABLE x (a addr|"), ["address"]);
         assert_eq!(candidates_at("SELECT * FROM users WHERE id = 1 ORD|"), ["ORDER BY"]);
+    }
+
+    #[test]
+    fn completes_transactions() {
+        assert_eq!(candidates_at("BEGIN T|"), ["TRANSACTION"]);
+        assert_eq!(candidates_at("BEGIN TRANSACTION L|"), ["LET"]);
+        assert_eq!(candidates_at("BEGIN TRANSACTION LET a = (SELECT na| FROM users);"), ["name"]);
+        let read = "BEGIN TRANSACTION\nLET a = (SELECT * FROM other WHERE k = 1);\n";
+        assert_eq!(candidates_at(&format!("{read}IF a.v = 1 T|")), ["THEN"]);
+        let update = format!("{read}IF a.v = 1 THEN UPDATE users SET");
+        assert_eq!(candidates_at(&format!("{update} na|")), ["name"]);
+        assert_eq!(candidates_at(&format!("{update} name = 1; E|")), ["ELSE", "END IF"]);
+        assert_eq!(candidates_at(&format!("{update} name = 1; END IF C|")), ["COMMIT TRANSACTION"]);
+        assert_eq!(
+            candidates_at("ALTER TABLE users WITH transactional_mo|"),
+            ["transactional_mode"]
+        );
+        assert_eq!(candidates_at("ALTER TABLE users WITH transactional_mode = 'f|"), ["'full'"]);
     }
 
     #[test]

@@ -18,6 +18,8 @@ use super::schema::Schema;
 use super::script::split;
 
 const MENU: &str = "completion";
+/// These are valid names, so they are highlighted only in a transaction.
+const TRANSACTION_WORDS: [&str; 6] = ["commit", "else", "end", "let", "then", "transaction"];
 
 /// The schema and current keyspace, shared with the completer.
 #[derive(Debug, Clone, Default)]
@@ -108,9 +110,20 @@ impl Highlighter for CqlHighlighter {
         let mut styled = StyledText::new();
         let mut lexer = Lexer::new(line);
         let mut offset = 0;
+        let mut previous = "";
+        let mut in_transaction = false;
         while let Ok(token) = lexer.next_token() {
+            let source = token.source(line);
+            let is = |word: &str| source.eq_ignore_ascii_case(word);
+            in_transaction |= is("transaction") && previous.eq_ignore_ascii_case("begin");
+            let is_transaction_word = in_transaction && TRANSACTION_WORDS.into_iter().any(is);
+            if is("transaction") && previous.eq_ignore_ascii_case("commit") {
+                in_transaction = false;
+            }
+            previous = source;
             let style = match token.kind {
                 TokenKind::End => break,
+                _ if is_transaction_word => Color::Blue.bold(),
                 TokenKind::Keyword(keyword) => match keyword.class() {
                     KeywordClass::Reserved => Color::Blue.bold(),
                     KeywordClass::Type(_) => Color::Cyan.normal(),
@@ -126,7 +139,7 @@ impl Highlighter for CqlHighlighter {
                 _ => plain,
             };
             styled.push((plain, line.get(offset..token.start).unwrap_or_default().to_owned()));
-            styled.push((style, token.source(line).to_owned()));
+            styled.push((style, source.to_owned()));
             offset = token.end;
         }
         styled.push((plain, line.get(offset..).unwrap_or_default().to_owned()));

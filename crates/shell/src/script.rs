@@ -1,7 +1,7 @@
 //! Splits input into statements.
 //!
-//! A CQL statement ends at a semicolon outside strings, comments and batches. A shell command also
-//! ends at the end of its line.
+//! A CQL statement ends at a semicolon outside strings, comments, batches and transactions. A shell
+//! command also ends at the end of its line.
 
 use cql_lite::lexer::{Keyword, Lexer, Symbol, TokenKind};
 
@@ -136,6 +136,9 @@ fn statement_end(text: &str) -> Option<usize> {
     let mut lexer = Lexer::new(text);
     let mut first = true;
     let mut in_batch = false;
+    let mut in_transaction = false;
+    let mut follows_begin = false;
+    let mut follows_commit = false;
     let mut previous = TokenKind::End;
     loop {
         match lexer.next_token() {
@@ -151,13 +154,19 @@ fn statement_end(text: &str) -> Option<usize> {
                 if previous == Symbol::Semicolon.into() && (is("commit") || is("rollback")) {
                     in_batch = false;
                 }
+                if follows_commit && is("transaction") {
+                    in_batch = false;
+                }
+                in_transaction |= follows_begin && is("transaction");
+                follows_begin = first && is("begin");
+                follows_commit = is("commit");
                 if token.kind == Symbol::Semicolon.into() && !in_batch {
                     return Some(base + token.start);
                 }
                 in_batch = match token.kind {
                     TokenKind::Keyword(Keyword::Begin) if first => true,
                     TokenKind::Keyword(Keyword::Batch) if previous == Keyword::Apply.into() => {
-                        false
+                        in_batch && in_transaction
                     }
                     _ => in_batch,
                 };
@@ -213,6 +222,23 @@ mod tests {
         assert_eq!(complete, [rolled_back, committed, "COMMIT"]);
         assert_eq!(rest, None);
         assert!(texts("BEGIN BACTH DELETE FROM t WHERE a = 1;").0.is_empty());
+    }
+
+    #[test]
+    fn transaction_ends_after_its_commit() {
+        for body in [
+            "LET commit = (SELECT * FROM t WHERE a = 1);\n\
+             IF commit.b = 'COMMIT TRANSACTION;' THEN\n\
+             DELETE FROM t WHERE a = 1;\nELSE DELETE FROM t WHERE a = 2;\nEND IF",
+            "SELECT commit, transaction FROM t WHERE a = 1; -- COMMIT TRANSACTION;",
+            // The node rejects this, and the last write must not run by itself.
+            "BEGIN BATCH DELETE FROM t WHERE a = 1; APPLY BATCH; DELETE FROM t WHERE a = 2;",
+        ] {
+            let open = format!("BEGIN TRANSACTION\n{body}");
+            assert_eq!(texts(&open), (vec![], Some(open.as_str())));
+            let whole = format!("{open}\ncommit /* now */ transaction");
+            assert_eq!(texts(&format!("{whole}; USE a;")), (vec![whole.as_str(), "USE a"], None));
+        }
     }
 
     #[test]

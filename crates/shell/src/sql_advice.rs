@@ -31,8 +31,8 @@ const TYPE_LENGTH: &str =
 const FOREIGN_KEY: &str = "CQL has no foreign keys; remove the constraint and keep the column.";
 const DATABASE: &str = "A database is called a keyspace: CREATE KEYSPACE or DROP KEYSPACE. To \
     create one, add\nWITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}.";
-const TRANSACTION: &str = "CQL has no multi-statement transactions; each statement takes effect at \
-    once.\nGroup writes with BEGIN BATCH ... APPLY BATCH, or guard a write with IF.";
+const TRANSACTION: &str = "A transaction is one statement, and has no ROLLBACK: BEGIN TRANSACTION \
+    ... COMMIT TRANSACTION,\nwithout a semicolon after BEGIN TRANSACTION. See HELP TRANSACTION.";
 const IS_NULL: &str = "CQL cannot search for nulls. Select the column and filter in the client.\n\
     In an IF condition, write column = null.";
 const NOT_EQUAL: &str = "CQL has no <>. Write column != value.";
@@ -47,7 +47,7 @@ const EXPLAIN_ANALYZE: &str = "EXPLAIN alone shows the plan. To time each step, 
     and run the statement.";
 const ADD_COLUMN: &str = "Omit the word COLUMN: ALTER TABLE t ADD name type.";
 const UNIQUE_INDEX: &str = "CQL has no unique indexes. Make the column the primary key of a table, \
-    and\nclaim each value with INSERT ... IF NOT EXISTS.";
+    and\nclaim each value with INSERT ... IF NOT EXISTS, or in a transaction.";
 const INTEGER: &str = "The integer types are tinyint, smallint, int, bigint and varint.";
 
 const JOIN_WORDS: [&str; 8] =
@@ -82,6 +82,10 @@ pub(super) fn find_sql_habit(
     is_column: &dyn Fn(&str) -> bool,
 ) -> Option<(Token, &'static str)> {
     let tokens = Tokens::new(statement);
+    // Subqueries, OR and IS NULL are valid in a transaction.
+    if tokens.is_cql_transaction() {
+        return None;
+    }
     let is_data_statement = tokens.is(0, &["select", "insert", "update", "delete", "begin"]);
     let defines_table = tokens.is(0, &["create", "alter"]) && tokens.is(1, &["table"]);
     if let Some((index, advice)) = tokens.check_start() {
@@ -210,6 +214,15 @@ impl<'a> Tokens<'a> {
         self.is(previous, &["="])
             || (is_data_statement && self.is(previous, &VALUE_OPERATORS))
             || (is_in_values && (follows_key || self.is(previous, &["(", "[", "{", ","])))
+    }
+
+    /// Returns whether the statement starts and ends like a transaction of CQL, unlike one of SQL.
+    fn is_cql_transaction(&self) -> bool {
+        let is_commit = |index| self.is(index, &["commit"]) && self.is(index + 1, &["transaction"]);
+        self.is(0, &["begin"])
+            && self.is(1, &["transaction"])
+            && !self.is(2, &[";"])
+            && (2..self.tokens.len()).any(is_commit)
     }
 
     /// Finds a construct that the first tokens of a statement identify.
@@ -351,6 +364,7 @@ mod tests {
             ("CREATE DATABASE shop", DATABASE),
             ("BEGIN; DELETE FROM t WHERE k = 1; ROLLBACK", TRANSACTION),
             ("begin transaction", TRANSACTION),
+            ("BEGIN TRANSACTION; DELETE FROM t WHERE k = 1; COMMIT TRANSACTION", TRANSACTION),
             ("START TRANSACTION", TRANSACTION),
             ("COMMIT", TRANSACTION),
             ("ROLLBACK", TRANSACTION),
@@ -393,6 +407,7 @@ mod tests {
             "SELECT * FROM t SELECT * FROM u",
             "CREATE OR REPLACE FUNCTON f",
             "BEGIN BACTH DELETE FROM t WHERE k = 1; APPLY BATCH",
+            "BEGIN TRANSACTION LET a = (SELECT * FROM t); IF a IS NULL THN COMMIT TRANSACTION",
             "ANALYZE t",
             "DELETE FROM t WHRE k = 1",
             "DELETE FROM t # WHERE k = 1",

@@ -539,5 +539,6 @@ fn is_retryable(kind: &ErrorKind) -> bool {
             | ErrorKind::Unavailable { .. }
             | ErrorKind::WriteTimeout { .. }
             | ErrorKind::WriteFailure { .. }
+            | ErrorKind::CasWriteUnknown { .. }
     )
 }
