@@ -43,8 +43,8 @@ pub enum ErrorKind {
     /// The request was not executed because nodes are down, overloaded or starting. Retry later.
     Unavailable,
     /// The outcome is unknown: no response arrived in time, or the connection was lost. A write may
-    /// have been applied, so retry only if it is idempotent. After a conditional statement, a read
-    /// at `Serial` settles the outcome.
+    /// have been applied, so retry only if it is idempotent. After a conditional statement or a
+    /// transaction, a read at `Serial` settles the outcome.
     Timeout,
     /// The node or cluster failed to execute the request. See the server log for the cause. A write
     /// that failed on some replicas may still take effect.

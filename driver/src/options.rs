@@ -95,7 +95,8 @@ macro_rules! option_methods {
         }
 
         /// Sets the timestamp of writes without `USING TIMESTAMP`, in microseconds since the epoch.
-        /// By default, and always for conditional statements, the node's clock is used.
+        /// By default, and always for conditional statements and transactional tables, the node's
+        /// clock is used.
         #[must_use]
         pub fn timestamp(mut self, micros: i64) -> Self {
             self.$($options).+.timestamp = Some(micros);
@@ -104,7 +105,8 @@ macro_rules! option_methods {
 
         /// Marks the statement as idempotent, so that it may be retried on another node after a
         /// failure with an unknown outcome. Conditional statements are not idempotent: a retry of one
-        /// that succeeded reports that it was not applied.
+        /// that succeeded reports that it was not applied. `BEGIN TRANSACTION` ignores this option,
+        /// and is never retried after an unknown outcome.
         #[must_use]
         pub fn idempotent(mut self, idempotent: bool) -> Self {
             self.$($options).+.idempotent = idempotent;

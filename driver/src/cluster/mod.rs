@@ -103,6 +103,7 @@ impl Cluster {
     ) -> Result<Page> {
         let mut statement = DriverStatement::new(text).with_page_size(options.page_size);
         apply_options!(&mut statement, options);
+        statement.set_is_idempotent(may_repeat(text, options));
         let request = self.driver()?.query_single_page(statement, (), driver_state(state));
         into_page(self.runtime.with_context(request).await.map_err(errors::from_execution)?)
     }
@@ -127,6 +128,7 @@ impl Cluster {
     ) -> Result<Page> {
         let mut prepared = prepared.clone();
         apply_options!(&mut prepared, options);
+        prepared.set_is_idempotent(may_repeat(prepared.get_statement(), options));
         prepared.set_page_size(options.page_size);
         let request = self.driver()?.execute_single_page(&prepared, bound, driver_state(state));
         into_page(self.runtime.with_context(request).await.map_err(errors::from_execution)?)
@@ -163,6 +165,18 @@ impl Cluster {
     }
 }
 
+/// Returns whether a statement may be sent again after an unknown outcome.
+///
+/// A transaction never is, although a session's default may declare every statement idempotent.
+/// The words also match in a string or a comment, which only costs that statement its retry.
+fn may_repeat(text: &str, options: &ResolvedOptions) -> bool {
+    let has_word = |word: &str| {
+        let mut words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        words.any(|candidate| candidate.eq_ignore_ascii_case(word))
+    };
+    options.idempotent && !(has_word("commit") && has_word("transaction"))
+}
+
 fn driver_state(state: Option<&PagingState>) -> DriverState {
     state.map_or_else(DriverState::start, |state| DriverState::new_from_raw_bytes(state.as_bytes()))
 }
@@ -186,4 +200,20 @@ fn into_page((result, state): (QueryResult, PagingStateResponse)) -> Result<Page
         )
     })?;
     Ok(Page { body: PageBody::Cluster(Box::new(rows)), warnings, paging_state: next_state })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::Options;
+
+    #[test]
+    fn transactions_are_never_repeated() {
+        let session = Options { idempotent: true, ..Options::default() };
+        let options = Options::default().resolve(&session);
+        let update = "UPDATE t SET transaction = 1 WHERE k = 1;";
+        assert!(may_repeat(update, &options));
+        let transaction = format!("/* pay */ begin transaction {update}Commit\nTransaction; -- x");
+        assert!(!may_repeat(&transaction, &options));
+    }
 }

@@ -7,6 +7,9 @@ mod change_stream;
 #[path = "../../examples/embedded_to_cluster.rs"]
 mod embedded_to_cluster;
 #[expect(dead_code, reason = "the test replaces the example's `main`")]
+#[path = "../../examples/transfer.rs"]
+mod transfer;
+#[expect(dead_code, reason = "the test replaces the example's `main`")]
 #[path = "../../examples/vector_search.rs"]
 mod vector_search;
 
@@ -17,6 +20,7 @@ use crate::both;
 both! {
     change_stream_tracks_the_prices
     leaderboard_lists_the_best_scores
+    transfer_moves_money_once
     vector_search_finds_the_closest_dishes
 }
 
@@ -28,6 +32,18 @@ async fn change_stream_tracks_the_prices(session: Session) -> Result<()> {
 async fn leaderboard_lists_the_best_scores(session: Session) -> Result<()> {
     let best = embedded_to_cluster::leaderboard(&session).await?;
     assert_eq!(best, [("grace".to_owned(), 990), ("ada".to_owned(), 870)]);
+    Ok(())
+}
+
+async fn transfer_moves_money_once(session: Session) -> Result<()> {
+    use transfer::{Bank, Outcome};
+
+    let bank = Bank::open(session).await?;
+    assert_eq!(bank.transfer(1, "ada", "grace", 70).await?, Outcome::Paid);
+    assert_eq!(bank.transfer(1, "ada", "grace", 70).await?, Outcome::Paid);
+    assert_eq!(bank.transfer(2, "ada", "grace", 70).await?, Outcome::Declined);
+    assert_eq!(bank.transfer(3, "ada", "nobody", 10).await?, Outcome::Declined);
+    assert_eq!(bank.balances().await?, [("ada".to_owned(), 30), ("grace".to_owned(), 170)]);
     Ok(())
 }
 
