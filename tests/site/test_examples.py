@@ -46,7 +46,9 @@ def check_page(request, tmp_path):
     reader.stop()
 
 
-@pytest.mark.parametrize("page", ["tutorial.md", "from-sql.md", "data-modelling.md", *REFERENCE])
+@pytest.mark.parametrize(
+    "page", ["tutorial.md", "from-sql.md", "data-modelling.md", "transactions.md", *REFERENCE]
+)
 def test_page(check_page, page):
     check_page(page)
 
