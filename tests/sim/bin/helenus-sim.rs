@@ -15,7 +15,8 @@ use helenus_sim::cluster::{
 };
 
 const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
-                     [--self-healing|--paxos|--indexes|--views|--token-moves] \
+                     [--self-healing|--paxos|--indexes|--views|--token-moves|\
+                     --transactions] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
                      [--upgrades] [--inject hints] [--shrink] [--quiet]";
 
@@ -77,6 +78,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--seeds" => seeds = arguments.next()?.parse().ok()?,
             "--self-healing" => options = Options::self_healing(seed),
             "--paxos" => options = Options::paxos(seed),
+            "--transactions" => options = Options::multi_partition(seed),
             "--indexes" => options = Options::indexes(seed),
             "--views" => options = Options::views(seed),
             "--token-moves" => options = Options::token_moves(seed),

@@ -10,7 +10,7 @@ use helenus_cluster::state::ClusterState;
 
 use super::indexed_table::IndexedTable;
 use super::oracle::Guarantee;
-use super::workload::{Inspector, TABLES};
+use super::workload::{Inspector, TABLES, multi_partition};
 use super::{
     CHECK_INTERVAL, GC_GRACE, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload,
     transaction,
@@ -113,6 +113,10 @@ impl Simulation {
             // The shared tables would stay empty, and only add to every repair and range movement.
             tables = vec![super::view_model::CREATE_TABLE.to_owned()];
         }
+        if self.options.workload == Workload::MultiPartition {
+            let replication = self.replication(self.second_replication_factor());
+            tables = multi_partition::create_tables(&replication);
+        }
         self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(context, 0).await?;
             let statements = std::iter::once(&keyspace).chain(&tables).map(String::as_str);
@@ -175,6 +179,9 @@ impl Simulation {
         }
         if self.options.workload == Workload::Views {
             self.check_views()?;
+        }
+        if self.options.workload == Workload::MultiPartition {
+            self.check_multi_partition_recovery()?;
         }
         self.await_empty_queues()?;
         self.await_metadata_agreement()?;

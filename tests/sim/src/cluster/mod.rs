@@ -26,6 +26,7 @@ mod repairs;
 mod replicas;
 mod replication;
 mod schedule;
+mod serializability;
 pub mod transaction;
 mod upgrade;
 mod view_model;
@@ -93,7 +94,7 @@ pub struct Options {
     pub replication_factor: usize,
     /// Inbound streaming throttle of each node.
     pub stream_bytes_per_second: u64,
-    /// Commit log mode of each node. Only [`Workload::Transactions`] tolerates `Periodic`.
+    /// Commit log mode of each node. Only the workloads that use Paxos tolerate `Periodic`.
     pub durability: DurabilityMode,
     /// Maximum one-way latency of a healthy link between nodes.
     pub latency_max: Duration,
@@ -152,11 +153,17 @@ pub enum Workload {
     Changes,
     /// Every kind of write to one table, and QUORUM reads of it and of its materialized views.
     Views,
+    /// List-append and bank transactions across partitions, which must be strictly serializable.
+    MultiPartition,
 }
 
 impl Workload {
     fn writes_shared_rows(self) -> bool {
         matches!(self, Workload::Mixed | Workload::UniqueKeys | Workload::Deletions)
+    }
+
+    fn uses_only_paxos(self) -> bool {
+        matches!(self, Workload::Transactions | Workload::MultiPartition)
     }
 }
 
@@ -247,6 +254,20 @@ impl Options {
                 incidents: 3,
                 ..options
             },
+        }
+    }
+
+    /// Returns a run of transactions across partitions, with the topologies of [`Options::paxos`].
+    #[must_use]
+    pub fn multi_partition(seed: u64) -> Self {
+        let options = Self::paxos(seed);
+        Self {
+            // Most of them wait for a timeout while a node is silent.
+            clients: 8,
+            duration: Duration::from_secs(6),
+            workload: Workload::MultiPartition,
+            incidents: options.incidents.min(1),
+            ..options
         }
     }
 
@@ -345,10 +366,9 @@ impl Options {
         if self.disk_faults {
             plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
         }
-        if matches!(
-            self.workload,
-            Workload::Transactions | Workload::Indexes | Workload::Changes | Workload::Views
-        ) {
+        if self.workload.uses_only_paxos()
+            || matches!(self.workload, Workload::Indexes | Workload::Changes | Workload::Views)
+        {
             plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
         }
         if self.upgrades {
@@ -387,7 +407,7 @@ impl Options {
             // A node that is alone in its rack would replicate everything at any weight.
             config.rack = format!("rack{}", number % 2);
         }
-        if self.workload == Workload::Transactions && !self.seed.is_multiple_of(5) {
+        if self.workload.uses_only_paxos() && !self.seed.is_multiple_of(5) {
             // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
             config.clock.max_offset = Duration::ZERO;
         }
@@ -400,6 +420,11 @@ impl Options {
             config.cluster.tokens.num_tokens = 3;
             config.cluster.replace_delay = Duration::from_secs(2);
             config.views.sweep_delay = Duration::from_secs(1);
+        }
+        if self.workload == Workload::MultiPartition {
+            // Few ranges keep repairs and range movements cheap.
+            config.cluster.tokens.num_tokens = 3;
+            config.cluster.replace_delay = Duration::from_secs(2);
         }
         if self.workload == Workload::Deletions {
             config.cluster.hints.window = GC_GRACE - Duration::from_secs(2);
@@ -474,6 +499,7 @@ pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
         Err(format!("panic: {}", text.unwrap_or("unknown payload")))
     });
     simulation.check_transactions();
+    simulation.check_serializability();
     simulation.count_view_events();
     let mut oracle = locked(&simulation.oracle);
     if let Err(message) = outcome {
@@ -593,6 +619,7 @@ impl Simulation {
             workload: self.options.workload,
             initial_nodes: self.options.nodes,
             multi_dc: self.options.multi_dc,
+            latency_max: self.options.latency_max,
             stop: Arc::default(),
             active_clients: Arc::default(),
         }
@@ -696,7 +723,13 @@ impl Simulation {
     fn inject_faults(&mut self, plan: &[Fault]) -> Result<(), String> {
         let start = self.now();
         let is_timed = |fault: &&Fault| !matches!(fault.kind, FaultKind::Incident(_));
-        plan.iter().filter(is_timed).for_each(|fault| self.schedule_fault(fault));
+        for fault in plan.iter().filter(is_timed) {
+            if self.options.workload == Workload::MultiPartition {
+                self.schedule_fault(&self.align_with_burst(fault));
+            } else {
+                self.schedule_fault(fault);
+            }
+        }
         for fault in plan {
             if let FaultKind::Incident(incident) = &fault.kind {
                 self.run_for((start + fault.start_time).saturating_sub(self.now()))?;

@@ -586,7 +586,7 @@ pub(super) fn is_in_flight(outcome: Option<&CommandOutcome>) -> bool {
 /// Returns the ids of the tables that exist throughout a run, and of their views.
 pub(super) fn shared_tables(node: &Node) -> Vec<TableId> {
     let schema = node.metadata().schema();
-    let others = ["registers", "indexed0", "indexed1", "indexed2", "items"];
+    let others = ["registers", "indexed0", "indexed1", "indexed2", "items", "lists", "mixed"];
     let names = TABLES.iter().map(|(name, _)| *name).chain(others);
     let tables = names.filter_map(|name| Some(schema.table("sim", name)?.id));
     tables.chain(schema.views().map(|view| view.id)).collect()

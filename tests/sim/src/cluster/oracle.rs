@@ -112,6 +112,7 @@ pub(crate) struct Oracle {
     /// new replicas may stream from other nodes.
     ownership_may_change: bool,
     pub(crate) transactions: Transactions,
+    pub(crate) multi_partition: super::workload::multi_partition::MultiPartition,
     pub(crate) changes: super::workload::changes::Changes,
     pub(crate) views: super::view_model::ViewModel,
     pub(crate) progress: Progress,

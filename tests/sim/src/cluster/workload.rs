@@ -3,6 +3,7 @@
 pub(super) mod changes;
 mod cold_rows;
 mod indexes;
+pub(super) mod multi_partition;
 mod schema;
 mod transactions;
 mod unique_keys;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use cql_lite::types::serialization::list_elements;
 use cql_lite::wire::{Consistency, ErrorKind, Rows};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::net::{SimHost, SimNetwork};
@@ -57,6 +59,7 @@ const OP_COLD_ROWS: u64 = 102;
 const OP_INDEXES: u64 = 103;
 const OP_CHANGES: u64 = 104;
 const OP_VIEWS: u64 = 105;
+const OP_MULTI_PARTITION: u64 = 106;
 /// Start of the range for single-row reads.
 const OP_READ: u64 = 57;
 /// Maximum skew between client clocks, in microseconds.
@@ -84,6 +87,7 @@ pub(crate) struct WorkloadContext {
     pub(crate) workload: Workload,
     pub(crate) initial_nodes: usize,
     pub(crate) multi_dc: bool,
+    pub(crate) latency_max: Duration,
     pub(crate) stop: Arc<AtomicBool>,
     /// Number of clients still running.
     pub(crate) active_clients: Arc<AtomicUsize>,
@@ -220,6 +224,7 @@ impl ClientTask {
                 Workload::Indexes => (OP_INDEXES, 40_000),
                 Workload::Changes => (OP_CHANGES, 80_000),
                 Workload::Views => (OP_VIEWS, 150_000),
+                Workload::MultiPartition => (OP_MULTI_PARTITION, 2_000),
             };
             let think_time = Duration::from_micros(self.random.below(think_time_max));
             self.context.runtime.sleep(think_time).await;
@@ -239,6 +244,7 @@ impl ClientTask {
                 OP_INDEXES => self.use_indexed_table().await,
                 OP_CHANGES => self.use_change_log().await,
                 OP_VIEWS => self.use_views().await,
+                OP_MULTI_PARTITION => self.use_multiple_partitions().await,
                 _ => self.scan().await,
             }
         }
@@ -283,7 +289,11 @@ impl ClientTask {
         }
         let node = match self.context.workload {
             Workload::UniqueKeys => self.number % self.context.initial_nodes as u64,
-            Workload::Deletions | Workload::Indexes | Workload::Changes | Workload::Views => {
+            Workload::Deletions
+            | Workload::Indexes
+            | Workload::Changes
+            | Workload::Views
+            | Workload::MultiPartition => {
                 let members = self.context.members();
                 members[self.random.below(members.len() as u64) as usize] as u64
             }
@@ -334,7 +344,10 @@ impl ClientTask {
         let level_name = consistency_name(params.consistency);
         let start_time = self.context.clock.monotonic();
         let result = client.query(text, params).await;
-        if let Ok(rows) = &result {
+        // The multi-partition workload counts its own progress.
+        if let Ok(rows) = &result
+            && self.context.workload != Workload::MultiPartition
+        {
             locked(&self.context.oracle).progress.record_success(text, rows);
         }
         let elapsed = self.context.clock.monotonic().saturating_sub(start_time).as_secs_f64();
@@ -523,6 +536,13 @@ impl ClientTask {
     }
 }
 
+/// Formats a cell if it is a `list<bigint>`.
+fn format_list(bytes: &[u8]) -> Option<String> {
+    let elements = list_elements(bytes).ok()?.map(|element| bigint(element.ok()));
+    let elements: Option<Vec<u64>> = elements.collect();
+    Some(format!("{:?}", elements?))
+}
+
 /// Formats rows compactly for the event log.
 fn format_rows(rows: &Rows) -> String {
     let cell = |cell: &Option<&[u8]>| match cell {
@@ -530,7 +550,8 @@ fn format_rows(rows: &Rows) -> String {
         Some([flag @ (0 | 1)]) => (*flag == 1).to_string(),
         Some(bytes) => match bigint(Some(bytes)).filter(|number| *number < 1 << 40) {
             Some(number) => number.to_string(),
-            None => String::from_utf8_lossy(bytes).trim_end_matches('-').to_owned(),
+            None => format_list(bytes)
+                .unwrap_or_else(|| String::from_utf8_lossy(bytes).trim_end_matches('-').to_owned()),
         },
     };
     let row = |row: Vec<Option<&[u8]>>| row.iter().map(cell).collect::<Vec<_>>().join(" ");

@@ -2,10 +2,14 @@
 //! seeds.
 #![expect(clippy::print_stdout, reason = "failures print their history")]
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use helenus_common::fault_injection::InjectedFault;
+use helenus_internode::Verb;
+use helenus_internode::fault_injection::{Interceptor, VerbFault};
+use helenus_replica::failure;
 use helenus_sim::cluster::{
     Fault, FaultKind, FaultSet, Options, Progress, Report, Workload, run, run_plan,
 };
@@ -134,6 +138,100 @@ fn transactions_are_linearizable() {
     {
         assert!(events.contains_key(event), "no {event} on any seed");
     }
+}
+
+#[test]
+fn multi_partition_transactions_are_strictly_serializable() {
+    const SEEDS: u64 = 3;
+    let events = run_seeds(SEEDS, |options| Options::multi_partition(options.seed));
+    println!("{events:#?}");
+    // A replay of a single seed need not contain everything.
+    if seeds(SEEDS).count() as u64 >= SEEDS {
+        for event in [
+            "transactions applied",
+            "read-only transactions",
+            "conditions not met",
+            "transfers",
+            "audits",
+            "batches",
+            "ordinary reads",
+            "ordinary writes",
+            "unknown outcomes",
+            "bytes streamed",
+        ] {
+            assert!(events.get(event).is_some_and(|count| *count > 0), "no {event} on any seed");
+        }
+    }
+}
+
+/// Returns the violations of a run in which transactions race, because leases are refused, and in
+/// which many are left unfinished, because half of the early commits fail.
+fn run_racing_transactions(seed: u64) -> Vec<String> {
+    let commits = Cell::new(0);
+    let _interceptor = Interceptor::install(move |message| {
+        let fails = match message.verb {
+            Verb::PaxosLease => true,
+            Verb::Mutation => {
+                commits.set(commits.get() + 1);
+                commits.get() < 300 && commits.get() % 24 >= 12
+            }
+            _ => false,
+        };
+        fails.then_some(VerbFault::Fail(failure::OVERLOADED))
+    });
+    let options = Options {
+        nodes: 5,
+        clients: 8,
+        latency_max: Duration::from_millis(10),
+        duration: Duration::from_secs(1),
+        workload: Workload::MultiPartition,
+        repair_scheduler: false,
+        ..Options::new(seed)
+    };
+    run_plan(&options, &[]).violations
+}
+
+#[test]
+fn racing_transactions_are_strictly_serializable() {
+    for seed in seeds(1) {
+        assert_eq!(run_racing_transactions(seed), Vec::<String>::new(), "seed {seed}");
+    }
+}
+
+/// Asserts that `fault` causes one of `anomalies` on some seed.
+fn assert_transaction_anomaly(fault: InjectedFault, anomalies: &[&str]) {
+    let detect = |seed| {
+        let violations = fault.scope(|| run_racing_transactions(seed));
+        let is_expected = |message: &String| anomalies.iter().any(|name| message.contains(name));
+        let violation = violations.into_iter().find(is_expected)?;
+        Some(format!("{fault:?} on seed {seed}: {violation}"))
+    };
+    let Some(detection) = (0..15).find_map(detect) else { panic!("{fault:?} was not detected") };
+    println!("{detection}");
+}
+
+#[test]
+fn unvalidated_read_set_is_detected_as_write_skew() {
+    assert_transaction_anomaly(InjectedFault::TransactionSkipsReadSet, &["write skew"]);
+}
+
+/// The symptoms of a write that reaches one of its partitions late or never.
+const TORN_TRANSACTION: &[&str] = &[
+    "partial transaction",
+    "lost append",
+    "incompatible orders",
+    "dependency cycle",
+    "wrong balance",
+];
+
+#[test]
+fn primary_committed_first_is_detected() {
+    assert_transaction_anomaly(InjectedFault::PrimaryCommittedFirst, TORN_TRANSACTION);
+}
+
+#[test]
+fn lock_presumed_dead_is_detected() {
+    assert_transaction_anomaly(InjectedFault::LockPresumedDead, TORN_TRANSACTION);
 }
 
 fn short_index_run(seed: u64) -> Options {
