@@ -4,6 +4,7 @@
 mod anomalies;
 mod groups;
 mod leases;
+mod multi_partition;
 mod performance;
 mod range_movement;
 mod state;
