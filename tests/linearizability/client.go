@@ -15,11 +15,6 @@ import (
 // Shorter than the longest pause, so that some requests execute after their client has given up.
 const requestTimeout = 3 * time.Second
 
-var schema = []string{
-	"CREATE KEYSPACE lwt WITH replication = {'class': 'NetworkTopologyStrategy', 'datacenter1': 3}",
-	"CREATE TABLE lwt.t (k int, c int, a int, b int, PRIMARY KEY (k, c))",
-}
-
 // Linearizability must not depend on the commit consistency level. In one data center, the two
 // serial levels are equivalent.
 var (
@@ -82,7 +77,7 @@ func connect(address string, timeout time.Duration) (*gocql.Session, error) {
 	return config.CreateSession()
 }
 
-func createSchema(address string) error {
+func createSchema(address string, schema []string) error {
 	session, err := connect(address, waitTimeout)
 	if err != nil {
 		return err
@@ -120,13 +115,17 @@ func (c *client) disconnect() {
 }
 
 // execute returns an error only for a response that no fault can explain.
-func (c *client) execute(k int, r request) (response, error) {
-	rows, err := c.send(k, r)
+func (c *client) execute(k int, r input) (response, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
+	defer cancel()
+	iter := r.send(ctx, c, k)
+	defer iter.Close()
+	rows, err := iter.SliceMap()
 	if err == nil {
-		return decode(r, rows)
+		return r.decode(rows)
 	}
 	result := response{outcome: indeterminate}
-	if len(r) == 0 {
+	if !r.isWrite() {
 		result.outcome = readFailed
 	}
 	var serverError gocql.RequestError
@@ -146,32 +145,27 @@ func (c *client) execute(k int, r request) (response, error) {
 	return result, nil
 }
 
-func (c *client) send(k int, r request) ([]map[string]any, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), requestTimeout)
-	defer cancel()
+func (r request) send(ctx context.Context, c *client, k int) *gocql.Iter {
 	commit, serial := choose(c.random, commitLevels), choose(c.random, serialLevels)
-	var iter *gocql.Iter
 	switch len(r) {
 	case 0:
 		query := c.session.Query("SELECT c, a, b FROM lwt.t WHERE k = ?", k)
-		iter = query.Consistency(serial).IterContext(ctx)
+		return query.Consistency(serial).IterContext(ctx)
 	case 1:
 		cql, values := r[0].cql(k)
 		query := c.session.Query(cql, values...).NoSkipMetadata()
-		iter = query.Consistency(commit).SerialConsistency(serial).IterContext(ctx)
+		return query.Consistency(commit).SerialConsistency(serial).IterContext(ctx)
 	default:
 		batch := c.session.Batch(gocql.LoggedBatch)
 		for _, s := range r {
 			cql, values := s.cql(k)
 			batch.Query(cql, values...)
 		}
-		iter = batch.Consistency(commit).SerialConsistency(serial).IterContext(ctx)
+		return batch.Consistency(commit).SerialConsistency(serial).IterContext(ctx)
 	}
-	defer iter.Close()
-	return iter.SliceMap()
 }
 
-func decode(r request, rows []map[string]any) (response, error) {
+func (r request) decode(rows []map[string]any) (response, error) {
 	result := response{outcome: read}
 	if len(r) > 0 {
 		if len(rows) == 0 || rows[0]["[applied]"] == nil {

@@ -18,18 +18,21 @@ const (
 	// Below the ephemeral range, so that no outbound connection takes the port of a killed node.
 	cqlPort     = 19042
 	storagePort = 17000
+	// Any range will do: the groups need not exist.
+	firstGroup = 17000
 )
 
 type node struct {
 	name, address   string
 	binary, dataDir string
 	seeds           string
+	group           uint32 // the group id of the process, or 0 to inherit it
 	process         *os.Process
 	killed          atomic.Bool
 	exited          chan struct{}
 }
 
-func newNodes(binary, directory string) []*node {
+func newNodes(binary, directory string, partitionable bool) []*node {
 	var nodes []*node
 	var addresses []string
 	for number := 1; number <= nodeCount; number++ {
@@ -40,8 +43,11 @@ func newNodes(binary, directory string) []*node {
 		nodes = append(nodes, &node{name: name, address: address, binary: binary, dataDir: dataDir})
 		addresses = append(addresses, address)
 	}
-	for _, n := range nodes {
+	for index, n := range nodes {
 		n.seeds = strings.Join(addresses, ",")
+		if partitionable {
+			n.group = uint32(firstGroup + index)
+		}
 	}
 	return nodes
 }
@@ -64,6 +70,9 @@ func (n *node) start() {
 		"--set", "http.port=0")
 	command.Stdout, command.Stderr = log, log
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	if n.group != 0 {
+		command.SysProcAttr.Credential = &syscall.Credential{Gid: n.group, NoSetGroups: true}
+	}
 	if err := command.Start(); err != nil {
 		abort(err)
 		return
@@ -97,6 +106,23 @@ func kill(nodes ...*node) {
 	for _, n := range nodes {
 		if n.process != nil {
 			<-n.exited
+		}
+	}
+}
+
+// disconnect silently drops the traffic between two nodes. Clients still reach both. All outbound
+// connections have the same source address, so the group id identifies their node.
+func disconnect(first, second *node) { changeRules("--append", first, second) }
+
+func reconnect(first, second *node) { changeRules("--delete", first, second) }
+
+func changeRules(action string, first, second *node) {
+	for _, pair := range [][2]*node{{first, second}, {second, first}} {
+		command := exec.Command("iptables", "--wait", action, "OUTPUT", "--jump", "DROP",
+			"--match", "owner", "--gid-owner", fmt.Sprint(pair[0].group), "--protocol", "tcp",
+			"--destination", pair[1].address, "--dport", fmt.Sprint(storagePort))
+		if output, err := command.CombinedOutput(); err != nil {
+			abort(fmt.Errorf("%v: %w: %s", command, err, output))
 		}
 	}
 }

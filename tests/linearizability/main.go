@@ -1,5 +1,5 @@
-// Command linearizability runs lightweight transactions against a three-node cluster under faults,
-// and checks the history of each partition with Porcupine.
+// Command linearizability runs lightweight or multi-partition transactions against a three-node
+// cluster under faults, and checks the history of each key with Porcupine.
 package main
 
 import (
@@ -51,16 +51,22 @@ func main() {
 	log.SetFlags(0)
 	duration := flag.Duration("duration", 5*time.Minute, "minimum duration of the workload")
 	seed := flag.Int64("seed", time.Now().Unix(), "seed for the faults and requests")
+	transactions := flag.Bool("transactions", false, "run transactions across partitions")
 	flag.Parse()
 	if flag.NArg() != 1 {
-		log.Fatal("usage: run BINARY [--duration 5m] [--seed N]")
+		log.Fatal("usage: run BINARY [--transactions] [--duration 5m] [--seed N]")
 	}
 	directory, err := os.MkdirTemp("", "helenus-linearizability-")
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Printf("seed %d\n", *seed)
-	if failures := test(flag.Arg(0), directory, *duration, *seed); len(failures) > 0 {
+	s := lightweightSuite
+	if *transactions {
+		s = transactionSuite
+	}
+	nodes := newNodes(flag.Arg(0), directory, *transactions)
+	if failures := test(s, nodes, directory, *duration, *seed); len(failures) > 0 {
 		log.Fatalf("FAILED: %s\nlogs and data: %s", strings.Join(failures, "\nFAILED: "), directory)
 	}
 	if err := os.RemoveAll(directory); err != nil {
@@ -69,8 +75,9 @@ func main() {
 	fmt.Println("ok: every history is linearizable")
 }
 
-func test(binary, directory string, duration time.Duration, seed int64) (failures []string) {
-	nodes := newNodes(binary, directory)
+func test(
+	s suite, nodes []*node, directory string, duration time.Duration, seed int64,
+) (failures []string) {
 	defer kill(nodes...)
 	for _, n := range nodes {
 		n.start()
@@ -79,12 +86,12 @@ func test(binary, directory string, duration time.Duration, seed int64) (failure
 	if err := aborted(); err != nil {
 		return []string{err.Error()}
 	}
-	if err := createSchema(nodes[0].address); err != nil {
+	if err := createSchema(nodes[0].address, s.schema); err != nil {
 		return []string{err.Error()}
 	}
 
 	random := rand.New(rand.NewSource(seed))
-	w := newWorkload(nodes, random.Int63())
+	w := newWorkload(s, nodes, random.Int63())
 	faults := &nemesis{nodes: nodes, workload: w, random: random, counts: map[fault]int{}}
 	done := make(chan struct{})
 	go func() {
@@ -106,7 +113,9 @@ func test(binary, directory string, duration time.Duration, seed int64) (failure
 			failures = append(failures, n.name+" logged a panic")
 		}
 	}
+	checkStart := time.Now()
 	failures = append(failures, checkKeys(w, faults.timeline, directory)...)
+	fmt.Printf("checked in %s\n", time.Since(checkStart).Round(time.Millisecond))
 	if len(failures) > 0 {
 		writeHistory(filepath.Join(directory, "faults.txt"), w, nil, faults.timeline)
 	}

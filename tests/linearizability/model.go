@@ -3,12 +3,14 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"math"
 	"strings"
 	"time"
 
 	"github.com/anishathalye/porcupine"
+	gocql "github.com/apache/cassandra-gocql-driver/v2"
 )
 
 const (
@@ -68,8 +70,25 @@ func (s statement) apply(current row) row {
 	return row{s.value, s.value}
 }
 
+// An input is an operation on the rows of one key.
+type input interface {
+	isWrite() bool
+	// holds returns whether the conditions are met.
+	holds(current partition) bool
+	// apply returns the rows after the writes, whatever the conditions.
+	apply(current partition) partition
+	// explains returns whether a result, which is not an error, is the right one for these rows.
+	explains(current partition, result response) bool
+	// observe returns the rows that a result suggests, given those that earlier ones did.
+	observe(lastSeen partition, result response) partition
+	send(ctx context.Context, c *client, k int) *gocql.Iter
+	decode(rows []map[string]any) (response, error)
+}
+
 // A request is a conditional statement, a batch on distinct rows or, if empty, a SERIAL read.
 type request []statement
+
+func (r request) isWrite() bool { return len(r) > 0 }
 
 func (r request) holds(current partition) bool {
 	for _, s := range r {
@@ -85,6 +104,26 @@ func (r request) apply(current partition) partition {
 		current[s.c] = s.apply(current[s.c])
 	}
 	return current
+}
+
+func (r request) explains(current partition, result response) bool {
+	switch result.outcome {
+	case read:
+		return result.rows == current
+	case applied:
+		return r.holds(current)
+	}
+	return !r.holds(current) && result.rows == r.returnedOnFailure(current)
+}
+
+func (r request) observe(lastSeen partition, result response) partition {
+	switch result.outcome {
+	case read:
+		return result.rows
+	case applied:
+		return r.apply(lastSeen)
+	}
+	return lastSeen
 }
 
 // returnedOnFailure selects the rows that have a condition, and the columns that any condition
@@ -134,12 +173,12 @@ const (
 
 type response struct {
 	outcome outcome
-	rows    partition // if read or not applied
+	rows    partition // those that the operation returned
 	cause   string    // if read failed or indeterminate
 }
 
 func (r response) String() string {
-	if r.outcome == read || r.outcome == notApplied {
+	if r.outcome == read || r.outcome == notApplied || r.rows != (partition{}) {
 		return fmt.Sprintf("%s %v", r.outcome, r.rows)
 	}
 	return strings.TrimSpace(fmt.Sprintf("%s %s", r.outcome, r.cause))
@@ -155,20 +194,19 @@ type state struct {
 	ended bool
 }
 
-func step(before, input, output any) (bool, any) {
+func step(before, in, output any) (bool, any) {
 	current := before.(state)
-	if _, isEnd := input.(endOfHistory); isEnd || current.ended {
+	if _, isEnd := in.(endOfHistory); isEnd || current.ended {
 		return true, state{ended: true}
 	}
-	request, response := input.(request), output.(response)
+	request, response := in.(input), output.(response)
 	switch response.outcome {
-	case read:
-		return response.rows == current.rows, current
-	case applied, indeterminate:
+	case read, notApplied:
+		return request.explains(current.rows, response), current
+	case applied:
+		return request.explains(current.rows, response), state{rows: request.apply(current.rows)}
+	case indeterminate:
 		return request.holds(current.rows), state{rows: request.apply(current.rows)}
-	case notApplied:
-		returned := request.returnedOnFailure(current.rows)
-		return !request.holds(current.rows) && response.rows == returned, current
 	}
 	return true, current
 }

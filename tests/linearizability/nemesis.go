@@ -25,13 +25,7 @@ type fault struct {
 
 func (f fault) String() string { return fmt.Sprintf("%s %d/%d", f.action, f.victims, nodeCount) }
 
-var (
-	replacement     = fault{"replace", 1}
-	transientFaults = []fault{
-		{"kill", 1}, {"kill", 1}, {"kill", 2}, {"kill", 3},
-		{"pause", 1}, {"pause", 1}, {"pause", 2},
-	}
-)
+var replacement = fault{"replace", 1}
 
 type nemesis struct {
 	nodes    []*node
@@ -43,6 +37,7 @@ type nemesis struct {
 
 // run injects faults for the given duration, or longer if that is needed to inject every kind.
 func (n *nemesis) run(duration time.Duration) {
+	transientFaults := n.workload.suite.faults
 	n.awaitProgress(n.nodes)
 	for round := 0; ; round++ {
 		for _, index := range n.random.Perm(len(transientFaults)) {
@@ -92,6 +87,21 @@ func (n *nemesis) inject(f fault) {
 		for _, victim := range victims {
 			victim.signal(syscall.SIGCONT)
 		}
+	case "isolate":
+		for _, survivor := range survivors {
+			disconnect(victims[0], survivor)
+		}
+		hold(8 * time.Second)
+		n.awaitOutcome(unavailable, victims)
+		for _, survivor := range survivors {
+			reconnect(victims[0], survivor)
+		}
+	case "disconnect":
+		// Each victim still has a quorum with the third node.
+		disconnect(victims[0], victims[1])
+		hold(8 * time.Second)
+		n.awaitProgress(n.nodes)
+		reconnect(victims[0], victims[1])
 	case "replace":
 		n.replace(victims[0], survivors)
 	}

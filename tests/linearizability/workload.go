@@ -21,6 +21,27 @@ const (
 	errorBackoff           = 50 * time.Millisecond
 )
 
+// A suite is a kind of operation, with its tables and the faults that it is tested under.
+type suite struct {
+	schema   []string
+	faults   []fault
+	generate func(random *rand.Rand, lastSeen partition, newValue func() int) input
+	fullRead input
+}
+
+var lightweightSuite = suite{
+	schema: []string{
+		"CREATE KEYSPACE lwt" + replication,
+		"CREATE TABLE lwt.t (k int, c int, a int, b int, PRIMARY KEY (k, c))",
+	},
+	faults: []fault{
+		{"kill", 1}, {"kill", 1}, {"kill", 2}, {"kill", 3},
+		{"pause", 1}, {"pause", 1}, {"pause", 2},
+	},
+	generate: generateRequest,
+	fullRead: request{},
+}
+
 type key struct {
 	id                  int
 	history             []porcupine.Operation
@@ -35,6 +56,7 @@ type visit struct {
 }
 
 type workload struct {
+	suite   suite
 	start   time.Time
 	clients []*client
 
@@ -46,8 +68,8 @@ type workload struct {
 	outcomes map[*node]map[outcome]int
 }
 
-func newWorkload(nodes []*node, seed int64) *workload {
-	w := &workload{start: time.Now(), outcomes: map[*node]map[outcome]int{}}
+func newWorkload(s suite, nodes []*node, seed int64) *workload {
+	w := &workload{suite: s, start: time.Now(), outcomes: map[*node]map[outcome]int{}}
 	seeds := rand.New(rand.NewSource(seed))
 	for id := 0; id < clientCount; id++ {
 		c := &client{id: id, node: nodes[id%nodeCount]}
@@ -64,7 +86,7 @@ func (w *workload) count(coordinator *node, result outcome) int {
 	return w.outcomes[coordinator][result]
 }
 
-func (w *workload) next(random *rand.Rand) (*key, request) {
+func (w *workload) next(random *rand.Rand) (*key, input) {
 	w.mutex.Lock()
 	defer w.mutex.Unlock()
 	v := &w.visits[random.Intn(activeKeys)]
@@ -81,8 +103,16 @@ func (w *workload) next(random *rand.Rand) (*key, request) {
 	}
 	v.remaining--
 	if v.key.indeterminateWrites >= maxIndeterminateWrites {
-		return v.key, nil
+		return v.key, w.suite.fullRead
 	}
+	newValue := func() int {
+		w.lastValue++
+		return w.lastValue
+	}
+	return v.key, w.suite.generate(random, v.key.lastSeen, newValue)
+}
+
+func generateRequest(random *rand.Rand, lastSeen partition, newValue func() int) input {
 	var r request
 	size := choose(random, []int{0, 0, 0, 1, 1, 1, 1, 1, 2, 3})
 	for _, c := range random.Perm(rowsPerPartition)[:size] {
@@ -90,14 +120,13 @@ func (w *workload) next(random *rand.Rand) (*key, request) {
 		if len(r) > 0 && random.Intn(3) == 0 {
 			kind = upsert
 		}
-		w.lastValue++
-		r = append(r, statement{kind, c, v.key.lastSeen[c], w.lastValue})
+		r = append(r, statement{kind, c, lastSeen[c], newValue()})
 	}
-	return v.key, r
+	return r
 }
 
 // perform executes and records a request, and returns whether it had a result.
-func (w *workload) perform(c *client, k *key, r request) bool {
+func (w *workload) perform(c *client, k *key, r input) bool {
 	call := time.Since(w.start)
 	result, err := c.execute(k.id, r)
 	end := time.Since(w.start)
@@ -112,14 +141,13 @@ func (w *workload) perform(c *client, k *key, r request) bool {
 	})
 	w.outcomes[c.node][result.outcome]++
 	switch result.outcome {
-	case read:
-		k.lastSeen = result.rows
-	case applied:
-		k.lastSeen = r.apply(k.lastSeen)
+	case read, applied, notApplied:
+		k.lastSeen = r.observe(k.lastSeen, result)
+		return true
 	case indeterminate:
 		k.indeterminateWrites++
 	}
-	return result.outcome == read || result.outcome == applied || result.outcome == notApplied
+	return false
 }
 
 func (w *workload) inEachClient(task func(*client)) {
@@ -159,7 +187,7 @@ func (w *workload) readAllKeys() {
 	w.inEachClient(func(c *client) {
 		for id := c.id / nodeCount; id < len(w.keys); id += clientCount / nodeCount {
 			await(fmt.Sprintf("the final read of key %d on %s", id, c.node.name), func() bool {
-				return c.ensureConnected() && w.perform(c, w.keys[id], nil)
+				return c.ensureConnected() && w.perform(c, w.keys[id], w.suite.fullRead)
 			})
 		}
 	})

@@ -329,10 +329,13 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "linearizability",
-        summary: "Five minutes of transactions under faults",
+        summary: "Five minutes of each kind of transaction under faults",
         needs: &["packages", "build"],
         after: &[],
-        commands: &["tests/linearizability/run target/release/helenus --duration 5m"],
+        commands: &[
+            "tests/linearizability/run target/release/helenus --duration 5m",
+            "tests/linearizability/run target/release/helenus --transactions --duration 5m",
+        ],
     },
     Step {
         name: "applications",
