@@ -95,6 +95,8 @@ enum Interruption {
     Restart,
     /// Data with this timestamp would shadow the value.
     Shadowed(i64),
+    /// An acceptor reported this bound of a Paxos repair, which was not known before the round.
+    Repaired(Ballot),
     Failed(Error),
 }
 
@@ -150,6 +152,8 @@ pub(crate) struct Proposer {
     started_at: Duration,
     /// The highest ballot that was used or observed.
     highest: Ballot,
+    /// The highest bound of a Paxos repair that an acceptor has reported.
+    repaired: Ballot,
     /// The number of timestamps that the value takes below its ballot.
     extra_timestamps: i64,
     contentions: u16,
@@ -183,6 +187,7 @@ impl Proposer {
             kind,
             started_at,
             highest: Ballot::NONE,
+            repaired: Ballot::NONE,
             extra_timestamps: 0,
             contentions: 0,
             backoffs: 0,
@@ -435,12 +440,13 @@ impl Proposer {
         is_probe: bool,
     ) -> Attempt<Prepared> {
         let electorate = self.electorate()?;
-        let known_repaired = Ballot(electorate.state.paxos_repaired(self.partition.keyspace));
+        let recorded = Ballot(electorate.state.paxos_repaired(self.partition.keyspace));
+        let repaired = recorded.max(self.repaired);
         let ballot = if is_probe {
             None
         } else {
             let now = Ballot(self.coordinator.clock.wall_micros());
-            let first = now.max(self.highest.max(known_repaired).next());
+            let first = now.max(self.highest.max(repaired).next());
             self.highest = Ballot(first.0.saturating_add(self.extra_timestamps));
             Some(self.highest)
         };
@@ -450,17 +456,22 @@ impl Proposer {
         };
         let quorum = self.run_round(&electorate, phase).await?;
         let reports = || quorum.reports.iter().map(|(_, report)| report);
-        let repaired = reports().map(|report| report.repaired).fold(known_repaired, Ballot::max);
+        let bounds = || reports().map(|report| report.repaired);
+        // A Paxos repair that ended during the round may cover a value that the pages lack.
+        if let Some(bound) = bounds().max().filter(|bound| *bound > repaired) {
+            return Err(Interruption::Repaired(bound));
+        }
+        let lowest_bound = bounds().min().unwrap_or_default();
         let highest = reports().map(|report| report.state.highest()).max();
         let (decided, history) =
             self.complete_latest(&electorate, ballot, repaired, &quorum).await?;
         let pages = self.quorum_pages(&electorate, quorum);
         let is_agreed =
             pages.are_equal() && pages.pages.iter().all(|page| page.len() < PAGE_BYTES_MAX);
-        // A Paxos repair that ended during the round may have committed a value after the pages were
-        // read.
-        let is_conclusive =
-            is_agreed && repaired == known_repaired && highest <= Some(decided.max(repaired));
+        // A bound supersedes a round only once a quorum knows it. Until then, a proposer that does
+        // not know it either could complete that round.
+        let superseded = decided.max(lowest_bound);
+        let is_conclusive = is_agreed && highest <= Some(superseded);
         let timestamp_max = highest.unwrap_or_default().max(repaired).0;
         Ok(Prepared { electorate, ballot, history, decided, timestamp_max, is_conclusive, pages })
     }
@@ -740,6 +751,7 @@ impl Proposer {
             }
             Interruption::Round(RoundError::Preempted(ballot)) => self.back_off(ballot).await,
             Interruption::Restart => self.wait_for_turn().await?,
+            Interruption::Repaired(bound) => self.repaired = bound,
             Interruption::Shadowed(timestamp) => self.pass_timestamp(timestamp).await?,
         }
         if self.time_remaining().is_zero() { Err(self.contention_timeout()) } else { Ok(()) }
