@@ -1,9 +1,8 @@
-//! Request coordination: replicated reads and writes, lightweight transactions, hints and the
-//! batchlog.
+//! Request coordination: replicated reads and writes, transactions, hints and the batchlog.
 //!
 //! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`],
 //! [`Coordinator::cas`] and [`Coordinator::update_counters`]. None of them blocks: each works inline
-//! as far as it can and returns what remains to be awaited.
+//! as far as it can and returns what remains to be awaited. [`Coordinator::transact`] is a future.
 
 mod batchlog;
 mod batchlog_replay;
@@ -28,6 +27,8 @@ pub use batchlog::Batchlog;
 pub use batchlog_replay::BatchlogReplayer;
 pub use counters::{CounterLeader, CounterUpdate, LocalCounterId, unassigned_counter_id};
 pub use error::CoordinatorError;
+pub use paxos::message::TRANSACTION_PARTITIONS_MAX;
+pub use paxos::{TransactionAccess, TransactionRequest, transaction_commit_level};
 pub use requests::{Coordinator, CoordinatorServices, Peers};
 pub use selection::{PartitionRows, ReadSelection, RowSelection, SelectedRows};
 pub use timestamps::TimestampGenerator;

@@ -79,6 +79,11 @@ impl PartitionLocks {
         guard
     }
 
+    /// Returns whether the partition is locked.
+    pub(crate) fn is_locked(&self, key: LockKey) -> bool {
+        self.shards[key.1.0 as usize % SHARDS].lock().queues.contains_key(&key)
+    }
+
     /// Takes a ticket, and returns whether it holds the lock.
     fn enqueue(&self, key: LockKey) -> (Ticket, bool) {
         let shard = &self.shards[key.1.0 as usize % SHARDS];

@@ -1,6 +1,7 @@
 //! Row selection and results for read-before-write.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::sync::Arc;
 use std::task::Poll;
 
@@ -25,7 +26,21 @@ use crate::requests::Coordinator;
 
 /// The partitions and rows that an update reads.
 #[derive(Debug, Default)]
-pub struct ReadSelection(BTreeMap<(TableId, PartitionKey), (KeyspaceId, RowSelection)>);
+pub struct ReadSelection {
+    partitions: BTreeMap<(TableId, PartitionKey), (KeyspaceId, RowSelection)>,
+    queries: Vec<PartitionRead>,
+}
+
+/// One read of a transaction.
+#[derive(Clone, Debug)]
+pub(crate) struct PartitionRead {
+    pub(crate) partition: Partition,
+    pub(crate) command: ReadCommand,
+    /// Its index in [`SelectedRows::query`], or `None` for the rows of a [`RowSelection`].
+    pub(crate) query: Option<usize>,
+    /// The size of rows above which the result is [truncated](PartitionRows::is_truncated).
+    pub(crate) bytes_max: Option<usize>,
+}
 
 impl ReadSelection {
     /// Selects a partition's static row and returns the selection of its other rows.
@@ -35,33 +50,83 @@ impl ReadSelection {
         table: TableId,
         key: PartitionKey,
     ) -> &mut RowSelection {
-        &mut self.0.entry((table, key)).or_insert((keyspace, RowSelection::default())).1
+        &mut self.partitions.entry((table, key)).or_insert((keyspace, RowSelection::default())).1
+    }
+
+    /// Adds any read of one partition to a [transaction](Coordinator::transact), and returns its
+    /// index in [`SelectedRows::query`]. The result is not filtered, and has all columns.
+    ///
+    /// It takes a round trip of its own, unless it is the partition's only read. Only a command
+    /// for [`Partitions::Single`] has a result.
+    pub fn add_query(&mut self, keyspace: KeyspaceId, mut command: ReadCommand) -> usize {
+        command.columns = ColumnSet::All;
+        let Partitions::Single(key) = &command.partitions else {
+            debug_assert!(false, "a query reads one partition");
+            return usize::MAX;
+        };
+        self.add_bounded_query(keyspace, key.clone(), &command, None);
+        self.queries.len() - 1
+    }
+
+    /// Adds the part of `command` that reads the partition `key`.
+    pub(crate) fn add_bounded_query(
+        &mut self,
+        keyspace: KeyspaceId,
+        key: PartitionKey,
+        command: &ReadCommand,
+        bytes_max: Option<usize>,
+    ) {
+        let mut command = command.for_partitions(Partitions::Single(key.clone()));
+        // The pages of a Paxos round are reconciled as they are.
+        command.selection = helenus_storage::RowSelection::All;
+        let partition = Partition { keyspace, table: command.table, key };
+        let query = Some(self.queries.len());
+        self.queries.push(PartitionRead { partition, command, query, bytes_max });
+    }
+
+    /// Returns all reads, grouped by partition in the order of the partitions' locks. The rows of a
+    /// [`RowSelection`] precede the queries of their partition.
+    pub(crate) fn reads(&self, now_seconds: i64, tombstones_max: u64) -> Vec<Vec<PartitionRead>> {
+        let mut reads = BTreeMap::<_, Vec<PartitionRead>>::new();
+        for ((table, key), (keyspace, rows)) in &self.partitions {
+            let partition = Partition { keyspace: *keyspace, table: *table, key: key.clone() };
+            let command = rows.command(*table, key.clone(), now_seconds, tombstones_max);
+            let read = PartitionRead { partition, command, query: None, bytes_max: None };
+            reads.insert((*table, key), vec![read]);
+        }
+        for read in &self.queries {
+            let id = (read.partition.table, &read.partition.key);
+            reads.entry(id).or_default().push(read.clone());
+        }
+        reads.into_values().collect()
     }
 
     /// Returns the selected partitions.
     pub fn partitions(&self) -> impl Iterator<Item = (KeyspaceId, &PartitionKey)> {
-        self.0.iter().map(|((_, key), (keyspace, _))| (*keyspace, key))
+        self.partitions.iter().map(|((_, key), (keyspace, _))| (*keyspace, key))
     }
 
     /// Returns the selected partitions with their tables.
     pub fn table_partitions(&self) -> impl Iterator<Item = (TableId, &PartitionKey)> {
-        self.0.keys().map(|(table, key)| (*table, key))
+        self.partitions.keys().map(|(table, key)| (*table, key))
     }
 
     /// Returns the first selected partition.
     pub(crate) fn first(&self) -> Option<Partition> {
-        let ((table, key), (keyspace, _)) = self.0.first_key_value()?;
+        let ((table, key), (keyspace, _)) = self.partitions.first_key_value()?;
         Some(Partition { keyspace: *keyspace, table: *table, key: key.clone() })
     }
 
     /// Returns whether this reads whichever row comes first, instead of rows that it names.
     pub(crate) fn reads_first_row(&self) -> bool {
-        self.0.values().any(|(_, selection)| selection.first_row && selection.rows.is_empty())
+        self.partitions
+            .values()
+            .any(|(_, selection)| selection.first_row && selection.rows.is_empty())
     }
 
     /// Also selects the rows that `other` names.
     pub(crate) fn include(&mut self, other: &ReadSelection) {
-        for ((table, key), (keyspace, selection)) in &other.0 {
+        for ((table, key), (keyspace, selection)) in &other.partitions {
             let rows = &mut self.partition(*keyspace, *table, key.clone()).rows;
             rows.extend(selection.rows.iter().cloned());
         }
@@ -69,7 +134,7 @@ impl ReadSelection {
 
     /// Returns the keys of the partitions' locks, sorted.
     pub(crate) fn lock_keys(&self) -> impl Iterator<Item = LockKey> {
-        self.0.keys().map(|(table, key)| (*table, key.token))
+        self.partitions.keys().map(|(table, key)| (*table, key.token))
     }
 
     /// Removes the first partition and returns the command that reads it.
@@ -78,7 +143,7 @@ impl ReadSelection {
         now_seconds: i64,
         tombstones_max: u64,
     ) -> Option<(KeyspaceId, ReadCommand)> {
-        let ((table, key), (keyspace, rows)) = self.0.pop_first()?;
+        let ((table, key), (keyspace, rows)) = self.partitions.pop_first()?;
         Some((keyspace, rows.command(table, key, now_seconds, tombstones_max)))
     }
 
@@ -88,7 +153,7 @@ impl ReadSelection {
         now_seconds: i64,
         tombstones_max: u64,
     ) -> Option<(KeyspaceId, ReadCommand)> {
-        let ((table, key), (keyspace, rows)) = self.0.first_key_value()?;
+        let ((table, key), (keyspace, rows)) = self.partitions.first_key_value()?;
         Some((*keyspace, rows.command(*table, key.clone(), now_seconds, tombstones_max)))
     }
 
@@ -103,18 +168,18 @@ impl ReadSelection {
         mutation: &[u8],
         now_seconds: i64,
     ) -> Result<Option<ReadCommand>> {
-        // A conditional update reads and writes one partition of one table.
-        let updates = MutationRef::parse(mutation).map_err(storage_error)?.tables();
-        for (((table, key), (_, rows)), update) in self.0.iter().zip(updates) {
-            let update = update.map_err(storage_error)?;
-            if !rows.includes(&update) {
-                let mut command =
-                    ReadCommand::new(*table, Partitions::Single(key.clone()), now_seconds);
-                command.slices = written_slices(&update).map_err(storage_error)?;
-                return Ok(Some(command));
-            }
+        let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
+        // A Paxos value writes one table.
+        let Some(update) = mutation.tables().next() else { return Ok(None) };
+        let update = update.map_err(storage_error)?;
+        let id = (update.table(), mutation.key().to_key());
+        if self.partitions.get(&id).is_some_and(|(_, rows)| rows.includes(&update)) {
+            return Ok(None);
         }
-        Ok(None)
+        let (table, key) = id;
+        let mut command = ReadCommand::new(table, Partitions::Single(key), now_seconds);
+        command.slices = written_slices(&update).map_err(storage_error)?;
+        Ok(Some(command))
     }
 }
 
@@ -147,9 +212,10 @@ fn written_slices(update: &TableUpdateRef<'_>) -> helenus_storage::Result<Vec<Po
 #[derive(Debug, Default)]
 pub struct SelectedRows {
     partitions: BTreeMap<(TableId, PartitionKey), PartitionRows>,
+    queries: BTreeMap<usize, PartitionRows>,
     bytes: usize,
     newest_position: LogPosition,
-    memory: Option<MemoryPermit>,
+    memory: Vec<MemoryPermit>,
     has_overwritten_data: bool,
 }
 
@@ -161,7 +227,7 @@ impl SelectedRows {
         rows: PartitionRows,
         position: LogPosition,
     ) {
-        self.bytes += rows.rows.values().chain(&rows.static_row).map(Vec::len).sum::<usize>();
+        self.bytes += rows.bytes();
         self.newest_position = self.newest_position.max(position);
         let id = (table, key);
         if rows.is_overwritten_data
@@ -174,13 +240,39 @@ impl SelectedRows {
         }
     }
 
+    /// Adds the partition in `other`, as the result of `query` if there is one.
+    pub(crate) fn merge(&mut self, other: SelectedRows, query: Option<usize>) {
+        self.memory.extend(other.memory);
+        for ((table, key), rows) in other.partitions {
+            let Some(index) = query else {
+                self.insert(table, key, rows, other.newest_position);
+                continue;
+            };
+            self.bytes += other.bytes;
+            self.newest_position = self.newest_position.max(other.newest_position);
+            self.queries.insert(index, rows);
+        }
+    }
+
+    /// Returns the result of the query with this index from [`ReadSelection::add_query`].
+    pub fn query(&self, index: usize) -> Option<&PartitionRows> {
+        self.queries.get(&index)
+    }
+
+    /// Removes the result of a query. Its memory stays reserved.
+    pub(crate) fn take_query(&mut self, index: usize) -> Option<PartitionRows> {
+        self.queries.remove(&index)
+    }
+
     /// Copies the static rows, and the rows that `selection` names or else all.
     pub(crate) fn copy(&self, selection: Option<&ReadSelection>) -> SelectedRows {
         let mut result = SelectedRows::default();
         for (id, partition) in &self.partitions {
             let static_row = partition.static_row.clone();
             let mut copy = PartitionRows { static_row, ..PartitionRows::default() };
-            if let Some((_, selection)) = selection.and_then(|selection| selection.0.get(id)) {
+            if let Some((_, selection)) =
+                selection.and_then(|selection| selection.partitions.get(id))
+            {
                 for position in &selection.rows {
                     if let Some(row) = partition.rows.get(position) {
                         copy.rows.insert(position.clone(), row.clone());
@@ -217,7 +309,7 @@ impl SelectedRows {
     /// Keeps the memory that `meter` reserved for reading these rows until they are dropped.
     pub(crate) fn retain_memory(&mut self, meter: &Meter) {
         if self.bytes >= LARGE_ROW_BYTES {
-            self.memory = meter.retain();
+            self.memory.extend(meter.retain());
         }
         meter.release_to(0);
     }
@@ -238,15 +330,20 @@ impl SelectedRows {
         mutation: &[u8],
         timestamp: i64,
     ) -> Result<Option<i64>> {
-        // A conditional update reads and writes one partition of one table.
-        let recent_writes = self.partitions.values().find_map(|rows| rows.recent_writes.as_ref());
-        let Some(recent_writes) = recent_writes.filter(|writes| !writes.is_empty()) else {
+        let has_no_recent_writes =
+            |rows: &PartitionRows| rows.recent_writes.as_ref().is_none_or(RecentWrites::is_empty);
+        if self.partitions.values().all(has_no_recent_writes) {
             return Ok(None);
-        };
+        }
+        let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
+        let key = mutation.key().to_key();
         let mut newest = None;
-        for update in MutationRef::parse(mutation).map_err(storage_error)?.tables() {
+        for update in mutation.tables() {
             let update = update.map_err(storage_error)?;
-            newest = newest.max(recent_writes.newest_conflict(&update).map_err(storage_error)?);
+            let rows = self.partition(update.table(), &key);
+            if let Some(writes) = rows.and_then(|rows| rows.recent_writes.as_ref()) {
+                newest = newest.max(writes.newest_conflict(&update).map_err(storage_error)?);
+            }
         }
         Ok(newest.filter(|newest| *newest >= timestamp))
     }
@@ -333,9 +430,71 @@ pub struct PartitionRows {
     recent_writes: Option<RecentWrites>,
     /// Whether only `recent_writes` is collected.
     is_overwritten_data: bool,
+    /// Whether the read returned the partition. With `distinct`, it then has no rows.
+    pub(crate) exists: bool,
+    /// The bytes of rows that may still be collected, if that is limited.
+    bytes_remaining: Option<usize>,
+    /// Whether rows are missing because of that limit.
+    pub(crate) is_truncated: bool,
+}
+
+impl PartitionRead {
+    /// Returns the collector of its rows, for a write whose timestamp will be at least `earliest`.
+    pub(crate) fn collector(&self, earliest: i64) -> PartitionRows {
+        if self.query.is_none() {
+            return PartitionRows::for_conditional_update(earliest);
+        }
+        PartitionRows { bytes_remaining: self.bytes_max, ..PartitionRows::default() }
+    }
 }
 
 impl PartitionRows {
+    fn bytes(&self) -> usize {
+        self.rows.values().chain(&self.static_row).map(Vec::len).sum()
+    }
+
+    /// Passes the rows that `command` selects to `sink`, in its order and up to its limit per
+    /// partition. They keep all their columns. Returns [`Flow::Stop`] if the sink did.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a row is corrupt.
+    pub fn emit(
+        &self,
+        key: &PartitionKey,
+        command: &ReadCommand,
+        sink: &mut dyn Sink,
+    ) -> Result<Flow> {
+        let mut rows = Vec::new();
+        for slice in command.slices.iter().filter(|slice| !slice.is_empty()) {
+            let bounds = (Bound::Included(&*slice.start), Bound::Excluded(&*slice.end));
+            rows.extend(self.rows.range::<[u8], _>(bounds));
+        }
+        if command.reversed {
+            rows.reverse();
+        }
+        rows.truncate(command.rows_per_partition_max as usize);
+        let is_distinct_partition = command.distinct && self.exists;
+        if rows.is_empty() && self.static_row.is_none() && !is_distinct_partition {
+            return Ok(Flow::Continue);
+        }
+        if command.distinct {
+            rows.clear();
+        }
+        let static_row = self.static_row.as_deref().map(RowRef::parse).transpose();
+        let mut flow = sink.partition(key, static_row.map_err(storage_error)?);
+        for (position, row) in rows {
+            if flow != Flow::Continue {
+                break;
+            }
+            flow = sink.row(position, RowRef::parse(row).map_err(storage_error)?);
+        }
+        if flow == Flow::Stop || sink.end_partition() == Flow::Stop {
+            return Ok(Flow::Stop);
+        }
+        Ok(Flow::Continue)
+    }
+
     /// Creates the rows of a conditional update whose timestamp will be at least `earliest`.
     pub(crate) fn for_conditional_update(earliest: i64) -> PartitionRows {
         let recent_writes = Some(RecentWrites::since(earliest));
@@ -482,6 +641,7 @@ impl Sink for RowCollector<'_> {
         if self.partition.is_overwritten_data {
             return Flow::Continue;
         }
+        self.partition.exists = true;
         let static_row = static_row.map(|row| row.bytes());
         if self.meter.allocate(static_row.map_or(0, <[u8]>::len)).is_err() {
             return Flow::Stop;
@@ -493,6 +653,13 @@ impl Sink for RowCollector<'_> {
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
         if self.partition.is_overwritten_data {
             return Flow::Continue;
+        }
+        if let Some(remaining) = &mut self.partition.bytes_remaining {
+            let Some(rest) = remaining.checked_sub(position.len() + row.bytes().len()) else {
+                self.partition.is_truncated = true;
+                return Flow::Stop;
+            };
+            *remaining = rest;
         }
         if self.meter.allocate(row.bytes().len()).is_err() {
             return Flow::Stop;

@@ -350,8 +350,9 @@ impl<U: Update> PendingUpdate<U> {
     ) -> Result<()> {
         while let Some((partition, _)) = &self.condition {
             // Assigned under the lock, so that a later conditional write has a higher timestamp.
+            let partitions = std::slice::from_ref(partition);
             let timestamp =
-                coordinator.sole_replica_timestamp(partition, self.earliest_timestamp)?;
+                coordinator.sole_replica_timestamp(partitions, self.earliest_timestamp)?;
             let (mutations, output) = self.update.apply(&self.rows, timestamp)?;
             if let Some(mutation) = mutations.first()
                 && !self.rows.has_overwritten_data()

@@ -57,6 +57,17 @@ impl Coordinator {
         let schema = self.metadata.schema();
         let table = schema.table_by_id(table);
         let table = table.ok_or_else(|| Error::invalid("the table does not exist"))?;
+        if table.is_transactional() {
+            return Err(Error::invalid(format!(
+                "The write to {}.{} was not applied: it would be shadowed by a value or tombstone \
+                 with timestamp {conflict}, which is {:.3} s ahead of the coordinator's clock. \
+                 Retry after that time. To change the row sooner, set transactional_mode = 'off' \
+                 and write with a higher USING TIMESTAMP. Check the clocks of the nodes",
+                table.keyspace,
+                table.name,
+                delay.as_secs_f64()
+            )));
+        }
         Err(Error::invalid(format!(
             "Conditional update of {}.{} was not applied: it would be shadowed by a value or \
              tombstone with timestamp {conflict}, which is {:.3} s ahead of the coordinator's \

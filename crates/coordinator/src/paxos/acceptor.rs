@@ -137,7 +137,7 @@ impl Coordinator {
             }
             Phase::Propose(ballot, proposal) => {
                 let write = || store.accept(partition, *ballot, proposal, scope);
-                position = self.write_vote(context, proposal.mutation.len(), write).await?;
+                position = self.write_vote(context, proposal.mutation_bytes(), write).await?;
                 (Some(*ballot), &None)
             }
         };
@@ -168,6 +168,10 @@ impl Coordinator {
         let placement_epoch = *placement_epoch;
         if placement_epoch < state.ring_epoch {
             return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ring_epoch });
+        }
+        let ring_epoch = state.transaction_fence(partition.table);
+        if placement_epoch < ring_epoch {
+            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch });
         }
         let placement = self.locator.placement(&state, partition.keyspace).ok();
         let placement = placement.filter(|_| state.schema.table_by_id(partition.table).is_some());
@@ -271,19 +275,25 @@ impl Coordinator {
     }
 
     /// Returns the timestamp for a conditional write that skips Paxos. It is at least `earliest`,
-    /// and exceeds those of all earlier transactions on the partition.
+    /// and exceeds those of all earlier transactions on the partitions.
     pub(crate) fn sole_replica_timestamp(
         &self,
-        partition: &Partition,
+        partitions: &[Partition],
         earliest: i64,
     ) -> Result<i64> {
         let store = &self.paxos.store;
-        let bounds = store.bounds(&self.metadata.state(), partition.keyspace);
-        let floor = store.sole_replica_floor(&bounds, partition.key.token);
+        let state = self.metadata.state();
+        let mut floor = Ballot::NONE;
+        for partition in partitions {
+            let bounds = store.bounds(&state, partition.keyspace);
+            floor = floor.max(store.sole_replica_floor(&bounds, partition.key.token));
+        }
         let timestamp = floor.next().max(Ballot(self.timestamps.next_from(earliest)));
         // A standalone node has no other coordinators.
         if self.peers().is_some() || timestamp == floor.next() {
-            store.record_local_write(partition, timestamp)?;
+            for partition in partitions {
+                store.record_local_write(partition, timestamp)?;
+            }
         }
         Ok(timestamp.0)
     }

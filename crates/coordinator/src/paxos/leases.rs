@@ -30,8 +30,6 @@ use crate::requests::Coordinator;
 const SLOTS: usize = 1024;
 /// A partition counts as contended for this long after a preemption, or a wait for its lease.
 const CONTENTION_MEMORY: Duration = Duration::from_secs(1);
-/// A lease covers a transaction that must first complete its predecessor.
-const LEASE_ROUNDS: u32 = 8;
 const LEASE_MIN: Duration = Duration::from_millis(20);
 const LEASE_MAX: Duration = Duration::from_millis(500);
 /// A proposer waits for this many leases, and for at most this fraction of its remaining time.
@@ -165,11 +163,13 @@ impl LeaseRequest {
 }
 
 impl Coordinator {
-    /// Waits for the lease of `partition`, for a part of the time until the context's deadline.
+    /// Waits for a lease on `partition` that lasts `rounds`, for a part of the time until the
+    /// context's deadline.
     pub(super) async fn acquire_lease(
         self: &Arc<Self>,
         context: &RequestContext,
         partition: &Partition,
+        rounds: u32,
     ) -> Option<Lease> {
         let leases = &self.paxos.leases;
         let peers = self.peers()?;
@@ -181,7 +181,7 @@ impl Coordinator {
             node.is_local_dc && !peers.reads.rank(&node.host_id, now).is_sick()
         };
         let node = placement.resolve_nodes(&alive).into_iter().find(is_suitable)?;
-        let duration = (self.paxos.round_time() * LEASE_ROUNDS).clamp(LEASE_MIN, LEASE_MAX);
+        let duration = (self.paxos.round_time() * rounds).clamp(LEASE_MIN, LEASE_MAX);
         let wait = (duration * WAIT_FACTOR).min(context.deadline.saturating_sub(now) / WAIT_FACTOR);
         let id = leases.next_id.fetch_add(1, Ordering::Relaxed);
         let duration_micros = duration.as_micros() as u64;

@@ -14,6 +14,8 @@ use helenus_storage::model::{
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Error, Partitions, Result};
 
+use crate::locks::LockKey;
+
 const VERSION: u8 = 1;
 
 const PROBE: u8 = 1;
@@ -27,6 +29,15 @@ const REJECTED: u8 = 3;
 /// Maximum number of values in a [`History`].
 pub(super) const HISTORY_LEN_MAX: usize = 64;
 
+/// A proposal's [`Role`] is encoded in the bits above the length of its history.
+const ROLE_SHIFT: u32 = 7;
+const SINGLE: u64 = 0;
+const LOCK: u64 = 1;
+const DECISION: u64 = 2;
+
+/// Maximum number of partitions that one transaction reads or writes.
+pub const TRANSACTION_PARTITIONS_MAX: usize = 1024;
+
 /// The partition that a Paxos instance belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Partition {
@@ -36,6 +47,43 @@ pub struct Partition {
     pub table: TableId,
     /// The partition key.
     pub key: PartitionKey,
+}
+
+impl Partition {
+    /// Returns the partition that `mutation` writes.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the mutation is well formed and updates exactly one table.
+    pub fn written_by(mutation: &[u8]) -> Result<Partition> {
+        let mutation = MutationRef::parse(mutation)?;
+        let mut updates = mutation.tables();
+        let (Some(update), None) = (updates.next(), updates.next()) else {
+            return Err(Error::invalid("the mutation is not for one table"));
+        };
+        let table = update?.table();
+        Ok(Partition { keyspace: mutation.keyspace(), table, key: mutation.key().to_key() })
+    }
+
+    /// Returns the key of the partition's local locks, queue and lease.
+    pub(crate) fn lock_key(&self) -> LockKey {
+        (self.table, self.key.token)
+    }
+
+    fn encode(&self, out: &mut impl Put) {
+        out.put_u32_le(self.keyspace.0);
+        out.put_u32_le(self.table.0);
+        out.put_i64_le(self.key.token.0);
+        out.put_bytes_varint(&self.key.key);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Partition, CodecError> {
+        let keyspace = KeyspaceId(reader.u32_le()?);
+        let table = TableId(reader.u32_le()?);
+        let token = Token(reader.i64_le()?);
+        let key = PartitionKey { token, key: Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?) };
+        Ok(Partition { keyspace, table, key })
+    }
 }
 
 /// The most recent values that were chosen for a partition, identified by their
@@ -67,6 +115,67 @@ impl History {
     }
 }
 
+/// The part that a value plays in a transaction that writes several partitions. All parts have the
+/// same [origin](Proposal::origin). docs/decisions/0019-transactions.md gives the protocol.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    /// The value takes effect by itself, once it is chosen.
+    #[default]
+    Single,
+    /// The value takes effect only if the transaction's decision is chosen.
+    Lock {
+        /// The partition on which the decision is proposed.
+        primary: Partition,
+    },
+    /// Once the value is chosen, the whole transaction takes effect.
+    Decision {
+        /// The mutations of the locked partitions, fewer than [`TRANSACTION_PARTITIONS_MAX`].
+        secondaries: Vec<Bytes>,
+    },
+}
+
+impl Role {
+    fn tag(&self) -> u64 {
+        match self {
+            Role::Single => SINGLE,
+            Role::Lock { .. } => LOCK,
+            Role::Decision { .. } => DECISION,
+        }
+    }
+
+    fn encode(&self, out: &mut impl Put) {
+        match self {
+            Role::Single => {}
+            Role::Lock { primary } => primary.encode(out),
+            Role::Decision { secondaries } => {
+                out.put_varint(secondaries.len() as u64);
+                for mutation in secondaries {
+                    out.put_bytes_varint(mutation);
+                }
+            }
+        }
+    }
+
+    fn decode(tag: u64, reader: &mut Reader<'_>) -> Result<Role, CodecError> {
+        match tag {
+            SINGLE => Ok(Role::Single),
+            LOCK => Ok(Role::Lock { primary: Partition::decode(reader)? }),
+            DECISION => {
+                let count = reader.varint()?;
+                if count >= TRANSACTION_PARTITIONS_MAX as u64 {
+                    return Err(reader.error("number of a transaction's partitions"));
+                }
+                let mut secondaries = Vec::new();
+                for _ in 0..count {
+                    secondaries.push(Bytes::copy_from_slice(reader.bytes_varint(usize::MAX)?));
+                }
+                Ok(Role::Decision { secondaries })
+            }
+            _ => Err(reader.error("role of a Paxos proposal")),
+        }
+    }
+}
+
 /// A value for a partition's Paxos instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposal {
@@ -78,27 +187,40 @@ pub struct Proposal {
     pub history: History,
     /// The encoded mutation. An empty proposal changes nothing, but supersedes lower ballots.
     pub mutation: Bytes,
+    /// Its part in a transaction.
+    pub role: Role,
 }
 
 impl Proposal {
+    /// Returns the size of its mutation, and of those of a decision's secondaries.
+    pub(super) fn mutation_bytes(&self) -> usize {
+        let mut bytes = self.mutation.len();
+        if let Role::Decision { secondaries } = &self.role {
+            bytes += secondaries.iter().map(Bytes::len).sum::<usize>();
+        }
+        bytes
+    }
+
     pub(super) fn encode(&self, out: &mut impl Put) {
         out.put_i64_le(self.origin.0);
         out.put_varint(self.write_epoch);
         out.put_i64_le(self.history.start.0);
-        out.put_varint(self.history.origins.len() as u64);
+        out.put_varint(self.role.tag() << ROLE_SHIFT | self.history.origins.len() as u64);
         let mut previous = self.history.start;
         for origin in &self.history.origins {
             out.put_zigzag(origin.0.wrapping_sub(previous.0));
             previous = *origin;
         }
         out.put_bytes_varint(&self.mutation);
+        self.role.encode(out);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Proposal, CodecError> {
         let origin = read_ballot(reader)?;
         let write_epoch = reader.varint()?;
         let mut history = History::starting_after(read_ballot(reader)?);
-        let count = reader.varint()?;
+        let role_and_count = reader.varint()?;
+        let count = role_and_count % (1 << ROLE_SHIFT);
         let mut previous = history.start;
         if count > HISTORY_LEN_MAX as u64 {
             return Err(reader.error("length of a Paxos history"));
@@ -108,7 +230,22 @@ impl Proposal {
             history.origins.push(previous);
         }
         let mutation = Bytes::copy_from_slice(reader.bytes_varint(usize::MAX)?);
-        Ok(Proposal { origin, write_epoch, history, mutation })
+        let role = Role::decode(role_and_count >> ROLE_SHIFT, reader)?;
+        Ok(Proposal { origin, write_epoch, history, mutation, role })
+    }
+
+    /// An accepted value that cannot be committed would block its partition forever.
+    fn check(&self, partition: &Partition) -> Result<()> {
+        check_mutation(&self.mutation, partition)?;
+        if self.role != Role::Single && self.mutation.is_empty() {
+            return Err(Error::invalid("a lock or decision has no mutation"));
+        }
+        if let Role::Decision { secondaries } = &self.role {
+            for mutation in secondaries {
+                check_mutation(mutation, &Partition::written_by(mutation)?)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -187,10 +324,7 @@ impl Request {
         {
             out.put_varint(duration.as_micros() as u64);
         }
-        out.put_u32_le(self.partition.keyspace.0);
-        out.put_u32_le(self.partition.table.0);
-        out.put_i64_le(self.partition.key.token.0);
-        out.put_bytes_varint(&self.partition.key.key);
+        self.partition.encode(&mut out);
         match &self.phase {
             Phase::Probe(command) => {
                 out.put_u8(PROBE);
@@ -231,11 +365,7 @@ impl Request {
             let [age, duration] = [reader.varint()?, reader.varint()?].map(Duration::from_micros);
             priority = Some(Priority { age, duration });
         }
-        let keyspace = KeyspaceId(reader.u32_le()?);
-        let table = TableId(reader.u32_le()?);
-        let token = Token(reader.i64_le()?);
-        let key = PartitionKey { token, key: Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?) };
-        let partition = Partition { keyspace, table, key };
+        let partition = Partition::decode(&mut reader)?;
         let phase = match reader.u8()? {
             PROBE => Phase::Probe(read_command(reader.rest(), &partition)?),
             PREPARE => {
@@ -244,7 +374,7 @@ impl Request {
             PROPOSE => {
                 let ballot = read_ballot(&mut reader)?;
                 let proposal = Proposal::decode(&mut reader)?;
-                check_mutation(&proposal.mutation, &partition)?;
+                proposal.check(&partition)?;
                 Phase::Propose(ballot, proposal)
             }
             _ => return Err(reader.error("Paxos phase").into()),
@@ -272,7 +402,7 @@ fn read_command(bytes: &[u8], partition: &Partition) -> Result<Option<ReplicaCom
     }
 }
 
-/// An accepted value that cannot be committed would block its partition forever.
+/// Checks that `bytes` is empty, or a valid mutation of `partition` alone.
 pub(super) fn check_mutation(bytes: &[u8], partition: &Partition) -> Result<()> {
     if bytes.is_empty() {
         return Ok(());
@@ -387,7 +517,7 @@ mod tests {
         let mutation = paxos_table::mutation(key.as_ref(), TableId(1), column, Ballot(9), b"v");
         let history = History { start: Ballot(3), origins: vec![Ballot(4), Ballot(8)] };
         let mutation = mutation.unwrap().into();
-        Proposal { origin: Ballot(9), write_epoch: 2, history, mutation }
+        Proposal { origin: Ballot(9), write_epoch: 2, history, mutation, role: Role::Single }
     }
 
     #[test]
@@ -427,6 +557,25 @@ mod tests {
             response.encode(&mut payload);
             assert_eq!(Response::decode(&payload), Ok(response));
         }
+    }
+
+    #[test]
+    fn locks_and_decisions_round_trip_and_are_validated() {
+        let request = |role| {
+            let phase = Phase::Propose(Ballot(11), Proposal { role, ..proposal() });
+            let partition = partition();
+            Request { placement_epoch: 7, is_local: false, priority: None, partition, phase }
+        };
+        let lock = Role::Lock { primary: partition() };
+        let decision = Role::Decision { secondaries: vec![proposal().mutation; 2] };
+        for role in [lock, decision] {
+            let payload = request(role.clone()).encode();
+            let decoded = Request::decode(&payload).unwrap().phase;
+            assert!(matches!(decoded, Phase::Propose(_, proposal) if proposal.role == role));
+            assert!((0..payload.len()).all(|end| Request::decode(&payload[..end]).is_err()));
+        }
+        let malformed = Role::Decision { secondaries: vec![Bytes::new()] };
+        assert!(Request::decode(&request(malformed).encode()).is_err());
     }
 
     #[test]

@@ -26,6 +26,69 @@ pub struct PaxosMetrics {
     pub(super) unavailables: Arc<Counter>,
     /// Paxos repairs that this node completed as the metadata leader.
     pub repairs: Arc<Counter>,
+    /// Metrics of transactions over several partitions.
+    pub transactions: TransactionMetrics,
+}
+
+/// Metrics of the transactions that this node coordinates or recovers, with or without Paxos.
+pub struct TransactionMetrics {
+    /// Latency of transactions that may write.
+    pub write_latency: Arc<LatencyHistogram>,
+    /// Latency of read-only transactions.
+    pub read_latency: Arc<LatencyHistogram>,
+    /// Attempts that were repeated.
+    pub retries: Arc<Counter>,
+    /// Waits for another transaction's lock.
+    pub lock_waits: Arc<Counter>,
+    /// Locks whose primary partition was resolved.
+    pub locks_resolved: Arc<Counter>,
+    /// Decided transactions whose commits were sent on behalf of their coordinator.
+    pub recoveries: Arc<Counter>,
+    /// Transactions that failed after their decision was proposed.
+    pub unknown_outcomes: Arc<Counter>,
+    /// Transactions that timed out, were unavailable or failed on replicas before that.
+    pub failures: Arc<Counter>,
+}
+
+impl TransactionMetrics {
+    fn new(registry: &Registry) -> TransactionMetrics {
+        let counter = |name, help| registry.counter(name, help, Vec::new());
+        let histogram = |name, help| registry.histogram(name, help, Vec::new());
+        TransactionMetrics {
+            write_latency: histogram(
+                "helenus_transaction_write_latency_seconds",
+                "Latency of transactions that may write, including queueing and the commits.",
+            ),
+            read_latency: histogram(
+                "helenus_transaction_read_latency_seconds",
+                "Latency of read-only transactions.",
+            ),
+            retries: counter(
+                "helenus_transaction_retries_total",
+                "Attempts of transactions that were repeated, mostly because of contention.",
+            ),
+            lock_waits: counter(
+                "helenus_transaction_lock_waits_total",
+                "Waits for the lock of another transaction.",
+            ),
+            locks_resolved: counter(
+                "helenus_transaction_locks_resolved_total",
+                "Locks that outlasted the wait, so that their transaction was finished or aborted.",
+            ),
+            recoveries: counter(
+                "helenus_transaction_recoveries_total",
+                "Decided transactions that this node committed on behalf of their coordinator.",
+            ),
+            unknown_outcomes: counter(
+                "helenus_transaction_unknown_outcomes_total",
+                "Transactions that failed after their decision was proposed, and may be applied.",
+            ),
+            failures: counter(
+                "helenus_transaction_failures_total",
+                "Transactions that wrote nothing because of a timeout or too few replicas.",
+            ),
+        }
+    }
 }
 
 impl PaxosMetrics {
@@ -88,6 +151,7 @@ impl PaxosMetrics {
                 "helenus_paxos_repairs_total",
                 "Paxos repairs that this node completed as the metadata leader.",
             ),
+            transactions: TransactionMetrics::new(registry),
         }
     }
 }

@@ -8,6 +8,8 @@
 //!
 //! group.rs        combines the updates that queue for a partition
 //! leases.rs       lets the coordinators of a contended partition take turns
+//! transaction.rs  runs a transaction over several partitions, with a proposer for each
+//! recovery.rs     finishes or aborts the transactions that others have left
 //! proposer.rs     runs a transaction, completes unfinished ones, retries after contention
 //! electorate.rs   selects the voters and collects a quorum of their responses
 //! acceptor.rs     a replica's votes
@@ -27,8 +29,10 @@ pub(crate) mod leases;
 pub mod message;
 mod metrics;
 mod proposer;
+mod recovery;
 mod reservations;
 mod store;
+mod transaction;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -40,9 +44,10 @@ pub use acceptor::PaxosVerbHandler;
 pub use electorate::{PaxosQuorum, intersects_quorums};
 pub(crate) use group::ConditionalUpdate;
 pub use helenus_replica::paxos_table::Ballot;
-pub use metrics::PaxosMetrics;
+pub use metrics::{PaxosMetrics, TransactionMetrics};
 pub(crate) use proposer::{Proposer, QuorumPages, TransactionKind};
 pub use store::{Bounds, PaxosStore, Scope, StoredPartition};
+pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};
 
 use self::reservations::Reservations;
 use crate::locks::PartitionLocks;

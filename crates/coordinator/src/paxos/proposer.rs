@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use helenus_cluster::placement::NodeIndex;
+use helenus_cluster::transactions::TransactionPhase;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
@@ -25,8 +26,9 @@ use super::electorate::{Electorate, Reports, RoundError, write_quorum};
 use super::group::ConditionalUpdate;
 use super::leases::Lease;
 use super::message::{
-    HISTORY_LEN_MAX, History, Partition, Phase, Priority, Proposal, Report, check_mutation,
+    HISTORY_LEN_MAX, History, Partition, Phase, Priority, Proposal, Report, Role, check_mutation,
 };
+use super::recovery::Lock;
 use super::store::Scope;
 use crate::locks::{LockKey, PartitionGuard};
 use crate::read::{
@@ -39,18 +41,20 @@ use crate::views::pointers::WriteStage;
 use crate::write::{CATCH_UP_TIMEOUT, WriteOptions, indeterminate_error};
 
 /// Upper bound for the bytes that an accepted proposal takes in addition to its mutation and key.
-const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
+pub(super) const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
 /// The first backoff lasts up to this many rounds, enough for the winner to complete. The limit
 /// doubles with each further one.
 const BACKOFF_ROUNDS_MIN: u32 = 8;
 /// Few enough that a [`History`] still covers the values that are chosen meanwhile.
 const BACKOFF_ROUNDS_MAX: u32 = HISTORY_LEN_MAX as u32 / 2;
-const ROUND_TIME_MIN: Duration = Duration::from_micros(250);
+pub(super) const ROUND_TIME_MIN: Duration = Duration::from_micros(250);
 /// One retry obtains the reservation, and the next one uses it.
 const IMMEDIATE_RETRIES_MAX: u32 = 2;
 /// A reservation covers a rejected prepare, a prepare and a proposal.
 const RESERVATION_ROUNDS: u32 = 4;
 const RESERVATION_MIN: Duration = Duration::from_millis(10);
+/// A lease covers a transaction that must first complete its predecessor.
+const LEASE_ROUNDS: u32 = 8;
 /// The longest backoff is this fraction of the request's timeout.
 const BACKOFFS_PER_TIMEOUT: u32 = 8;
 /// Maximum distance by which a ballot is put ahead of the clock to outrun concurrent plain writes.
@@ -72,24 +76,26 @@ impl QuorumPages {
 }
 
 /// The outcome of a probe or prepare. Every chosen value is durably applied on a quorum.
-struct Prepared {
-    electorate: Electorate,
+pub(super) struct Prepared {
+    pub(super) electorate: Electorate,
     /// The promised ballot, unless this was a probe.
-    ballot: Option<Ballot>,
+    pub(super) ballot: Option<Ballot>,
     /// The chosen values.
-    history: History,
+    pub(super) history: History,
     /// The ballot of the latest proposal if it is chosen. No older value can be chosen after it.
     decided: Ballot,
     /// No chosen value has a higher timestamp.
-    timestamp_max: i64,
-    /// Whether the read is linearizable as it is: no other round may still succeed
-    /// (CASSANDRA-12126), and the replicas agree, so their pages mix no different states.
-    is_conclusive: bool,
-    pages: QuorumPages,
+    pub(super) timestamp_max: i64,
+    /// Whether no other round may still succeed (CASSANDRA-12126).
+    pub(super) is_quiescent: bool,
+    /// Whether the read is linearizable as it is: the partition is quiescent, and the replicas
+    /// agree, so their pages mix no different states.
+    pub(super) is_conclusive: bool,
+    pub(super) pages: QuorumPages,
 }
 
 /// The reason that an attempt did not complete.
-enum Interruption {
+pub(super) enum Interruption {
     Round(RoundError),
     /// The attempt completed an earlier proposal, or a probe was inconclusive.
     Restart,
@@ -97,6 +103,8 @@ enum Interruption {
     Shadowed(i64),
     /// An acceptor reported this bound of a Paxos repair, which was not known before the round.
     Repaired(Ballot),
+    /// The partition's latest proposal is a lock whose outcome is not known.
+    Locked(Box<Lock>),
     Failed(Error),
 }
 
@@ -112,7 +120,7 @@ impl From<Error> for Interruption {
     }
 }
 
-type Attempt<T> = std::result::Result<T, Interruption>;
+pub(super) type Attempt<T> = std::result::Result<T, Interruption>;
 
 /// A value that this transaction proposed, with the result to return if it is chosen.
 struct Candidate<U: Update> {
@@ -142,28 +150,32 @@ pub(crate) enum TransactionKind {
 
 /// Runs one transaction.
 pub(crate) struct Proposer {
-    coordinator: Arc<Coordinator>,
+    pub(super) coordinator: Arc<Coordinator>,
     /// The request, with the deadline for its Paxos rounds.
-    context: RequestContext,
-    partition: Partition,
+    pub(super) context: RequestContext,
+    pub(super) partition: Partition,
     /// SERIAL or LOCAL_SERIAL.
     consistency: Consistency,
     kind: TransactionKind,
     started_at: Duration,
     /// The highest ballot that was used or observed.
-    highest: Ballot,
+    pub(super) highest: Ballot,
     /// The highest bound of a Paxos repair that an acceptor has reported.
     repaired: Ballot,
+    /// The locks up to this ballot are dead, unless an acceptor has their commit.
+    pub(super) resolved_locks: Ballot,
+    /// How often it has waited for a lock to be committed.
+    pub(super) lock_waits: u32,
     /// The number of timestamps that the value takes below its ballot.
     extra_timestamps: i64,
-    contentions: u16,
+    pub(super) contentions: u16,
     backoffs: u32,
     /// Retries since the last backoff.
     immediate_retries: u32,
     /// The time spent waiting for the clock to pass data that would shadow the value.
     conflict_wait: Duration,
     /// The turn among coordinators. It is returned before the next local transaction requests it.
-    lease: Option<Lease>,
+    pub(super) lease: Option<Lease>,
     /// The place at the head of this node's queue for the partition.
     pub(super) turn: Option<PartitionGuard>,
 }
@@ -173,9 +185,17 @@ impl Proposer {
         coordinator: &Arc<Coordinator>,
         context: &RequestContext,
         partition: Partition,
-        consistency: Consistency,
+        mut consistency: Consistency,
         kind: TransactionKind,
     ) -> Proposer {
+        // Local quorums do not intersect those of a transaction.
+        if consistency == Consistency::LocalSerial
+            && let Some(table) = coordinator.metadata.state().transaction_state(partition.table)
+            && table.phase != TransactionPhase::Off
+            && kind != TransactionKind::Repair
+        {
+            consistency = Consistency::Serial;
+        }
         let timeouts = &coordinator.timeouts;
         let started_at = coordinator.clock.monotonic();
         let timeout = if kind == TransactionKind::Write { timeouts.write } else { timeouts.read };
@@ -188,6 +208,8 @@ impl Proposer {
             started_at,
             highest: Ballot::NONE,
             repaired: Ballot::NONE,
+            resolved_locks: Ballot::NONE,
+            lock_waits: 0,
             extra_timestamps: 0,
             contentions: 0,
             backoffs: 0,
@@ -196,6 +218,13 @@ impl Proposer {
             lease: None,
             turn: None,
         }
+    }
+
+    /// Returns a proposer for another partition of the same request, at SERIAL.
+    pub(super) fn for_partition(&self, partition: Partition) -> Proposer {
+        let Proposer { coordinator, context, kind, started_at, .. } = self;
+        let proposer = Proposer::new(coordinator, context, partition, Consistency::Serial, *kind);
+        Proposer { context: context.clone(), started_at: *started_at, ..proposer }
     }
 
     /// Linearizes a read, and returns its first pages.
@@ -286,8 +315,16 @@ impl Proposer {
         };
         let replica_command =
             ReplicaCommand { bytes_max: PAGE_BYTES_MAX, ..ReplicaCommand::new(command.clone()) };
-        let Prepared { electorate, ballot, history, decided, timestamp_max, is_conclusive, pages } =
-            self.prepare(Some(replica_command), false).await?;
+        let Prepared {
+            electorate,
+            ballot,
+            history,
+            decided,
+            timestamp_max,
+            is_conclusive,
+            pages,
+            ..
+        } = self.prepare(Some(replica_command), false).await?;
         let outcome = |candidate: &Candidate<U>| history.contains(candidate.proposal.origin);
         if let Some(index) = candidates.iter().position(|c| outcome(c) == Some(true)) {
             self.context.trace_event(|| "Another coordinator completed the proposal".to_owned());
@@ -306,7 +343,8 @@ impl Proposer {
             // The promise covers only the last timestamp. The next ballot leaves room for all.
             return Err(Interruption::Restart);
         }
-        let mut rows = self.read_rows(command, pages, first_timestamp).await?;
+        let partition = PartitionRows::for_conditional_update(first_timestamp);
+        let mut rows = self.read_rows(command, pages, partition).await?;
         let (mut mutations, output) = update.apply(&rows, first_timestamp)?;
         let mutation = Bytes::from(mutations.pop().unwrap_or_default());
         if mutation.is_empty() {
@@ -316,7 +354,9 @@ impl Proposer {
         }
         self.check_committable(&electorate, &mutation, mutations.is_empty(), params.consistency)?;
         if let Some(overwritten) = selection.overwritten(&mutation, params.now_seconds)? {
-            Box::pin(self.read_overwritten(overwritten, first_timestamp, &mut rows)).await?;
+            // Unless the ballot is preempted, only plain writes can be newer.
+            let partition = PartitionRows::for_overwritten(first_timestamp);
+            rows.merge(Box::pin(self.read_quorum(overwritten, partition)).await?, None);
         }
         if let Some(timestamp) = rows.shadowing_timestamp(&mutation, first_timestamp)? {
             // The data may be that of a later transaction. That one preempts the empty proposal,
@@ -326,7 +366,7 @@ impl Proposer {
         }
         if electorate.state.has_view_fence_after(0, &[&mutation]) {
             // Once the value is proposed, any node may commit it.
-            Box::pin(self.write_pointers(&mutation, params.consistency)).await?;
+            Box::pin(self.write_pointers(&[&mutation], params.consistency)).await?;
         }
         let proposal = self.proposal(&electorate, origin, history, mutation);
         let candidate = Candidate { proposal: proposal.clone(), rows, output };
@@ -345,13 +385,16 @@ impl Proposer {
     }
 
     /// Writes the view pointers of a value that is to be committed at `consistency`.
-    async fn write_pointers(&self, mutation: &[u8], consistency: Consistency) -> Result<()> {
+    pub(super) async fn write_pointers(
+        &self,
+        records: &[&[u8]],
+        consistency: Consistency,
+    ) -> Result<()> {
         let options = WriteOptions {
             pointer_quorum: Some(write_quorum(self.consistency)),
             ..WriteOptions::new(consistency, WriteType::Cas, 1)
         };
-        let records = [mutation];
-        self.coordinator.write_pointers(&self.context, &records, WriteStage::New, options).await?;
+        self.coordinator.write_pointers(&self.context, records, WriteStage::New, options).await?;
         Ok(())
     }
 
@@ -381,7 +424,7 @@ impl Proposer {
 
     /// Commits the chosen value, and returns the commit log position that the response must wait
     /// for.
-    async fn finish(
+    pub(super) async fn finish(
         &mut self,
         ballot: Ballot,
         proposal: &Proposal,
@@ -390,7 +433,7 @@ impl Proposer {
         if proposal.mutation.is_empty() {
             return Ok(LogPosition::START);
         }
-        let commit = self.commit(ballot, proposal, params.consistency);
+        let commit = self.commit(ballot, proposal, &proposal.mutation, params.consistency);
         // The next prepare follows the commit on every connection.
         self.lease = None;
         self.turn = None;
@@ -406,12 +449,13 @@ impl Proposer {
         Ok(position)
     }
 
-    /// Sends a commit, and returns a future for its acknowledgement. It is sent at once, unless a
-    /// view has been fenced since the value was first proposed.
-    fn commit(
+    /// Commits a `mutation` of `proposal`, and returns a future for its acknowledgement.
+    /// It is sent at once, unless a view has been fenced since the value was first proposed.
+    pub(super) fn commit(
         &self,
         ballot: Ballot,
         proposal: &Proposal,
+        mutation: &[u8],
         consistency: Consistency,
     ) -> impl Future<Output = Result<LogPosition>> + use<> {
         self.context.trace_event(|| format!("Paxos commit of ballot {}", ballot.0));
@@ -428,28 +472,41 @@ impl Proposer {
         // The commit has a timeout of its own. That of a read may be too long for a write.
         let timeout = self.context.timeout.filter(|_| self.kind == TransactionKind::Write);
         let context = RequestContext { deadline: Duration::MAX, timeout, ..self.context.clone() };
-        let start =
-            self.coordinator.write(&context, &[&proposal.mutation], proposal.write_epoch, options);
+        let start = self.coordinator.write(&context, &[mutation], proposal.write_epoch, options);
         async move { Ok(start?.outcome().await?.unwrap_or_default()) }
     }
 
     /// Runs a prepare round, or a probe, and completes the latest proposal that it finds.
-    async fn prepare(
+    pub(super) fn prepare(
         &mut self,
         command: Option<ReplicaCommand>,
         is_probe: bool,
+    ) -> impl Future<Output = Attempt<Prepared>> {
+        let mut ballot = None;
+        if !is_probe {
+            self.highest = self.next_ballot();
+            ballot = Some(self.highest);
+        }
+        self.prepare_with(ballot, command)
+    }
+
+    /// Returns the lowest ballot that the next prepare may use.
+    pub(super) fn next_ballot(&self) -> Ballot {
+        let repaired = self.coordinator.metadata.state().paxos_repaired(self.partition.keyspace);
+        let now = Ballot(self.coordinator.clock.wall_micros());
+        let first = now.max(self.highest.max(self.repaired).max(Ballot(repaired)).next());
+        Ballot(first.0.saturating_add(self.extra_timestamps))
+    }
+
+    /// Like [`Self::prepare`], with the given ballot. Without one, it probes.
+    pub(super) async fn prepare_with(
+        &self,
+        ballot: Option<Ballot>,
+        command: Option<ReplicaCommand>,
     ) -> Attempt<Prepared> {
         let electorate = self.electorate()?;
         let recorded = Ballot(electorate.state.paxos_repaired(self.partition.keyspace));
         let repaired = recorded.max(self.repaired);
-        let ballot = if is_probe {
-            None
-        } else {
-            let now = Ballot(self.coordinator.clock.wall_micros());
-            let first = now.max(self.highest.max(repaired).next());
-            self.highest = Ballot(first.0.saturating_add(self.extra_timestamps));
-            Some(self.highest)
-        };
         let phase = match ballot {
             None => Phase::Probe(command),
             Some(ballot) => Phase::Prepare(ballot, command),
@@ -471,9 +528,19 @@ impl Proposer {
         // A bound supersedes a round only once a quorum knows it. Until then, a proposer that does
         // not know it either could complete that round.
         let superseded = decided.max(lowest_bound);
-        let is_conclusive = is_agreed && highest <= Some(superseded);
+        let is_quiescent = highest <= Some(superseded);
+        let is_conclusive = is_agreed && is_quiescent;
         let timestamp_max = highest.unwrap_or_default().max(repaired).0;
-        Ok(Prepared { electorate, ballot, history, decided, timestamp_max, is_conclusive, pages })
+        Ok(Prepared {
+            electorate,
+            ballot,
+            history,
+            decided,
+            timestamp_max,
+            is_quiescent,
+            is_conclusive,
+            pages,
+        })
     }
 
     /// Makes the latest proposal in `reports` durable on a quorum. Returns its ballot if it is known
@@ -511,8 +578,18 @@ impl Proposer {
         if proposal.mutation.is_empty() {
             return Ok((decided, history));
         }
-        if electorate.state.truncated_at(self.partition.table) > proposal.write_epoch {
+        let is_truncated =
+            electorate.state.truncated_at(self.partition.table) > proposal.write_epoch;
+        // The commit of a decision follows those of its secondaries.
+        let has_open_secondaries =
+            matches!(proposal.role, Role::Decision { .. }) && witnesses.is_empty();
+        if is_truncated && !has_open_secondaries {
             return Ok((decided, History::starting_after(proposal.origin)));
+        }
+        let is_lock = matches!(proposal.role, Role::Lock { .. });
+        if is_lock && witnesses.is_empty() {
+            self.check_lock_is_dead(proposal)?;
+            return Ok((Ballot::NONE, history));
         }
         #[cfg(feature = "fault-injection")]
         if InjectedFault::IgnoreInProgressProposal.is_active() && witnesses.is_empty() {
@@ -521,17 +598,29 @@ impl Proposer {
         let ballot = match (is_chosen, promised) {
             (true, _) => *ballot,
             (false, None) => return Err(Interruption::Restart),
+            // A lock is never proposed again. This one has a commit, so it was chosen.
+            (false, Some(_)) if is_lock => *ballot,
             (false, Some(promised)) => {
                 Box::pin(self.propose(electorate, promised, proposal.clone())).await?;
                 promised
             }
         };
+        if has_open_secondaries {
+            Box::pin(self.recover_secondaries(proposal)).await?;
+        }
+        if is_truncated && is_chosen {
+            return Ok((decided, History::starting_after(proposal.origin)));
+        }
+        if is_truncated {
+            return Err(Interruption::Restart);
+        }
         // A pending replica may have streamed the partition before its source applied the commit.
         let was_applied = is_chosen && electorate.is_write_quorum(&witnesses);
         if !was_applied || !electorate.replicas.pending.is_empty() {
             self.coordinator.paxos.metrics.unfinished_commits.increment();
-            let position =
-                Box::pin(self.commit(ballot, proposal, write_quorum(self.consistency))).await?;
+            let quorum = write_quorum(self.consistency);
+            let commit = self.commit(ballot, proposal, &proposal.mutation, quorum);
+            let position = Box::pin(commit).await?;
             self.coordinator.replica.wait_until_durable(position).await.map_err(Error::from)?;
         }
         // A quorum must have applied the value *before* it promised this ballot. Otherwise a higher
@@ -567,16 +656,15 @@ impl Proposer {
         QuorumPages { placement_epoch: electorate.state.required_epoch(), replicas, pages }
     }
 
-    async fn read_rows(
+    /// Collects the rows of the read whose first `pages` a round has returned.
+    pub(super) async fn read_rows(
         &self,
         command: ReadCommand,
         pages: QuorumPages,
-        first_timestamp: i64,
+        mut partition: PartitionRows,
     ) -> Result<SelectedRows> {
         let params = read_params(self.consistency);
         let Partition { keyspace, table, key } = &self.partition;
-        let mut rows = SelectedRows::default();
-        let mut partition = PartitionRows::for_conditional_update(first_timestamp);
         let meter = Meter::new(WorkClass::Exempt, self.context.account.clone());
         if let [page, _, ..] = pages.pages.as_slice()
             && page.len() <= PLAIN_PAGE_BYTES_MAX
@@ -584,41 +672,45 @@ impl Proposer {
             && partition.collect_page(page, &command, &meter)?
         {
             // Acceptors report only durable data.
+            let mut rows = SelectedRows::default();
             rows.insert(*table, key.clone(), partition, LogPosition::START);
             rows.retain_memory(&meter);
             return Ok(rows);
         }
         let read = self.coordinator.read_pages(&self.context, *keyspace, command, params, pages)?;
-        let RowsRead { read, partition, meter } = *Box::pin(self.collect(read, partition)).await?;
-        rows.insert(*table, key.clone(), partition, read.newest_position());
-        rows.retain_memory(&meter);
-        Ok(rows)
+        Box::pin(self.collect(read, partition)).await
     }
 
-    /// Adds the data that may shadow a value to `rows`. Unless the ballot is preempted, only plain
-    /// writes can be newer, so a quorum read suffices.
-    async fn read_overwritten(
+    /// Collects the rows of an ordinary quorum read. Only a later round can validate them.
+    pub(super) async fn read_quorum(
         &self,
         command: ReadCommand,
-        first_timestamp: i64,
-        rows: &mut SelectedRows,
-    ) -> Result<()> {
+        partition: PartitionRows,
+    ) -> Result<SelectedRows> {
         let params = read_params(write_quorum(self.consistency));
-        let Partition { keyspace, table, key } = &self.partition;
-        let read = self.coordinator.read(&self.context, *keyspace, command, params)?;
-        let RowsRead { read, partition, .. } =
-            *self.collect(read, PartitionRows::for_overwritten(first_timestamp)).await?;
-        rows.insert(*table, key.clone(), partition, read.newest_position());
-        Ok(())
+        let read =
+            self.coordinator.read(&self.context, self.partition.keyspace, command, params)?;
+        self.collect(read, partition).await
     }
 
-    async fn collect(&self, read: Read, partition: PartitionRows) -> Result<Box<RowsRead>> {
+    /// Runs a `read` of this partition to its end.
+    pub(super) async fn collect(
+        &self,
+        read: Read,
+        partition: PartitionRows,
+    ) -> Result<SelectedRows> {
         let Proposer { coordinator, context, .. } = self;
         let meter = Meter::new(WorkClass::Exempt, context.account.clone());
         let mut task = Box::new(RowsRead { read, partition, meter });
         let status =
             task.advance(coordinator, context, &mut (), &mut Budget::new(SMALL_BUDGET_UNITS))?;
-        coordinator.complete_read(context, task, status, &mut ()).await
+        let task = coordinator.complete_read(context, task, status, &mut ()).await?;
+        let RowsRead { read, partition, meter } = *task;
+        let mut rows = SelectedRows::default();
+        let Partition { table, key, .. } = &self.partition;
+        rows.insert(*table, key.clone(), partition, read.newest_position());
+        rows.retain_memory(&meter);
+        Ok(rows)
     }
 
     fn proposal(
@@ -628,10 +720,11 @@ impl Proposer {
         history: History,
         mutation: Bytes,
     ) -> Proposal {
-        Proposal { origin, write_epoch: electorate.state.epoch, history, mutation }
+        let write_epoch = electorate.state.epoch;
+        Proposal { origin, write_epoch, history, mutation, role: Role::Single }
     }
 
-    async fn propose(
+    pub(super) async fn propose(
         &self,
         electorate: &Electorate,
         ballot: Ballot,
@@ -641,7 +734,7 @@ impl Proposer {
     }
 
     /// Ends a prepared round that writes nothing.
-    async fn conclude(
+    pub(super) async fn conclude(
         &self,
         electorate: &Electorate,
         ballot: Option<Ballot>,
@@ -666,7 +759,11 @@ impl Proposer {
         electorate.notify(&self.coordinator, &self.context, &request);
     }
 
-    async fn run_round(&self, electorate: &Electorate, phase: Phase) -> Attempt<Reports> {
+    pub(super) async fn run_round(
+        &self,
+        electorate: &Electorate,
+        phase: Phase,
+    ) -> Attempt<Reports> {
         self.context.trace_event(|| match &phase {
             Phase::Probe(_) => "Paxos probe: reading state and data from a quorum".to_owned(),
             Phase::Prepare(ballot, _) => format!("Paxos prepare with ballot {}", ballot.0),
@@ -686,7 +783,7 @@ impl Proposer {
         Ok(reports)
     }
 
-    fn electorate(&self) -> Result<Electorate> {
+    pub(super) fn electorate(&self) -> Result<Electorate> {
         let is_repair = self.kind == TransactionKind::Repair;
         Electorate::new(&self.coordinator, &self.partition, self.consistency, is_repair)
     }
@@ -695,26 +792,31 @@ impl Proposer {
         self.kind == TransactionKind::Write
     }
 
-    fn time_remaining(&self) -> Duration {
+    pub(super) fn time_remaining(&self) -> Duration {
         self.context.deadline.saturating_sub(self.coordinator.clock.monotonic())
     }
 
     fn lock_key(&self) -> LockKey {
-        (self.partition.table, self.partition.key.token)
+        self.partition.lock_key()
     }
 
     /// Waits for this node's earlier transactions and, under contention, for other coordinators.
     pub(super) async fn wait_for_write_turn(&mut self) -> Result<()> {
         self.wait_for_turn().await?;
-        let coordinator = &self.coordinator;
-        if coordinator.paxos.leases.is_contended(self.lock_key(), self.started_at) {
-            self.lease = Box::pin(coordinator.acquire_lease(&self.context, &self.partition)).await;
-        }
+        self.wait_for_lease(LEASE_ROUNDS).await;
         Ok(())
     }
 
+    /// Waits for a lease of `rounds` if other coordinators have recently used the partition.
+    pub(super) async fn wait_for_lease(&mut self, rounds: u32) {
+        let Proposer { coordinator, context, partition, .. } = self;
+        if coordinator.paxos.leases.is_contended(partition.lock_key(), self.started_at) {
+            self.lease = Box::pin(coordinator.acquire_lease(context, partition, rounds)).await;
+        }
+    }
+
     /// Waits for the transactions that this node started earlier on the partition.
-    async fn wait_for_turn(&mut self) -> Result<()> {
+    pub(super) async fn wait_for_turn(&mut self) -> Result<()> {
         let Coordinator { paxos, runtime, .. } = &*self.coordinator;
         let key = [self.lock_key()];
         if self.turn.is_none() {
@@ -731,8 +833,12 @@ impl Proposer {
     }
 
     /// Prepares the next attempt, or returns the error that ends the transaction.
-    async fn recover(&mut self, interruption: Interruption) -> Result<()> {
+    pub(super) async fn recover(&mut self, interruption: Interruption) -> Result<()> {
         match interruption {
+            Interruption::Locked(lock) => {
+                self.wait_for_turn().await?;
+                self.pass_lock(&lock).await?;
+            }
             // The commit of an earlier value may fail with the error of a write.
             Interruption::Failed(error) => {
                 return Err(match *error.kind {
@@ -779,7 +885,7 @@ impl Proposer {
         Ok(())
     }
 
-    fn record_preemption(&mut self, preempted_by: Ballot) {
+    pub(super) fn record_preemption(&mut self, preempted_by: Ballot) {
         self.context.trace_event(|| format!("Preempted by Paxos ballot {}", preempted_by.0));
         self.coordinator.paxos.metrics.contentions.increment();
         let now = self.coordinator.clock.monotonic();
@@ -824,7 +930,7 @@ impl Proposer {
         electorate.map_or(unknown, |electorate| electorate.counts(&[]))
     }
 
-    fn contention_timeout(&self) -> Error {
+    pub(super) fn contention_timeout(&self) -> Error {
         let message =
             format!("CAS operation timed out - encountered contentions: {}", self.contentions);
         self.timeout(self.no_responses(), message)
@@ -852,7 +958,7 @@ impl Proposer {
     }
 
     /// Converts an error that follows a proposal into one that leaves the outcome open.
-    fn unknown_outcome(&self, error: Error) -> Error {
+    pub(super) fn unknown_outcome(&self, error: Error) -> Error {
         self.coordinator.paxos.metrics.unknown_outcomes.add(1 + self.extra_timestamps as u64);
         if matches!(*error.kind, ErrorKind::WriteTimeout { .. }) {
             return error;

@@ -516,13 +516,14 @@ fn encode_accepted(scope: Scope, proposal: &Proposal) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::paxos::message::History;
+    use crate::paxos::message::{History, Role};
 
     #[test]
     fn accepted_value_is_pinned() {
         let history = History::starting_after(Ballot(3));
+        let mutation = "m".into();
         let proposal =
-            Proposal { origin: Ballot(9), write_epoch: 2, history, mutation: "m".into() };
+            Proposal { origin: Ballot(9), write_epoch: 2, history, mutation, role: Role::Single };
         let encoded = b"\x09\0\0\0\0\0\0\0\x02\x03\0\0\0\0\0\0\0\0\x01m";
         for (scope, byte) in [(Scope::Global, 0), (Scope::Local, 1), (Scope::Remote, 2)] {
             assert_eq!(encode_accepted(scope, &proposal), [&[byte], &encoded[..]].concat());

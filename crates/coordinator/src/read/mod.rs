@@ -3,6 +3,7 @@
 //! ```text
 //! complete_read        awaits replicas and worker pools          task.rs
 //! Read                 reads locally or from replicas            source.rs, plan.rs
+//! Snapshot             listed partitions, read as a transaction  snapshot.rs
 //! PointRead            one partition whose replicas agree        point.rs
 //! ReplicatedRead       runs subreads, awaits read repair         replicated.rs
 //!   Replanner          replans the rest after a ring change      replan.rs
@@ -51,6 +52,7 @@ mod replan;
 mod replicated;
 mod response_queue;
 mod round;
+mod snapshot;
 mod source;
 mod task;
 

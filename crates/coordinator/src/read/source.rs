@@ -23,6 +23,7 @@ use helenus_telemetry::Span;
 use super::context::page_work_max;
 use super::plan::{ReadPlan, Route, parse_speculation};
 use super::point::PointRead;
+use super::snapshot::Snapshot;
 use super::{Planner, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::paxos::message::Partition;
 use crate::paxos::{Proposer, QuorumPages, TransactionKind};
@@ -91,7 +92,9 @@ enum Source {
     Point(PointRead),
     Replicas(Box<ReplicatedRead>),
     /// A serial read that waits for its Paxos rounds.
-    Paxos(BoxFuture<'static, Result<Box<ReplicatedRead>>>),
+    Paxos(BoxFuture<'static, Result<Source>>),
+    /// The rows that a read-only transaction has returned.
+    Snapshot(Box<Snapshot>),
     /// A materialized view, which consists of further reads.
     View(Box<ViewRead>),
 }
@@ -157,6 +160,7 @@ impl Read {
                 status.map_err(|error| error.into_error(self.consistency))
             }
             Source::Paxos(_) => Ok(Poll::Pending),
+            Source::Snapshot(rows) => rows.emit(&self.command, sink, budget).map(Poll::Ready),
             Source::View(read) => read.try_read(&self.command, sink, budget),
         }
     }
@@ -164,12 +168,12 @@ impl Read {
     /// Waits until [`Self::try_read`] can make progress. Cancel safe.
     pub async fn readable(&mut self) {
         match &mut self.source {
-            Source::Local(_) => {}
+            Source::Local(_) | Source::Snapshot(_) => {}
             Source::Point(read) => read.readable().await,
             Source::Replicas(read) => read.readable().await,
             Source::View(read) => read.readable().await,
             Source::Paxos(rounds) => match rounds.await {
-                Ok(read) => self.source = Source::Replicas(read),
+                Ok(source) => self.source = source,
                 Err(error) => {
                     self.source = Source::Paxos(Box::pin(std::future::ready(Err(error.clone()))));
                     self.pending_error = Some(error);
@@ -209,7 +213,7 @@ impl Read {
             Source::Local(cursor) => cursor.threshold_tombstones(),
             Source::Point(read) => read.stats.tombstones,
             Source::Replicas(read) => read.tombstones(),
-            Source::Paxos(_) => 0,
+            Source::Paxos(_) | Source::Snapshot(_) => 0,
             Source::View(read) => read.tombstones(),
         }
     }
@@ -220,7 +224,7 @@ impl Read {
             Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
             Source::Point(read) => read.stats.scanned,
             Source::Replicas(read) => read.scanned(),
-            Source::Paxos(_) => ScanCounts::default(),
+            Source::Paxos(_) | Source::Snapshot(_) => ScanCounts::default(),
             Source::View(read) => read.scanned(),
         }
     }
@@ -237,7 +241,7 @@ impl Read {
             Source::Local(cursor) => cursor.pause(),
             Source::Point(read) => read.should_pause = true,
             Source::Replicas(read) => read.pause(),
-            Source::Paxos(_) => {}
+            Source::Paxos(_) | Source::Snapshot(_) => {}
             Source::View(read) => read.pause(),
         }
     }
@@ -248,7 +252,7 @@ impl Read {
         let paused_at = match &self.source {
             Source::Local(cursor) => cursor.paused_at()?,
             Source::Replicas(read) => read.paused_at()?.clone(),
-            Source::Point(_) | Source::Paxos(_) => return None,
+            Source::Point(_) | Source::Paxos(_) | Source::Snapshot(_) => return None,
             Source::View(read) => return read.paused_at(),
         };
         let position = paused_at.last_position(self.command.reversed);
@@ -261,7 +265,9 @@ impl Read {
         match &self.source {
             Source::Local(_) => true,
             Source::View(read) => read.is_local(),
-            Source::Point(_) | Source::Replicas(_) | Source::Paxos(_) => false,
+            Source::Point(_) | Source::Replicas(_) | Source::Paxos(_) | Source::Snapshot(_) => {
+                false
+            }
         }
     }
 
@@ -270,7 +276,7 @@ impl Read {
         match &self.source {
             Source::Replicas(read) => read.has_continued(),
             Source::View(read) => read.has_continued(),
-            Source::Local(_) | Source::Point(_) | Source::Paxos(_) => false,
+            Source::Local(_) | Source::Point(_) | Source::Paxos(_) | Source::Snapshot(_) => false,
         }
     }
 
@@ -280,7 +286,7 @@ impl Read {
             Source::Local(cursor) => cursor.reset_tombstone_count(),
             Source::Point(read) => read.stats.tombstones = 0,
             Source::Replicas(read) => read.begin_page(),
-            Source::Paxos(_) => {}
+            Source::Paxos(_) | Source::Snapshot(_) => {}
             Source::View(read) => read.begin_page(),
         }
     }
@@ -292,6 +298,7 @@ impl Read {
             Source::Point(read) => read.stats.newest_position,
             Source::Replicas(read) => read.hold_until(),
             Source::Paxos(_) => LogPosition::START,
+            Source::Snapshot(rows) => rows.newest_position(),
             Source::View(read) => read.newest_position(),
         }
     }
@@ -303,6 +310,7 @@ impl Read {
             Source::Point(_) => self.command.partitions.keys().first(),
             Source::Replicas(read) => read.partition(),
             Source::Paxos(_) => None,
+            Source::Snapshot(rows) => rows.partition(&self.command),
             Source::View(read) => read.partition(),
         }
     }
@@ -424,19 +432,31 @@ impl Coordinator {
         keyspace: KeyspaceId,
         command: &ReadCommand,
         params: ReadParams<'_>,
-    ) -> Option<BoxFuture<'static, Result<Box<ReplicatedRead>>>> {
+    ) -> Option<BoxFuture<'static, Result<Source>>> {
         let table = command.table;
         let partitions = command.partitions.keys().iter();
         let mut partitions: Vec<Partition> =
             partitions.map(|key| Partition { keyspace, table, key: key.clone() }).collect();
+        let is_transactional = self.metadata.state().are_transactions_enabled(table);
+        let wants_snapshot =
+            is_transactional && partitions.len() > 1 && params.resume_point.is_none();
+        // A transaction that skips Paxos holds these locks until all its writes are readable.
+        let mut locked = Vec::new();
+        if is_transactional {
+            locked.extend(partitions.iter().map(Partition::lock_key));
+            locked.retain(|key| self.locks.is_locked(*key));
+        }
         partitions.retain(|partition| !self.can_skip_paxos(partition));
-        if partitions.is_empty() {
+        if partitions.is_empty() && locked.is_empty() && !wants_snapshot {
             return None;
         }
         let coordinator = self.clone();
         let context = context.clone();
         let command = command.clone();
         let from = params.paging_position(&command);
+        let resume_point = params
+            .resume_point
+            .map(|point| (point.key.clone(), point.position.cloned(), point.rows_returned));
         let speculative_retry = params.speculative_retry.to_owned();
         let ReadParams { consistency, rows_hint, yield_per_page, .. } = params;
         Some(Box::pin(async move {
@@ -448,6 +468,23 @@ impl Coordinator {
                 yield_per_page,
                 deferred: false,
             };
+            if wants_snapshot
+                && let Some(rows) =
+                    Snapshot::read(&coordinator, &context, keyspace, &command).await?
+            {
+                return Ok(Source::Snapshot(rows));
+            }
+            for key in locked {
+                drop(coordinator.locks.lock(&[key]).await);
+            }
+            if partitions.is_empty() {
+                let resume_point = resume_point.as_ref().map(|(key, position, rows_returned)| {
+                    ResumePoint { key, position: position.as_ref(), rows_returned: *rows_returned }
+                });
+                let params =
+                    ReadParams { consistency: Consistency::Quorum, resume_point, ..params };
+                return Ok(coordinator.read(&context, keyspace, command, params)?.source);
+            }
             let proposer = |partition| {
                 Proposer::new(&coordinator, &context, partition, consistency, TransactionKind::Read)
             };
@@ -463,7 +500,8 @@ impl Coordinator {
                 };
                 let pages = proposer(partition).read(Some(first_page)).await?;
                 return coordinator
-                    .continue_from_pages(&context, keyspace, &command, from, params, pages);
+                    .continue_from_pages(&context, keyspace, &command, from, params, pages)
+                    .map(Source::Replicas);
             }
             // Once the latest value of each partition is on a quorum, a quorum read returns it.
             for chunk in partitions.chunks(CONCURRENT_SERIAL_READS_MAX) {
@@ -473,14 +511,10 @@ impl Coordinator {
             let (subreads, epoch) =
                 coordinator.plan(keyspace, consistency, vec![command.clone()])?;
             let plan = ReadPlan { keyspace, subreads, epoch };
-            coordinator.replicated_read(
-                &context,
-                &command,
-                from,
-                params,
-                plan,
-                ReadTracker::default(),
-            )
+            let tracker = ReadTracker::default();
+            let read =
+                coordinator.replicated_read(&context, &command, from, params, plan, tracker)?;
+            Ok(Source::Replicas(read))
         }))
     }
 
