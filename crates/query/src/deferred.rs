@@ -12,7 +12,7 @@ use helenus_storage::ReadStatus;
 use helenus_storage::model::LogPosition;
 
 use crate::extension::TimedRequest;
-use crate::modify::Modification;
+use crate::modify::{Modification, TransactionalBatch};
 use crate::roles::RoleStatement;
 use crate::schema_change::SchemaChange;
 use crate::select::SelectExecution;
@@ -75,6 +75,7 @@ pub(crate) enum RemainingWork {
     Select(Box<SelectExecution>, Poll<ReadStatus>),
     Write(ReplicatedWrite, Option<LogPosition>),
     Update(Box<PendingUpdate<Modification>>),
+    TransactionalBatch(Box<TransactionalBatch>),
     CounterUpdate(Box<PendingUpdate<CounterUpdate>>),
     SchemaChange(Box<SchemaChange>),
     Role(Box<RoleStatement>),
@@ -149,6 +150,13 @@ impl Deferred {
                 let update_result = Box::pin(update.complete(coordinator, context, output)).await?;
                 let respond = |writer: &mut ResponseWriter<'_>| {
                     Modification::respond(update_result, context, writer)
+                };
+                output.response().with_writer(respond)?
+            }
+            RemainingWork::TransactionalBatch(batch) => {
+                let outcome = Box::pin(batch.complete(coordinator, context)).await?;
+                let respond = |writer: &mut ResponseWriter<'_>| {
+                    Modification::respond(outcome, context, writer)
                 };
                 output.response().with_writer(respond)?
             }

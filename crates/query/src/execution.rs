@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, QueryOptions, ResponseWriter, Values};
 use helenus_common::error::{Error, Result};
+use helenus_schema::Table;
 use helenus_storage::Budget;
 
 use crate::authorize::{authorize_batch, authorize_statement};
@@ -188,6 +189,9 @@ pub(crate) fn check_write(
 ) -> Result<Option<i64>> {
     let Request { services, options, context, .. } = *request;
     check_write_consistency(request, statements)?;
+    if timestamp.is_some() {
+        modify::check_batch_timestamp(statements)?;
+    }
     if services.guardrails.checks_writes {
         let now = context.timestamp_micros;
         check_modifications(services, statements, timestamp, options, now, request.meter, writer)?;
@@ -208,7 +212,7 @@ pub(crate) fn check_read_consistency(consistency: Consistency) -> Result<()> {
 
 fn check_write_consistency(request: &Request<'_>, statements: &[WriteStatement<'_>]) -> Result<()> {
     if let Some(statement) = statements.iter().find(|s| s.plan.is_conditional()) {
-        return check_conditional_consistency(request, &statement.plan.table.keyspace);
+        return check_conditional_consistency(request, &statement.plan.table);
     }
     let consistency = request.options.consistency;
     let counter_table = statements.iter().map(|s| &s.plan.table).find(|table| table.counter);
@@ -227,14 +231,14 @@ fn check_write_consistency(request: &Request<'_>, statements: &[WriteStatement<'
     }
 }
 
-fn check_conditional_consistency(request: &Request<'_>, keyspace: &str) -> Result<()> {
+fn check_conditional_consistency(request: &Request<'_>, table: &Table) -> Result<()> {
     let QueryOptions { consistency, serial_consistency, .. } = *request.options;
     if serial_consistency.is_some_and(|consistency| !consistency.is_serial()) {
         return Err(Error::invalid(
             "Invalid consistency for conditional update. Must be one of SERIAL or LOCAL_SERIAL",
         ));
     }
-    if consistency.is_serial() {
+    if consistency.is_serial() && !table.is_transactional() {
         return Err(Error::invalid(format!(
             "{consistency} is not supported as conditional update commit consistency. Use ANY if \
              you mean \"make sure it is accepted but I don't care how many replicas commit it for \
@@ -242,7 +246,7 @@ fn check_conditional_consistency(request: &Request<'_>, keyspace: &str) -> Resul
         )));
     }
     if consistency == Consistency::EachQuorum
-        && let Some(keyspace) = request.schema.keyspace(keyspace)
+        && let Some(keyspace) = request.schema.keyspace(&table.keyspace)
         && let Some(class) = keyspace.options.replication.get("class")
         && !class.ends_with("NetworkTopologyStrategy")
     {

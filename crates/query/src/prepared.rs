@@ -581,9 +581,11 @@ pub(crate) fn plan_modification(
         )));
     }
     check_not_derived(table, DirectChange::Modify)?;
-    match statement {
+    let mut plan = match statement {
         Modification::Insert(insert) => prepare_insert(compiler, table, insert),
         Modification::Update(update) => prepare_update(compiler, table, update),
         Modification::Delete(delete) => prepare_delete(compiler, table, delete),
-    }
+    }?;
+    plan.is_simple = plan.qualifies_as_simple();
+    Ok(plan)
 }

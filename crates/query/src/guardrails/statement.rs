@@ -206,6 +206,7 @@ pub(crate) fn check_maximum_timestamp(
         }
         if let Some(timestamp) = timestamp
             && timestamp > highest
+            && !plan.table.is_transactional()
         {
             highest = timestamp;
             name = &plan.table.name;

@@ -93,6 +93,7 @@ pub(crate) fn prepare(
     statics.sort_by_key(|operation| operation.column.id);
     let plan = ModifyPlan {
         term_size: compiler.size,
+        is_simple: false,
         table: Arc::clone(table),
         kind: ModifyKind::Delete,
         timestamp,

@@ -49,7 +49,7 @@ impl WriteRequest<'_> {
         let Request { services, context, .. } = *self.request;
         let epoch = services.metadata.epoch();
         if let ([statement], None) = (self.statements, self.batch)
-            && statement.plan.is_simple()
+            && statement.plan.is_simple
         {
             let value_guard = ValueGuard::new(&services.guardrails);
             let environment = self.request.environment(&statement.bindings);
@@ -60,6 +60,11 @@ impl WriteRequest<'_> {
                 writer.warn(warning);
             }
             return self.write_blind(mutation.as_deref().as_slice(), epoch, writer);
+        }
+        if self.is_transactional()
+            && let Some(execution) = self.start_transactional(budget, writer)?
+        {
+            return Ok(execution);
         }
         let write_type = self.write_type();
         let requires_read = self.requires_read();
@@ -160,7 +165,17 @@ impl WriteRequest<'_> {
         }
     }
 
-    fn update_params(&self, write_type: WriteType) -> UpdateParams {
+    #[inline]
+    pub(super) fn sample_selection(&self, selection: &ReadSelection) {
+        let sampler = &self.request.services.partitions;
+        for (table, key) in selection.table_partitions() {
+            if sampler.should_sample() {
+                sampler.record(PartitionAccess::Write, table, key.as_ref());
+            }
+        }
+    }
+
+    pub(super) fn update_params(&self, write_type: WriteType) -> UpdateParams {
         UpdateParams {
             consistency: self.request.options.consistency,
             write_type,
@@ -172,20 +187,24 @@ impl WriteRequest<'_> {
     }
 
     /// Validates a request whose mutations depend on stored rows. Returns the rows to read and the
-    /// function that derives the mutations from them.
+    /// function that derives the mutations from them. With `WriteType::Cas`, that function can run
+    /// in a Paxos round, even if the request has no conditions.
     #[inline]
     pub(super) fn bind_update(
         &self,
         write_type: WriteType,
     ) -> Result<(ReadSelection, Modification)> {
         let Request { services, context, options, meter, .. } = *self.request;
-        let is_conditional = write_type == WriteType::Cas;
+        let is_serial = write_type == WriteType::Cas;
+        let is_conditional =
+            is_serial && self.statements.iter().any(|statement| statement.plan.is_conditional());
         // A conditional batch also reads the rows that it only writes, to see what would shadow
         // them. With only static conditions, its result needs the partition's first row instead.
         let reads_written_rows =
             self.statements.iter().any(|statement| statement.plan.has_row_conditions());
         let mut selection = ReadSelection::default();
         let mut statements = Vec::with_capacity(self.statements.len());
+        let mut written_keys = Vec::new();
         for WriteStatement { plan, bindings } in self.statements {
             if is_conditional {
                 check_conditional(plan, self.batch.is_some())?;
@@ -199,7 +218,10 @@ impl WriteRequest<'_> {
             meter.charge(STORED_COLUMN_COST * plan.table.column_count())?;
             meter.allocate(bound_bytes)?;
             let keyspace = self.request.keyspace_id(&plan.table)?;
-            if is_conditional || plan.requires_read() {
+            if is_serial && !is_conditional {
+                let environment = self.request.environment(bindings);
+                written_keys.push(plan.select_written(keyspace, &environment, &mut selection)?);
+            } else if is_conditional || plan.requires_read() {
                 let environment = self.request.environment(bindings);
                 plan.select_reads(keyspace, &environment, reads_written_rows, &mut selection)?;
             }
@@ -209,7 +231,7 @@ impl WriteRequest<'_> {
             return Err(Error::invalid("Batch with conditions cannot span multiple partitions"));
         }
         // The read uses the write's consistency level.
-        if !is_conditional && options.consistency == Consistency::Any {
+        if !is_conditional && options.consistency == Consistency::Any && self.requires_read() {
             return Err(Error::invalid("ANY ConsistencyLevel is only supported for writes"));
         }
         let update = Modification {
@@ -224,6 +246,7 @@ impl WriteRequest<'_> {
                 .next()
                 .filter(|_| is_conditional)
                 .map(|(_, key)| key.clone()),
+            written_keys,
             now: context.timestamp_micros,
             now_seconds: self.request.now_seconds(),
         };
@@ -239,11 +262,7 @@ impl WriteRequest<'_> {
     ) -> Result<Execution> {
         let Request { services, context, .. } = *self.request;
         let (selection, update) = self.bind_update(write_type)?;
-        for (table, key) in selection.table_partitions() {
-            if services.partitions.should_sample() {
-                services.partitions.record(PartitionAccess::Write, table, key.as_ref());
-            }
-        }
+        self.sample_selection(&selection);
         let coordinator = &services.coordinator;
         let params = self.update_params(write_type);
         let update_start = if write_type == WriteType::Cas {
@@ -258,6 +277,16 @@ impl WriteRequest<'_> {
         } else {
             coordinator.update(context, selection, update, params, budget)?
         };
+        self.respond_or_defer(update_start, writer)
+    }
+
+    #[inline]
+    pub(super) fn respond_or_defer(
+        &self,
+        update_start: UpdateStart<Modification>,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<Execution> {
+        let context = self.request.context;
         Ok(match update_start {
             UpdateStart::Ready(updated) => {
                 let (write, read_position) = Modification::respond(updated, context, writer)?;

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use cql_lite::wire::{BatchKind, ResponseWriter, WriteType};
+use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
 use helenus_common::error::Result;
-use helenus_coordinator::WriteOptions;
 use helenus_coordinator::paxos::message::Partition;
+use helenus_coordinator::{
+    ReadSelection, TRANSACTION_PARTITIONS_MAX, WriteOptions, transaction_commit_level,
+};
 use helenus_replica::storage_error;
 use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, MutationRef, PartitionKey};
@@ -29,6 +31,14 @@ impl WriteRequest<'_> {
         writer: &mut ResponseWriter<'_>,
         out: &mut Explanation,
     ) -> Result<()> {
+        if self.is_transactional()
+            && let Some((selection, update)) = self.bind_transactional()?
+        {
+            for warning in update.validate(self.timestamp, self.request.meter)? {
+                writer.warn(warning);
+            }
+            return self.explain_transactional(&selection, out);
+        }
         let write_type = self.write_type();
         let mut mutations = None;
         if self.requires_read() && write_type != WriteType::Counter {
@@ -46,9 +56,9 @@ impl WriteRequest<'_> {
             return Ok(());
         }
         out.push("access", format!("write to {}", count(partitions.len(), "partition")));
-        let is_local = self.push_partitions(&partitions, out)?;
-
         let consistency = self.request.options.consistency;
+        let is_local = self.push_partitions(&partitions, consistency, out)?;
+
         let coordinator = &self.request.services.coordinator;
         match (write_type, partitions.first_key_value()) {
             (WriteType::Cas, Some(((keyspace, key), table))) => {
@@ -86,6 +96,36 @@ impl WriteRequest<'_> {
                 _ => "not used: a failure can leave the batch partly applied",
             };
             out.push("batchlog", batchlog);
+        }
+        Ok(())
+    }
+
+    fn explain_transactional(
+        &self,
+        selection: &ReadSelection,
+        out: &mut Explanation,
+    ) -> Result<()> {
+        let partitions = self.push_statements(out)?;
+        // Unlike a mutation, a Paxos value belongs to one table.
+        let partition_count = selection.partitions().count();
+        out.push("access", format!("write to {}", count(partition_count, "partition")));
+        let consistency = transaction_commit_level(self.request.options.consistency);
+        self.push_partitions(&partitions, consistency, out)?;
+        out.push("read", "the table is transactional, so the stored rows are read first");
+        if let Some(((keyspace, key), table)) = partitions.first_key_value() {
+            let partition = Partition { keyspace: *keyspace, table: table.id, key: key.clone() };
+            let coordinator = &self.request.services.coordinator;
+            let quorum = coordinator.explain_paxos(&partition, Consistency::Serial);
+            if let Some(quorum) = out.if_available(quorum)? {
+                out.push_paxos(Consistency::Serial, quorum);
+            }
+        }
+        self.push_views(out);
+        if partition_count > TRANSACTION_PARTITIONS_MAX {
+            let limit = count(TRANSACTION_PARTITIONS_MAX, "partition");
+            out.push("rejected", format!("a transaction covers at most {limit}"));
+        } else if partition_count > 1 {
+            out.push("transaction", "all partitions are written atomically and in isolation");
         }
         Ok(())
     }
@@ -143,9 +183,9 @@ impl WriteRequest<'_> {
     fn push_partitions(
         &self,
         partitions: &WrittenPartitions<'_>,
+        consistency: Consistency,
         out: &mut Explanation,
     ) -> Result<bool> {
-        let consistency = self.request.options.consistency;
         let coordinator = &self.request.services.coordinator;
         let mut is_local = true;
         let mut unavailable = None;

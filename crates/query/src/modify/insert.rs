@@ -197,6 +197,7 @@ pub(crate) fn prepare(
     statics.sort_by_key(|operation| operation.column.id);
     let plan = ModifyPlan {
         term_size: compiler.size,
+        is_simple: false,
         table: Arc::clone(table),
         kind: ModifyKind::Insert,
         timestamp,

@@ -3,7 +3,7 @@
 //! `insert`, `update` and `delete` validate and plan their statements. `operation` describes the
 //! change to one column. `write` encodes a plan and its bound values as mutations, and `execute`
 //! submits them to the coordinator. `update_function` builds the mutations that depend on stored
-//! rows.
+//! rows. `transactional` routes the writes of transactional tables through Paxos.
 
 mod batch;
 mod cells;
@@ -22,6 +22,7 @@ mod plan;
 mod read;
 mod simple;
 mod stored_row;
+mod transactional;
 mod update;
 mod update_function;
 mod write;
@@ -31,6 +32,7 @@ pub(crate) use delete::prepare as prepare_delete;
 pub(crate) use execute::{WriteRequest, WriteStatement};
 pub(crate) use insert::prepare as prepare_insert;
 pub(crate) use plan::{ModifyPlan, compile_attributes};
+pub(crate) use transactional::{TransactionalBatch, check_batch_timestamp};
 pub(crate) use update::prepare as prepare_update;
 pub(crate) use update_function::Modification;
 pub(crate) use write::timestamp_value;

@@ -64,6 +64,8 @@ pub(crate) struct ModifyPlan {
     pub(crate) constraints: Option<Box<WriteConstraints>>,
     /// The size of all terms.
     pub(crate) term_size: TermSize,
+    /// Whether the plan takes the fast path. It is set once the plan is complete.
+    pub(crate) is_simple: bool,
 }
 
 /// Compiles `USING TIMESTAMP … AND TTL …`, registering bind markers in textual order. A `TIMEOUT` is

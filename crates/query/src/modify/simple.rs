@@ -27,12 +27,13 @@ use super::write::WriteContext;
 
 impl ModifyPlan {
     /// Returns whether the plan qualifies for the fast path.
-    pub(super) fn is_simple(&self) -> bool {
+    pub(crate) fn qualifies_as_simple(&self) -> bool {
         let is_assignment = |action: &Action| matches!(action, Action::Set(_));
         self.kind != ModifyKind::Delete
             && self.statics.is_empty()
             && !self.conditions.is_conditional()
             && !self.table.counter
+            && !self.table.is_transactional()
             && self.table.compact.is_none()
             && self.constraints.is_none()
             && self.partition.iter().all(|part| matches!(part, KeyComponentRestriction::Equal(_)))
@@ -55,7 +56,7 @@ impl ModifyPlan {
         let is_key_value =
             |part: &_| matches!(part, KeyComponentRestriction::Equal(term) if is_value(term));
         let Target::Rows(clustering) = &self.target else { return false };
-        self.is_simple()
+        self.is_simple
             && self.timestamp.iter().chain(&self.ttl).all(is_value)
             && self.partition.iter().all(is_key_value)
             && clustering.iter().all(|part| part.single_term().is_some_and(is_value))
@@ -266,7 +267,7 @@ mod tests {
         for text in statements {
             let prepared = prepare(&schema, None, text, None, &meter).unwrap();
             let Plan::Modify(plan) = &prepared.plan else { panic!("{text}") };
-            assert!(plan.is_simple(), "{text}");
+            assert!(plan.is_simple, "{text}");
             let bindings = Bindings::EMPTY;
             let environment = Environment::new(&bindings, 1_000_000, &random, &meter);
             let context = WriteContext {

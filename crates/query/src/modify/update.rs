@@ -61,6 +61,7 @@ pub(crate) fn prepare(
     statics.sort_by_key(|operation| operation.column.id);
     let plan = ModifyPlan {
         term_size: compiler.size,
+        is_simple: false,
         table: Arc::clone(table),
         kind: ModifyKind::Update,
         timestamp,

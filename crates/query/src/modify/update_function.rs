@@ -44,6 +44,9 @@ pub(crate) struct Modification {
     pub(super) is_expensive: bool,
     /// The partition of a conditional request, or `None` if it has no conditions.
     pub(super) conditional_key: Option<PartitionKey>,
+    /// The partition keys of each statement, if the request uses Paxos without having conditions.
+    /// Otherwise empty.
+    pub(super) written_keys: Vec<Vec<PartitionKey>>,
     /// The request time, in microseconds.
     pub(super) now: i64,
     pub(super) now_seconds: i64,
@@ -96,23 +99,29 @@ impl Modification {
     ) -> Result<(Vec<Vec<u8>>, Vec<String>)> {
         let services = &*self.services;
         let is_conditional = self.conditional_key.is_some();
+        let is_serial = is_conditional || !self.written_keys.is_empty();
         let guard = ValueGuard::new(&services.guardrails);
         let mut mutations = MutationSet::default();
         let list_operations = Cell::new(0);
-        let list_operations = is_conditional.then_some(&list_operations);
-        for (plan, bindings, keyspace) in &self.statements {
+        let list_operations = is_serial.then_some(&list_operations);
+        for (index, (plan, bindings, keyspace)) in self.statements.iter().enumerate() {
             let bindings = bindings.borrow();
             let environment = self.environment(&bindings, meter);
             let context =
                 WriteContext::new(services, &environment, &guard, timestamp, self.now_seconds);
             let context = WriteContext { is_conditional, list_operations, ..context };
-            plan.write(*keyspace, &context, &mut reads, &mut mutations)?;
+            // Evaluated again, a key such as `uuid()` would not be the one that was selected.
+            if let Some(keys) = self.written_keys.get(index) {
+                plan.write_keys(*keyspace, keys, &context, &mut reads, &mut mutations)?;
+            } else {
+                plan.write(*keyspace, &context, &mut reads, &mut mutations)?;
+            }
         }
         let tables = || self.statements.iter().map(|(plan, ..)| &*plan.table).collect();
         let mut warnings = Vec::new();
         let mut warn = |warning| warnings.push(warning);
         let encoded = mutations.finish_and_check_size(services, self.batch, &tables, &mut warn)?;
-        if !is_conditional {
+        if !is_serial {
             warn_if_zero_gc_grace(self.batch, &tables, &mut warn);
         }
         warnings.extend(guard.into_warnings());

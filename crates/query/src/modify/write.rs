@@ -36,7 +36,7 @@ pub(crate) struct WriteContext<'a> {
     /// Whether the request has conditions, in which case `timestamp` also overrides `USING
     /// TIMESTAMP`.
     pub(crate) is_conditional: bool,
-    /// Numbers the list operations of a conditional request.
+    /// Numbers the list operations of a request that uses Paxos.
     pub(crate) list_operations: Option<&'a std::cell::Cell<u32>>,
     /// The local deletion time and the base for TTL expiry, in seconds since the Unix epoch.
     pub(crate) now_seconds: i64,
@@ -226,9 +226,21 @@ impl ModifyPlan {
         reads: &mut ReadSet<'_>,
         mutations: &mut MutationSet,
     ) -> Result<()> {
+        let keys = self.partition_keys(context.environment)?;
+        self.write_keys(keyspace, &keys, context, reads, mutations)
+    }
+
+    /// Like [`Self::write`], with partition keys that have already been evaluated.
+    pub(super) fn write_keys(
+        &self,
+        keyspace: KeyspaceId,
+        keys: &[PartitionKey],
+        context: &WriteContext<'_>,
+        reads: &mut ReadSet<'_>,
+        mutations: &mut MutationSet,
+    ) -> Result<()> {
         let environment = context.environment;
         let clustering = &self.table.clustering;
-        let keys = self.partition_keys(environment)?;
         let target = match &self.target {
             Target::Rows(restrictions) => {
                 BoundTarget::Rows(row_keys(restrictions, clustering, environment)?)
@@ -246,7 +258,7 @@ impl ModifyPlan {
         let times = self.cell_times(context)?;
         let row_cost = ROW_COST + OPERATION_COST * (self.regulars.len() + self.statics.len());
         environment.meter.charge(keys.len() * target.len() * row_cost)?;
-        for key in &keys {
+        for key in keys {
             if let Some(constraints) = &self.constraints {
                 constraints.check_partition_key(&self.table, &key.key, environment.meter)?;
             }

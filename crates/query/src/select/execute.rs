@@ -92,10 +92,12 @@ impl BoundSelect {
         let Request { services, options, .. } = *request;
         let mut limits = evaluate_limits(plan, services, request, environment)?;
         let is_top_k = plan.restrictions.nearest.is_some();
-        let consistency = if is_top_k {
+        let consistency = if !plan.adjusts_consistency {
+            options.consistency
+        } else if is_top_k {
             check_top_k(plan, request, &limits, writer)?
         } else {
-            options.consistency
+            plan.transactional_consistency(request)
         };
         // The `LIMIT` of a sorted query applies after all rows are read.
         let sort_limit = limits.rows;
@@ -130,7 +132,11 @@ impl BoundSelect {
             read_command(plan, now_seconds, guardrails.tombstone.fail(), environment)?;
         check_in_guardrails(plan, guardrails, &command, writer)?;
         // Cassandra accepts a paged query, because its pager reads one partition at a time.
-        if consistency.is_serial() && !is_paged && command.partitions.keys().len() > 1 {
+        if consistency.is_serial()
+            && !is_paged
+            && command.partitions.keys().len() > 1
+            && !plan.table.is_transactional()
+        {
             return Err(Error::invalid(
                 "SERIAL/LOCAL_SERIAL consistency may only be requested for one partition at a time",
             ));

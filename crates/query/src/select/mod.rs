@@ -29,6 +29,7 @@ mod sink;
 mod sort;
 mod step;
 mod step_message;
+mod transactional;
 
 use std::sync::{Arc, OnceLock};
 
@@ -81,6 +82,8 @@ pub(crate) struct SelectPlan {
     aggregates: Option<Arc<Aggregates>>,
     scan_limit: Option<ScanLimitTerm>,
     bypass_cache: bool,
+    /// Whether the query may read at another consistency level than the requested one.
+    adjusts_consistency: bool,
     restrictions: Restrictions,
     distinct: bool,
     /// Whether the statement has `ALLOW FILTERING`, even if it needs no filtering.

@@ -123,6 +123,9 @@ pub(crate) fn prepare(
         aggregates: aggregates.map(Arc::new),
         scan_limit,
         bypass_cache: statement.bypass_cache,
+        adjusts_consistency: restrictions.nearest.is_some()
+            || table.is_transactional()
+            || table.is_view(),
         restrictions,
         distinct: statement.distinct,
         limit,
