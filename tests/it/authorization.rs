@@ -12,7 +12,7 @@ use scylla::statement::batch::Batch;
 use crate::cluster::{NODES, TestCluster, activities, await_status, run, run_traced};
 
 /// Returns a session that connects only to `node`.
-async fn login(node: &Node, role: &str) -> Session {
+pub(crate) async fn login(node: &Node, role: &str) -> Session {
     let filter = Arc::new(AllowListHostFilter::new([node.address]).unwrap());
     let builder = SessionBuilder::new().known_node_addr(node.address).host_filter(filter);
     builder.user(role, "password").build().await.unwrap()

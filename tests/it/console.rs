@@ -153,6 +153,27 @@ fn connections_are_bounded_in_number_size_and_time() {
 }
 
 #[test]
+fn editor_runs_a_transaction_as_one_statement() {
+    let dir = TempDir::new();
+    let (_node, browser) = start(&dir, &[]);
+    let browser = browser.anonymous();
+    let script = "
+        CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1};
+        CREATE TABLE k.t (k text PRIMARY KEY) WITH transactional_mode = 'full';
+        BEGIN TRANSACTION
+          INSERT INTO k.t (k) VALUES ('a');
+          INSERT INTO k.t (k) VALUES ('b');
+        COMMIT TRANSACTION;
+        BEGIN TRANSACTION SELECT k FROM k.t WHERE k = 'b'; COMMIT TRANSACTION";
+    let statements = browser.post("split", json!({"script": script})).json();
+    let mut response = Value::Null;
+    for statement in statements.as_array().unwrap() {
+        response = browser.cql(statement.as_str().unwrap()).json();
+    }
+    assert_eq!(response["result"]["rows"], json!([["b"]]));
+}
+
+#[test]
 fn console_can_be_disabled() {
     let dir = TempDir::new();
     let (node, browser) = start(&dir, &["http.console=false"]);

@@ -47,4 +47,5 @@ mod streaming;
 mod tasks;
 mod tls;
 mod topology;
+mod transactions;
 mod upgrade;
