@@ -137,6 +137,10 @@ class Connection:
 
 
 class Session(contextlib.AbstractContextManager):
+    transient_errors = TRANSIENT_ERRORS
+    # Whether each client keeps to one node.
+    pins_clients = False
+
     def __init__(self, addresses, throw_on_overload=False, allow_warnings=False):
         self.connections = [Connection(address, allow_warnings) for address in addresses]
         throw = b"\0\x11THROW_ON_OVERLOAD\0\x01%d" % throw_on_overload
@@ -178,6 +182,7 @@ class Session(contextlib.AbstractContextManager):
         by_descriptor = {each.socket.fileno(): each for each in self.connections}
         for descriptor in by_descriptor:
             poll.register(descriptor, select.POLLIN)
+        pinned = list(itertools.islice(itertools.cycle(self.connections), len(clients)))
         sent_at, latencies, errors = {}, [], collections.Counter()
 
         def resume(stream, result):
@@ -185,7 +190,8 @@ class Session(contextlib.AbstractContextManager):
                 body = clients[stream].send(result)
             except StopIteration:
                 return
-            next(rotation).output += HEADER.pack(4, 0, stream, opcode, len(body)), body
+            connection = pinned[stream] if self.pins_clients else next(rotation)
+            connection.output += HEADER.pack(4, 0, stream, opcode, len(body)), body
             sent_at[stream] = time.monotonic()
 
         start, cpu_start = time.monotonic(), time.thread_time()
@@ -201,7 +207,7 @@ class Session(contextlib.AbstractContextManager):
                 for stream, response_opcode, body in by_descriptor[descriptor].receive():
                     latencies.append(time.monotonic() - sent_at.pop(stream))
                     if response_opcode == ERROR:
-                        name = TRANSIENT_ERRORS.get(int.from_bytes(body[:4], "big"))
+                        name = self.transient_errors.get(int.from_bytes(body[:4], "big"))
                         if not name:
                             raise BenchmarkError(f"a request was rejected: {body!r}")
                         errors[name] += 1

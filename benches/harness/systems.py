@@ -223,14 +223,18 @@ class Cluster:
             time.sleep(2)  # Lets gossip propagate the schema, or recover from a suspension.
         self.wait_for(ALL_REPLICAS_QUERY)
 
+    def is_idle(self):
+        """Observes the nodes for one window."""
+        before = self.cpu_seconds()
+        time.sleep(IDLE_WINDOW_SECONDS)
+        return self.cpu_seconds() - before < IDLE_CPU_SHARE * IDLE_WINDOW_SECONDS * len(self.pids)
+
     def wait_until_idle(self):
         """Waits for write-back, flushes, compactions and garbage collection to finish."""
         os.sync()
         deadline = time.monotonic() + STEP_TIMEOUT_SECONDS
         while time.monotonic() < deadline:
-            before = self.cpu_seconds()
-            time.sleep(IDLE_WINDOW_SECONDS)
-            if self.cpu_seconds() - before < IDLE_CPU_SHARE * IDLE_WINDOW_SECONDS * len(self.pids):
+            if self.is_idle():
                 return
         raise BenchmarkError(f"{self.title} is still busy {STEP_TIMEOUT_SECONDS} s after the load")
 

@@ -291,8 +291,9 @@ def measure_speed(options, clusters):
 class StateResults:
     """Samples of every node's Paxos state and memory, by phase."""
 
-    def __init__(self, options, cluster):
+    def __init__(self, options, cluster, caption):
         self.options, self.cluster, self.phases = options, cluster, {}
+        self.caption = caption
 
     def sample(self):
         self.cluster.process_stats()
@@ -347,15 +348,15 @@ class StateResults:
             cells = (" / ".join(f"{node[column]:,.0f}" for node in nodes) for column in nodes[0])
             rows.append([phase, *cells])
         return (
-            f"{time.strftime('%Y-%m-%d')}, RF 3, one value per node. Each pass runs "
-            f"{self.options.transactions:,} `INSERT … IF NOT EXISTS` on new keys.\n\n"
+            f"{time.strftime('%Y-%m-%d')}, RF 3, one value per node. {self.caption}\n\n"
             + markdown_table(rows)
         )
 
 
 def measure_state(options, clusters):
     (cluster,), count = clusters, options.transactions
-    results, violations = StateResults(options, cluster), []
+    caption = f"Each pass runs {count:,} `INSERT … IF NOT EXISTS` on new keys."
+    results, violations = StateResults(options, cluster, caption), []
     # The load's connections close first on a failure, which ends the thread.
     with cluster.running(), concurrent.futures.ThreadPoolExecutor() as pool, Load(cluster) as load:
         results.phases["Before"] = results.sample()
