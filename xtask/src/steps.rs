@@ -48,7 +48,7 @@ pub(crate) const CI: &[Step] = &[
         commands: &[
             // The container image needs a static binary.
             "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
-            "cargo build --workspace --all-targets --locked --keep-going",
+            "cargo build --workspace --lib --bins --tests --examples --locked --keep-going",
         ],
     },
     Step {
@@ -157,18 +157,6 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
     },
-    // This holds the lock of the target directory, for which `cargo test` would wait.
-    Step {
-        name: "embedded",
-        summary: "The embedded driver alone",
-        needs: &[],
-        after: &["s3", "privileged"],
-        commands: &[
-            // The extended suite `features` lints it.
-            "unset RUSTC_WORKSPACE_WRAPPER",
-            "cargo check --package helenus-driver --no-default-features --features embedded --locked",
-        ],
-    },
 ];
 
 pub(crate) const EXTENDED: &[Step] = &[
@@ -202,6 +190,13 @@ pub(crate) const EXTENDED: &[Step] = &[
             "export RUSTDOCFLAGS='-D warnings'",
             "cargo doc --workspace --no-deps --document-private-items --locked",
         ],
+    },
+    Step {
+        name: "lints",
+        summary: "Clippy on all targets, of which CI omits unit tests and benchmarks",
+        needs: &[],
+        after: &[],
+        commands: &["cargo clippy --workspace --all-targets --locked -- -D warnings"],
     },
     Step {
         name: "features",
