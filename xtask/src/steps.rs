@@ -271,12 +271,13 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "differential",
-        summary: "Comparison with Cassandra: the recorded cases, and a fresh seed",
+        summary: "Comparison with Cassandra: the recorded cases, permissions, and a fresh seed",
         needs: &["packages"],
         after: &[],
         commands: &[
             "tests/conformance/run verify",
             "CASSANDRA_VERSION=6.0-alpha2 tests/conformance/run verify",
+            "tests/conformance/run permissions",
             "differential=\"tests/conformance/run differential --seed $(date +%s)\"",
             "$differential --statements 10000",
             "NODES=3 $differential --module lwt --statements 3000",

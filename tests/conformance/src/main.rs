@@ -50,6 +50,9 @@ enum Command {
         /// Rules for deliberate differences
         #[arg(long, default_value = "tests/conformance/permission-differences.toml")]
         known: String,
+        /// Run each statement in only one form per set of grants
+        #[arg(long)]
+        rotate_forms: bool,
         cassandra: String,
         helenus: String,
         file: String,
@@ -65,8 +68,8 @@ fn main() -> ExitCode {
         Command::Compare { known, cassandra, helenus, file } => {
             compare(&cassandra, &helenus, &file, &known)
         }
-        Command::Permissions { known, cassandra, helenus, file } => {
-            permissions(&cassandra, &helenus, &file, &known)
+        Command::Permissions { known, rotate_forms, cassandra, helenus, file } => {
+            permissions(&cassandra, &helenus, &file, &known, rotate_forms)
         }
     };
     if let Err(error) = result {
@@ -134,9 +137,19 @@ fn compare(cassandra: &str, helenus: &str, file: &str, known: &str) -> Result<()
     Ok(())
 }
 
-fn permissions(cassandra: &str, helenus: &str, file: &str, known: &str) -> Result<()> {
+fn permissions(
+    cassandra: &str,
+    helenus: &str,
+    file: &str,
+    known: &str,
+    rotate_forms: bool,
+) -> Result<()> {
     let (known, mut stats) = (KnownDifferences::parse(&read(known)?)?, Stats::default());
-    let reports = Matrix::parse(&read(file)?)?.compare(cassandra, helenus, &known, &mut stats)?;
+    let mut matrix = Matrix::parse(&read(file)?)?;
+    if rotate_forms {
+        matrix.rotate_forms();
+    }
+    let reports = matrix.compare(cassandra, helenus, &known, &mut stats)?;
     reports.iter().for_each(|report| println!("{report}"));
     summarize(stats).map(drop)
 }

@@ -20,6 +20,8 @@ pub struct Matrix {
     teardown: Vec<String>,
     grants: Vec<Grants>,
     statements: Vec<Statement>,
+    #[serde(skip)]
+    rotates_forms: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -60,6 +62,11 @@ impl Matrix {
         Ok(toml::from_str(text)?)
     }
 
+    /// Runs each statement in only one form per set of grants, and in the next under the next set.
+    pub fn rotate_forms(&mut self) {
+        self.rotates_forms = true;
+    }
+
     /// Runs the matrix on both servers and returns a report for each unexplained difference.
     pub fn compare(
         &self,
@@ -98,11 +105,11 @@ impl Matrix {
         // One connection serves all grants, so a revocation that it missed would show.
         let mut user = Session::login(address, USER.0, USER.1, Some(&admin))?;
         let mut observations = Vec::new();
-        for grants in self.expand_grants() {
+        for (turn, grants) in self.expand_grants().into_iter().enumerate() {
             grants.iter().try_for_each(|(what, to)| admin.run(&format!("GRANT {what} TO {to}")))?;
             let granted: Vec<&str> = grants.iter().map(|(what, _)| what.as_str()).collect();
             for statement in &self.statements {
-                for form in statement.forms() {
+                for form in self.forms(statement, turn) {
                     let outcome = statement.execute(&mut user, *form)?;
                     if outcome.error_class().is_none() && !statement.undo.is_empty() {
                         statement.undo.iter().try_for_each(|cql| admin.run(cql))?;
@@ -125,6 +132,14 @@ impl Matrix {
         }
         self.teardown.iter().try_for_each(|cql| admin.run(cql))?;
         Ok(observations)
+    }
+
+    fn forms(&self, statement: &Statement, turn: usize) -> &'static [Form] {
+        let forms = statement.forms();
+        if !self.rotates_forms {
+            return forms;
+        }
+        std::slice::from_ref(&forms[turn % forms.len()])
     }
 
     /// Returns each set of grants to test, as pairs of what is granted and the grantee.
