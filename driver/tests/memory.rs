@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use helenus_driver::blocking::Session;
 
-const SESSIONS: usize = 1_000;
+const SESSIONS: usize = if cfg!(debug_assertions) { 400 } else { 1_000 };
 const ROUNDS: usize = 4;
 /// Sessions to run before measuring, so that thread pools and allocator caches are initialized.
 const WARMUP_SESSIONS: usize = 200;

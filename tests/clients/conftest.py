@@ -34,8 +34,9 @@ def node(tmp_path_factory):
 
 @pytest.fixture(
     scope="module",
-    params=[(3, False), (4, False), (5, False), (3, "snappy"), (4, "lz4"), (4, "snappy"), (5, "lz4")],
-    ids=["v3", "v4", "v5", "v3-snappy", "v4-lz4", "v4-snappy", "v5-lz4"],
+    # Each version, and each kind of framing. test_cqlsh.py combines them in the other ways.
+    params=[(3, "snappy"), (4, "lz4"), (5, False), (5, "lz4")],
+    ids=["v3-snappy", "v4-lz4", "v5", "v5-lz4"],
 )
 def session(node, request):
     version, compression = request.param

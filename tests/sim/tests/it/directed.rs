@@ -88,13 +88,23 @@ impl Scenario {
 
     /// Requires detection on 90% of the seeds, rounded down, and on at least one.
     fn assert_detection_rate(&self, fault: &str, violation: &str, run: impl Fn(Options) -> Report) {
-        let (detected, missed): (Vec<_>, Vec<_>) =
-            self.seeds().map(|seed| (seed, run(self.options(seed)).violations)).partition(
-                |(_, violations)| violations.iter().any(|message| message.contains(violation)),
-            );
-        let total = detected.len() + missed.len();
-        println!("{fault}: detected on {} of {total} seeds", detected.len());
-        assert!(detected.len() >= (total * 9 / 10).max(1), "{fault} not detected: {missed:#?}");
+        let required = (self.seeds().count() * 9 / 10).max(1);
+        let mut detected = 0;
+        let mut missed = Vec::new();
+        for seed in self.seeds() {
+            let violations = run(self.options(seed)).violations;
+            if violations.iter().any(|message| message.contains(violation)) {
+                detected += 1;
+            } else {
+                missed.push((seed, violations));
+            }
+            // The remaining seeds only matter for the rate, which a run of chosen seeds reports.
+            if detected >= required && crate::env_number("SIM_SEEDS").is_none() {
+                break;
+            }
+        }
+        println!("{fault}: detected on {detected} of {} seeds", detected + missed.len());
+        assert!(detected >= required, "{fault} not detected: {missed:#?}");
     }
 }
 
