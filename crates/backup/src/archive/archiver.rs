@@ -13,6 +13,7 @@ use futures_util::stream;
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
 use helenus_common::encoding;
+use helenus_coordinator::paxos::accepted_proposal;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::codec::Put;
 use helenus_platform::encryption::{KeyId, active_key};
@@ -23,7 +24,8 @@ use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use helenus_telemetry::{Counter, Gauge, Registry};
 use minicbor::{Decode, Encode};
 
-use super::chunk::{ChunkName, HistoryName, RoundEnd};
+use super::chunk::{ChunkKind, ChunkName, HistoryName, RoundEnd};
+use super::proposal::ArchivedProposal;
 use super::timeline::lookback_micros;
 use super::{micros, object};
 use crate::context::BackupContext;
@@ -41,6 +43,7 @@ const BACKLOG_DIVISOR: u64 = 8;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// A persistent failure is logged once in this many attempts.
 const ATTEMPTS_PER_WARNING: u32 = 30;
+const UNSTAMPED_WRITES: &str = "the log has writes from before archiving was enabled";
 
 /// The end of the last round, and the contents of the `ARCHIVE` file.
 #[derive(Clone, Copy, Encode, Decode)]
@@ -254,18 +257,17 @@ impl Worker<'_> {
         }
         let mut next = ArchivedPoint { micros: until, ..self.point };
         let body = std::mem::take(&mut self.body_buffer);
-        let mut chunk = ChunkBuilder::new(state.schema.clone(), body);
+        let mut builder = ChunkBuilder::new(state.schema.clone(), body);
         let mut part = 0;
         while next.position != tail.0 {
-            if chunk.body.len() >= CHUNK_BYTES {
-                let name = ChunkName { until, part, oldest: chunk.oldest.take(), end: None };
-                self.upload_chunk(&name, &chunk.body).await;
-                chunk.body.clear();
-                part += 1;
+            for chunk in [&mut builder.mutations, &mut builder.proposals] {
+                if chunk.body.len() >= CHUNK_BYTES {
+                    self.upload_chunk(chunk, until, &mut part, None).await;
+                }
             }
             let result = context.engine.read_log(LogPosition(next.position), tail, &mut |record| {
                 for mutation in record.mutations {
-                    chunk.add_record(mutation);
+                    builder.add_record(mutation);
                 }
             });
             match result {
@@ -282,13 +284,15 @@ impl Worker<'_> {
                 break;
             }
         }
-        if chunk.has_unstamped {
-            self.report_gap(&"the log has writes from before archiving was enabled");
+        if let Some(cause) = builder.gap_cause {
+            self.report_gap(&cause);
             end.from = until;
         }
-        let name = ChunkName { until, part, oldest: chunk.oldest, end: Some(end) };
-        self.upload_chunk(&name, &chunk.body).await;
-        self.body_buffer = recycle(chunk.body);
+        if !builder.proposals.body.is_empty() {
+            self.upload_chunk(&mut builder.proposals, until, &mut part, None).await;
+        }
+        self.upload_chunk(&mut builder.mutations, until, &mut part, Some(end)).await;
+        self.body_buffer = recycle(builder.mutations.body);
 
         self.point = next;
         self.save_point().await;
@@ -325,12 +329,24 @@ impl Worker<'_> {
         }
     }
 
-    async fn upload_chunk(&mut self, name: &ChunkName, body: &[u8]) {
+    /// Uploads `chunk` as the next `part` of the round that began at `until`, and empties it.
+    async fn upload_chunk(
+        &mut self,
+        chunk: &mut OpenChunk,
+        until: i64,
+        part: &mut u64,
+        end: Option<RoundEnd>,
+    ) {
+        let oldest = chunk.oldest.take();
+        let name = ChunkName { until, part: *part, kind: chunk.kind, oldest, end };
         let key = name.key(&self.cluster, &self.host);
         let buffer = std::mem::take(&mut self.object_buffer);
-        let bytes = Bytes::from(object::encode_chunk(&*self.context.disk, &key, body, buffer));
+        let object = object::encode_chunk(&*self.context.disk, &key, &chunk.body, buffer);
+        let bytes = Bytes::from(object);
         self.upload(&key, bytes.clone()).await;
         self.object_buffer = recycle(bytes.into());
+        chunk.body.clear();
+        *part += 1;
     }
 
     /// Retries until the repository has the object.
@@ -371,17 +387,34 @@ fn recycle(mut buffer: Vec<u8>) -> Vec<u8> {
     buffer
 }
 
-/// Collects the mutations that a restore needs, each with its length as a varint.
-struct ChunkBuilder {
-    schema: Arc<Schema>,
+/// The records of the next chunk of one kind, each after its length as a varint.
+struct OpenChunk {
+    kind: ChunkKind,
     body: Vec<u8>,
     oldest: Option<i64>,
-    has_unstamped: bool,
+}
+
+impl OpenChunk {
+    fn add(&mut self, stamp: RequestStamp, record: &[u8]) {
+        self.body.put_bytes_varint(record);
+        self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
+    }
+}
+
+/// Collects the records that a restore needs.
+struct ChunkBuilder {
+    schema: Arc<Schema>,
+    mutations: OpenChunk,
+    proposals: OpenChunk,
+    /// Set if the log has a record that cannot be archived.
+    gap_cause: Option<&'static str>,
 }
 
 impl ChunkBuilder {
     fn new(schema: Arc<Schema>, body: Vec<u8>) -> ChunkBuilder {
-        ChunkBuilder { schema, body, oldest: None, has_unstamped: false }
+        let mutations = OpenChunk { kind: ChunkKind::Mutations, body, oldest: None };
+        let proposals = OpenChunk { kind: ChunkKind::Proposals, body: Vec::new(), oldest: None };
+        ChunkBuilder { schema, mutations, proposals, gap_cause: None }
     }
 
     fn add_record(&mut self, bytes: &[u8]) {
@@ -391,16 +424,32 @@ impl ChunkBuilder {
         }
         match MutationRef::parse(bytes) {
             Ok(mutation) if mutation.keyspace() == local_tables::KEYSPACE => {
-                // The batchlog has the parts of a batch that have not reached their replicas.
-                let Some(batch) = batchlog::stored_by(&mutation) else { return };
-                for record in batch.records {
-                    match RequestStamp::split(record) {
-                        (Some(stamp), _) => self.add_stamped(stamp, record),
-                        (None, _) => self.has_unstamped = true,
-                    }
-                }
+                self.add_batch(&mutation);
+                self.add_proposal(&mutation);
             }
-            _ => self.has_unstamped = true,
+            _ => self.gap_cause = Some(UNSTAMPED_WRITES),
+        }
+    }
+
+    /// The batchlog has the parts of a batch that have not reached their replicas.
+    fn add_batch(&mut self, mutation: &MutationRef<'_>) {
+        let Some(batch) = batchlog::stored_by(mutation) else { return };
+        for record in batch.records {
+            match RequestStamp::split(record) {
+                (Some(stamp), _) => self.add_stamped(stamp, record),
+                (None, _) => self.gap_cause = Some(UNSTAMPED_WRITES),
+            }
+        }
+    }
+
+    /// The Paxos table has the parts of a transaction that have not been committed.
+    fn add_proposal(&mut self, mutation: &MutationRef<'_>) {
+        let Ok(proposal) = accepted_proposal(mutation) else {
+            self.gap_cause = Some("the log has Paxos state that cannot be decoded");
+            return;
+        };
+        if let Some(archived) = proposal.as_ref().and_then(ArchivedProposal::new) {
+            self.proposals.add(archived.stamp, &archived.encode());
         }
     }
 
@@ -409,8 +458,7 @@ impl ChunkBuilder {
         if has_derived_tables && self.is_derived_update(bytes) {
             return;
         }
-        self.body.put_bytes_varint(bytes);
-        self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
+        self.mutations.add(stamp, bytes);
     }
 
     /// A restored table starts a new change log and rebuilds its views, so those are not archived.
@@ -448,6 +496,6 @@ mod tests {
         let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), Vec::new());
         let stamp = RequestStamp { micros: 5, epoch: 2 };
         chunk.add_stamped(stamp, &stamp.add_to(b"mutation"));
-        assert_eq!(chunk.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");
+        assert_eq!(chunk.mutations.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");
     }
 }

@@ -1,18 +1,63 @@
 //! The keys of archive objects. They hold everything that is needed to compute the restorable
 //! windows, so that listing a repository downloads no chunk.
 
+use helenus_platform::codec::Reader;
+use helenus_storage::model::RequestStamp;
+use helenus_storage::{Error, Result};
+
 /// The parent of each cluster's archive.
 pub(super) const ARCHIVE: &str = "archive";
 /// Beside the hosts' directories.
 pub(super) const HISTORY: &str = "history";
 
-/// The name of a part of one node's mutations. All times are in microseconds since the Unix epoch.
+/// The kind of the records in a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChunkKind {
+    /// Stamped mutations.
+    Mutations,
+    /// The locks and decisions of transactions. Release 0.9 does not recognize the name.
+    Proposals,
+}
+
+impl ChunkKind {
+    fn suffix(self) -> &'static str {
+        match self {
+            ChunkKind::Mutations => ".log",
+            ChunkKind::Proposals => ".proposals.log",
+        }
+    }
+}
+
+/// Passes each record of a chunk's body to `visit`, with its index.
+pub(super) fn for_each_record(
+    body: &[u8],
+    mut visit: impl FnMut(usize, &[u8]) -> Result<()>,
+) -> Result<()> {
+    let mut reader = Reader::new(body);
+    let mut index = 0;
+    while !reader.is_empty() {
+        visit(index, reader.bytes_varint(body.len())?)?;
+        index += 1;
+    }
+    Ok(())
+}
+
+/// Splits a record of [`ChunkKind::Mutations`] into its stamp and its mutation.
+pub(super) fn split_stamp(record: &[u8]) -> Result<(RequestStamp, &[u8])> {
+    match RequestStamp::split(record) {
+        (Some(stamp), mutation) => Ok((stamp, mutation)),
+        (None, _) => Err(Error::invalid("a mutation has no request stamp")),
+    }
+}
+
+/// The name of a part of one node's log. All times are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkName {
     /// The time at which its round began, which identifies the round.
     pub(super) until: i64,
     /// The index in its round.
     pub(super) part: u64,
+    pub(super) kind: ChunkKind,
     /// The earliest request stamp in it, unless it is empty.
     pub(super) oldest: Option<i64>,
     /// Set in the last chunk of a round.
@@ -38,11 +83,13 @@ impl ChunkName {
         if let Some(RoundEnd { from, epoch, previous }) = self.end {
             key += &format!("-{from}-{epoch}-{previous}");
         }
-        key + ".log"
+        key + self.kind.suffix()
     }
 
     pub(super) fn parse(name: &str) -> Option<ChunkName> {
-        let fields: Vec<&str> = name.strip_suffix(".log")?.split('-').collect();
+        let has_proposals = name.ends_with(ChunkKind::Proposals.suffix());
+        let kind = if has_proposals { ChunkKind::Proposals } else { ChunkKind::Mutations };
+        let fields: Vec<&str> = name.strip_suffix(kind.suffix())?.split('-').collect();
         let [until, part, oldest, rest @ ..] = fields.as_slice() else { return None };
         let end = match rest {
             [] => None,
@@ -54,7 +101,7 @@ impl ChunkName {
             _ => return None,
         };
         let oldest = if *oldest == "none" { None } else { Some(oldest.parse().ok()?) };
-        Some(ChunkName { until: until.parse().ok()?, part: part.parse().ok()?, oldest, end })
+        Some(ChunkName { until: until.parse().ok()?, part: part.parse().ok()?, kind, oldest, end })
     }
 }
 
@@ -90,15 +137,19 @@ mod tests {
 
     #[test]
     fn names_round_trip_and_temporary_files_are_ignored() {
-        let first = ChunkName { until: 90, part: 0, oldest: Some(70), end: None };
+        let kind = ChunkKind::Mutations;
+        let first = ChunkName { until: 90, part: 0, kind, oldest: Some(70), end: None };
         let end = Some(RoundEnd { from: 80, epoch: 5, previous: 85 });
-        let last = ChunkName { until: 90, part: 1, oldest: None, end };
+        let last = ChunkName { until: 90, part: 1, kind, oldest: None, end };
         assert_eq!(first.key("c", "h"), "archive/c/h/90-0-70.log");
         assert_eq!(last.key("c", "h"), "archive/c/h/90-1-none-80-5-85.log");
         let history = HistoryName { previous_epoch: 3, last_epoch: 5, last_micros: 80 };
         assert_eq!(history.key("c"), "archive/c/history/3-5-80.events");
         assert_eq!(ChunkName::parse("90-0-70.log"), Some(first));
         assert_eq!(ChunkName::parse("90-1-none-80-5-85.log"), Some(last));
+        let proposals = ChunkName { kind: ChunkKind::Proposals, ..first };
+        assert_eq!(proposals.key("c", "h"), "archive/c/h/90-0-70.proposals.log");
+        assert_eq!(ChunkName::parse("90-0-70.proposals.log"), Some(proposals));
         assert_eq!(ChunkName::parse("90-0-70.log.00000000000000ab.tmp"), None);
     }
 }

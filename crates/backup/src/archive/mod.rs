@@ -5,16 +5,20 @@
 //! | --- | --- |
 //! | `archiver` | Uploads this node's mutations and the metadata history, in rounds |
 //! | `chunk`, `object` | The names and the envelope of the objects |
+//! | `proposal` | The archived locks and decisions of transactions |
 //! | `timeline` | Reads what a repository holds, finds the restorable windows, and prunes |
 //! | `restore_point` | Selects the backup, the schema and the chunks for a moment |
+//! | `unfinished` | Finds the transactions that are archived only in part |
 //! | `replay` | Stages the chunks' mutations as SSTables |
 
 pub(crate) mod archiver;
 mod chunk;
 mod object;
+mod proposal;
 pub(crate) mod replay;
 pub(crate) mod restore_point;
 pub(crate) mod timeline;
+mod unfinished;
 
 pub(crate) use archiver::Archiver;
 

@@ -1,19 +1,23 @@
 //! Verifies archived chunks, and stages their mutations for a restore.
 //!
 //! Mutations commute and are idempotent, so the chunks of all replicas are merged in any order.
+//! [`Unfinished`] adds or removes the few that would split a transaction.
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use helenus_common::task::Task;
-use helenus_platform::codec::Reader;
 use helenus_schema::Table;
 use helenus_storage::Ingest;
 use helenus_storage::memtable::Memtable;
 use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
 
+use super::chunk::{ChunkKind, for_each_record, split_stamp};
 use super::object;
+use super::proposal::ArchivedProposal;
 use super::restore_point::ArchivedLog;
 use super::timeline::Chunk;
+use super::unfinished::{PARTS_MAX, Search, Unfinished};
 use crate::context::check_cancelled;
 use crate::error::{BackupError, Result};
 use crate::ranges::{self, Ranges};
@@ -69,6 +73,7 @@ pub(crate) async fn stage(
 ) -> Result<u64> {
     let Some(log) = &source.log else { return Ok(0) };
     task.set_activity("replaying the commit log archive");
+    let unfinished = find_unfinished(source, log, task).await?;
     let mut buffers = BTreeMap::new();
     for (index, TableLoad { original, .. }) in tables.iter().enumerate() {
         let buffer = TableBuffer {
@@ -80,11 +85,20 @@ pub(crate) async fn stage(
         buffers.insert(original.id, buffer);
     }
     let mut staged_bytes = 0;
-    for chunk in &log.chunks {
-        read_chunk(source, chunk, task, |stamp, mutation| {
-            if stamp.micros > log.at_micros {
+    for (index, chunk) in log.chunks.iter().enumerate() {
+        if chunk.kind == ChunkKind::Proposals && !unfinished.completes_any(index) {
+            task.advance(chunk.bytes);
+            continue;
+        }
+        read_chunk(source, chunk, task, |record, stamp, bytes| {
+            let is_replayed = match chunk.kind {
+                ChunkKind::Mutations => !unfinished.omits(stamp, bytes)?,
+                ChunkKind::Proposals => unfinished.completes(index, record),
+            };
+            if !is_replayed || stamp.micros > log.at_micros {
                 return Ok(());
             }
+            let mutation = MutationRef::parse(bytes)?;
             for update in mutation.tables() {
                 let update = update?;
                 let Some(buffer) = buffers.get(&update.table()) else { continue };
@@ -113,6 +127,24 @@ pub(crate) async fn stage(
     Ok(staged_bytes)
 }
 
+/// Finds the transactions up to the moment that the archive has only in part.
+///
+/// The backup has all of an older transaction than the first that is replayed, or none of it.
+async fn find_unfinished(source: &Source, log: &ArchivedLog, task: &Task) -> Result<Unfinished> {
+    let ballots = log.base.replay_from_micros()..=log.at_micros;
+    let mut search = Search::new(&log.chunks, ballots, PARTS_MAX);
+    let rejected = |error: helenus_storage::Error| {
+        let message = format!("cannot replay the archive: {error}; restore an earlier moment");
+        BackupError::Rejected(message)
+    };
+    while let Some(index) = search.next_chunk().map_err(rejected)? {
+        let chunk = &log.chunks[index];
+        let body = download(source, chunk, task).await?;
+        search.read(&body).map_err(|error| corrupt(source, chunk, &error))?;
+    }
+    Ok(search.finish())
+}
+
 fn contains(ranges: &[(i64, i64)], token: i64) -> bool {
     let index = ranges.partition_point(|(_, last)| *last < token);
     ranges.get(index).is_some_and(|(first, _)| *first <= token)
@@ -126,30 +158,44 @@ fn flush(buffer: &mut TableBuffer, tables: &mut [TableLoad<'_>]) -> Result<u64> 
     Ok(ingest.import_memtable(memtable, &spans, &mapping.column_ids(), &dropped)?)
 }
 
-/// Downloads a chunk and passes each of its mutations to `visit`.
+async fn download(source: &Source, chunk: &Chunk, task: &Task) -> Result<Bytes> {
+    check_cancelled(task)?;
+    let body = object::load_chunk(&*source.disk, &*source.store, &chunk.key).await?;
+    task.add_bytes(chunk.bytes);
+    Ok(body)
+}
+
+fn corrupt(source: &Source, chunk: &Chunk, error: &helenus_storage::Error) -> BackupError {
+    BackupError::corrupt(source.store.location(&chunk.key), error)
+}
+
+/// Downloads a chunk and passes each of its mutations to `visit`, after the index of its record and
+/// its stamp.
 async fn read_chunk(
     source: &Source,
     chunk: &Chunk,
     task: &Task,
-    mut visit: impl FnMut(RequestStamp, MutationRef<'_>) -> helenus_storage::Result<()>,
+    mut visit: impl FnMut(usize, RequestStamp, &[u8]) -> helenus_storage::Result<()>,
 ) -> Result<()> {
-    check_cancelled(task)?;
-    let body = object::load_chunk(&*source.disk, &*source.store, &chunk.key).await?;
-    let corrupt = |detail: &dyn std::fmt::Display| {
-        BackupError::corrupt(source.store.location(&chunk.key), detail)
-    };
-    let mut reader = Reader::new(&body);
-    while !reader.is_empty() {
-        let bytes = reader.bytes_varint(body.len()).map_err(|error| corrupt(&error))?;
-        let (Some(stamp), _) = RequestStamp::split(bytes) else {
-            return Err(corrupt(&"a mutation has no request stamp"));
-        };
-        let mutation = MutationRef::parse(bytes).map_err(|error| corrupt(&error))?;
-        visit(stamp, mutation).map_err(|error| corrupt(&error))?;
-    }
-    task.add_bytes(chunk.bytes);
+    let body = download(source, chunk, task).await?;
+    let result = for_each_record(&body, |index, record| {
+        if chunk.kind == ChunkKind::Mutations {
+            let (stamp, mutation) = split_stamp(record)?;
+            return visit(index, stamp, mutation);
+        }
+        let proposal = ArchivedProposal::decode(record)?;
+        for mutation in proposal.mutations {
+            visit(index, proposal.stamp, mutation)?;
+        }
+        Ok(())
+    });
+    result.map_err(|error| corrupt(source, chunk, &error))?;
     task.advance(chunk.bytes);
     Ok(())
+}
+
+fn validate(_: usize, _: RequestStamp, mutation: &[u8]) -> helenus_storage::Result<()> {
+    MutationRef::parse(mutation)?.validate()
 }
 
 /// Reads `chunks`, and returns the key and the error of each that is missing or corrupt.
@@ -160,7 +206,7 @@ pub(crate) async fn verify(
 ) -> Result<Vec<(String, String)>> {
     let mut lost = Vec::new();
     for chunk in chunks {
-        match read_chunk(source, chunk, task, |_, mutation| mutation.validate()).await {
+        match read_chunk(source, chunk, task, validate).await {
             Ok(()) => {}
             Err(error) if error.is_lost() => lost.push((chunk.key.clone(), error.to_string())),
             Err(error) => return Err(error),

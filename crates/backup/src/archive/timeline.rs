@@ -14,7 +14,7 @@ use helenus_common::encoding;
 use helenus_gossip::HostId;
 use serde::{Deserialize, Serialize};
 
-use super::chunk::{ARCHIVE, ChunkName, HISTORY, HistoryName};
+use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName};
 use super::{micros, object};
 use crate::backup::user_keyspaces;
 use crate::context::BackupContext;
@@ -86,11 +86,12 @@ pub(crate) struct Window {
     pub(crate) is_closed: bool,
 }
 
-/// One object with mutations.
+/// One object with mutations or proposals.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) key: String,
     pub(crate) bytes: u64,
+    pub(super) kind: ChunkKind,
     pub(super) oldest: Option<i64>,
 }
 
@@ -136,7 +137,7 @@ impl Timeline {
             let Some(name) = ChunkName::parse(name) else { continue };
             if !excluded.contains(&key) {
                 let round = parts.entry((host.to_owned(), name.until)).or_default();
-                round.push((name, Chunk { key, bytes, oldest: name.oldest }));
+                round.push((name, Chunk { key, bytes, kind: name.kind, oldest: name.oldest }));
             }
         }
         let mut timeline = Timeline::default();

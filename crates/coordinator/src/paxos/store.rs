@@ -12,8 +12,8 @@ use helenus_platform::codec::Reader;
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
 use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, local_tables};
 use helenus_storage::model::{
-    ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, PartitionBound, PartitionKey,
-    PositionRange, RowRef, Slice, TableId, Token,
+    ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, MutationRef, PartitionBound,
+    PartitionKey, PositionRange, RowRef, Slice, TableId, Token,
 };
 use helenus_storage::{
     Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, SalvageMode, Sink, TableOptions,
@@ -148,6 +148,25 @@ impl StoredPartition {
         let is_open = *promised > self.state.accepted_ballot().max(*committed);
         (is_open && *promised <= bound).then_some(self.promise_scope)
     }
+}
+
+/// Returns the proposal that a mutation from the commit log stores as accepted, if it stores one.
+///
+/// # Errors
+///
+/// Fails if the mutation is malformed.
+pub fn accepted_proposal(mutation: &MutationRef<'_>) -> Result<Option<Proposal>> {
+    for update in mutation.tables() {
+        let update = update.map_err(ReplicaError::Read)?;
+        if update.table() == TABLE
+            && let Some(row) = update.rows().next()
+        {
+            let (_, row) = row.map_err(ReplicaError::Read)?;
+            let stored = StoredPartition::decode(row.bytes())?;
+            return Ok(stored.state.accepted.map(|(_, proposal)| proposal));
+        }
+    }
+    Ok(None)
 }
 
 fn for_each_cell(

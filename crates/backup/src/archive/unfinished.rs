@@ -1,0 +1,321 @@
+//! Finds the transactions of which the archive has only some commits.
+//!
+//! A transaction is identified by its ballot and the partitions that it writes, its *parts*.
+//!
+//! | Decision | Data of some part | The restore |
+//! | --- | --- | --- |
+//! | Archived | Archived | Applies the decision, which was chosen |
+//! | Archived | Not archived | Ignores the decision, which may never have been chosen |
+//! | Not archived | Archived | Omits the commits: the decision was chosen after the window |
+//!
+//! [`Search`] does no I/O. It takes the ballots in ascending *batches* that fit in memory, and
+//! reads for each batch the chunks that may mention one of its ballots.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+use helenus_coordinator::paxos::message::Partition;
+use helenus_platform::checksum::crc32;
+use helenus_storage::model::{
+    Entry, MutationRef, PartitionKeyRef, RequestStamp, RowRef, TableId, TableUpdateRef,
+};
+use helenus_storage::{Error, Result};
+
+use super::chunk::{ChunkKind, for_each_record, split_stamp};
+use super::proposal::ArchivedProposal;
+use super::timeline::Chunk;
+
+/// Limit on the parts in a batch, and on the size of the result. A part takes about 100 bytes.
+pub(super) const PARTS_MAX: usize = 300_000;
+
+/// A partition that a transaction writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Part {
+    ballot: i64,
+    table: u32,
+    token: i64,
+    key_checksum: u32,
+}
+
+impl Part {
+    fn new(ballot: i64, table: TableId, key: PartitionKeyRef<'_>) -> Part {
+        Part { ballot, table: table.0, token: key.token.0, key_checksum: crc32(key.key) }
+    }
+
+    fn first_of(ballot: i64) -> Part {
+        Part { ballot, table: 0, token: i64::MIN, key_checksum: 0 }
+    }
+}
+
+/// The index of a chunk, and that of a record in it.
+type RecordId = (usize, usize);
+
+/// What the archive has of a [`Part`].
+#[derive(Clone, Copy, Debug, Default)]
+struct PartState {
+    decision: Option<RecordId>,
+    /// The checksum of its mutation. A lock does not tell that of the primary partition.
+    checksum: Option<u32>,
+    has_commit: bool,
+    /// A read repair can copy a commit from a node whose archive lacks it.
+    has_data: bool,
+}
+
+impl PartState {
+    /// Tells a commit from another mutation of the partition with the same request time.
+    fn is_commit(&self, unstamped: &[u8]) -> bool {
+        self.checksum.is_none_or(|checksum| checksum == crc32(unstamped))
+    }
+}
+
+/// The corrections that make every transaction whole or absent.
+#[derive(Debug, Default)]
+pub(super) struct Unfinished {
+    completed: BTreeSet<RecordId>,
+    omitted: BTreeMap<Part, PartState>,
+}
+
+impl Unfinished {
+    /// Returns whether the chunk with this index has a decision to apply.
+    pub(super) fn completes_any(&self, chunk: usize) -> bool {
+        self.completed.range((chunk, 0)..=(chunk, usize::MAX)).next().is_some()
+    }
+
+    /// Returns whether a record of a chunk is a decision to apply.
+    pub(super) fn completes(&self, chunk: usize, record: usize) -> bool {
+        self.completed.contains(&(chunk, record))
+    }
+
+    /// Returns whether a mutation is the commit of a transaction that is left out.
+    pub(super) fn omits(&self, stamp: RequestStamp, unstamped: &[u8]) -> Result<bool> {
+        if self.omitted.is_empty() {
+            return Ok(false);
+        }
+        let mutation = MutationRef::parse(unstamped)?;
+        let Some(update) = mutation.tables().next() else { return Ok(false) };
+        let part = Part::new(stamp.micros, update?.table(), mutation.key());
+        Ok(self.omitted.get(&part).is_some_and(|state| state.is_commit(unstamped)))
+    }
+}
+
+struct QueuedChunk {
+    index: usize,
+    kind: ChunkKind,
+    /// Contains every ballot that the chunk may mention. Reading the chunk narrows it.
+    ballots: RangeInclusive<i64>,
+}
+
+/// Computes [`Unfinished`] from the chunks that it asks for.
+pub(super) struct Search {
+    /// The ballots to examine. The last one is the moment of the restore.
+    ballots: RangeInclusive<i64>,
+    parts_max: usize,
+    /// The chunks with proposals, oldest first, and then those with mutations.
+    queue: Vec<QueuedChunk>,
+    /// The position in `queue` for this batch.
+    cursor: usize,
+    batch: RangeInclusive<i64>,
+    parts: BTreeMap<Part, PartState>,
+    /// The lowest and highest ballot that the chunk being read has mentioned so far.
+    mentioned: (i64, i64),
+    unfinished: Unfinished,
+}
+
+impl Search {
+    /// Starts a search among `ballots`. It needs no chunk unless one has proposals.
+    pub(super) fn new(chunks: &[Chunk], ballots: RangeInclusive<i64>, parts_max: usize) -> Search {
+        let mut queue = Vec::new();
+        for (index, chunk) in chunks.iter().enumerate() {
+            let first = match chunk.kind {
+                ChunkKind::Proposals => chunk.oldest.unwrap_or(i64::MIN),
+                // The data of a read repair is older than its request time.
+                ChunkKind::Mutations => i64::MIN,
+            };
+            queue.push(QueuedChunk { index, kind: chunk.kind, ballots: first..=i64::MAX });
+        }
+        queue.sort_by_key(|chunk| (chunk.kind == ChunkKind::Mutations, *chunk.ballots.start()));
+        Search {
+            batch: ballots.clone(),
+            ballots,
+            parts_max,
+            queue,
+            cursor: 0,
+            parts: BTreeMap::new(),
+            mentioned: (i64::MAX, i64::MIN),
+            unfinished: Unfinished::default(),
+        }
+    }
+
+    /// Returns the index of the chunk to pass to [`Self::read`], or `None` at the end.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the result exceeds its limit.
+    pub(super) fn next_chunk(&mut self) -> Result<Option<usize>> {
+        loop {
+            while let Some(chunk) = self.queue.get(self.cursor) {
+                let overlaps = chunk.ballots.start() <= self.batch.end()
+                    && self.batch.start() <= chunk.ballots.end();
+                if overlaps && (chunk.kind == ChunkKind::Proposals || !self.parts.is_empty()) {
+                    return Ok(Some(chunk.index));
+                }
+                self.cursor += 1;
+            }
+            self.finish_batch()?;
+            if self.batch.end() >= self.ballots.end() {
+                return Ok(None);
+            }
+            self.batch = *self.batch.end() + 1..=*self.ballots.end();
+            self.cursor = 0;
+        }
+    }
+
+    /// Examines the body of the chunk that [`Self::next_chunk`] has returned.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the body is malformed.
+    pub(super) fn read(&mut self, body: &[u8]) -> Result<()> {
+        let QueuedChunk { index, kind, .. } = self.queue[self.cursor];
+        self.mentioned = (i64::MAX, i64::MIN);
+        for_each_record(body, |record, bytes| match kind {
+            ChunkKind::Proposals => self.add_proposal((index, record), bytes),
+            ChunkKind::Mutations => self.add_mutation(bytes),
+        })?;
+        self.queue[self.cursor].ballots = self.mentioned.0..=self.mentioned.1;
+        self.cursor += 1;
+        Ok(())
+    }
+
+    /// Returns the result, once [`Self::next_chunk`] has returned `None`.
+    pub(super) fn finish(self) -> Unfinished {
+        self.unfinished
+    }
+
+    /// Notes that the chunk mentions `ballot`, and returns whether that is in the batch.
+    fn mention(&mut self, ballot: i64) -> bool {
+        if self.ballots.contains(&ballot) {
+            self.mentioned = (self.mentioned.0.min(ballot), self.mentioned.1.max(ballot));
+        }
+        self.batch.contains(&ballot)
+    }
+
+    fn add_proposal(&mut self, id: RecordId, bytes: &[u8]) -> Result<()> {
+        let proposal = ArchivedProposal::decode(bytes)?;
+        let ballot = proposal.stamp.micros;
+        if !self.mention(ballot) {
+            return Ok(());
+        }
+        if let Some((table, key)) = proposal.primary {
+            self.parts.entry(Part::new(ballot, table, key)).or_default();
+        }
+        for bytes in &proposal.mutations {
+            let partition = Partition::written_by(bytes)?;
+            let part = Part::new(ballot, partition.table, partition.key.as_ref());
+            let state = self.parts.entry(part).or_default();
+            state.checksum = Some(crc32(bytes));
+            if proposal.primary.is_none() {
+                state.decision = Some(id);
+            }
+        }
+        self.shorten_batch()
+    }
+
+    /// Leaves the highest ballots to the next batch, until this one is within its limit.
+    fn shorten_batch(&mut self) -> Result<()> {
+        while self.parts.len() > self.parts_max
+            && let Some(last) = self.parts.keys().next_back().copied()
+        {
+            if last.ballot == *self.batch.start() {
+                return Err(Error::invalid("too many partitions are written with one ballot"));
+            }
+            self.parts.split_off(&Part::first_of(last.ballot));
+            self.batch = *self.batch.start()..=last.ballot - 1;
+        }
+        Ok(())
+    }
+
+    fn add_mutation(&mut self, bytes: &[u8]) -> Result<()> {
+        let (stamp, unstamped) = split_stamp(bytes)?;
+        if stamp.micros > *self.ballots.end() {
+            return Ok(());
+        }
+        let mutation = MutationRef::parse(unstamped)?;
+        for update in mutation.tables() {
+            let update = update?;
+            let part = Part::new(stamp.micros, update.table(), mutation.key());
+            if self.mention(stamp.micros)
+                && let Some(state) = self.parts.get_mut(&part)
+                && state.is_commit(unstamped)
+            {
+                state.has_commit = true;
+                state.has_data = true;
+            }
+            for_each_timestamp(&update, |ballot| {
+                if ballot != stamp.micros
+                    && self.mention(ballot)
+                    && let Some(state) = self.parts.get_mut(&Part { ballot, ..part })
+                {
+                    state.has_data = true;
+                }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn finish_batch(&mut self) -> Result<()> {
+        let parts = std::mem::take(&mut self.parts);
+        let mut incomplete = BTreeSet::new();
+        for state in parts.values() {
+            if !state.has_commit {
+                incomplete.extend(state.decision);
+            }
+        }
+        let Unfinished { completed, omitted } = &mut self.unfinished;
+        for (part, state) in parts {
+            match state.decision {
+                Some(id) if state.has_data && incomplete.contains(&id) => {
+                    completed.insert(id);
+                }
+                None if state.has_commit => {
+                    omitted.insert(part, state);
+                }
+                _ => {}
+            }
+        }
+        if completed.len() + omitted.len() > self.parts_max {
+            return Err(Error::invalid("too many transactions are unfinished"));
+        }
+        Ok(())
+    }
+}
+
+/// Visits the write timestamps in `update` that can be the ballot of the value that wrote them.
+///
+/// That excludes the deletion of a collection: an overwrite deletes it one microsecond below its
+/// ballot, which may be the ballot of a preempted transaction.
+fn for_each_timestamp(update: &TableUpdateRef<'_>, mut visit: impl FnMut(i64)) -> Result<()> {
+    visit(update.partition_deletion().timestamp);
+    for tombstone in update.range_tombstones() {
+        let (_, _, deletion) = tombstone?;
+        visit(deletion.timestamp);
+    }
+    let static_row = update.static_row().map(RowRef::parse);
+    let rows = update.rows().map(|row| row.map(|(_, row)| row));
+    for row in static_row.into_iter().chain(rows) {
+        let row = row?;
+        visit(row.deletion().timestamp);
+        if let Some(liveness) = row.liveness() {
+            visit(liveness.timestamp);
+        }
+        for entry in row.entries() {
+            if let Entry::Cell(cell) = entry? {
+                visit(cell.timestamp);
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;
