@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use helenus_cluster::members::Member;
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::transactions::TransactionPhase;
 use helenus_common::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::File;
@@ -44,6 +45,11 @@ const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a pending compaction to start. It may be disabled or postponed.
 const COMPACTION_START_TIMEOUT: Duration = Duration::from_secs(2);
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(300);
+/// A Paxos repair covers the ballots that are two write timeouts old. The third allows for skew.
+const WRITE_TIMEOUTS_BEFORE_PAXOS_REPAIR: u32 = 3;
+const PAXOS_REPAIR_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Time after which a failed Paxos repair is not attempted again.
+const PAXOS_REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The outcome of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -115,6 +121,9 @@ async fn coordinate_with_lease(
         let members = steps::participants(&metadata.state());
         let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
         let snapshots_started_at = context.clock.wall_micros();
+        // The snapshots must have all of a transaction that is too old to be replayed.
+        let mut has_window = context.config.is_archiving()
+            && finish_transactions(context, kind, Duration::ZERO, task).await?;
         let state = metadata.state();
         let tables = user_tables(&state);
         let mut manifest = Manifest::new(&name, started_at, cluster, &state);
@@ -155,7 +164,12 @@ async fn coordinate_with_lease(
             continue;
         }
         check_coverage(&manifest, &tables, &skipped_nodes, &corrupt_files)?;
-        if context.config.is_archiving() {
+        if has_window {
+            // The archive must have all of a transaction that the snapshots have in part.
+            let delay = (context.write_timeout)() * WRITE_TIMEOUTS_BEFORE_PAXOS_REPAIR;
+            has_window = finish_transactions(context, kind, delay, task).await?;
+        }
+        if has_window {
             manifest.archive = Some(ArchiveBase::new(context, &state, snapshots_started_at));
         }
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
@@ -167,6 +181,47 @@ async fn coordinate_with_lease(
         return Ok(BackupSummary { backup, uploaded_bytes, skipped_nodes, corrupt_files });
     }
     Err(BackupError::ClusterChanged)
+}
+
+/// Runs a Paxos repair after `delay`, if any table has transactions. Returns whether the backup can
+/// have a window.
+///
+/// # Errors
+///
+/// A failed repair is an error only for a backup whose sole purpose is its window.
+async fn finish_transactions(
+    context: &BackupContext,
+    kind: BackupKind,
+    delay: Duration,
+    task: &Task,
+) -> Result<bool> {
+    let state = context.metadata.state();
+    let has_transactions =
+        state.transaction_states().any(|(_, table)| table.phase != TransactionPhase::Off);
+    // A standalone node writes each transaction as one commit log record.
+    if !has_transactions || context.internode.is_none() {
+        return Ok(true);
+    }
+    task.set_activity("completing unfinished transactions");
+    context.sleep(delay, task).await?;
+    let deadline = context.clock.monotonic() + PAXOS_REPAIR_TIMEOUT;
+    let error = loop {
+        let result = task.unless_cancelled(context.host.repair_paxos()).await;
+        match result.ok_or(BackupError::Cancelled)? {
+            Ok(()) => return Ok(true),
+            Err(error) if context.clock.monotonic() >= deadline => break error,
+            Err(_) => context.sleep(PAXOS_REPAIR_RETRY_DELAY, task).await?,
+        }
+    };
+    let message = format!(
+        "the backup cannot be restored to a moment, because its unfinished transactions could not \
+         be completed: {error}. Take another one when the cluster is healthy"
+    );
+    if kind == BackupKind::Extra {
+        return Err(BackupError::Rejected(message));
+    }
+    tracing::warn!("{message}");
+    Ok(false)
 }
 
 /// Checks the manifest's coverage. The error starts with the failures that caused the gap.

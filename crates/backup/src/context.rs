@@ -42,6 +42,14 @@ pub trait BackupHost: Send + Sync {
     ///
     /// Fails if the node cannot write.
     fn signal_resync(&self, table: TableId) -> BoxFuture<'_, std::result::Result<(), String>>;
+
+    /// Completes or ends, in the whole cluster, every transaction whose ballot is older than two
+    /// write timeouts.
+    ///
+    /// # Errors
+    ///
+    /// Fails while the ownership of ranges changes, or without a quorum or a metadata majority.
+    fn repair_paxos(&self) -> BoxFuture<'_, std::result::Result<(), String>>;
 }
 
 /// The node's services that backup and restore use.

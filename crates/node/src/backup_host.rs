@@ -8,6 +8,7 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_storage::model::TableId;
+use helenus_topology::RangeMovementDriver;
 
 use crate::run_history::RollbackPhase;
 use crate::store::LocalStore;
@@ -15,6 +16,8 @@ use crate::store::LocalStore;
 pub(crate) struct NodeBackupHost {
     pub(crate) store: Arc<LocalStore>,
     pub(crate) replica: LocalReplica,
+    /// `None` on a standalone node, which runs no Paxos rounds.
+    pub(crate) range_movements: Option<Arc<RangeMovementDriver>>,
 }
 
 impl BackupHost for NodeBackupHost {
@@ -39,5 +42,16 @@ impl BackupHost for NodeBackupHost {
             }
         };
         Box::pin(async { signal.await.map_err(|e| format!("signalling CDC consumers: {e}")) })
+    }
+
+    fn repair_paxos(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let Some(driver) = &self.range_movements else { return Ok(()) };
+            match driver.repair_old_ballots().await {
+                Ok(true) => Ok(()),
+                Ok(false) => Err("the ownership of ranges is changing".to_owned()),
+                Err(error) => Err(error.to_string()),
+            }
+        })
     }
 }

@@ -433,6 +433,7 @@ impl Node {
             replication.streams.protect_latency(server_metrics.latency_histograms());
         }
         let views = crate::views::service(&services, &config, &store, &maintenance, &registry);
+        let range_movements = replication.as_ref().map(|r| r.range_movements.clone());
         let backup_context = BackupContext {
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
@@ -446,7 +447,7 @@ impl Node {
             locator: locator.clone(),
             internode,
             task_registry: store.task_registry.clone(),
-            host: Box::new(NodeBackupHost { store: store.clone(), replica }),
+            host: Box::new(NodeBackupHost { store: store.clone(), replica, range_movements }),
         };
         let backups = BackupService::new(backup_context, &registry);
         let encryption = Arc::new(EncryptionService {

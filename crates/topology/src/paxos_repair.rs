@@ -435,7 +435,22 @@ pub(crate) async fn repair_before_transition_ends(
 
 /// Repairs the ballots that are too old to belong to a running transaction.
 async fn repair_old_ballots(context: &PaxosRepairContext, state: &Arc<ClusterState>) -> Result<()> {
+    repair_old_ballots_in(Session::begin(context, state).await).await
+}
+
+/// Like a periodic repair, but also fails if only absent members may have unrepaired ballots.
+pub(crate) async fn repair_all_old_ballots(
+    context: &PaxosRepairContext,
+    state: &Arc<ClusterState>,
+) -> Result<()> {
     let session = Session::begin(context, state).await;
+    let keyspaces = user_keyspaces(state).filter(|keyspace| !keyspace.tables.is_empty());
+    session.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !session.covers(*id, false)))?;
+    repair_old_ballots_in(session).await
+}
+
+async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
+    let Session { context, state, .. } = session;
     // The median keeps one fast clock from pushing the timestamps of a whole keyspace ahead.
     let mut clocks: Vec<i64> =
         session.participants.values().map(|status| status.now_micros).collect();

@@ -361,6 +361,22 @@ impl RangeMovementDriver {
         crate::paxos_repair::run_periodic(&self.paxos_repair).await;
     }
 
+    /// Runs the periodic Paxos repair now, on any member. Returns `false` if a change of the ring
+    /// has prevented it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a keyspace has too few live replicas, or the metadata has no majority.
+    pub async fn repair_old_ballots(&self) -> Result<bool> {
+        let metadata = self.context.metadata();
+        let state = metadata.state();
+        if state.transition.is_some() {
+            return Ok(false);
+        }
+        crate::paxos_repair::repair_all_old_ballots(&self.paxos_repair, &state).await?;
+        Ok(metadata.state().ring_epoch == state.ring_epoch)
+    }
+
     /// Purges repaired Paxos state, until stopped. Blocks on disk I/O.
     pub async fn run_paxos_purge(self: Arc<Self>) {
         crate::paxos_repair::run_purge(&self.paxos_repair).await;
