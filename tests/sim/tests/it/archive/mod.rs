@@ -2,6 +2,7 @@
 
 mod random;
 mod scripted;
+mod transactions;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
