@@ -183,6 +183,11 @@ pub enum MetadataError {
          tables or types"
     )]
     TooManyColumns { columns: usize, max: usize },
+    #[error(
+        "Cannot drop {table}, because other tables may depend on its unfinished transactions and \
+         {reason}; see docs/transactions.md"
+    )]
+    UnresolvedTransactions { table: String, reason: String },
     #[error(transparent)]
     Membership(#[from] MembershipError),
     #[error(transparent)]
@@ -228,6 +233,7 @@ impl From<MetadataError> for ClientError {
             | MetadataError::ChangeTooLarge(_)
             | MetadataError::SchemaTooLarge { .. }
             | MetadataError::TooManyColumns { .. }
+            | MetadataError::UnresolvedTransactions { .. }
             | MetadataError::Membership(_) => ClientError::invalid(error.to_string()),
             _ => ClientError::server(error.to_string()),
         }

@@ -28,6 +28,7 @@ mod replace;
 mod rollback;
 mod shared;
 mod survey;
+mod transactions;
 mod write_gate;
 
 use std::collections::BTreeSet;

@@ -11,19 +11,23 @@
 //! ALTER to 'off', in any phase --> Disabling --> Off
 //! ```
 //!
-//! Each of these statements is a *fence*: acceptors reject Paxos rounds that were planned before it.
-//! From the *seal* on, replicas reject plain writes that were created before the fence.
+//! Each of these statements is a *fence*: acceptors reject Paxos rounds that were planned before
+//! it. From the *seal* on, replicas reject plain writes that were created before the fence.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helenus_common::encoding;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 
 use crate::change::Change;
 use crate::state::ClusterState;
 use crate::view_build::BuildChange;
+
+/// The maximum length of [`TransactionState::blocked_on`].
+pub const REASON_BYTES_MAX: usize = 1024;
 
 /// The progress of a table's last change of `transactional_mode`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -71,7 +75,7 @@ impl TransactionPhase {
 }
 
 /// What the cluster records about a table that is or was transactional.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TransactionState {
     /// The progress since the last fence.
     #[n(0)]
@@ -85,10 +89,23 @@ pub struct TransactionState {
     /// Whether a `DROP` is resolving the table's transactions, so that no new one may start.
     #[n(3)]
     pub is_closed: bool,
+    /// Whether the table is closed and all its transactions are resolved.
+    #[n(4)]
+    pub is_resolved: bool,
+    /// What the current work is waiting for, once it has been waiting for a while.
+    #[cbor(n(5), decode_with = "encoding::bounded::<REASON_BYTES_MAX, _>")]
+    pub blocked_on: Option<String>,
+}
+
+impl TransactionState {
+    /// Returns whether the mode is on, but transactions have to wait.
+    pub fn is_enabling(&self) -> bool {
+        matches!(self.phase, TransactionPhase::Draining | TransactionPhase::Repairing)
+    }
 }
 
 /// A change to a [`TransactionState`]. It is ignored if the table has none.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TransactionChange {
     /// The work of a phase is done. Ignored unless the table still has this fence and phase.
     #[n(0)]
@@ -109,6 +126,26 @@ pub enum TransactionChange {
     /// Clears [`TransactionState::is_closed`], because the table was not dropped.
     #[n(2)]
     Reopen(#[n(0)] TableId),
+    /// Sets [`TransactionState::is_resolved`]. Ignored unless the table is closed, with this fence.
+    #[n(3)]
+    Resolved {
+        /// The table.
+        #[n(0)]
+        table: TableId,
+        /// The fence after which the Paxos repair started.
+        #[n(1)]
+        fence_epoch: u64,
+    },
+    /// Sets [`TransactionState::blocked_on`]. Every other change clears it.
+    #[n(4)]
+    Blocked {
+        /// The table.
+        #[n(0)]
+        table: TableId,
+        /// The reason, for operators.
+        #[cbor(n(1), decode_with = "encoding::bounded::<REASON_BYTES_MAX, _>")]
+        reason: Option<String>,
+    },
 }
 
 impl From<TransactionChange> for Change {
@@ -139,41 +176,45 @@ impl TransactionStates {
         (!self.states.is_empty()).then(|| BTreeMap::clone(&self.states))
     }
 
-    fn get_mut(&mut self, table: TableId) -> Option<&mut TransactionState> {
-        Arc::make_mut(&mut self.states).get_mut(&table)
-    }
-
     fn fence(&mut self, table: TableId, phase: TransactionPhase, epoch: u64) {
         let state = Arc::make_mut(&mut self.states).entry(table).or_default();
         state.phase = phase;
         state.fence_epoch = epoch;
+        state.blocked_on = None;
     }
 
-    fn apply(&mut self, change: TransactionChange, epoch: u64) {
+    fn apply(&mut self, change: &TransactionChange, epoch: u64) {
+        let (TransactionChange::FinishPhase { table, .. }
+        | TransactionChange::Close(table)
+        | TransactionChange::Reopen(table)
+        | TransactionChange::Resolved { table, .. }
+        | TransactionChange::Blocked { table, .. }) = change;
+        let Some(state) = Arc::make_mut(&mut self.states).get_mut(table) else { return };
+        state.blocked_on = None;
         match change {
-            TransactionChange::FinishPhase { table, fence_epoch, phase } => {
-                if let Some(state) = self.get_mut(table)
-                    && state.fence_epoch == fence_epoch
-                    && state.phase == phase
+            TransactionChange::FinishPhase { fence_epoch, phase, .. } => {
+                if state.fence_epoch == *fence_epoch
+                    && state.phase == *phase
                     && let Some(next) = phase.next()
                 {
                     state.phase = next;
-                    if phase == TransactionPhase::Draining {
-                        state.sealed_epoch = fence_epoch;
+                    if *phase == TransactionPhase::Draining {
+                        state.sealed_epoch = *fence_epoch;
                     }
                 }
             }
-            TransactionChange::Close(table) => {
-                if let Some(state) = self.get_mut(table) {
-                    state.is_closed = true;
-                    state.fence_epoch = epoch;
-                }
+            TransactionChange::Close(_) => {
+                state.is_closed = true;
+                state.fence_epoch = epoch;
             }
-            TransactionChange::Reopen(table) => {
-                if let Some(state) = self.get_mut(table) {
-                    state.is_closed = false;
-                }
+            TransactionChange::Reopen(_) => {
+                state.is_closed = false;
+                state.is_resolved = false;
             }
+            TransactionChange::Resolved { fence_epoch, .. } => {
+                state.is_resolved |= state.is_closed && state.fence_epoch == *fence_epoch;
+            }
+            TransactionChange::Blocked { reason, .. } => state.blocked_on.clone_from(reason),
         }
     }
 
@@ -190,14 +231,29 @@ impl ClusterState {
     }
 
     /// Iterates over the tables that are or were transactional.
-    pub fn transaction_states(&self) -> impl Iterator<Item = (TableId, TransactionState)> + '_ {
-        self.transactions.states.iter().map(|(table, state)| (*table, *state))
+    pub fn transaction_states(&self) -> impl Iterator<Item = (TableId, &TransactionState)> {
+        self.transactions.states.iter().map(|(table, state)| (*table, state))
     }
 
     /// Returns whether `BEGIN TRANSACTION` may use a table.
     pub fn are_transactions_enabled(&self, table: TableId) -> bool {
         let state = self.transaction_state(table);
         state.is_some_and(|state| state.phase == TransactionPhase::Enabled && !state.is_closed)
+    }
+
+    /// Describes why transactions cannot use a table yet, or returns `None` unless they are being
+    /// enabled.
+    pub fn describe_enabling(&self, table: TableId) -> Option<String> {
+        let state = self.transaction_state(table).filter(|state| state.is_enabling())?;
+        let table = self.schema.table_by_id(table)?;
+        let reason = state.blocked_on.as_ref().map(|reason| format!(": {reason}"));
+        Some(format!(
+            "Transactions on {}.{} are not enabled yet ({}){}",
+            table.keyspace,
+            table.name,
+            state.phase.name(),
+            reason.unwrap_or_default()
+        ))
     }
 
     /// Returns whether a table is about to be dropped, and so must not hold a new decision.
@@ -258,7 +314,7 @@ impl ClusterState {
         }
         for change in changes {
             match change {
-                Change::Transactions(change) => all.apply(*change, epoch),
+                Change::Transactions(change) => all.apply(change, epoch),
                 // The rows bypass Paxos, and reach the replicas at different times.
                 Change::ViewBuild(BuildChange::StartLoad(load)) => {
                     for id in load.tables.iter() {
