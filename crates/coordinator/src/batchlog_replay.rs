@@ -11,6 +11,7 @@ use helenus_replica::batchlog::{Batch, decode, remove, stored_batches};
 use helenus_storage::model::MutationRef;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
+use crate::drain::tables_of;
 use crate::hints::{GcGraceLookup, SchemaGcGrace};
 use crate::requests::Coordinator;
 use crate::write::WriteOptions;
@@ -94,6 +95,8 @@ impl BatchlogReplayer {
             }
             // The batch may reference tables that this node does not know yet.
             Ok(batch) if state.epoch < batch.write_epoch => return Ok(false),
+            // The seal waited for every started batch, so this one is complete or unapplied.
+            Ok(batch) if is_sealed(&state, &batch) => false,
             Ok(batch) => {
                 let created_at = batch.created_micros;
                 let mutations = replayable_mutations(&state, &batch, clock.wall_micros());
@@ -112,6 +115,10 @@ impl BatchlogReplayer {
             _ => Ok(is_replayed),
         }
     }
+}
+
+fn is_sealed(state: &ClusterState, batch: &Batch<'_>) -> bool {
+    tables_of(&batch.records).any(|table| state.is_sealed_against(table, batch.write_epoch))
 }
 
 /// Returns the batch's mutations without updates to tables that were since dropped or truncated.
@@ -164,6 +171,7 @@ async fn replay_mutations(
         created_micros: Some(batch.created_micros),
         pointer_epoch: batch.write_epoch,
         pointer_quorum: Some(Consistency::Quorum),
+        is_replay: true,
         ..options
     };
     let context = RequestContext::new(batch.created_micros);

@@ -9,6 +9,7 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
 use super::counters::LocalCounterId;
+use super::drain::InFlightWrites;
 use super::error::CoordinatorError;
 use super::hints::Hints;
 use super::locks::PartitionLocks;
@@ -91,6 +92,7 @@ pub struct Coordinator {
     pub(super) write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred_writes: AtomicBool,
+    pub(super) in_flight_writes: InFlightWrites,
     pub(super) pointer_metrics: PointerMetrics,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
@@ -132,6 +134,7 @@ impl Coordinator {
             locator,
             write_queue: services.write_queue,
             has_deferred_writes: AtomicBool::new(false),
+            in_flight_writes: InFlightWrites::default(),
             pointer_metrics: PointerMetrics::default(),
             is_closed: AtomicBool::new(false),
             view_read_metrics: services.view_read_metrics,

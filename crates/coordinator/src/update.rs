@@ -17,6 +17,7 @@ use helenus_schema::Schema;
 use helenus_storage::model::TableId;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
+use crate::drain::WriteGuard;
 use crate::locks::{LockKey, PartitionGuard};
 use crate::paxos::ConditionalUpdate;
 use crate::paxos::message::Partition;
@@ -108,6 +109,8 @@ pub struct PendingUpdate<U: Update> {
     /// The status with which the update left the fast path.
     status: Poll<ReadStatus>,
     result: Option<(U::Output, Result<WriteStart>)>,
+    /// Present once the update is deferred.
+    guard: Option<WriteGuard>,
 }
 
 impl Coordinator {
@@ -176,6 +179,7 @@ impl Coordinator {
             meter: Meter::new(WorkClass::Exempt, context.account.clone()),
             status: Poll::Pending,
             result: None,
+            guard: None,
         };
         if pending.is_lockable(self) {
             context.trace_event(|| "Acquiring partition locks for read-before-write".to_owned());
@@ -188,6 +192,7 @@ impl Coordinator {
         if pending.result.is_some() {
             return pending.into_outcome().map(UpdateStart::Ready);
         }
+        pending.guard = Some(self.in_flight_writes.enter());
         Ok(UpdateStart::Deferred(Box::new(pending)))
     }
 }
@@ -210,6 +215,7 @@ impl<U: Update> PendingUpdate<U> {
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
     ) -> Result<UpdateOutcome<U>> {
+        let _guard = self.guard.take();
         let timeout = coordinator.write_timeout(context, self.params.write_type);
         let lock_deadline = context.deadline.min(coordinator.clock.monotonic() + timeout);
         while self.result.is_none() {

@@ -25,6 +25,7 @@ use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use parking_lot::Mutex;
 
 use super::batchlog::Batchlog;
+use super::drain::WriteGuard;
 use super::error::CoordinatorError;
 use super::locks::PartitionGuard;
 use super::requests::{Coordinator, Peers};
@@ -89,6 +90,8 @@ pub struct WriteOptions {
     /// Whether an unlogged write settles for all replicas if fewer exist than `consistency` needs,
     /// because the replication factor exceeds the number of nodes.
     pub is_capped_to_replicas: bool,
+    /// Whether the mutations are those of an abandoned logged batch.
+    pub is_replay: bool,
 }
 
 impl WriteOptions {
@@ -115,6 +118,7 @@ impl WriteOptions {
             pointer_epoch: 0,
             pointer_quorum: None,
             is_capped_to_replicas: false,
+            is_replay: false,
         }
     }
 
@@ -200,7 +204,10 @@ impl From<StartError> for Error {
 type StartResult = std::result::Result<WriteStart, StartError>;
 
 /// A write that is waiting for its replicas.
-pub struct ReplicatedWrite(PendingWrite);
+pub struct ReplicatedWrite {
+    pending: PendingWrite,
+    guard: Option<WriteGuard>,
+}
 
 enum PendingWrite {
     Replicas(Box<InFlightWrite>),
@@ -236,7 +243,7 @@ impl ReplicatedWrite {
     pub(super) fn from_future(
         write: impl Future<Output = Result<Option<LogPosition>>> + Send + 'static,
     ) -> ReplicatedWrite {
-        ReplicatedWrite(PendingWrite::Delegated(Box::pin(write)))
+        ReplicatedWrite { pending: PendingWrite::Delegated(Box::pin(write)), guard: None }
     }
 
     /// Waits until the consistency level is met or becomes unreachable.
@@ -244,7 +251,8 @@ impl ReplicatedWrite {
     /// Returns the commit log position, if any, that the response must wait for. Dropping the
     /// future does not cancel the write.
     pub async fn outcome(self) -> Result<Option<LogPosition>> {
-        match self.0 {
+        let _guard = self.guard;
+        match self.pending {
             PendingWrite::Replicas(in_flight) => in_flight.outcome().await,
             PendingWrite::Delegated(outcome) => outcome.await,
         }
@@ -270,12 +278,10 @@ impl InFlightWrite {
                 }
                 ReplicationOutcome::StalePlan => match Box::pin(self.replan()).await? {
                     WriteStart::Local(position) => return Ok(Some(position)),
-                    WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) => {
-                        self = retry
-                    }
-                    WriteStart::Pending(ReplicatedWrite(PendingWrite::Delegated(outcome))) => {
-                        return outcome.await;
-                    }
+                    WriteStart::Pending(write) => match write.pending {
+                        PendingWrite::Replicas(retry) => self = retry,
+                        PendingWrite::Delegated(outcome) => return outcome.await,
+                    },
                 },
             }
         }
@@ -339,7 +345,9 @@ impl InFlightWrite {
             |options| self.coordinator.write_to_replicas(context, &records, write_epoch, options);
         let result = self.coordinator.retry_write(context, &records, options, None, write).await;
         let mut result = result.map_err(|error| to_indeterminate(error, kind, counts))?;
-        if let WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(retry))) = &mut result {
+        if let WriteStart::Pending(write) = &mut result
+            && let PendingWrite::Replicas(retry) = &mut write.pending
+        {
             retry.attempts_remaining = self.attempts_remaining - u32::from(!is_fenced);
             retry.fences = self.fences + u32::from(is_fenced);
         }
@@ -428,7 +436,7 @@ impl Coordinator {
         self: &Arc<Self>,
         context: &RequestContext,
         records: &[&[u8]],
-        write_epoch: u64,
+        mut write_epoch: u64,
         options: WriteOptions,
         locks: &mut Option<PartitionGuard>,
     ) -> StartResult {
@@ -442,13 +450,24 @@ impl Coordinator {
         let state = self.metadata.borrow_state();
         // Any other member may archive its commit log.
         if state.pending_ring.members().len() <= 1 && !self.replica.engine().is_archiving() {
+            if state.transaction_fence_epoch() > 0 {
+                write_epoch = self.admit(records, write_epoch, options, None)?;
+            }
             return self.route_write(context, &state, records, write_epoch, options, locks);
+        }
+        let guard = self.in_flight_writes.enter();
+        if state.transaction_fence_epoch() > 0 || guard.is_after_drain() {
+            write_epoch = self.admit(records, write_epoch, options, Some(&guard))?;
         }
         let micros = options.request_micros.unwrap_or_else(|| self.clock.wall_micros());
         let stamp = RequestStamp { micros, epoch: write_epoch };
         let stamped: PerMutation<Vec<u8>> = records.iter().map(|r| stamp.add_to(r)).collect();
         let records: PerMutation<&[u8]> = stamped.iter().map(Vec::as_slice).collect();
-        self.route_write(context, &state, &records, write_epoch, options, locks)
+        let mut start = self.route_write(context, &state, &records, write_epoch, options, locks);
+        if let Ok(WriteStart::Pending(write)) = &mut start {
+            write.guard = Some(guard);
+        }
+        start
     }
 
     /// Passes a write to the engine, the batchlog or the replicas.
@@ -717,7 +736,8 @@ impl Coordinator {
             attempts_remaining: REPLAN_ATTEMPTS_MAX,
             fences: 0,
         };
-        Ok(WriteStart::Pending(ReplicatedWrite(PendingWrite::Replicas(Box::new(in_flight)))))
+        let pending = PendingWrite::Replicas(Box::new(in_flight));
+        Ok(WriteStart::Pending(ReplicatedWrite { pending, guard: None }))
     }
 
     /// Returns whether this node's disk is stalled, and no remote replica reports a disk fault.
@@ -743,7 +763,8 @@ impl Coordinator {
         });
         let _span = context.span("storage.write");
         let WriteOptions { deferred, pointer_epoch, .. } = options;
-        let origin = WriteOrigin::Coordinator { deferred, pointer_epoch };
+        let is_serial = options.write_type == WriteType::Cas;
+        let origin = WriteOrigin::Coordinator { deferred, pointer_epoch, is_serial };
         let position =
             self.replica.apply_with_ballot(records, options.paxos_ballot, write_epoch, origin)?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
@@ -864,7 +885,9 @@ impl Coordinator {
         let coordinator = self.clone();
         let context = context.clone();
         let options = options.outside_turn();
+        let guard = self.in_flight_writes.enter();
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
+            let _guard = guard;
             let records: Vec<&[u8]> = records.iter().map(|record| &**record).collect();
             let write = |options| {
                 coordinator.try_write(&context, &records, write_epoch, options, &mut locks)

@@ -459,7 +459,8 @@ impl RequestHandler {
         let execution = execute(&context, &mut budget, out);
         connection.budget.spend(1 + units.saturating_sub(budget.units));
         if let Err(error) = &execution
-            && error.needs_restart()
+            && (error.needs_restart()
+                || connection.class == WorkClass::Inline && helenus_replica::is_sealed(error))
         {
             connection.needs_restart = true;
             return HandlerOutcome::RESPONDED;

@@ -175,25 +175,24 @@ pub fn remove(
 /// The id and encoded entry of a batch.
 pub type StoredBatch = (Vec<u8>, Vec<u8>);
 
-/// Collects batches created before a cutoff, so that in-flight batches do not crowd out abandoned
-/// ones.
-struct BatchCollector {
-    before_micros: i64,
+/// Collects only the selected batches, so that those in flight do not crowd out abandoned ones.
+struct BatchCollector<F> {
+    is_selected: F,
     batches: Vec<StoredBatch>,
 }
 
-impl Sink for BatchCollector {
+impl<F: Fn(&Batch<'_>) -> bool> Sink for BatchCollector<F> {
     fn partition(&mut self, key: &PartitionKey, row: Option<RowRef<'_>>) -> Flow {
         let entries = row.into_iter().flat_map(|row| row.entries());
         let cells = entries.filter_map(|entry| match entry {
             Ok(Entry::Cell(cell)) if cell.column == COLUMN => Some(cell.value.to_vec()),
             _ => None,
         });
-        let is_before_cutoff = |value: &Vec<u8>| {
+        let is_selected = |value: &Vec<u8>| {
             // Keep undecodable entries so that replay reports them.
-            decode(value).map_or(true, |batch| batch.created_micros < self.before_micros)
+            decode(value).map_or(true, |batch| (self.is_selected)(&batch))
         };
-        if let Some(value) = cells.last().filter(is_before_cutoff) {
+        if let Some(value) = cells.last().filter(is_selected) {
             self.batches.push((key.key.to_vec(), value));
         }
         if self.batches.len() >= SCAN_BATCHES_MAX { Flow::Stop } else { Flow::Continue }
@@ -228,9 +227,22 @@ pub fn stored_batches(
     now_micros: i64,
     before_micros: i64,
 ) -> Result<Vec<StoredBatch>, ReplicaError> {
+    select_batches(replica, now_micros, |batch| batch.created_micros < before_micros)
+}
+
+/// Returns up to 128 batches that are selected or malformed. Blocks on disk I/O.
+///
+/// # Errors
+///
+/// Fails if the table cannot be read.
+pub fn select_batches(
+    replica: &LocalReplica,
+    now_micros: i64,
+    is_selected: impl Fn(&Batch<'_>) -> bool,
+) -> Result<Vec<StoredBatch>, ReplicaError> {
     let full_range = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     let command = ReadCommand::new(TABLE, full_range, now_micros.div_euclid(1_000_000));
-    let mut collector = BatchCollector { before_micros, batches: Vec::new() };
+    let mut collector = BatchCollector { is_selected, batches: Vec::new() };
     let engine = replica.engine();
     let mut cursor = Cursor::new(&command);
     match engine.read_blocking(&command, &mut cursor, &mut collector).map_err(ReplicaError::Read)? {

@@ -9,6 +9,14 @@ use helenus_storage::{ErrorKind, ErrorLocation};
 
 use crate::failure;
 
+const MODE_CHANGED: &str =
+    "the table became transactional during the write, and nothing was written: try again";
+
+/// Returns whether a statement failed with [`ReplicaError::Sealed`], and so can be planned again.
+pub fn is_sealed(error: &Error) -> bool {
+    error.is_overloaded() && error.message == MODE_CHANGED
+}
+
 /// The reason that the local replica did not complete a request.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
@@ -52,6 +60,10 @@ pub enum ReplicaError {
         /// An epoch that includes the fence.
         fence_epoch: u64,
     },
+    /// Nothing was applied, because the write predates the [seal](helenus_cluster::transactions) of
+    /// one of its tables.
+    #[error("{MODE_CHANGED}")]
+    Sealed,
     /// This node did not reach the request's epoch in time.
     #[error(
         "replica is at metadata epoch {current_epoch}, but the request requires epoch {required_epoch}"
@@ -113,6 +125,7 @@ impl ReplicaError {
             Self::CommitLog(_)
             | Self::Malformed { .. }
             | Self::TooManyTombstones { .. }
+            | Self::Sealed
             | Self::Leaving => false,
         }
     }
@@ -150,6 +163,7 @@ impl ReplicaError {
             Self::StaleRing { .. } | Self::Fenced { .. } => failure::STALE_RING,
             Self::EpochBehind { .. } => failure::EPOCH_BEHIND,
             Self::Truncated(_) => failure::TRUNCATED,
+            Self::Sealed => failure::SEALED,
             Self::TooManyTombstones { .. } => failure::TOO_MANY_TOMBSTONES,
             Self::CommitLog(_) | Self::DeadlineExceeded | Self::Pool(PoolError::Panicked) => {
                 failure::ENGINE
@@ -183,6 +197,7 @@ impl From<ReplicaError> for Error {
     fn from(error: ReplicaError) -> Error {
         match error {
             ReplicaError::Write(error) | ReplicaError::Read(error) => storage_error(error),
+            ReplicaError::Sealed => Error::overloaded(MODE_CHANGED),
             _ if error.code() == failure::OVERLOADED => Error::overloaded(error.to_string()),
             _ => Error::server(error.to_string()),
         }

@@ -31,6 +31,9 @@ pub const STOPPING: u16 = Failure::FIRST_VERB_CODE + 8;
 /// writes are discarded, and data it would read from other replicas is obsolete.
 pub const TRUNCATED: u16 = Failure::FIRST_VERB_CODE + 9;
 
+/// The write predates the seal of a transactional table, and was not applied.
+pub const SEALED: u16 = Failure::FIRST_VERB_CODE + 10;
+
 /// The replica lost part of the requested data to corruption and has not been repaired yet.
 pub const INCOMPLETE: u16 = Failure::FIRST_VERB_CODE + 22;
 

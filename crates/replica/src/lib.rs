@@ -22,7 +22,7 @@ mod verb_handler;
 mod workers;
 
 pub use backpressure::WriteWaitQueue;
-pub use error::{ReplicaError, storage_error};
+pub use error::{ReplicaError, is_sealed, storage_error};
 pub use local::{LocalReplica, WriteOrigin};
 pub use trace::trace_resume;
 pub use verb_handler::{ReplicaVerbHandler, request_context};

@@ -34,6 +34,7 @@ use crate::workers::Workers;
 ///
 /// The first three are also rejected if they predate a [fence](helenus_cluster::views) of one of
 /// their tables' views. A read repair is not, because another replica already has its data.
+/// The same holds for the [seal](helenus_cluster::transactions) of a transactional table.
 ///
 /// After a deferred write, the caller must pass its position to [`LocalReplica::submit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,8 @@ pub enum WriteOrigin {
         deferred: bool,
         /// Metadata epoch at which the write's view pointers were planned.
         pointer_epoch: u64,
+        /// Whether this node, as the sole replica, has ordered the write in place of Paxos.
+        is_serial: bool,
     },
     /// A write or read repair that a remote coordinator is waiting for.
     Peer {
@@ -189,7 +192,7 @@ impl LocalReplica {
         write_epoch: u64,
         origin: WriteOrigin,
     ) -> Result<LogPosition, ReplicaError> {
-        self.capture_and_write(mutations, write_epoch, origin, None)
+        self.capture_and_write(mutations, None, write_epoch, origin, None)
     }
 
     /// Like [`LocalReplica::apply`], for data that a read found on the replicas with the host ids `sources`. It is
@@ -205,13 +208,14 @@ impl LocalReplica {
         write_epoch: u64,
         origin: WriteOrigin,
     ) -> Result<LogPosition, ReplicaError> {
-        self.capture_and_write(&[mutation], write_epoch, origin, Some(sources))
+        self.capture_and_write(&[mutation], None, write_epoch, origin, Some(sources))
     }
 
     #[inline]
     fn capture_and_write(
         &self,
         mutations: &[&[u8]],
+        paxos_ballot: Option<Ballot>,
         write_epoch: u64,
         origin: WriteOrigin,
         sources: Option<&[[u8; 16]]>,
@@ -221,6 +225,9 @@ impl LocalReplica {
         let permit = self.metadata.write_permit();
         if permit.view_fence_epoch() > 0 && sources.is_none() {
             check_fences(&permit, mutations, write_epoch, origin)?;
+        }
+        if write_epoch < permit.sealed_epoch() && sources.is_none() {
+            check_seals(&permit, mutations, paxos_ballot, write_epoch, origin)?;
         }
         let may_capture = outbox::may_capture(&permit, mutations);
         #[cfg(feature = "fault-injection")]
@@ -289,7 +296,7 @@ impl LocalReplica {
         };
         let marker = paxos_table::commit_marker(mutation, ballot).map_err(ReplicaError::Write)?;
         // The marker comes last, so that a reader who sees it also sees the data.
-        self.apply(&[mutation, &marker], write_epoch, origin)
+        self.capture_and_write(&[mutation, &marker], paxos_ballot, write_epoch, origin, None)
     }
 
     /// Rejects a write planned on an outdated ring, whose sender may not know of a pending replica.
@@ -488,6 +495,32 @@ fn check_fences(
         return Err(ReplicaError::Truncated(write_epoch));
     }
     Err(ReplicaError::Fenced { pointer_epoch, fence_epoch: state.view_fence_epoch() })
+}
+
+/// Rejects a write that predates the seal of one of its tables, unless Paxos still orders it.
+#[cold]
+fn check_seals(
+    state: &ClusterState,
+    mutations: &[&[u8]],
+    paxos_ballot: Option<Ballot>,
+    write_epoch: u64,
+    origin: WriteOrigin,
+) -> Result<(), ReplicaError> {
+    if matches!(origin, WriteOrigin::Coordinator { is_serial: true, .. }) {
+        return Ok(());
+    }
+    for mutation in mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok()) {
+        // A delayed commit at a repaired ballot is redundant, or is that of a `LOCAL_SERIAL` value
+        // which another data center's has superseded.
+        if paxos_ballot.is_some_and(|ballot| ballot.0 > state.paxos_repaired(mutation.keyspace())) {
+            continue;
+        }
+        let mut updates = mutation.tables().flatten();
+        if updates.any(|update| state.is_sealed_against(update.table(), write_epoch)) {
+            return Err(ReplicaError::Sealed);
+        }
+    }
+    Ok(())
 }
 
 fn is_truncated_in(state: &ClusterState, mutations: &[&[u8]], write_epoch: u64) -> bool {

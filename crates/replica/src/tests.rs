@@ -76,7 +76,8 @@ fn origin_decides_ring_and_dropped_table_checks() {
         assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), None);
         assert_eq!(apply(&[DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));
     }
-    let coordinator = WriteOrigin::Coordinator { deferred: false, pointer_epoch: epoch };
+    let coordinator =
+        WriteOrigin::Coordinator { deferred: false, pointer_epoch: epoch, is_serial: false };
     for origin in [coordinator, WriteOrigin::ReadRepair] {
         assert_eq!(apply(&[TABLE], origin), None);
         assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));

@@ -145,6 +145,7 @@ fn apply_locally(
         Err(error) if matches!(error.code(), failure::UNKNOWN_TABLE | failure::MALFORMED) => {
             Ok(None)
         }
+        Err(ReplicaError::Sealed) => Ok(None),
         result => result.map(Some),
     }
 }

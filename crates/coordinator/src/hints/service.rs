@@ -128,6 +128,13 @@ impl ResponseCallback for InFlightBatch {
             {
                 false
             }
+            // A repair has covered the sealed table, but not the other tables of the mutation.
+            Err(RequestError::Failed(remote_failure)) if remote_failure.code == failure::SEALED => {
+                if let Some(hints) = self.hints.upgrade() {
+                    hints.record_lost(self.target);
+                }
+                false
+            }
             Err(error) if failure::is_permanent(error) => {
                 // Do not block the remaining hints.
                 tracing::warn!(%error, "dropping hint permanently rejected by its target");
@@ -351,6 +358,14 @@ impl Hints {
     /// Returns the stored and pending hints per target.
     pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         self.store.backlog()
+    }
+
+    /// Returns a target that may have hints from before `epoch`, and hastens their delivery. Blocks
+    /// while hints are read or written.
+    pub(crate) fn target_with_hints_before(&self, epoch: u64) -> Option<HostId> {
+        let target = self.store.target_with_hints_before(epoch)?;
+        self.request_flush();
+        Some(target)
     }
 
     /// Like [`Hints::backlog`], for monitoring. It may be outdated while the disk is stalled.

@@ -203,6 +203,8 @@ struct HintFile {
     bytes: u64,
     /// Creation time of the first hint, or `None` if it is unreadable.
     first_hint_micros: Option<i64>,
+    /// The lowest write epoch of its hints, or 0 if the file predates this process.
+    write_epoch_min: u64,
 }
 
 struct OpenFile {
@@ -272,6 +274,7 @@ impl HintStore {
                 path,
                 bytes,
                 first_hint_micros,
+                write_epoch_min: 0,
             });
             pending.targets.entry(target).or_default().stored_bytes += bytes;
         }
@@ -386,6 +389,7 @@ impl HintStore {
             if count > 0 && open.end + out.len() as u64 >= self.options.file_bytes_max {
                 break;
             }
+            last_file.write_epoch_min = last_file.write_epoch_min.min(hint.write_epoch);
             let hint = hint.as_new();
             let mutation = seal_mutation(open.cipher.as_ref(), open.end + out.len() as u64, &hint);
             // Everything already in the file has been synced.
@@ -428,6 +432,7 @@ impl HintStore {
             path: path.clone(),
             bytes: end,
             first_hint_micros: None,
+            write_epoch_min: u64::MAX,
         });
         file.write_all_at(0, &bytes).map_err(io_error("writing", &path))?;
         target_files.open_file = Some(OpenFile { file, salt, cipher, end });
@@ -610,6 +615,24 @@ impl HintStore {
     /// Returns the backlog of each target that has hints. Blocks while hints are read or written.
     pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
         self.backlog_with(&self.files())
+    }
+
+    /// Returns a target that may have hints with a write epoch below `epoch`. Blocks while hints
+    /// are read or written.
+    pub fn target_with_hints_before(&self, epoch: u64) -> Option<HostId> {
+        // The lock keeps a flush from moving hints between the two searches.
+        let files = self.files();
+        for (id, target) in &files.targets {
+            if target.files.iter().any(|file| file.write_epoch_min < epoch) {
+                return Some(*id);
+            }
+        }
+        for (id, queue) in &self.pending().targets {
+            if queue.hints.iter().any(|hint| hint.write_epoch < epoch) {
+                return Some(*id);
+            }
+        }
+        None
     }
 
     /// Like [`HintStore::backlog`], but repeats its last result if the disk is stalled, so that

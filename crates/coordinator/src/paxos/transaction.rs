@@ -351,11 +351,10 @@ impl Participants {
             if state.is_closed_for_drop(table.id) {
                 return Err(Error::invalid(format!("The table {name} is being dropped")));
             }
-            return Err(Error::invalid(if table.is_transactional() {
+            return Err(Error::invalid(if let Some(status) = state.describe_enabling(table.id) {
                 format!(
-                    "Transactions on {name} are not enabled yet, because its replicas are still \
-                     being repaired after the change of transactional_mode. Retry later, and see \
-                     \"Turn the mode on or off\" in docs/transactions.md"
+                    "{status}. Retry later, and see \"Turn the mode on or off\" in \
+                     docs/transactions.md"
                 )
             } else {
                 format!(

@@ -316,7 +316,11 @@ fn replication_repair_and_streaming_add_no_events() {
 fn copy_unpublished_write_and_crash(cluster: &SimCluster, copy: fn(&SimCluster)) {
     let node = cluster.node(0);
     let mutation = super::insert_mutation(&node, 7);
-    let origin = helenus_replica::WriteOrigin::Coordinator { deferred: false, pointer_epoch: 0 };
+    let origin = helenus_replica::WriteOrigin::Coordinator {
+        deferred: false,
+        pointer_epoch: 0,
+        is_serial: false,
+    };
     InjectedFault::StallChangePublisher.scope(|| {
         node.services().replica.apply(&[&mutation], u64::MAX, origin).unwrap();
         drop(node);
