@@ -151,6 +151,8 @@ verbs! {
     StreamEstimate = 42, "stream_estimate", Bulk;
     /// Reads from a member's snapshots.
     SnapshotRead = 43, "snapshot_read", Bulk;
+    /// Has a member do its part in enabling transactions on a table.
+    TransactionMode = 44, "transaction_mode", Normal;
 }
 
 impl Verb {

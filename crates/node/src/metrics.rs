@@ -226,7 +226,7 @@ impl NodeMetrics {
             };
             Condition::ALL.map(sample).to_vec()
         });
-        let definitions: [MetricDef<Metadata, u64>; 7] = [
+        let definitions: [MetricDef<Metadata, u64>; 8] = [
             ("helenus_feature_level", "The feature level of the cluster.", |metadata| {
                 u64::from(metadata.state().feature_level)
             }),
@@ -234,6 +234,15 @@ impl NodeMetrics {
                 "helenus_upgrade_pending",
                 "1 if a member supports a higher feature level than the cluster's, until `helenus finalizeupgrade`.",
                 |metadata| u64::from(metadata.state().pending_feature_level().is_some()),
+            ),
+            (
+                "helenus_transaction_tables_enabling",
+                "Tables whose `transactional_mode` is on, but which transactions cannot use yet.",
+                |metadata| {
+                    let state = metadata.state();
+                    let tables = state.transaction_states();
+                    tables.filter(|(_, table)| table.is_enabling()).count() as u64
+                },
             ),
             ("helenus_roles", "The number of roles.", |metadata| {
                 metadata.roles().iter().len() as u64

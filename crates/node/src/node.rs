@@ -31,6 +31,7 @@ use helenus_replica::{LocalReplica, WriteWaitQueue};
 use helenus_request_stats::{PartitionSampler, TableLatencies};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
+use helenus_topology::{TopologyServices, TransactionModeContext, TransactionModeService};
 use helenus_transport::{Clients, EventHub, ServerMetrics};
 
 use crate::Platform;
@@ -80,6 +81,7 @@ pub(crate) struct NodeServices {
     /// `None` on a standalone node.
     replication: Option<Arc<Replication>>,
     cdc: Arc<CdcService>,
+    transaction_mode: Arc<TransactionModeService>,
     readiness: Arc<Readiness>,
     pub(crate) server: ClientServer,
     pub(crate) managed: Arc<ManagedServices>,
@@ -307,6 +309,20 @@ impl Node {
         };
 
         coordinator.register_pointer_metrics(&registry);
+        let transaction_mode = TransactionModeService::new(TransactionModeContext {
+            services: TopologyServices {
+                replica: replica.clone(),
+                locator: locator.clone(),
+                internode: internode.clone(),
+                clock: platform.clock.clone(),
+                tasks: tasks.clone(),
+            },
+            coordinator: coordinator.clone(),
+            paxos: paxos.clone(),
+            workers: store.workers.clone(),
+            repair: replication.as_ref().map(|replication| replication.repair.clone()),
+            task_registry: store.task_registry.clone(),
+        });
 
         let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
             Recovery::LostWrites
@@ -525,6 +541,7 @@ impl Node {
             membership,
             replication,
             cdc,
+            transaction_mode,
             readiness,
             server,
             managed,
@@ -572,6 +589,7 @@ impl Node {
         replication.start(tasks, &messaging.verbs);
         helenus_query::register_verbs(self.services(), &messaging.verbs);
         self.shared.cdc.register_verbs(&messaging.verbs);
+        self.shared.transaction_mode.register_verbs(&messaging.verbs);
         managed.backups.register_verbs(&messaging.verbs);
         let failure_state = self.shared.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
@@ -630,6 +648,8 @@ impl Node {
         let tasks = &self.shared.tasks;
         let cdc = Box::pin(self.shared.cdc.clone().run());
         tasks.spawn("change data capture", tasks.cancel_on_stop(cdc));
+        let transaction_mode = Box::pin(self.shared.transaction_mode.clone().run());
+        tasks.spawn("transactional mode", tasks.cancel_on_stop(transaction_mode));
         let views = Box::pin(self.shared.managed.views.clone().run());
         tasks.spawn_worker("helenus-views", tasks.cancel_on_stop(views));
         let watcher = DiskFailureWatcher {

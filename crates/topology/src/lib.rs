@@ -1,6 +1,6 @@
 //! Topology operations (bootstrap, decommission, removal, replacement, rebuild, and changes of
-//! weight or replication), the streaming that they require, cleanup, and repair of data and of
-//! Paxos state.
+//! weight or replication), the streaming that they require, cleanup, repair of data and of
+//! Paxos state, and changes of `transactional_mode`.
 
 mod cleanup;
 mod completion;
@@ -22,6 +22,7 @@ mod sources;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod transaction_mode;
 mod weight;
 
 pub use context::TopologyServices;
@@ -35,6 +36,7 @@ pub use repair::{
     RepairService, RepairSummary,
 };
 pub use stream::{Chunk as StreamChunk, StreamError, StreamRequest, StreamService};
+pub use transaction_mode::{TransactionModeContext, TransactionModeService};
 pub use weight::WeightPlanner;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
@@ -50,4 +52,6 @@ pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
     LocalRepairState: repair::state_file::LocalRepairState,
     EstimateRequest: stream::message::EstimateRequest,
     Estimates: stream::message::Estimates,
+    TransactionModeRequest: transaction_mode::member::StepRequest,
+    TransactionModeResponse: transaction_mode::member::StepResponse,
 ];

@@ -433,6 +433,20 @@ pub(crate) async fn repair_before_transition_ends(
     session.repair(bounds).await
 }
 
+/// Repairs every ballot of `keyspace` that was used before the fences in `state`, which must have
+/// no ownership transition. Nothing is recorded if the ring changes.
+pub(crate) async fn repair_keyspace(
+    context: &PaxosRepairContext,
+    state: &Arc<ClusterState>,
+    keyspace: KeyspaceId,
+) -> Result<()> {
+    let session = Session::begin(context, state).await;
+    session.check(Some(keyspace).filter(|keyspace| !session.covers(*keyspace, false)))?;
+    let mut bounds = session.ceilings();
+    bounds.retain(|id, _| *id == keyspace);
+    session.repair(bounds).await
+}
+
 /// Repairs the ballots that are too old to belong to a running transaction.
 async fn repair_old_ballots(context: &PaxosRepairContext, state: &Arc<ClusterState>) -> Result<()> {
     repair_old_ballots_in(Session::begin(context, state).await).await

@@ -1,0 +1,221 @@
+//! A member's part in enabling transactions on a table. The leader repeats each request until the
+//! member reports that it is done.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use helenus_cluster::members::TRANSACTIONS_LEVEL;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::transactions::TransactionPhase;
+use helenus_coordinator::Undrained;
+use helenus_internode::{Failure, Rpc, Verb, VerbRegistry};
+use helenus_platform::backoff::Backoff;
+use helenus_platform::signal::wait_for;
+use helenus_replica::failure;
+use helenus_schema::Table;
+use helenus_storage::model::TableId;
+use minicbor::{Decode, Encode};
+
+use super::{Progress, TransactionModeService};
+use crate::repair::{RepairScope, RepairService};
+
+/// The longest wait within one request, so that a slow table hardly delays the others.
+const WAIT_MAX: Duration = Duration::from_millis(500);
+const DRAIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(20));
+const CONCURRENT_REPAIRS_MAX: usize = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub(crate) enum Step {
+    /// Finish the requests that started before the fence.
+    #[n(0)]
+    DrainRequests,
+    /// Deliver the logged batches and hints from before the fence.
+    #[n(1)]
+    DrainStored,
+    /// Repair the ranges of which this member is the first replica.
+    #[n(2)]
+    Repair,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct StepRequest {
+    /// The metadata epoch that the member must reach first.
+    #[n(0)]
+    pub(super) epoch: u64,
+    #[n(1)]
+    pub(super) table: TableId,
+    #[n(2)]
+    pub(super) step: Step,
+}
+
+impl Rpc for StepRequest {
+    const VERB: Verb = Verb::TransactionMode;
+    const FEATURE_LEVEL: u32 = TRANSACTIONS_LEVEL;
+    type Response = StepResponse;
+}
+
+#[derive(Debug, PartialEq, Eq, Encode, Decode)]
+pub(crate) struct StepResponse {
+    /// `None` if the step is done.
+    #[n(0)]
+    pub(super) blocked_on: Option<String>,
+}
+
+/// A repair of one table.
+pub(super) struct RepairRun {
+    version: RepairVersion,
+    /// `None` while it runs.
+    outcome: Option<Progress>,
+}
+
+/// The epochs of a table's fence and of the ring. A repair counts only while both are unchanged.
+type RepairVersion = (u64, u64);
+
+/// Returns `None` unless `table` needs a repair.
+fn repair_version(state: &ClusterState, table: TableId) -> Option<RepairVersion> {
+    let transactions = state.transaction_state(table)?;
+    let is_repairing = transactions.phase == TransactionPhase::Repairing;
+    is_repairing.then_some((transactions.fence_epoch, state.ring_epoch))
+}
+
+impl TransactionModeService {
+    /// Serves [`Verb::TransactionMode`].
+    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+        let service = Arc::downgrade(self);
+        verbs.serve(move |request: StepRequest, _, responder| {
+            let service =
+                service.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
+            responder.defer(async move {
+                Ok(StepResponse { blocked_on: service.serve(request).await.err() })
+            })
+        });
+    }
+
+    pub(super) async fn serve(self: &Arc<Self>, request: StepRequest) -> Progress {
+        let caught_up = self.context.replica.catch_up(request.epoch, WAIT_MAX).await;
+        caught_up.map_err(|_| "the metadata is behind that of the leader".to_owned())?;
+        let state = self.context.metadata().state();
+        let fence_epoch = state.transaction_fence(request.table);
+        match request.step {
+            Step::DrainRequests => self.drain_requests(fence_epoch).await,
+            Step::DrainStored => self.check_stored(&state, request.table, fence_epoch).await,
+            Step::Repair => self.poll_repair(&state, request.table).await,
+        }
+    }
+
+    async fn drain_requests(&self, fence_epoch: u64) -> Progress {
+        let deadline = self.context.clock.monotonic() + WAIT_MAX;
+        let mut backoff = DRAIN_BACKOFF;
+        while !self.paxos_repair.coordinator.drain_requests(fence_epoch) {
+            if self.context.clock.monotonic() >= deadline {
+                return Err("earlier writes are still in flight".to_owned());
+            }
+            self.context.tasks.runtime().sleep(backoff.next_delay()).await;
+        }
+        Ok(())
+    }
+
+    async fn check_stored(&self, state: &ClusterState, table: TableId, epoch: u64) -> Progress {
+        let coordinator = self.paxos_repair.coordinator.clone();
+        let find = move || coordinator.find_undrained(table, epoch);
+        let found = self.paxos_repair.workers.disk().run(find).await;
+        match found.map_err(|error| error.to_string())?.map_err(|error| error.to_string())? {
+            None => Ok(()),
+            Some(Undrained::Batches) => Err("earlier logged batches await replay".to_owned()),
+            Some(Undrained::Hints(host)) => {
+                let member = state.members.get(&host);
+                let target = member.map_or(host.to_string(), |m| m.internode_address.to_string());
+                Err(format!("earlier hints for {target} await delivery"))
+            }
+        }
+    }
+
+    /// Starts the repair of a table unless it has been started, and waits briefly for it.
+    async fn poll_repair(self: &Arc<Self>, state: &ClusterState, id: TableId) -> Progress {
+        // A node without peers shares no range.
+        let Some(repair) = &self.repair else { return Ok(()) };
+        let (Some(version), Some(table)) =
+            (repair_version(state, id), state.schema.table_by_id(id))
+        else {
+            return Err("the table's mode has changed again".to_owned());
+        };
+        self.start_repair(repair, table, version)?;
+        let take_outcome = || {
+            let mut runs = self.repair_runs.lock();
+            let outcome = runs.get(&id).filter(|run| run.version == version)?.outcome.clone()?;
+            if outcome.is_err() {
+                // The next request starts another.
+                runs.remove(&id);
+            }
+            Some(outcome)
+        };
+        let finished = wait_for([&self.repair_finished], take_outcome);
+        let outcome = self.context.tasks.runtime().timeout(WAIT_MAX, finished).await;
+        outcome.unwrap_or_else(|| Err("a repair of the table is running".to_owned()))
+    }
+
+    fn start_repair(
+        self: &Arc<Self>,
+        repair: &Arc<RepairService>,
+        table: &Arc<Table>,
+        version: RepairVersion,
+    ) -> Progress {
+        let state = self.context.metadata().state();
+        let mut runs = self.repair_runs.lock();
+        runs.retain(|table, run| repair_version(&state, *table) == Some(run.version));
+        if runs.contains_key(&table.id) {
+            return Ok(());
+        }
+        if runs.values().filter(|run| run.outcome.is_none()).count() >= CONCURRENT_REPAIRS_MAX {
+            return Err("the repairs of other tables come first".to_owned());
+        }
+        runs.insert(table.id, RepairRun { version, outcome: None });
+        drop(runs);
+        let run = self.clone().run_repair(repair.clone(), table.clone(), version);
+        self.context.tasks.spawn_worker("helenus-task", run);
+        Ok(())
+    }
+
+    async fn run_repair(
+        self: Arc<Self>,
+        repair: Arc<RepairService>,
+        table: Arc<Table>,
+        version: RepairVersion,
+    ) {
+        let metadata = self.context.metadata();
+        let id = table.id;
+        let description = format!("{}.{}, to enable transactions", table.keyspace, table.name);
+        let task = self.task_registry.start("repair", description);
+        let scope = RepairScope { tables: vec![table], primary_only: true, ..Default::default() };
+        let is_obsolete = || repair_version(&metadata.state(), id) != Some(version);
+        let obsolete = self.context.tasks.unless_stopped(metadata.signal().wait_until(is_obsolete));
+        let result = match select(pin!(repair.repair(&scope, &task)), pin!(obsolete)).await {
+            Either::Left((result, _)) => result,
+            Either::Right((_, repair)) => {
+                task.cancel();
+                repair.await
+            }
+        };
+        let outcome = match result {
+            // Only a recorded repair is known to be durable on every replica.
+            Ok(summary)
+                if summary.ranges_skipped > 0
+                    || summary.ranges_recorded < summary.ranges_compared =>
+            {
+                Err(format!("the repair was incomplete: {}", summary.warnings.join("; ")))
+            }
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        };
+        task.finish(outcome.clone().map(|()| serde_json::Value::Null));
+        if let Some(run) = self.repair_runs.lock().get_mut(&id)
+            && run.version == version
+        {
+            run.outcome = Some(outcome);
+        }
+        self.repair_finished.notify_all();
+    }
+}

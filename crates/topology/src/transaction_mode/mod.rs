@@ -1,0 +1,333 @@
+//! Moves tables through the [phases](helenus_cluster::transactions) of a change of
+//! `transactional_mode`.
+//!
+//! The metadata leader does the work of a phase and then records its end. It keeps no progress of
+//! its own, so a new leader repeats the phase.
+//!
+//! | Phase | Work |
+//! | --- | --- |
+//! | Draining | All members finish their requests, batches and hints; then a Paxos repair |
+//! | Repairing | All members repair their primary ranges |
+//! | Disabling, or closed for a `DROP` | A Paxos repair |
+
+pub(crate) mod member;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::{join, join_all};
+use helenus_cluster::change::Change;
+use helenus_cluster::members::{Member, MemberState};
+use helenus_cluster::raft::Role;
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::transactions::{
+    REASON_BYTES_MAX, TransactionChange, TransactionPhase, TransactionState,
+};
+use helenus_common::task::{Task, TaskRegistry};
+use helenus_coordinator::Coordinator;
+use helenus_coordinator::paxos::Paxos;
+use helenus_internode::Target;
+use helenus_platform::backoff::Backoff;
+use helenus_platform::signal::Signal;
+use helenus_replica::Workers;
+use helenus_storage::model::{KeyspaceId, TableId};
+use parking_lot::Mutex;
+
+use self::member::{RepairRun, Step, StepRequest};
+use crate::context::{TopologyContext, TopologyServices};
+use crate::paxos_repair::{self, PaxosRepairContext};
+use crate::repair::RepairService;
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(2));
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// A reason for waiting is recorded after this long, and replaced at most this often.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+/// A table that stays closed for this long was abandoned by the node that was dropping it.
+const REOPEN_DELAY: Duration = Duration::from_secs(20);
+const CONCURRENT_TABLES_MAX: usize = 32;
+
+/// The result of some work, or what it is waiting for, in words for an operator.
+type Progress<T = ()> = Result<T, String>;
+
+/// Dependencies of the [`TransactionModeService`]. Without peers, `repair` is `None`.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct TransactionModeContext {
+    pub services: TopologyServices,
+    pub coordinator: Arc<Coordinator>,
+    pub paxos: Arc<Paxos>,
+    pub workers: Arc<Workers>,
+    pub repair: Option<Arc<RepairService>>,
+    pub task_registry: Arc<TaskRegistry>,
+}
+
+/// Enables and disables transactions on tables, and resolves them before a table is dropped.
+pub struct TransactionModeService {
+    context: Arc<TopologyContext>,
+    paxos_repair: PaxosRepairContext,
+    repair: Option<Arc<RepairService>>,
+    task_registry: Arc<TaskRegistry>,
+    /// The repairs that this member has started for the leader.
+    repair_runs: Mutex<BTreeMap<TableId, RepairRun>>,
+    repair_finished: Signal,
+}
+
+impl std::fmt::Debug for TransactionModeService {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("TransactionModeService").finish_non_exhaustive()
+    }
+}
+
+/// A table that has work left.
+struct PendingTable<'a> {
+    id: TableId,
+    keyspace: KeyspaceId,
+    transactions: &'a TransactionState,
+}
+
+fn pending_tables(state: &ClusterState) -> impl Iterator<Item = PendingTable<'_>> {
+    state.transaction_states().filter_map(|(id, transactions)| {
+        let keyspace = state.schema.keyspace(&state.schema.table_by_id(id)?.keyspace)?.id;
+        let has_work = transactions.is_closed || transactions.phase.next().is_some();
+        has_work.then_some(PendingTable { id, keyspace, transactions })
+    })
+}
+
+impl TransactionModeService {
+    /// Creates the service.
+    pub fn new(context: TransactionModeContext) -> Arc<TransactionModeService> {
+        let TransactionModeContext { coordinator, paxos, workers, .. } = context;
+        let topology = Arc::new(TopologyContext::new(context.services));
+        Arc::new(TransactionModeService {
+            context: topology.clone(),
+            paxos_repair: PaxosRepairContext { topology, coordinator, paxos, workers },
+            repair: context.repair,
+            task_registry: context.task_registry,
+            repair_runs: Mutex::default(),
+            repair_finished: Signal::new(),
+        })
+    }
+
+    /// Drives all tables while this node is the metadata leader, and reports those that are
+    /// waiting. Never completes.
+    pub async fn run(self: Arc<Self>) {
+        join(self.lead(), self.report()).await;
+    }
+
+    async fn lead(self: &Arc<Self>) {
+        let metadata = self.context.metadata();
+        let has_work = || {
+            metadata.raft_status().role == Role::Leader
+                && pending_tables(&metadata.state()).next().is_some()
+        };
+        // For each table and fence, the time of the first attempt or the last report.
+        let mut waiting_since = BTreeMap::new();
+        let mut backoff = BACKOFF;
+        loop {
+            metadata.signal().wait_until(&has_work).await;
+            let state = metadata.state();
+            waiting_since.retain(|(table, fence), _| state.transaction_fence(*table) == *fence);
+            let changes = self.attempt_all(&state, &mut waiting_since).await;
+            let plan = |current: &ClusterState| {
+                let is_current =
+                    |table| current.transaction_fence(table) == state.transaction_fence(table);
+                let valid = changes.iter().filter(|(table, _)| is_current(*table));
+                valid.map(|(_, change)| Change::from(change.clone())).collect()
+            };
+            if !changes.is_empty()
+                && let Err(error) =
+                    self.context.commit_if_ring_unchanged(state.ring_epoch, plan).await
+            {
+                tracing::debug!(%error, "cannot record a change of transactional_mode, retrying");
+            }
+            let has_changed = || metadata.state().has_transaction_changes_since(&state);
+            let changed = metadata.signal().wait_until(has_changed);
+            if self.context.tasks.runtime().timeout(backoff.next_delay(), changed).await.is_some() {
+                backoff.reset();
+            }
+        }
+    }
+
+    /// Makes one attempt for each pending table, and returns the changes that record the results.
+    async fn attempt_all(
+        self: &Arc<Self>,
+        state: &Arc<ClusterState>,
+        waiting_since: &mut BTreeMap<(TableId, u64), Duration>,
+    ) -> Vec<(TableId, TransactionChange)> {
+        let tables: Vec<PendingTable<'_>> = pending_tables(state).collect();
+        let mut attempts = Vec::with_capacity(tables.len());
+        for table in &tables {
+            attempts.push(self.attempt_on_members(state, table));
+        }
+        let attempts = futures_util::stream::iter(attempts).buffered(CONCURRENT_TABLES_MAX);
+        let results: Vec<Progress> = attempts.collect().await;
+        let mut paxos_repairs: BTreeMap<KeyspaceId, Progress> = BTreeMap::new();
+        let mut changes = Vec::new();
+        for (pending, mut progress) in tables.iter().zip(results) {
+            let PendingTable { id: table, keyspace, transactions } = *pending;
+            let TransactionState { phase, fence_epoch, is_closed, .. } = *transactions;
+            let now = self.context.clock.monotonic();
+            let since = waiting_since.entry((table, fence_epoch)).or_insert(now);
+            if transactions.is_resolved {
+                if now >= *since + REOPEN_DELAY {
+                    changes.push((table, TransactionChange::Reopen(table)));
+                }
+                continue;
+            }
+            if progress.is_ok() && (is_closed || phase != TransactionPhase::Repairing) {
+                progress = match paxos_repairs.get(&keyspace) {
+                    Some(progress) => progress.clone(),
+                    None => self.repair_paxos(state, keyspace).await,
+                };
+                paxos_repairs.insert(keyspace, progress.clone());
+            }
+            let change = match progress {
+                Ok(()) if is_closed => TransactionChange::Resolved { table, fence_epoch },
+                Ok(()) => TransactionChange::FinishPhase { table, fence_epoch, phase },
+                Err(_) if is_closed && now >= *since + REOPEN_DELAY => {
+                    TransactionChange::Reopen(table)
+                }
+                Err(mut reason) => {
+                    reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
+                    let reason = Some(reason);
+                    if now < *since + REPORT_DELAY || reason == transactions.blocked_on {
+                        continue;
+                    }
+                    *since = now;
+                    TransactionChange::Blocked { table, reason }
+                }
+            };
+            changes.push((table, change));
+        }
+        changes
+    }
+
+    async fn repair_paxos(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Progress {
+        check_no_transition(state)?;
+        let repair = paxos_repair::repair_keyspace(&self.paxos_repair, state, keyspace);
+        repair.await.map_err(|error| error.to_string())
+    }
+
+    /// Has every member do its part of the table's phase.
+    async fn attempt_on_members(
+        self: &Arc<Self>,
+        state: &Arc<ClusterState>,
+        table: &PendingTable<'_>,
+    ) -> Progress {
+        if table.transactions.is_closed || !table.transactions.is_enabling() {
+            return Ok(());
+        }
+        if state.bulk_load_of(table.id).is_some() {
+            return Err("a restore or import is loading the table".to_owned());
+        }
+        let members = self.required_members(state)?;
+        let request = |step| StepRequest { epoch: state.epoch, table: table.id, step };
+        if table.transactions.phase == TransactionPhase::Repairing {
+            self.check_repairable(state, table.keyspace)?;
+            return self.call_all(&members, request(Step::Repair)).await;
+        }
+        self.call_all(&members, request(Step::DrainRequests)).await?;
+        // A leaving member transfers its batches and hints to the others, so it comes first.
+        let (leaving, staying): (Vec<&Member>, Vec<&Member>) =
+            members.into_iter().partition(|member| {
+                matches!(member.state, MemberState::Leaving | MemberState::LeftRing)
+            });
+        self.call_all(&leaving, request(Step::DrainStored)).await?;
+        self.call_all(&staying, request(Step::DrainStored)).await
+    }
+
+    /// Returns the members that may hold a plain write, if all of them are up.
+    fn required_members<'a>(&self, state: &'a ClusterState) -> Progress<Vec<&'a Member>> {
+        let mut members: Vec<&Member> = Vec::new();
+        for member in state.members.active() {
+            if self.context.is_up(&member.host_id) {
+                members.push(member);
+            } else if member.state != MemberState::Registered {
+                let address = member.internode_address;
+                return Err(format!("{address} is down: start, replace or remove it"));
+            }
+        }
+        Ok(members)
+    }
+
+    /// Fails while a repair would leave out a replica that has received plain writes.
+    fn check_repairable(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Progress {
+        check_no_transition(state)?;
+        let placement = self.context.locator.placement(state, keyspace);
+        let placement = placement.map_err(|error| error.to_string())?;
+        for range in placement.ranges() {
+            if range.replicas.natural.len() < 2 && !range.replicas.pending.is_empty() {
+                return Err("a range with one replica is moving; see `helenus operations`".into());
+            }
+        }
+        Ok(())
+    }
+
+    async fn call_all(self: &Arc<Self>, members: &[&Member], request: StepRequest) -> Progress {
+        let mut calls = Vec::with_capacity(members.len());
+        for member in members {
+            calls.push(self.call(member, request));
+        }
+        for (member, progress) in members.iter().zip(join_all(calls).await) {
+            progress.map_err(|reason| format!("on {}, {reason}", member.internode_address))?;
+        }
+        Ok(())
+    }
+
+    async fn call(self: &Arc<Self>, member: &Member, request: StepRequest) -> Progress {
+        if member.host_id == self.context.metadata().host_id() {
+            return self.serve(request).await;
+        }
+        let Some(internode) = &self.context.internode else {
+            return Err("this node has no internode port to reach it".to_owned());
+        };
+        let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
+        let response = internode.call(&target, request, internode.deadline(REQUEST_TIMEOUT), None);
+        let response = response.await.map_err(|error| format!("the request failed: {error}"))?;
+        response.blocked_on.map_or(Ok(()), Err)
+    }
+
+    /// Shows each table that has been waiting to be enabled as a task, and logs its reasons.
+    async fn report(&self) {
+        let metadata = self.context.metadata();
+        let mut tasks: BTreeMap<TableId, (Task, String)> = BTreeMap::new();
+        loop {
+            let state = metadata.state();
+            let has_ended = |table: &TableId| state.describe_enabling(*table).is_none();
+            for (table, (task, _)) in tasks.extract_if(.., |table, _| has_ended(table)) {
+                let is_enabled = state.are_transactions_enabled(table);
+                tracing::info!(is_enabled, "finished: {}", task.status().description);
+                task.finish(Ok(serde_json::json!({ "enabled": is_enabled })));
+            }
+            for (id, transactions) in state.transaction_states() {
+                if !transactions.is_enabling() {
+                    continue;
+                }
+                let Some(reason) = &transactions.blocked_on else { continue };
+                let Some(table) = state.schema.table_by_id(id) else { continue };
+                let name = format!("{}.{}", table.keyspace, table.name);
+                let (task, logged) = tasks.entry(id).or_insert_with(|| {
+                    let description = format!("enable transactions on {name}");
+                    (self.task_registry.start("enable transactions", description), String::new())
+                });
+                task.set_activity(transactions.phase.name());
+                task.set_waiting(Some(reason.clone()));
+                if logged != reason {
+                    tracing::warn!(table = name, reason, "transactions are not enabled yet");
+                    logged.clone_from(reason);
+                }
+            }
+            let has_changed = || metadata.state().has_transaction_changes_since(&state);
+            metadata.signal().wait_until(has_changed).await;
+        }
+    }
+}
+
+/// Fails during an ownership transition, whose previous replicas may still serve reads.
+fn check_no_transition(state: &ClusterState) -> Progress {
+    if state.transition.is_some() {
+        return Err("token ranges are changing owners; see `helenus operations`".to_owned());
+    }
+    Ok(())
+}
