@@ -1,4 +1,5 @@
-//! Keeps materialized views unbuilt while this node ingests rows, which have no pointers.
+//! Keeps materialized views unbuilt while this node ingests rows, which have no pointers. For a
+//! transactional table, it also stops transactions until the replicas have been repaired.
 //!
 //! The node records a [`BulkLoad`] in the metadata log before the rows become visible. A background
 //! task ends every load of this node that is no longer running. That one rule covers success,

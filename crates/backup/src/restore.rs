@@ -220,7 +220,7 @@ impl Restore<'_> {
             let grants = retained_grants(state, &schema_changes);
             Ok(schema_changes.into_iter().map(Change::from).chain(grants).collect())
         };
-        context.metadata.change(changes).await?;
+        context.metadata.change_with_drops(changes).await?;
 
         let mut flags = if self.options.replace { "--replace" } else { "--force" }.to_owned();
         // A relative time would select a later moment.
@@ -240,6 +240,8 @@ impl Restore<'_> {
             context.metadata.change(changes).await.map_err(interrupted)?;
         }
         warnings.extend(self.await_views(&plan.targets).await);
+        let ids: Vec<TableId> = plan.targets.iter().map(|table| table.id).collect();
+        warnings.extend(context.metadata.wait_for_transactions(&ids).await);
         let name = self.source.manifest.name.clone();
         let created_at = self.source.manifest.created_at();
         let tables = plan.targets.iter().map(|t| format!("{}.{}", t.keyspace, t.name)).collect();

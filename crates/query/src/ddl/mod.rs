@@ -93,6 +93,8 @@ pub struct DdlPlan {
     pub warnings: Vec<String>,
     /// Names the syntax of feature level 3 that the statement uses, if `changes` may not show it.
     pub extended_cql: Option<String>,
+    /// An existing table whose `transactional_mode` the statement sets to one that is not off.
+    pub enables_transactions: Option<helenus_storage::model::TableId>,
 }
 
 impl DdlPlan {

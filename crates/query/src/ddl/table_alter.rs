@@ -96,6 +96,9 @@ pub(super) fn alter(
                 guard.check_options(&table.options)?;
             }
             plan.warnings = table.options.warnings(specified_properties);
+            if specified_properties.has("transactional_mode") && table.is_transactional() {
+                plan.enables_transactions = Some(table.id);
+            }
             plan = plan.with_foreign_options(native);
         }
     }
@@ -288,6 +291,18 @@ pub(super) fn set_options(table: &mut Table, specified_properties: &Properties) 
     table.options = table.options.clone().with_properties(specified_properties)?;
     if table.counter && table.options.default_time_to_live > 0 {
         return Err(Error::invalid("Cannot set default_time_to_live on a table with counters"));
+    }
+    check_transactional_mode(table)
+}
+
+pub(super) fn check_transactional_mode(table: &Table) -> Result<()> {
+    if table.counter && table.is_transactional() {
+        return Err(Error::invalid(format!(
+            "Counters are not supported with transactional_mode = '{}' for table {}; use a bigint \
+             column, which a transaction can increment",
+            table.transactional_mode().name(),
+            full_name(table)
+        )));
     }
     Ok(())
 }

@@ -18,6 +18,7 @@ use helenus_schema::{
 use super::compact;
 use super::constraint::add_declared_constraints;
 use super::mask::set_mask;
+use super::table_alter::check_transactional_mode;
 use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name,
     native_table_properties, properties, resolve_keyspace,
@@ -83,6 +84,7 @@ pub(super) fn create(
         constraints: None,
         annotations: None,
     };
+    check_transactional_mode(&table)?;
     let mut warnings = guard.into_warnings();
     warnings.extend(table.options.warnings(&native.properties));
     add_columns(&mut table, statement, &key, types, &descending);

@@ -383,6 +383,12 @@ fn check_options(options: &TableOptions) -> Result<()> {
              always expire at the same time than the corresponding data in the parent table.",
         ));
     }
+    if options.transactional_mode.is_some() {
+        return Err(Error::invalid(
+            "Cannot set transactional_mode on a materialized view, which stores no values; set it \
+             on the base table instead",
+        ));
+    }
     if options.cdc {
         return Err(Error::invalid(
             "Cannot enable cdc on a materialized view, which stores no values; enable it on the \
