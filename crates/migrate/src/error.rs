@@ -52,6 +52,11 @@ pub enum MigrateError {
          --schema before dual writes begin"
     )]
     PurgesTombstones { table: String },
+    #[error(
+        "{table} is transactional in the target, where a copy cannot keep its write timestamps; \
+         set transactional_mode = 'off' there until --finish"
+    )]
+    Transactional { table: String },
 
     #[error(transparent)]
     LockCheckpoint(LockError),

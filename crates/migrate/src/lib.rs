@@ -374,6 +374,9 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
         println!("Tables that can be migrated: {}", plan.tables.len());
         return Ok(());
     }
+    if options.schema || is_copy {
+        plan.require_plain_targets()?;
+    }
     if options.schema {
         runtime.block_on(plan.create(&sessions.target))?;
         return runtime.block_on(plan.suspend_purging(&sessions.target));
@@ -399,6 +402,7 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
     if options.finish {
         plan.require_tables()?;
         runtime.block_on(migration.complete_schema(&plan))?;
+        runtime.block_on(plan.enable_transactions(&sessions.target))?;
         return runtime.block_on(plan.resume_purging(&sessions.target));
     }
     plan.require_suspended_purging()?;

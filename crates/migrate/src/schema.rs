@@ -112,6 +112,8 @@ pub(super) struct TablePlan {
     pub(super) lacks_constraints: bool,
     /// The target's `gc_grace_seconds`, if the table existed there before this run.
     target_gc_grace: Option<i32>,
+    /// Whether the table existed in the target before this run, with its mode on.
+    is_target_transactional: bool,
     pub(super) layouts: Vec<Layout>,
     /// Identifies the table in both clusters; see [`SchemaPlan::load_identities`].
     pub(super) identity: String,
@@ -290,6 +292,13 @@ impl SchemaPlan {
                 qualified_name(table)
             ));
         }
+        if table.is_transactional() {
+            self.notes.push(format!(
+                "table {} is transactional: its mode stays off in the target until --finish, \
+                 because the copy needs its own write timestamps",
+                qualified_name(table)
+            ));
+        }
         let layouts = Layout::of(table);
         if layouts.iter().any(Layout::needs_reconciliation) {
             self.notes.push(format!(
@@ -301,11 +310,13 @@ impl SchemaPlan {
             source: table.clone(),
             lacks_constraints: copy.is_some_and(|copy| !includes_constraints(copy, table)),
             target_gc_grace: copy.map(|copy| copy.options.gc_grace_seconds),
+            is_target_transactional: copy.is_some_and(Table::is_transactional),
             layouts,
             identity: String::new(),
         });
         let mut suspended = Table::clone(table);
         suspended.options.gc_grace_seconds = SUSPENDED_GC_GRACE;
+        suspended.options.transactional_mode = None;
         ddl::executable_description(&suspended.create_statement(false))
     }
 
@@ -361,6 +372,27 @@ impl SchemaPlan {
         }
     }
 
+    /// Fails if a table is transactional in the target, which would not keep the timestamps.
+    pub(super) fn require_plain_targets(&self) -> Result<()> {
+        match self.tables.iter().find(|table| table.is_target_transactional) {
+            Some(table) => {
+                Err(MigrateError::Transactional { table: qualified_name(&table.source) })
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Gives each table the source's `transactional_mode`, unless that is off.
+    pub(super) async fn enable_transactions(&self, target: &Session) -> Result<()> {
+        for TablePlan { source, is_target_transactional, .. } in &self.tables {
+            if source.is_transactional() && !is_target_transactional {
+                let mode = format!("'{}'", source.transactional_mode().name());
+                set_option(target, source, "transactional_mode", &mode).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Suspends tombstone purging in the tables that already existed in the target.
     pub(super) async fn suspend_purging(&self, target: &Session) -> Result<()> {
         for table in self.purging_tables() {
@@ -411,13 +443,17 @@ fn includes_constraints(table: &Table, other: &Table) -> bool {
 }
 
 async fn set_gc_grace(target: &Session, table: &Table, seconds: i32) -> Result<()> {
+    set_option(target, table, "gc_grace_seconds", &seconds.to_string()).await
+}
+
+async fn set_option(target: &Session, table: &Table, option: &str, value: &str) -> Result<()> {
     let name = qualified_name(table);
-    let statement = format!("ALTER TABLE {name} WITH gc_grace_seconds = {seconds}");
+    let statement = format!("ALTER TABLE {name} WITH {option} = {value}");
     target
         .query(&statement)
         .await
         .map_err(|cause| MigrateError::Alter { table: name.clone(), cause: Box::new(cause) })?;
-    println!("Set gc_grace_seconds of {name} to {seconds}.");
+    println!("Set {option} of {name} to {value}.");
     Ok(())
 }
 
