@@ -55,6 +55,8 @@ NEW_STATEMENTS = {
         f"CREATE KEYSPACE six WITH {REPLICATION} AND fast_path = 'simple'",
         "ALTER KEYSPACE k WITH tablets = {'enabled': 'false'}",
         "CREATE TABLE k.six (a int PRIMARY KEY) WITH transactional_mode = 'off'",
+        "CREATE TABLE k.accounts (a int PRIMARY KEY) WITH transactional_mode = 'mixed_reads'",
+        "ALTER TABLE k.copy WITH transactional_mode = 'full'",
         "ALTER TABLE k.other WITH paxos_grace_seconds = 1",
         "ALTER TABLE k.other WITH caching = {'keys': 'ALL', 'enabled': 'true'}",
         "ALTER TABLE k.other WITH compaction = {'class': 'IncrementalCompactionStrategy'}",
@@ -124,6 +126,15 @@ class Load:
     def close(self):
         while self.clients:
             self.clients.popitem()[1].close()
+
+
+def can_transact(execute):
+    try:
+        execute("BEGIN TRANSACTION INSERT INTO k.copy (a) VALUES (0); COMMIT TRANSACTION")
+    except InvalidRequest as error:
+        assert "not enabled yet" in str(error)
+        return False
+    return True
 
 
 def describe(member):
@@ -221,6 +232,9 @@ def test_rolling_upgrade_and_rollback(tmp_path):
         wait_for(lambda: all(describe(member)["feature_level"] == new_level for member in nodes.members))
         for cql in new_statements:
             execute(cql)
+        if old_level < 3 <= new_level:
+            # The load has been writing k.copy while its mode was turned on.
+            wait_for(lambda: can_transact(execute))
         execute(ENABLE_CDC)
         first_captured = next(load.keys)
         load.await_progress()

@@ -138,6 +138,37 @@ fn options_of_other_servers_are_ignored_or_replaced() {
 }
 
 #[test]
+fn transactional_mode_is_described_and_copied_but_not_derived() {
+    let node = TestNode::with_keyspace();
+    let view = "AS SELECT * FROM t WHERE k IS NOT NULL AND v IS NOT NULL PRIMARY KEY (v, k)";
+    for statement in [
+        "CREATE TABLE t (k int PRIMARY KEY, v int) WITH transactional_mode = 'FULL' AND cdc = true",
+        "CREATE TABLE alike LIKE t",
+        "CREATE TABLE counts (k int PRIMARY KEY, n counter)",
+        &format!("CREATE MATERIALIZED VIEW by_v {view}"),
+    ] {
+        node.run(statement).unwrap();
+    }
+    let state = node.services.metadata.state();
+    for table in state.schema.keyspace("ks").unwrap().tables.values() {
+        let is_on = ["t", "alike"].contains(&table.name.as_str());
+        let description = table.create_statement(false);
+        assert_eq!(description.contains("transactional_mode = 'full'"), is_on, "{description}");
+        assert_eq!(state.are_transactions_enabled(table.id), is_on, "{description}");
+    }
+    for statement in [
+        "CREATE TABLE c (k int PRIMARY KEY, n counter)",
+        "CREATE TABLE c LIKE counts",
+        "ALTER TABLE counts",
+        "ALTER MATERIALIZED VIEW by_v",
+        &format!("CREATE MATERIALIZED VIEW other {view}"),
+    ] {
+        let error = node.run(&format!("{statement} WITH transactional_mode = 'full'")).unwrap_err();
+        assert!(error.message.contains("transactional_mode"), "{statement}: {error}");
+    }
+}
+
+#[test]
 fn schema_script_recreates_views() {
     let node = TestNode::with_keyspace();
     for statement in [

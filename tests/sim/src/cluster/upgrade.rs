@@ -25,9 +25,9 @@ use crate::harness::Machine;
 /// The level of the older binary.
 pub(super) const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 /// The verbs that the newest level introduces.
-const NEW_VERBS: [Verb; 0] = [];
+const NEW_VERBS: [Verb; 1] = [Verb::TransactionMode];
 /// Statements that use the newest level if it is active, and those that prepare for them.
-const NEW_STATEMENTS: [&str; 7] = [
+const NEW_STATEMENTS: [&str; 9] = [
     "CREATE TABLE IF NOT EXISTS sim.checked (k int PRIMARY KEY, v int CHECK v > 0)",
     "CREATE TABLE IF NOT EXISTS sim.dense (k int, c int, PRIMARY KEY (k, c)) WITH COMPACT STORAGE",
     "CREATE TABLE IF NOT EXISTS sim.base (k int PRIMARY KEY, v int)",
@@ -36,6 +36,8 @@ const NEW_STATEMENTS: [&str; 7] = [
     "COMMENT ON COLUMN sim.base.v IS 'a comment'",
     "INSERT INTO sim.base (k, v) VALUES (1, 1)",
     "SELECT k FROM sim.base WHERE v != 2 ALLOW FILTERING BYPASS CACHE",
+    "CREATE TABLE IF NOT EXISTS sim.accounts (k int PRIMARY KEY, v int)",
+    "ALTER TABLE sim.accounts WITH transactional_mode = 'full'",
 ];
 /// Part of the reason with which an older binary stops or refuses to start.
 const REFUSAL: &str = "but this binary supports only level";
@@ -85,6 +87,7 @@ fn new_level_usage(node: &Node) -> Option<String> {
     let state = node.metadata().state();
     let is_new = |table: &&Arc<Table>| {
         table.is_view()
+            || table.is_transactional()
             || table.compact.is_some()
             || table.constraints.is_some()
             || table.annotations.is_some()

@@ -27,6 +27,7 @@ mod slow_disk;
 mod streaming;
 mod tokens;
 mod tombstones;
+mod transaction_mode;
 mod truncate;
 mod undrop;
 mod upgrade;

@@ -253,3 +253,12 @@ fn late_recovery_does_not_resurrect_a_deleted_secondary() {
         assert!(!script.has_row(1, secondary, Consistency::All));
     }
 }
+
+#[test]
+fn drop_of_the_primary_table_first_commits_the_secondary() {
+    let script = start(|_| {});
+    let [primary, secondary] = script.leave_decision_unfinished();
+    script.drop_messages(&[]);
+    script.cluster.ddl(&format!("DROP TABLE {primary}"));
+    assert!([1, 2].into_iter().any(|node| script.has_row(node, secondary, Consistency::One)));
+}
