@@ -36,6 +36,12 @@ pub trait Update: Send + 'static {
         1
     }
 
+    /// Returns whether the result depends on the selected rows. If not, they only show what would
+    /// shadow the write, and [`Update::apply`] may be given none.
+    fn reads_rows(&self) -> bool {
+        true
+    }
+
     /// Returns the encoded mutations to write with `timestamp`, possibly none.
     ///
     /// Must have no side effects: it may be called on any thread, and more than once.

@@ -277,15 +277,21 @@ impl<U: Update> Update for Group<U> {
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Self::Output)> {
         let too_large = || Error::overloaded("the updates are too large to be grouped");
-        let mut bytes = rows.bytes();
+        // Copies of a large row would otherwise keep its blind writes from being grouped.
+        let has_reader = self.members.iter().any(|member| member.request.update.reads_rows());
+        let mut bytes = if has_reader { rows.bytes() } else { 0 };
         if bytes > GROUP_BYTES_MAX {
             return Err(too_large());
         }
-        let mut current = rows.copy(None);
+        let mut current = if has_reader { rows.copy(None) } else { SelectedRows::default() };
         let mut value = MutationBuilder::new(self.partition.keyspace, self.partition.key.as_ref());
         let mut decisions = Vec::with_capacity(self.members.len());
         for (Member { request, .. }, timestamp) in self.members.iter().zip(timestamp..) {
-            let rows = current.copy(Some(&request.selection));
+            let rows = if request.update.reads_rows() {
+                current.copy(Some(&request.selection))
+            } else {
+                SelectedRows::default()
+            };
             let (mutations, output) = match request.update.apply(&rows, timestamp) {
                 Ok(result) => result,
                 Err(error) => {
@@ -303,7 +309,9 @@ impl<U: Update> Update for Group<U> {
                     return Err(Error::invalid("the mutation is for another partition"));
                 }
                 value.append(&mutation).map_err(storage_error)?;
-                current.apply(&mutation, request.params.now_seconds).map_err(storage_error)?;
+                if has_reader {
+                    current.apply(&mutation, request.params.now_seconds).map_err(storage_error)?;
+                }
             }
             let position = rows.newest_position();
             decisions.push(Ok(Decision {

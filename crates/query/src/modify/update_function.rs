@@ -61,6 +61,10 @@ pub(crate) enum Evaluation {
 impl Update for Modification {
     type Output = Evaluation;
 
+    fn reads_rows(&self) -> bool {
+        self.statements.iter().any(|(plan, ..)| plan.requires_read())
+    }
+
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
         if !self.is_expensive && rows.bytes() < LARGE_ROW_BYTES {
             return self.evaluate(rows, timestamp);
