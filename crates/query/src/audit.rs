@@ -11,7 +11,8 @@ impl Prepared {
     pub fn audit_category(&self) -> Category {
         match &self.plan {
             Plan::Select(_) | Plan::Use(_) | Plan::Describe(_) | Plan::Explain(_) => Category::Read,
-            Plan::Modify(_) | Plan::Batch(_) => Category::Write,
+            Plan::Transaction(plan) if plan.is_read_only() => Category::Read,
+            Plan::Modify(_) | Plan::Batch(_) | Plan::Transaction(_) => Category::Write,
             Plan::Truncate(_) | Plan::Ddl(_) => Category::Ddl,
             Plan::Role(_) => Category::Role,
         }
@@ -30,6 +31,7 @@ impl Prepared {
             Plan::Batch(batch) if !batch.statements.is_empty() => {
                 return batch.statements.iter().map(|plan| target(&plan.table)).collect();
             }
+            Plan::Transaction(plan) => return plan.tables().map(|table| target(table)).collect(),
             Plan::Select(plan) => target(&plan.table),
             Plan::Modify(plan) => target(&plan.table),
             Plan::Truncate(table) => target(table),

@@ -17,7 +17,7 @@ use helenus_schema::{ColumnKind, Table};
 use crate::request::Request;
 use crate::services::Services;
 
-pub(crate) use statement::{authorize_batch, authorize_statement};
+pub(crate) use statement::{authorize_batch, authorize_statement, transaction_masks};
 pub(crate) use visibility::RowVisibility;
 pub use visibility::{owns_trace, trace_owner_tag};
 

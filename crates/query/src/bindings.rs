@@ -60,7 +60,8 @@ impl<'a> Bindings<'a> {
         Ok(bindings)
     }
 
-    fn push(&mut self, value: BoundValue<'a>) {
+    /// Adds the value of the next marker.
+    pub(crate) fn push(&mut self, value: BoundValue<'a>) {
         if let Some(slot) = self.inline.get_mut(self.count)
             && self.spilled.is_empty()
         {

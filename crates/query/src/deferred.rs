@@ -17,6 +17,7 @@ use crate::roles::RoleStatement;
 use crate::schema_change::SchemaChange;
 use crate::select::SelectExecution;
 use crate::services::Services;
+use crate::transaction::PendingTransaction;
 
 /// A statement that has been started.
 #[derive(Debug)]
@@ -76,6 +77,7 @@ pub(crate) enum RemainingWork {
     Write(ReplicatedWrite, Option<LogPosition>),
     Update(Box<PendingUpdate<Modification>>),
     TransactionalBatch(Box<TransactionalBatch>),
+    Transaction(Box<PendingTransaction>),
     CounterUpdate(Box<PendingUpdate<CounterUpdate>>),
     SchemaChange(Box<SchemaChange>),
     Role(Box<RoleStatement>),
@@ -159,6 +161,9 @@ impl Deferred {
                     Modification::respond(outcome, context, writer)
                 };
                 output.response().with_writer(respond)?
+            }
+            RemainingWork::Transaction(transaction) => {
+                Box::pin(transaction.complete(coordinator, context, output)).await?
             }
             RemainingWork::CounterUpdate(update) => {
                 (Box::pin(update.complete(coordinator, context, output)).await?.write?, None)

@@ -20,6 +20,7 @@ use crate::request::Request;
 use crate::roles::RoleStatement;
 use crate::schema_change::SchemaChange;
 use crate::select::SelectExecution;
+use crate::transaction;
 
 /// Executes a statement as far as `budget` allows without waiting.
 ///
@@ -75,6 +76,7 @@ pub(crate) fn execute_plan(
             let batch = BatchOptions { kind: batch.kind, timestamp };
             start_write(request, &statements, Some(batch), masks, budget, writer)
         }
+        Plan::Transaction(plan) => transaction::start(request, prepared, plan, &bindings, writer),
         Plan::Explain(plan) => {
             let explanation = explain::explain(request, plan, &bindings, masks, writer)?;
             begin_rows(request, prepared, writer);
@@ -112,8 +114,13 @@ pub(crate) fn execute_plan(
     }
 }
 
+/// Begins the result of a statement that returns rows.
 #[inline]
-fn begin_rows(request: &Request<'_>, prepared: &Prepared, writer: &mut ResponseWriter<'_>) {
+pub(crate) fn begin_rows(
+    request: &Request<'_>,
+    prepared: &Prepared,
+    writer: &mut ResponseWriter<'_>,
+) {
     let is_stale = request.metadata_id.is_some_and(|id| id != prepared.metadata_id);
     let new_metadata_id = is_stale.then_some(prepared.metadata_id.as_slice());
     let columns = prepared.encoded_columns(writer.version());

@@ -26,7 +26,7 @@ use crate::modify::{WriteRequest, WriteStatement, timestamp_value};
 use crate::prepared::Plan;
 use crate::request::Request;
 use crate::restriction::ALLOW_FILTERING;
-use crate::select;
+use crate::{select, transaction};
 
 /// Maximum number of partitions, token ranges, slices, filters or statements that are listed.
 pub(crate) const LISTED_MAX: usize = 8;
@@ -40,7 +40,7 @@ pub(crate) const ROUTING_COST: usize = 500;
 /// A planned `EXPLAIN`.
 #[derive(Debug)]
 pub(crate) struct ExplainPlan {
-    /// The plan of a `SELECT`, a modification or a batch.
+    /// The plan of a `SELECT`, a modification, a batch or a transaction.
     pub(crate) plan: Plan,
     /// The error of the statement as it was written, if `plan` adds `ALLOW FILTERING` to it.
     pub(crate) filtering_error: Option<Error>,
@@ -88,6 +88,10 @@ pub(crate) fn explain(
                 }
             }
             select::explain(request, plan, bindings, masks, writer, &mut out)?;
+            return Ok(out);
+        }
+        Plan::Transaction(plan) => {
+            transaction::explain(request, plan, bindings, writer, &mut out)?;
             return Ok(out);
         }
         Plan::Modify(plan) => (std::slice::from_ref(plan), None),

@@ -32,6 +32,7 @@ pub mod source;
 mod term;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod type_name;
 
 pub use authorize::{Authorizer, owns_trace, trace_owner_tag};

@@ -27,6 +27,7 @@ use super::modify::{
 use super::roles::is_role_statement;
 use super::select::{self, SelectPlan};
 use super::term::{Markers, Term, TermCompiler};
+use super::transaction::{self, TransactionPlan};
 
 /// Maximum length of a statement's text.
 pub const STATEMENT_BYTES_MAX: usize = 16 << 20;
@@ -46,6 +47,7 @@ pub(crate) enum Plan {
     Select(Arc<SelectPlan>),
     Modify(Arc<ModifyPlan>),
     Batch(BatchPlan),
+    Transaction(Arc<TransactionPlan>),
     Use(String),
     Truncate(Arc<Table>),
     Describe(ast::Describe),
@@ -66,6 +68,7 @@ impl Plan {
             Plan::Select(plan) => is_unchanged(&plan.table),
             Plan::Modify(plan) => is_unchanged(&plan.table),
             Plan::Batch(batch) => batch.statements.iter().all(|plan| is_unchanged(&plan.table)),
+            Plan::Transaction(plan) => plan.tables().all(is_unchanged),
             Plan::Truncate(table) => is_unchanged(table),
             Plan::Explain(explain) => explain.plan.is_current(schema),
             Plan::Use(_) | Plan::Describe(_) | Plan::Ddl(_) | Plan::Role(_) => true,
@@ -75,11 +78,11 @@ impl Plan {
 
 /// The metadata that planning produces for clients. See the fields of [`Prepared`].
 #[derive(Default)]
-struct Signature {
-    markers: Vec<ColumnSpec>,
-    key_indexes: Vec<u16>,
-    columns: Option<Vec<ColumnSpec>>,
-    has_changeable_columns: bool,
+pub(crate) struct Signature {
+    pub(crate) markers: Vec<ColumnSpec>,
+    pub(crate) key_indexes: Vec<u16>,
+    pub(crate) columns: Option<Vec<ColumnSpec>>,
+    pub(crate) has_changeable_columns: bool,
     extension: Option<Box<Extension>>,
 }
 
@@ -148,7 +151,8 @@ impl Prepared {
             Plan::Select(plan) if plan.table.source != TableSource::Stored => OperationType::Other,
             Plan::Select(plan) if plan.selects_keys() => OperationType::Read,
             Plan::Select(_) => OperationType::Range,
-            Plan::Modify(_) | Plan::Batch(_) => OperationType::Write,
+            Plan::Transaction(plan) if plan.is_read_only() => OperationType::Read,
+            Plan::Modify(_) | Plan::Batch(_) | Plan::Transaction(_) => OperationType::Write,
             Plan::Use(_)
             | Plan::Truncate(_)
             | Plan::Describe(_)
@@ -163,6 +167,11 @@ impl Prepared {
         matches!(&self.plan, Plan::Modify(plan) if plan.is_commutative())
     }
 
+    /// Returns whether the statement is a `BEGIN TRANSACTION`.
+    pub fn is_transaction(&self) -> bool {
+        matches!(self.plan, Plan::Transaction(_))
+    }
+
     /// Returns whether the statement changes nothing on the node and reads no stored data.
     pub fn is_introspection(&self) -> bool {
         match &self.plan {
@@ -170,9 +179,12 @@ impl Prepared {
             Plan::Use(_) | Plan::Describe(_) => true,
             // Building the mutations of a write may advance the timestamp generator.
             Plan::Explain(_) => false,
-            Plan::Modify(_) | Plan::Batch(_) | Plan::Truncate(_) | Plan::Ddl(_) | Plan::Role(_) => {
-                false
-            }
+            Plan::Modify(_)
+            | Plan::Batch(_)
+            | Plan::Transaction(_)
+            | Plan::Truncate(_)
+            | Plan::Ddl(_)
+            | Plan::Role(_) => false,
         }
     }
 
@@ -193,6 +205,7 @@ impl Prepared {
             Plan::Batch(batch) => {
                 RequestTables::from_ids(batch.statements.iter().map(|plan| plan.table.id))
             }
+            Plan::Transaction(plan) => RequestTables::from_ids(plan.tables().map(|table| table.id)),
             _ => self.table().map_or(RequestTables::None, RequestTables::One),
         }
     }
@@ -207,6 +220,8 @@ impl Prepared {
         let init = || {
             let stats = init(Some(self.tables()).filter(|tables| !tables.as_slice().is_empty())?);
             if let Plan::Select(plan) = &self.plan {
+                plan.stats.get_or_init(|| stats.clone());
+            } else if let Plan::Transaction(plan) = &self.plan {
                 plan.stats.get_or_init(|| stats.clone());
             }
             Some(stats)
@@ -404,6 +419,9 @@ impl Planner<'_> {
                 Plan::Truncate(table)
             }
             Statement::Batch(batch) => self.prepare_batch(batch)?,
+            Statement::Transaction(ref transaction) => {
+                self.prepare_transaction(transaction, statement.bind_markers().len())?
+            }
             Statement::Describe(describe) => Plan::Describe(describe),
             Statement::Explain(statement) => self.prepare_explain(*statement)?,
             statement @ Statement::CreateView(_) => {
@@ -463,6 +481,19 @@ impl Planner<'_> {
         Ok(Plan::Modify(Arc::new(plan)))
     }
 
+    #[inline(never)]
+    fn prepare_transaction(
+        &mut self,
+        statement: &ast::Transaction,
+        marker_count: usize,
+    ) -> Result<Plan> {
+        let Planner { schema, keyspace, text, meter, .. } = *self;
+        let (plan, signature) =
+            transaction::prepare(schema, keyspace, text, meter, statement, marker_count)?;
+        self.signature = signature;
+        Ok(Plan::Transaction(Arc::new(plan)))
+    }
+
     fn prepare_batch(&mut self, batch: ast::Batch) -> Result<Plan> {
         let mut batch_markers = Markers::default();
         let mut extended_feature = None;
@@ -507,7 +538,7 @@ impl Planner<'_> {
 }
 
 /// Creates the compiler of a statement on `table`. Every plan has a slot for each of its columns.
-fn new_compiler<'a>(
+pub(crate) fn new_compiler<'a>(
     schema: &'a Schema,
     table: &'a Table,
     meter: &'a Meter,
@@ -538,7 +569,7 @@ fn metadata_id(columns: Option<&[ColumnSpec]>) -> [u8; 16] {
     digest.finalize().into()
 }
 
-fn has_udt(ty: &CqlType) -> bool {
+pub(crate) fn has_udt(ty: &CqlType) -> bool {
     ty.any(&|ty| matches!(ty, CqlType::Udt(_)))
 }
 
@@ -558,7 +589,7 @@ pub(crate) fn find_table(
     }
 }
 
-fn table_name(statement: &Modification) -> &ast::QualifiedName {
+pub(crate) fn table_name(statement: &Modification) -> &ast::QualifiedName {
     match statement {
         Modification::Insert(insert) => &insert.table,
         Modification::Update(update) => &update.table,

@@ -139,7 +139,8 @@ impl RequestHandler {
         };
         let keyword = text.split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
         let operation = Some(keyword.to_ascii_uppercase()).filter(|keyword| keyword != "BEGIN");
-        let operation = operation.unwrap_or_else(|| "BATCH".to_owned());
+        let block = if prepared.is_transaction() { "TRANSACTION" } else { "BATCH" };
+        let operation = operation.unwrap_or_else(|| block.to_owned());
         match table_names(&self.metadata().schema(), &context.tables) {
             Some((keyspace, table)) => {
                 span.rename(format!("{operation} {keyspace}.{table}"));

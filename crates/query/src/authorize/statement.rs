@@ -15,6 +15,7 @@ use crate::prepared::Plan;
 use crate::request::Request;
 use crate::restriction::ColumnRef;
 use crate::select::SelectPlan;
+use crate::transaction::TransactionPlan;
 
 /// The masks that apply to a statement's result, or `None` if the client may see clear values.
 type ResultMasks = Option<Arc<ColumnMasks>>;
@@ -30,6 +31,17 @@ pub(crate) fn authorize_statement(request: &Request<'_>, plan: &Plan) -> Result<
 /// Authorizes one execution of a protocol-level batch.
 pub(crate) fn authorize_batch(request: &Request<'_>, plans: &[&ModifyPlan]) -> Result<ResultMasks> {
     with_authorizer(request, |authorizer| authorizer.authorize_modifications(plans.iter().copied()))
+}
+
+/// Returns the masks of each read of an authorized transaction, or none if no read has any.
+pub(crate) fn transaction_masks(
+    request: &Request<'_>,
+    plan: &TransactionPlan,
+) -> Result<Vec<ResultMasks>> {
+    if plan.reads.iter().all(|read| read.select.table.masks.is_empty()) {
+        return Ok(Vec::new());
+    }
+    with_authorizer(request, |authorizer| authorizer.authorize_transaction(plan))
 }
 
 fn table_resource(table: &Table) -> Resource {
@@ -51,6 +63,8 @@ impl Authorizer<'_> {
             Plan::Batch(batch) => {
                 self.authorize_modifications(batch.statements.iter().map(|plan| &**plan))
             }
+            // Each of its reads has masks of its own: see `transaction_masks`.
+            Plan::Transaction(plan) => self.authorize_transaction(plan).map(|_| None),
             Plan::Truncate(table) => {
                 self.require_on_table(Permission::Modify, table).map(|()| None)
             }
@@ -86,6 +100,34 @@ impl Authorizer<'_> {
             return Ok(None);
         }
         self.result_masks(table, &plan.probed_columns())
+    }
+
+    /// Authorizes every statement of a transaction, whichever branch will run. Returns the masks of
+    /// each read.
+    #[inline(never)]
+    fn authorize_transaction(&self, plan: &TransactionPlan) -> Result<Vec<ResultMasks>> {
+        let mut masks = Vec::with_capacity(plan.reads.len());
+        for read in &plan.reads {
+            let table = &*read.select.table;
+            self.require_on_table(Permission::Select, table)?;
+            if table.masks.is_empty() {
+                masks.push(None);
+                continue;
+            }
+            let mut probed_columns = read.select.probed_columns();
+            probed_columns.extend(&read.used_columns);
+            masks.push(self.result_masks(table, &probed_columns)?);
+        }
+        for write in plan.writes() {
+            self.require_on_table(Permission::Modify, &write.table)?;
+            if let Some(constraints) = &write.constraints
+                && !constraints.probed_columns().is_empty()
+            {
+                self.require_on_table(Permission::Select, &write.table)?;
+                self.result_masks(&write.table, constraints.probed_columns())?;
+            }
+        }
+        Ok(masks)
     }
 
     fn authorize_system_table(&self, table: &Table) -> Result<()> {

@@ -10,6 +10,7 @@ use cql_lite::types::functions::arithmetic::{NEGATE, Operator};
 use cql_lite::types::functions::{Argument, ArgumentKind, common_type};
 
 use crate::term::{Receiver, Term, TermCompiler};
+use crate::transaction::first_operand_reference;
 use crate::type_name;
 use helenus_common::error::{Error, Result};
 
@@ -52,7 +53,8 @@ impl TermCompiler<'_> {
         Ok(match term {
             ast::Term::Literal(literal) => Constant(literal.kind),
             ast::Term::Marker(_) => Untyped,
-            ast::Term::Null(_) | ast::Term::Udt(_) | ast::Term::Reference(_) => Contextual(None),
+            ast::Term::Null(_) | ast::Term::Udt(_) => Contextual(None),
+            ast::Term::Reference(reference) => Typed(self.reference_type(reference)?),
             ast::Term::TypeHint(hint) => Typed(self.resolve_type(&hint.type_name)?),
             ast::Term::Cast(cast) => Typed(type_name::native_type(cast.target)),
             ast::Term::Function(call) => self
@@ -117,11 +119,15 @@ impl TermCompiler<'_> {
     ) -> Result<(Vec<[Argument; 2]>, ArgumentKind)> {
         let mut left = self.describe_argument(&chain.first)?;
         let mut pairs = Vec::with_capacity(chain.rest.len());
+        let has_reference = self.variables.is_some() && first_operand_reference(chain).is_some();
         for step in &chain.rest {
             let right = self.describe_argument(&step.operand)?;
             let symbol = step.operator.symbol();
             let text = format_argument(&format_args!("{} {symbol} {}", left.text, right.text));
-            let pair = [left, right];
+            let mut pair = [left, right];
+            if has_reference {
+                infer_marker_type(&mut pair);
+            }
             let kind = self.result_kind(operator_function(step.operator), &pair);
             left = Argument { kind, text };
             pairs.push(pair);
@@ -205,6 +211,24 @@ impl TermCompiler<'_> {
         if function.return_type().fixed_length().is_none() {
             self.size.growing_calls += 1;
         }
+    }
+}
+
+/// Gives a bind marker the type of the other operand, or `duration` if that is a point in time.
+/// Without references, Cassandra requires a type hint.
+fn infer_marker_type(operands: &mut [Argument; 2]) {
+    let [left, right] = operands;
+    let (marker, other) = match (&left.kind, &right.kind) {
+        (_, ArgumentKind::Untyped) => (right, left),
+        (ArgumentKind::Untyped, _) => (left, right),
+        _ => return,
+    };
+    match other.inferred_type() {
+        Some(CqlType::Timestamp | CqlType::Date) => {
+            marker.kind = ArgumentKind::Typed(CqlType::Duration);
+        }
+        Some(ty) => marker.kind = ArgumentKind::Typed(ty),
+        None => {}
     }
 }
 

@@ -163,7 +163,8 @@ fn compile_condition(
     Ok(Condition { column: column_ref, ty: column.ty.clone(), target, predicate })
 }
 
-fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result<()> {
+/// Rejects an ordering comparison of values that contain durations.
+pub(crate) fn check_durations(operator: CompareOperator, ty: &CqlType) -> Result<()> {
     let is_equality = matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual);
     if is_equality || !ty.contains_duration() {
         return Ok(());
@@ -332,7 +333,8 @@ fn values_equal(ty: &CqlType, value: Option<&[u8]>, operand: Option<&[u8]>) -> b
     }
 }
 
-fn evaluate_comparison(
+/// Returns whether `value operator operand` holds.
+pub(crate) fn evaluate_comparison(
     operator: CompareOperator,
     ty: &CqlType,
     value: Option<&[u8]>,

@@ -216,7 +216,8 @@ impl WriteRequest<'_> {
     }
 }
 
-fn push_statement(
+/// Adds a statement with the rows that it writes.
+pub(crate) fn push_statement(
     plan: &ModifyPlan,
     environment: &Environment<'_>,
     out: &mut Explanation,

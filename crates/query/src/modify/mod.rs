@@ -3,7 +3,9 @@
 //! `insert`, `update` and `delete` validate and plan their statements. `operation` describes the
 //! change to one column. `write` encodes a plan and its bound values as mutations, and `execute`
 //! submits them to the coordinator. `update_function` builds the mutations that depend on stored
-//! rows. `transactional` routes the writes of transactional tables through Paxos.
+//! rows. `transactional` routes the writes of transactional tables through Paxos. `sequence` builds
+//! the mutations of a `BEGIN TRANSACTION`, with an `overlay` for each partition that several of
+//! its statements write.
 
 mod batch;
 mod cells;
@@ -18,8 +20,10 @@ mod insert;
 mod limits;
 mod list_paths;
 mod operation;
+mod overlay;
 mod plan;
 mod read;
+mod sequence;
 mod simple;
 mod stored_row;
 mod transactional;
@@ -28,10 +32,13 @@ mod update_function;
 mod write;
 
 pub(crate) use batch::check as check_batch;
+pub(crate) use condition::{check_durations, evaluate_comparison};
 pub(crate) use delete::prepare as prepare_delete;
 pub(crate) use execute::{WriteRequest, WriteStatement};
+pub(crate) use explain::push_statement;
 pub(crate) use insert::prepare as prepare_insert;
 pub(crate) use plan::{ModifyPlan, compile_attributes};
+pub(crate) use sequence::{WriteSequence, WriteTime};
 pub(crate) use transactional::{TransactionalBatch, check_batch_timestamp};
 pub(crate) use update::prepare as prepare_update;
 pub(crate) use update_function::Modification;

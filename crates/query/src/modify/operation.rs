@@ -26,7 +26,8 @@ pub(crate) enum Action {
     /// Deletes the column. Unlike `Set` with null, this also deletes elements with the same
     /// timestamp.
     Delete,
-    /// Applies the type's `+` or `-` to the current number or string. Conditional updates only.
+    /// Applies the type's `+` or `-` to the current number or string. Only in conditional updates
+    /// and transactions.
     Arithmetic(Function, Term),
     /// Appends elements to a list.
     Append(Term),
@@ -105,13 +106,14 @@ fn value_receiver(column: &Column, ty: &CqlType) -> Receiver {
     Receiver::new(format!("value({})", column.name), ty.clone())
 }
 
-/// Compiles one assignment of an `UPDATE`.
+/// Compiles one assignment of an `UPDATE`. `is_serial` tells whether it has a condition or is part
+/// of a transaction.
 pub(super) fn compile_assignment(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     column: &Column,
     operation: &AssignmentOperation,
-    is_conditional: bool,
+    is_serial: bool,
 ) -> Result<Action> {
     let column_receiver = Receiver::new(column.name.clone(), column.ty.clone());
     match operation {
@@ -127,7 +129,7 @@ pub(super) fn compile_assignment(
         }
         AssignmentOperation::Add(term) => {
             match arithmetic::operation(Operator::Add, &column.ty, &column.ty) {
-                Some(add) if is_conditional => Ok(Action::Arithmetic(
+                Some(add) if is_serial => Ok(Action::Arithmetic(
                     Function::Scalar(add.into()),
                     compiler.compile(term, &column_receiver)?,
                 )),
@@ -136,7 +138,7 @@ pub(super) fn compile_assignment(
         }
         AssignmentOperation::Subtract(term) => {
             match arithmetic::operation(Operator::Subtract, &column.ty, &column.ty) {
-                Some(subtract) if is_conditional && !table.counter => {
+                Some(subtract) if is_serial && !table.counter => {
                     compiler.use_extension("subtraction in a conditional update");
                     let operand = compiler.compile(term, &column_receiver)?;
                     Ok(Action::Arithmetic(Function::Scalar(subtract.into()), operand))

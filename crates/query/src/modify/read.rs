@@ -7,6 +7,8 @@ use helenus_storage::model::{
     Cell, ColumnId, Entry, KeyspaceId, PartitionKey, RowBuilder, RowRef, TableId,
 };
 
+use super::overlay::Overlay;
+
 /// Maximum bytes that a request may merge beyond the size of the rows it read. Each operation that
 /// reads a column merges the stored and pending cells of the row again, so the work would otherwise
 /// be quadratic.
@@ -16,14 +18,21 @@ const MERGED_BYTES_MAX: usize = 32 << 20;
 #[derive(Default)]
 pub(crate) struct ReadSet<'a> {
     rows: Option<&'a SelectedRows>,
-    merged_bytes: usize,
+    /// What the earlier statements of a transaction have written to the partition.
+    overlay: Option<&'a Overlay>,
+    pub(super) merged_bytes: usize,
     /// Whether the read was skipped, because the mutations are built only to validate their values.
     pub(super) is_skipped: bool,
 }
 
 impl<'a> ReadSet<'a> {
     pub(crate) fn new(rows: &'a SelectedRows) -> ReadSet<'a> {
-        ReadSet { rows: Some(rows), merged_bytes: 0, is_skipped: false }
+        ReadSet { rows: Some(rows), ..ReadSet::default() }
+    }
+
+    /// Returns a set for the partition that `overlay` modifies.
+    pub(super) fn with_overlay(rows: &'a SelectedRows, overlay: &'a Overlay) -> ReadSet<'a> {
+        ReadSet { overlay: Some(overlay), ..ReadSet::new(rows) }
     }
 
     /// Returns a set whose rows are unknown. Mutations that are built from it must be discarded.
@@ -51,11 +60,16 @@ impl<'a> ReadSet<'a> {
                  several statements",
             ));
         }
-        let mut merged = pending.clone();
+        let mut current = Vec::new();
         if let Some(stored) = self.row(scope) {
-            for cell in live_cells(stored, column)? {
-                merged.cell(cell);
-            }
+            current = live_cells(stored, column)?;
+        }
+        if let Some(overlay) = self.overlay {
+            self.merged_bytes += overlay.apply(scope.position, column, &mut current);
+        }
+        let mut merged = pending.clone();
+        for cell in current {
+            merged.cell(cell);
         }
         let merged = merged.finish().map_err(storage_error)?;
         let cells = live_cells(&merged, column)?.into_iter();

@@ -31,9 +31,8 @@ pub(crate) fn prepare(
                 column.name
             )));
         }
-        let is_conditional = statement.condition.is_some();
-        let action =
-            compile_assignment(compiler, table, column, &assignment.operation, is_conditional)?;
+        let is_serial = statement.condition.is_some() || compiler.variables.is_some();
+        let action = compile_assignment(compiler, table, column, &assignment.operation, is_serial)?;
         let operation = Operation { column: column.clone(), action };
         match column_ref.kind {
             ColumnKind::Static => statics.push(operation),

@@ -324,7 +324,7 @@ fn skip_terms(selector: &Selector, next_term: &mut usize) {
     }
 }
 
-pub(super) fn udt_field<'a>(
+pub(crate) fn udt_field<'a>(
     ty: &CqlType,
     value: SelectorValue<'a>,
     index: usize,
@@ -334,7 +334,7 @@ pub(super) fn udt_field<'a>(
     Ok(fields.get(index).copied().flatten().map(|field| Cow::Owned(field.to_vec())))
 }
 
-pub(super) fn collection_element<'a>(
+pub(crate) fn collection_element<'a>(
     ty: &CqlType,
     value: SelectorValue<'a>,
     key: Option<&[u8]>,

@@ -749,7 +749,7 @@ pub(super) fn evaluate_scan_limit(
 }
 
 /// Passes a sample of the read's keys to the detector of hot partitions.
-fn sample_partitions(services: &Services, command: &ReadCommand) {
+pub(super) fn sample_partitions(services: &Services, command: &ReadCommand) {
     for key in command.partitions.keys() {
         if services.partitions.should_sample() {
             services.partitions.record(PartitionAccess::Read, command.table, key.as_ref());
@@ -974,7 +974,7 @@ fn check_top_k(
 }
 
 #[inline(always)]
-fn new_progress(
+pub(super) fn new_progress(
     services: &Services,
     plan: &SelectPlan,
     limits: SelectLimits,
@@ -1033,7 +1033,7 @@ fn new_progress(
 
 /// Applies the guardrails on `IN` restrictions.
 #[inline(always)]
-fn check_in_guardrails(
+pub(super) fn check_in_guardrails(
     plan: &SelectPlan,
     guardrails: &GuardrailConfig,
     command: &ReadCommand,
@@ -1066,7 +1066,7 @@ fn check_in_guardrails(
 
 /// Builds the storage read command.
 #[inline(always)]
-fn read_command(
+pub(super) fn read_command(
     plan: &SelectPlan,
     now_seconds: i64,
     tombstones_max: u64,

@@ -18,6 +18,7 @@ mod execute;
 mod explain;
 mod filter_cost;
 mod groups;
+mod in_transaction;
 mod literal;
 mod name;
 mod paging;
@@ -45,8 +46,10 @@ use helenus_schema::{ColumnKind, Table};
 use selector::Selector;
 use sort::{SortColumn, SortKey};
 
+pub(crate) use evaluate::{collection_element, udt_field};
 pub(crate) use execute::SelectExecution;
 pub(crate) use explain::explain;
+pub(crate) use in_transaction::{TransactionRead, VariableRow};
 pub(crate) use prepare::prepare;
 pub use step::{AggregateMetrics, register_verbs, validate_partial_aggregate};
 pub use step_message::{AggregateRequest, AggregateResponse};

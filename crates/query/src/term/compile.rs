@@ -11,6 +11,7 @@ use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::ColumnSpec;
 use helenus_platform::meter::Meter;
 
+use crate::transaction::Variables;
 use crate::{function, type_name};
 use helenus_common::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Schema, Table};
@@ -42,7 +43,7 @@ impl TermSize {
 
     /// Returns a generous estimate of the total size of the terms' values.
     pub(crate) fn value_bytes(&self, bound_bytes: usize) -> usize {
-        let input_bytes = 64 + self.literal_bytes + bound_bytes;
+        let input_bytes = bound_bytes.saturating_add(64 + self.literal_bytes);
         input_bytes.saturating_mul(4_usize.saturating_pow(self.growing_calls))
     }
 }
@@ -89,6 +90,11 @@ impl Markers {
         }
     }
 
+    /// Forgets the partition key of the statements so far.
+    pub(crate) fn clear_partition_key(&mut self) {
+        self.partition_key.clear();
+    }
+
     /// Returns the markers from which drivers compute the routing key (`pk_index` in the protocol
     /// specification). The result is empty unless every partition key column has a marker.
     pub(crate) fn key_indexes(&self, table: &Table) -> Vec<u16> {
@@ -121,6 +127,8 @@ pub(crate) struct TermCompiler<'a> {
     pub(crate) extended_feature: Cell<Option<&'static str>>,
     /// The statement's `USING TIMEOUT`.
     pub(crate) timeout: Option<Term>,
+    /// The variables, if the statement is part of a transaction.
+    pub(crate) variables: Option<Box<Variables>>,
 }
 
 impl<'a> TermCompiler<'a> {
@@ -140,6 +148,7 @@ impl<'a> TermCompiler<'a> {
             size: TermSize::default(),
             extended_feature: Cell::new(None),
             timeout: None,
+            variables: None,
         }
     }
 
@@ -197,10 +206,7 @@ impl<'a> TermCompiler<'a> {
                 let name = function::cast_function(cast.target);
                 self.compile_call(&name, slice::from_ref(&cast.term), receiver)
             }
-            ast::Term::Reference(reference) => Err(Error::invalid(format!(
-                "Cannot resolve reference to tuple '{}'.",
-                reference.variable.name
-            ))),
+            ast::Term::Reference(reference) => self.compile_reference(reference, receiver),
             ast::Term::Arithmetic(chain) => self.compile_arithmetic(chain, receiver),
             ast::Term::Negate(negate) => {
                 self.compile_call(NEGATE, slice::from_ref(&negate.operand), receiver)

@@ -1,0 +1,413 @@
+//! Binds a transaction, evaluates it on the rows that the coordinator reads, and responds.
+//!
+//! Everything that can fail is evaluated before the commit, including the result. An error
+//! therefore never hides a transaction that took effect.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use cql_lite::wire::{
+    BoundValue, EncodedColumns, ProtocolVersion, RESPONSE_BYTES_MAX, ResponseWriter, WriteType,
+};
+use helenus_cluster::members::TRANSACTIONS_LEVEL;
+use helenus_common::context::RequestContext;
+use helenus_common::error::{Error, Result};
+use helenus_coordinator::{
+    Coordinator, ReadSelection, SelectedRows, TransactionAccess, TransactionRequest, Update,
+    UpdateOutcome, UpdateParams, WriteStart,
+};
+use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
+use helenus_platform::runtime::block_in_place;
+use helenus_request_stats::RowCounts;
+use helenus_storage::model::LogPosition;
+
+use super::{Output, OutputValue, TransactionPlan};
+use crate::authorize::transaction_masks;
+use crate::bindings::{Bindings, OwnedBindings};
+use crate::deferred::{DeferredOutput, Execution, RemainingWork};
+use crate::execution::begin_rows;
+use crate::guardrails::statement::{check_modifications, check_select};
+use crate::modify::{WriteSequence, WriteStatement, WriteTime};
+use crate::prepared::Prepared;
+use crate::request::Request;
+use crate::select::{TransactionRead, VariableRow};
+use crate::services::Services;
+use crate::term::Environment;
+
+/// The highest estimated cost of an evaluation on the connection's thread, in nanoseconds.
+const INLINE_COST_MAX: usize = 2_000_000;
+
+/// A transaction with its bound values.
+pub(super) struct BoundTransaction {
+    services: Arc<Services>,
+    plan: Arc<TransactionPlan>,
+    bindings: OwnedBindings,
+    bound_bytes: usize,
+    /// One for each read of the plan.
+    pub(super) reads: Vec<TransactionRead>,
+    /// One for each branch of the plan.
+    pub(super) branches: Vec<WriteSequence>,
+    account: Option<Arc<ClientAccount>>,
+    /// Whether binding took too long for a thread that serves connections.
+    is_expensive: bool,
+    version: ProtocolVersion,
+    /// The request time, in microseconds.
+    now: i64,
+    /// The time at which all reads are made, and from which all TTLs count, in seconds.
+    now_seconds: i64,
+}
+
+/// The result of evaluating a transaction, apart from its mutations.
+pub(super) struct Evaluation {
+    /// The index of the branch whose condition held.
+    branch: Option<usize>,
+    /// The row of [`Output::Values`].
+    values: Vec<Option<Vec<u8>>>,
+    /// The number of variables that have a row.
+    variable_rows: u64,
+    warnings: Vec<String>,
+}
+
+/// A transaction that has been validated, and has not contacted any replica.
+pub(crate) struct PendingTransaction(TransactionRequest<BoundTransaction>);
+
+/// Starts a transaction that the client is authorized to run.
+#[inline(never)]
+pub(crate) fn start(
+    request: &Request<'_>,
+    prepared: &Prepared,
+    plan: &Arc<TransactionPlan>,
+    bindings: &Bindings<'_>,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<Execution> {
+    let Request { services, context, options, .. } = *request;
+    let (update, selection) = BoundTransaction::new(request, plan, bindings, writer)?;
+    match plan.output {
+        Output::None => writer.void(),
+        Output::Select | Output::Values(_) => begin_rows(request, prepared, writer),
+    }
+    // Empty `IN` lists can leave nothing to read or write.
+    if update.reads.iter().all(|read| read.keys().next().is_none())
+        && selection.partitions().next().is_none()
+    {
+        let rows = SelectedRows::default();
+        let (_, evaluation) = update.apply(&rows, context.timestamp_micros)?;
+        update.respond(&rows, evaluation, context, writer)?;
+        return Ok(Execution::COMPLETE);
+    }
+    for read in &update.reads {
+        read.sample_partitions(services);
+    }
+    for branch in &update.branches {
+        branch.sample_partitions(services);
+    }
+    context.trace_event(|| {
+        let writes = plan.writes().count();
+        format!("Executing a transaction with {} reads and {writes} writes", plan.reads.len())
+    });
+    let mut tombstones_max = services.guardrails.limits.tombstone.fail();
+    // The tombstones of a row must not fail a transaction that only overwrites it.
+    if plan.reads.is_empty() && !plan.writes().any(|write| write.requires_read()) {
+        tombstones_max = u64::MAX;
+    }
+    let params = UpdateParams {
+        consistency: options.consistency,
+        write_type: WriteType::Cas,
+        timestamp: context.timestamp_micros,
+        client_timestamp: None,
+        now_seconds: update.now_seconds,
+        tombstones_max,
+    };
+    let access = if plan.is_read_only() {
+        TransactionAccess::ReadOnly
+    } else {
+        TransactionAccess::ReadWrite
+    };
+    let pending = PendingTransaction(TransactionRequest { update, selection, params, access });
+    Ok(Execution::deferred(RemainingWork::Transaction(Box::new(pending))))
+}
+
+impl PendingTransaction {
+    /// Runs the transaction, and writes the response to send if its write succeeds. Returns the
+    /// write and the newest commit log position that was read.
+    pub(crate) async fn complete(
+        self: Box<Self>,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        output: &mut impl DeferredOutput,
+    ) -> Result<(WriteStart, Option<LogPosition>)> {
+        let outcome = coordinator.transact(context, self.0).await?;
+        let UpdateOutcome { update, rows, output: evaluation, write } = outcome;
+        let respond =
+            |writer: &mut ResponseWriter<'_>| update.respond(&rows, evaluation, context, writer);
+        output.response().with_writer(respond)?;
+        Ok((write?, Some(rows.newest_position())))
+    }
+}
+
+fn check_guardrails(
+    request: &Request<'_>,
+    plan: &TransactionPlan,
+    writer: &mut ResponseWriter<'_>,
+) -> Result<()> {
+    let Request { services, context, options, meter, .. } = *request;
+    let guardrails = &services.guardrails;
+    if guardrails.checks_reads {
+        for read in &plan.reads {
+            check_select(&guardrails.limits, &read.select, options.consistency, writer)?;
+        }
+    }
+    if guardrails.checks_writes && !plan.is_read_only() {
+        // Only `USING TIMESTAMP` would need the bound values.
+        let to_statement = |plan| WriteStatement { plan, bindings: Bindings::EMPTY };
+        let statements: Vec<_> = plan.writes().map(to_statement).collect();
+        let now = context.timestamp_micros;
+        check_modifications(services, &statements, None, options, now, meter, writer)?;
+    }
+    Ok(())
+}
+
+impl BoundTransaction {
+    /// Evaluates and validates all that does not depend on stored rows, in every branch. Returns
+    /// the transaction and the rows to read. `writer` receives only warnings.
+    pub(super) fn new(
+        request: &Request<'_>,
+        plan: &Arc<TransactionPlan>,
+        bindings: &Bindings<'_>,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<(BoundTransaction, ReadSelection)> {
+        let Request { services, context, meter, .. } = *request;
+        services.metadata.borrow_state().require_level(TRANSACTIONS_LEVEL, "BEGIN TRANSACTION")?;
+        check_guardrails(request, plan, writer)?;
+        let environment = request.environment(bindings);
+        let mut selection = ReadSelection::default();
+
+        let mut masks = transaction_masks(request, plan)?.into_iter();
+        let mut reads = Vec::with_capacity(plan.reads.len());
+        for read in &plan.reads {
+            let mut bound = TransactionRead::new(request, &read.select, &environment, writer)?;
+            bound.masks = masks.next().flatten();
+            bound.select(request, read.name.as_deref(), &mut selection)?;
+            reads.push(bound);
+        }
+
+        let mut branches = Vec::with_capacity(plan.branches.len());
+        for branch in &plan.branches {
+            if let Some(condition) = &branch.condition {
+                condition.validate(&environment)?;
+            }
+            branches.push(WriteSequence::new(request, &branch.writes, bindings, &mut selection)?);
+        }
+
+        let bound_bytes = bindings.bytes();
+        meter.allocate(bound_bytes)?;
+        let transaction = BoundTransaction {
+            services: Arc::clone(services),
+            plan: Arc::clone(plan),
+            bindings: bindings.to_owned(),
+            bound_bytes,
+            reads,
+            branches,
+            account: context.account.clone(),
+            is_expensive: context.is_expensive(),
+            version: writer.version(),
+            now: context.timestamp_micros,
+            now_seconds: request.now_seconds(),
+        };
+        Ok((transaction, selection))
+    }
+
+    /// Runs `work` on `rows`, without holding up the thread's other connections if it may be long.
+    fn run<T>(&self, rows: &SelectedRows, work: impl FnOnce() -> T) -> T {
+        if self.is_expensive || self.estimated_cost(rows) > INLINE_COST_MAX {
+            return block_in_place(work);
+        }
+        work()
+    }
+
+    /// Returns a generous estimate of the cost of an evaluation, in nanoseconds.
+    fn estimated_cost(&self, rows: &SelectedRows) -> usize {
+        let plan = &*self.plan;
+        // Each reference and result column may copy all the rows.
+        let mut copies = 1 + plan.references.len();
+        if let Output::Values(values) = &plan.output {
+            copies += values.len();
+        }
+        let input_bytes = rows.bytes().saturating_mul(copies).saturating_add(self.bound_bytes);
+        let term_costs = plan.term_sizes.iter().map(|size| size.evaluation_cost(input_bytes));
+        let read_costs = self.reads.iter().map(|read| read.cost_max(rows.bytes()));
+        let write_costs = self.branches.iter().map(|branch| branch.constraint_cost(input_bytes));
+        term_costs.chain(read_costs).chain(write_costs).fold(0, usize::saturating_add)
+    }
+
+    /// Returns a meter without an allowance, since the request can no longer restart.
+    fn meter(&self, rows: &SelectedRows) -> Meter {
+        Meter::new(WorkClass::Exempt, self.account.clone()).holding(rows.bytes())
+    }
+
+    fn environment<'a>(&'a self, bindings: &'a Bindings<'a>, meter: &'a Meter) -> Environment<'a> {
+        Environment::new(bindings, self.now, &*self.services.random, meter)
+    }
+
+    fn evaluate(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
+        let plan = &*self.plan;
+        let meter = &self.meter(rows);
+        let client_bindings = self.bindings.borrow();
+        let client_environment = self.environment(&client_bindings, meter);
+        let mut variables = Vec::with_capacity(self.reads.len());
+        for (read, read_plan) in self.reads.iter().zip(&plan.reads) {
+            if read_plan.name.is_some() {
+                variables.push(read.first_row(&self.services, rows, &client_environment)?);
+            }
+        }
+
+        let mut referenced_values = Vec::with_capacity(plan.references.len());
+        for reference in &plan.references {
+            let row = variables.get(reference.variable).and_then(Option::as_ref);
+            referenced_values.push(reference.evaluate(row, None, &client_environment)?);
+        }
+        let mut bindings = self.bindings.borrow();
+        for value in &referenced_values {
+            bindings.push(value.as_deref().map_or(BoundValue::Null, BoundValue::Bytes));
+        }
+
+        let branch = self.choose_branch(&self.environment(&bindings, meter))?;
+        let mut mutations = Vec::new();
+        let mut warnings = Vec::new();
+        if let Some(writes) = branch.and_then(|index| self.branches.get(index)) {
+            let time = WriteTime { timestamp, now: self.now, now_seconds: self.now_seconds };
+            (mutations, warnings) = writes.build(&self.services, &bindings, rows, time, meter)?;
+        }
+
+        let mut values = Vec::new();
+        match &plan.output {
+            Output::Values(outputs) => {
+                let is_applied = branch == Some(0);
+                values =
+                    self.output_values(outputs, &variables, is_applied, &client_environment)?;
+            }
+            Output::Select if !plan.is_read_only() => self.check_select(rows, meter)?,
+            Output::Select | Output::None => {}
+        }
+        let variable_rows = variables.iter().flatten().count() as u64;
+        Ok((mutations, Evaluation { branch, values, variable_rows, warnings }))
+    }
+
+    fn choose_branch(&self, environment: &Environment<'_>) -> Result<Option<usize>> {
+        for (index, branch) in self.plan.branches.iter().enumerate() {
+            let Some(condition) = &branch.condition else { return Ok(Some(index)) };
+            if condition.holds(environment)? {
+                return Ok(Some(index));
+            }
+        }
+        Ok(None)
+    }
+
+    fn output_values(
+        &self,
+        outputs: &[OutputValue],
+        variables: &[Option<VariableRow<'_>>],
+        is_applied: bool,
+        environment: &Environment<'_>,
+    ) -> Result<Vec<Option<Vec<u8>>>> {
+        let threshold = self.services.guardrails.limits.coordinator_read_size.fail();
+        // Half of a response is left for the metadata.
+        let bytes_max = threshold.min(RESPONSE_BYTES_MAX as u64 / 2);
+        let mut total_bytes = 0;
+        let mut values = Vec::with_capacity(outputs.len());
+        for output in outputs {
+            let OutputValue::Reference(reference) = output else {
+                values.push(Some(vec![u8::from(is_applied)]));
+                continue;
+            };
+            let row = variables.get(reference.variable).and_then(Option::as_ref);
+            let Some(read) = self.reads.get(reference.variable) else {
+                return Err(Error::server("a reference has no read"));
+            };
+            let value = reference.evaluate(row, read.masks.as_deref(), environment)?;
+            let bytes = value.as_deref().map_or(0, <[u8]>::len);
+            total_bytes += bytes as u64;
+            if total_bytes > bytes_max {
+                return Err(read.too_large_error(&self.services, bytes_max));
+            }
+            // The response holds a copy, and its buffer doubles when it is full.
+            environment.meter.allocate(3 * bytes)?;
+            values.push(value.map(Cow::into_owned));
+        }
+        Ok(values)
+    }
+
+    /// Writes the rows of the transaction's `SELECT … FROM`.
+    fn write_select(
+        &self,
+        rows: &SelectedRows,
+        meter: &Meter,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<RowCounts> {
+        let Some(read) = self.reads.last() else {
+            return Err(Error::server("the transaction's SELECT has no read"));
+        };
+        let bindings = self.bindings.borrow();
+        read.write_rows(&self.services, rows, &self.environment(&bindings, meter), writer)
+    }
+
+    /// Checks that the result of the `SELECT … FROM` can be built, and discards it.
+    fn check_select(&self, rows: &SelectedRows, meter: &Meter) -> Result<()> {
+        let mut buffer = BytesMut::new();
+        let mut writer = ResponseWriter::new(&mut buffer, self.version, 0);
+        let columns = self.plan.reads.last().map_or(&[][..], |read| &read.select.columns);
+        writer.begin_rows(&EncodedColumns::new(columns, self.version), false, None);
+        self.write_select(rows, meter, &mut writer).map(drop)
+    }
+
+    /// Completes the result that [`start`] has begun.
+    fn respond(
+        &self,
+        rows: &SelectedRows,
+        evaluation: Evaluation,
+        context: &RequestContext,
+        writer: &mut ResponseWriter<'_>,
+    ) -> Result<()> {
+        context.trace_event(|| match evaluation.branch {
+            Some(0) => "Transaction applied".to_owned(),
+            Some(index) => format!("Transaction applied its ELSE branch {index}"),
+            None => "Transaction condition does not match current values".to_owned(),
+        });
+        for warning in evaluation.warnings {
+            writer.warn(warning);
+        }
+        let mut counts = RowCounts::default();
+        match &self.plan.output {
+            Output::None => {}
+            Output::Select => {
+                // `check_select` has done the same work within the limits, before the commit.
+                let is_checked = !self.plan.is_read_only();
+                let meter = if is_checked { Meter::unlimited() } else { self.meter(rows) };
+                counts = self.run(rows, || self.write_select(rows, &meter, writer))?;
+                writer.finish_rows(None);
+            }
+            Output::Values(_) => {
+                for value in &evaluation.values {
+                    writer.cell(value.as_deref());
+                }
+                writer.end_row();
+                writer.finish_rows(None);
+                counts.returned = 1;
+            }
+        }
+        if let Some(stats) = self.plan.stats.get() {
+            counts.read += evaluation.variable_rows;
+            stats.record_rows(counts);
+        }
+        Ok(())
+    }
+}
+
+impl Update for BoundTransaction {
+    type Output = Evaluation;
+
+    fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
+        self.run(rows, || self.evaluate(rows, timestamp))
+    }
+}
