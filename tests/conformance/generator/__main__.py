@@ -13,7 +13,7 @@ MODULES = ["dml", "expressions", "dml", "schemas", "dml", "expressions", "index"
 parser = argparse.ArgumentParser(prog="tests/conformance/run differential", description=__doc__)
 parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="seed of the first case (default: random)")
 parser.add_argument("--statements", type=int, default=100_000, help="stop after the case that reaches this count")
-parser.add_argument("--module", choices=sorted({*MODULES, "cassandra6", "lwt", "tombstones"}), help="use only this generator")
+parser.add_argument("--module", choices=sorted({*MODULES, "cassandra6", "lwt", "tombstones", "transactions"}), help="use only this generator")
 arguments = parser.parse_args()
 
 
