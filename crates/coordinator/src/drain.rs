@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwap;
 use cql_lite::wire::WriteType;
-use helenus_cluster::transactions::TransactionPhase;
+use helenus_cluster::transactions::{TransactionPhase, TransactionState};
 use helenus_gossip::HostId;
 use helenus_replica::{ReplicaError, batchlog};
 use helenus_storage::model::{MutationRef, TableId};
@@ -35,6 +35,17 @@ impl WriteGuard {
     #[inline]
     pub(crate) fn is_after_drain(&self) -> bool {
         self.0.drained_epoch > 0
+    }
+
+    /// Returns whether this write may put its decision in `table`. A batch that was under way when
+    /// the mode was turned off still may, because the table's last Paxos repair follows the drain.
+    pub(crate) fn may_decide_in(&self, table: &TransactionState) -> bool {
+        match table.phase {
+            _ if table.is_closed => false,
+            TransactionPhase::Off => false,
+            TransactionPhase::Disabling => self.0.drained_epoch < table.fence_epoch,
+            _ => true,
+        }
     }
 }
 

@@ -39,6 +39,7 @@ use super::proposer::{
     TransactionKind,
 };
 use super::recovery::Lock;
+use crate::drain::WriteGuard;
 use crate::locks::{LockKey, PartitionGuard};
 use crate::read::Read;
 use crate::requests::Coordinator;
@@ -131,6 +132,7 @@ struct Participants {
     access: TransactionAccess,
     /// Whether a decision has been proposed and not been found dead.
     may_be_applied: bool,
+    guard: WriteGuard,
 }
 
 impl Coordinator {
@@ -282,8 +284,15 @@ impl Participants {
                 is_skipped: false,
             });
         }
-        let coordinator = coordinator.clone();
-        Ok(Participants { coordinator, members, selection, params, access, may_be_applied: false })
+        Ok(Participants {
+            coordinator: coordinator.clone(),
+            members,
+            selection,
+            params,
+            access,
+            may_be_applied: false,
+            guard: coordinator.in_flight_writes.enter(),
+        })
     }
 
     fn first(&self) -> &Proposer {
@@ -559,10 +568,8 @@ impl Participants {
         }
         // Other tables can be dropped without committing their decisions first.
         for index in written {
-            let id = self.members[index].partition().table;
-            let table = state.schema.table_by_id(id);
-            if table.is_some_and(|table| table.is_transactional()) && !state.is_closed_for_drop(id)
-            {
+            let table = state.transaction_state(self.members[index].partition().table);
+            if table.is_some_and(|table| self.guard.may_decide_in(table)) {
                 return Ok(Some(index));
             }
         }

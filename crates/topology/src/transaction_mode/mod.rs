@@ -8,7 +8,8 @@
 //! | --- | --- |
 //! | Draining | All members finish their requests, batches and hints; then a Paxos repair |
 //! | Repairing | All members repair their primary ranges |
-//! | Disabling, or closed for a `DROP` | A Paxos repair |
+//! | Disabling | All members finish their requests; then a Paxos repair |
+//! | Any, if closed for a `DROP` | Only a Paxos repair |
 
 pub(crate) mod member;
 
@@ -215,7 +216,7 @@ impl TransactionModeService {
         state: &Arc<ClusterState>,
         table: &PendingTable<'_>,
     ) -> Progress {
-        if table.transactions.is_closed || !table.transactions.is_enabling() {
+        if table.transactions.is_closed {
             return Ok(());
         }
         if state.bulk_load_of(table.id).is_some() {
@@ -228,6 +229,9 @@ impl TransactionModeService {
             return self.call_all(&members, request(Step::Repair)).await;
         }
         self.call_all(&members, request(Step::DrainRequests)).await?;
+        if table.transactions.phase == TransactionPhase::Disabling {
+            return Ok(());
+        }
         // A leaving member transfers its batches and hints to the others, so it comes first.
         let (leaving, staying): (Vec<&Member>, Vec<&Member>) =
             members.into_iter().partition(|member| {

@@ -156,12 +156,12 @@ fn options(consistency: Consistency) -> QueryOptions<'static> {
     QueryOptions { consistency, ..QueryOptions::default() }
 }
 
-/// Writes new rows of both tables, without any error, and returns the number per table.
+/// Writes new rows of `k.t` and `k.plain`, without any error, and returns the number per table.
 async fn write_plain_rows(mut client: Client, first_key: i32, stop: Arc<AtomicBool>) -> usize {
     let mut count = 0;
     while !stop.load(Ordering::SeqCst) {
         let key = first_key + count as i32;
-        let inserts = ["t", "other"].map(|t| format!("INSERT INTO k.{t} (a) VALUES ({key});"));
+        let inserts = ["t", "plain"].map(|t| format!("INSERT INTO k.{t} (a) VALUES ({key});"));
         let batch = format!("BEGIN BATCH {} APPLY BATCH", inserts.join(" "));
         let statements = if count % 2 == 0 { inserts.to_vec() } else { vec![batch] };
         for statement in statements {
@@ -197,7 +197,8 @@ async fn transfer(
 #[test]
 fn transfers_and_plain_writes_continue_across_changes_of_mode_and_ring() {
     let cluster = start(4, 3, |_| {});
-    for table in ["t", "other"] {
+    cluster.ddl("CREATE TABLE k.plain (a int PRIMARY KEY, v int)");
+    for table in ["t", "other", "plain"] {
         cluster.execute(0, &format!("INSERT INTO k.{table} (a, v) VALUES (0, 0)"), One).unwrap();
     }
     let stop = Arc::new(AtomicBool::new(false));
@@ -235,8 +236,10 @@ fn transfers_and_plain_writes_continue_across_changes_of_mode_and_ring() {
     cluster.run_until("transactions are enabled", || is_enabled(&cluster));
 
     let rows: usize = writers.iter().map(|count| count.get().unwrap()).sum();
-    let [paid, received] = ["t", "other"].map(|table| {
+    for table in ["t", "plain"] {
         assert_eq!(cluster.count_rows(0, &format!("SELECT a FROM k.{table}"), Quorum), rows + 1);
+    }
+    let [paid, received] = ["t", "other"].map(|table| {
         let select = format!("SELECT v FROM k.{table} WHERE a = 0");
         let balance = cluster.execute(0, &select, Quorum).unwrap();
         i32::from_be_bytes(balance.iter().next().unwrap()[0].unwrap().try_into().unwrap())
