@@ -323,3 +323,47 @@ fn change_log_has_the_permissions_and_masks_of_its_base_table() {
     let clear = secured.rows(select);
     assert!(["7", "{'a': 1}", "{'b'}"].iter().all(|value| clear.contains(value)), "{clear}");
 }
+
+#[test]
+fn transaction_needs_the_permissions_of_all_its_statements() {
+    let secured = SecuredNode::new(Authenticator::Password);
+    let options = "WITH transactional_mode = 'full'";
+    secured.admin(&[
+        &format!("CREATE TABLE k.a (k int PRIMARY KEY, n int MASKED WITH DEFAULT) {options}"),
+        &format!("CREATE TABLE k.b (k int PRIMARY KEY, n int, c int CHECK c < 9) {options}"),
+        "INSERT INTO k.a (k, n) VALUES (1, 7)",
+    ]);
+    let transaction = |body: &str| {
+        let variable = "LET a = (SELECT * FROM k.a WHERE k = 1);";
+        format!("BEGIN TRANSACTION {variable} {body} COMMIT TRANSACTION")
+    };
+    let select = transaction("SELECT a.n;");
+    secured.assert_denied(&select, "no SELECT permission on <table k.a>");
+    secured.admin(&["GRANT SELECT ON k.a TO r"]);
+    assert_eq!(secured.rows(&select), "0");
+    assert_eq!(secured.rows(&transaction("SELECT n FROM k.a WHERE k = 1;")), "0");
+
+    let unused_branch =
+        transaction("IF a IS NOT NULL THEN ELSE DELETE FROM k.b WHERE k = 1; END IF");
+    secured.assert_denied(&unused_branch, "no MODIFY permission on <table k.b>");
+    secured.admin(&["GRANT MODIFY ON k.b TO r"]);
+    secured.run(&unused_branch).unwrap();
+    secured.run(&transaction("UPDATE k.b SET n += 1 WHERE k = 1;")).unwrap();
+    let constrained = transaction("UPDATE k.b SET c += 1 WHERE k = 1;");
+    secured.assert_denied(&constrained, "no SELECT permission on <table k.b>");
+
+    let test = transaction("SELECT [applied], a.n; IF a.n = 7 THEN END IF");
+    let copy = transaction("INSERT INTO k.b (k, n) VALUES (1, a.n + 0);");
+    for cql in [&test, &copy, &format!("EXPLAIN {copy}")] {
+        secured.assert_denied(cql, "cannot query masked columns [n]");
+    }
+    secured.admin(&["GRANT SELECT_MASKED ON k.a TO r"]);
+    assert_eq!(secured.rows(&test), "true 0");
+    secured.admin(&["GRANT UNMASK ON k.a TO r"]);
+    assert_eq!(secured.rows(&test), "true 7");
+
+    assert_eq!(secured.prepare(&test).audit_category(), helenus_auth::audit::Category::Read);
+    let prepared = secured.prepare(&copy);
+    assert_eq!(prepared.audit_category(), helenus_auth::audit::Category::Write);
+    assert_eq!(prepared.audit_targets(), [(Some("k"), Some("a")), (Some("k"), Some("b"))]);
+}

@@ -11,6 +11,7 @@ mod harness;
 mod nesting;
 mod paging;
 mod prepared;
+mod transactions;
 
 use harness::TestNode;
 
