@@ -20,7 +20,10 @@ pub(crate) const SCHEMA: [&str; 5] = [
      i inet, ti time, da date, ts timestamp, ui uuid, tu timeuuid, b boolean, bl blob)",
 ];
 
-const STATEMENTS: [&str; 14] = [
+const TRANSACTIONAL_TABLE: &str =
+    "CREATE TABLE ledger (k int PRIMARY KEY, v int, l list<int>) WITH transactional_mode = 'full'";
+
+const STATEMENTS: [&str; 15] = [
     "SELECT * FROM wide WHERE k = ?",
     "SELECT * FROM wide",
     "SELECT k, c FROM wide WHERE k IN ? AND c > ? ORDER BY c DESC LIMIT ?",
@@ -35,6 +38,9 @@ const STATEMENTS: [&str; 14] = [
     "UPDATE wide SET v = ? WHERE k = ? AND c = ? IF v = ? AND s IN ?",
     "INSERT INTO types JSON ?",
     "SELECT toJson(d), cast(vi AS text), ts + du, similarity_cosine(ve, ?) FROM types WHERE k = ?",
+    "BEGIN TRANSACTION LET a = (SELECT * FROM ledger WHERE k = ?); SELECT [applied], a.l[?]; \
+     IF a.v / ? > 0 THEN UPDATE ledger SET v -= ?, l += [a.v] WHERE k = 1; \
+     ELSE INSERT INTO ledger (k, v) VALUES (?, ?); END IF COMMIT TRANSACTION",
 ];
 
 /// The node is recreated after this many requests, so that a failure depends on little history.
@@ -53,6 +59,7 @@ impl Harness {
         for statement in SCHEMA {
             fixture.run(statement).unwrap();
         }
+        fixture.run(TRANSACTIONAL_TABLE).unwrap();
         for c in 0..30 {
             let k = c % 4;
             fixture

@@ -39,7 +39,7 @@ pub fn all() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     ]
 }
 
-const STATEMENTS: [&str; 26] = [
+const STATEMENTS: [&str; 27] = [
     "CREATE KEYSPACE IF NOT EXISTS k WITH replication = {'class': 'NetworkTopologyStrategy', 'dc1': 3} AND durable_writes = false",
     "CREATE TABLE k.t (a int, b text, s text static, c frozen<map<text, list<int>>>, PRIMARY \
      KEY ((a, b), c)) WITH CLUSTERING ORDER BY (c DESC) AND gc_grace_seconds = 10",
@@ -71,6 +71,9 @@ const STATEMENTS: [&str; 26] = [
     "TRUNCATE TABLE k.t",
     "DROP TABLE IF EXISTS k.t; -- done",
     "/* c */ USE \"A b\"\"c\";",
+    "BEGIN TRANSACTION LET a = (SELECT * FROM t WHERE k = ? LIMIT 1); SELECT [applied], a.m['x']; \
+     IF a IS NULL OR (a.v + 1) * 2 > ? AND a.u.f != 1 THEN UPDATE t SET v -= a.v, l += [a.v] WHERE \
+     k = 1; ELSE DELETE FROM t WHERE k = 2; END IF COMMIT TRANSACTION",
 ];
 
 pub(crate) fn requests(version: ProtocolVersion) -> Vec<(Opcode, BytesMut)> {
@@ -206,7 +209,7 @@ fn files(entries: &[(PathBuf, Vec<u8>)]) -> Vec<Vec<u8>> {
 
 fn execute() -> Vec<Vec<u8>> {
     let mut seeds = Vec::new();
-    for statement in 0..14_u8 {
+    for statement in 0..15_u8 {
         for value in [&[0, 0, 0, 1][..], b"{\"k\": 1}", &[0, 0, 0, 0], &[]] {
             let mut seed = vec![statement, 0x50];
             for _ in 0..6 {
