@@ -73,9 +73,8 @@ impl SelectPlan {
                  use PER PARTITION LIMIT",
             ));
         }
-        let has_only_equalities = self.restrictions.clustering.iter().all(|part| part.is_equal());
-        let is_one_row =
-            !self.table.has_declared_clustering() || self.names_rows() && has_only_equalities;
+        // As in Cassandra, a variable takes the first of the rows that `IN` names.
+        let is_one_row = !self.table.has_declared_clustering() || self.names_rows();
         match variable {
             Some(name) if !is_one_row && limit != 1 => Err(Error::invalid(format!(
                 "SELECT must specify either all primary key elements or all partition key elements \

@@ -45,8 +45,6 @@ pub(crate) fn prepare(
         variables: Box::new(Variables::new(marker_count)),
         reads: Vec::new(),
         term_sizes: Vec::new(),
-        first_write_key: None,
-        last_read_key: None,
         signature: Signature::default(),
     };
     for variable in &transaction.variables {
@@ -154,10 +152,6 @@ struct Planner<'a> {
     variables: Box<Variables>,
     reads: Vec<ReadPlan>,
     term_sizes: Vec<TermSize>,
-    /// The markers of the first write's partition key.
-    first_write_key: Option<Vec<u16>>,
-    /// The markers of the last read's partition key.
-    last_read_key: Option<Vec<u16>>,
     signature: Signature,
 }
 
@@ -199,9 +193,9 @@ impl Planner<'_> {
         let select =
             self.compile(&table, |compiler| select::prepare(compiler, &table, statement, text))?;
         select.check_in_transaction(name)?;
-        self.last_read_key = Some(self.markers.key_indexes(&table));
-        if let Some(name) = name {
-            self.variables.define(name, &select)?;
+        match name {
+            Some(name) => self.variables.define(name, &select)?,
+            None => self.offer_routing_key(&table),
         }
         let name = name.map(str::to_owned);
         self.reads.push(ReadPlan { name, select: Arc::new(select), used_columns: Vec::new() });
@@ -302,11 +296,17 @@ impl Planner<'_> {
         let plan =
             self.compile(&table, |compiler| plan_modification(compiler, &table, statement))?;
         plan.check_in_transaction()?;
-        if self.first_write_key.is_none() {
-            self.first_write_key = Some(self.markers.key_indexes(&table));
-        }
+        self.offer_routing_key(&table);
         let has_references = self.variables.references.len() > reference_count;
         Ok(WritePlan { plan: Arc::new(plan), has_references })
+    }
+
+    /// Takes the routing key from the statement just compiled, unless there is one already. As in
+    /// Cassandra, it is that of the first `SELECT` or write whose whole partition key is bound.
+    fn offer_routing_key(&mut self, table: &Table) {
+        if self.signature.key_indexes.is_empty() {
+            self.signature.key_indexes = self.markers.key_indexes(table);
+        }
     }
 
     fn finish(self, output: Output, branches: Vec<Branch>) -> Result<(TransactionPlan, Signature)> {
@@ -319,15 +319,15 @@ impl Planner<'_> {
         }
         let stats = Default::default();
         let plan = TransactionPlan { reads, output, references, branches, term_sizes, stats };
-
-        // Drivers take the routing keyspace from the markers, so all must belong to one table.
-        let first_table = plan.tables().next().map(|table| table.id);
-        if plan.tables().all(|table| Some(table.id) == first_table) {
-            signature.key_indexes = self.first_write_key.or(self.last_read_key).unwrap_or_default();
-        }
         signature.has_changeable_columns |=
             signature.columns.iter().flatten().any(|column| has_udt(&column.ty));
         signature.markers = self.markers.finish()?;
+        // Drivers take the routing keyspace from the markers, so all must belong to one table.
+        let mut tables = signature.markers.iter().map(|marker| (&marker.keyspace, &marker.table));
+        let first_table = tables.next();
+        if tables.any(|table| Some(table) != first_table) {
+            signature.key_indexes.clear();
+        }
         Ok((plan, signature))
     }
 }
