@@ -50,7 +50,6 @@ class Table(Workload):
     def __init__(self, rng, number, key_types, cell_types):
         self.name, self.number = f"t{number}", number
         self.key_types, self.cell_types = key_types, cell_types
-        self.has_edge_values = True
         super().__init__(rng)
 
     def frozen_type(self, nested=0):
@@ -72,11 +71,18 @@ class Table(Workload):
         return columns
 
     def term(self, ty, domain=None, edge_rate=0.01, unset=True):
-        return super().term(ty, domain, edge_rate if self.has_edge_values else 0, unset)
+        return super().term(ty, domain, 0, unset)
 
     def slice(self, columns, edge_rate):
         # Cassandra fails on a transaction that reads an empty slice [internal-error].
         return super().slice(columns, edge_rate)[: 2 if self.chance(0.2) else 1]
+
+    def in_values(self, ty, domain=None, edge_rate=0):
+        # No empty list [transaction-validation], and no duplicates [internal-error].
+        values = self.sample(sorted(set(domain or [self.literal(ty)])), 1, 3)
+        if self.prepared and self.chance(0.4):
+            return marker(f"[{', '.join(values)}]")
+        return "(" + ", ".join(self.constant(value, 0) for value in values) + ")"
 
     def rename(self, statement):
         return re.sub(r"\b(TABLE|INTO|UPDATE|FROM) t\b", rf"\1 {self.name}", statement)
@@ -108,10 +114,9 @@ class Transaction(Values):
         self.prepared = self.chance(0.5)
         self.rows, self.references = [], []
         self.written = set()
-        self.written_tables = []
+        self.written_tables, self.deleted_tables = [], []
         for table in tables:
             table.prepared = self.prepared
-            table.has_edge_values = False
 
     def let(self):
         table, name = self.pick(self.tables), f"r{len(self.rows)}"
@@ -181,11 +186,12 @@ class Transaction(Values):
         if self.chance(0.25):
             return self.pick(self.readable_references()).text + null_test
         reference = self.pick(self.references)
-        operator = self.pick(OPERATORS)
+        # Durations have no order [transaction-validation].
+        operator = self.pick(("=", "!=") if "duration" in str(reference.type) else OPERATORS)
         parent = reference.parent
         if parent and parent.kind == "map" and parent.parts[0] != parent.parts[1]:  # [map-element-condition]
             return reference.text + null_test
-        if parent and parent.kind == "set" and self.chance(0.9):
+        if parent and parent.kind == "set":  # [transaction-extensions]
             return reference.text + null_test
         value = self.pick(reference.domain) if reference.domain else self.literal(reference.type)
         value = self.constant(value, 0)
@@ -233,8 +239,8 @@ class Transaction(Values):
             if ty.kind == "map":
                 forms.append(self.element_assignment(name, self.literal(ty.parts[0]), ty.parts[1]))
         forms = self.sample(forms, 1, 2)
-        # An operation with a reference must be the only one on its column.
-        if any(map(REFERENCE.search, forms)) and self.chance(0.97):
+        # An operation with a reference must be the only one on its column [transaction-extensions].
+        if any(map(REFERENCE.search, forms)):
             return forms[0]
         return ", ".join(forms)
 
@@ -256,6 +262,13 @@ class Transaction(Values):
                 claimed.append(column)
         return claimed
 
+    def delete_rows(self):
+        table = self.pick(self.tables)
+        self.deleted_tables.append(table)
+        table.pick_key()
+        relations = table.equalities(table.partition, 0.1) + table.clustering_range(0.1)
+        return f"DELETE FROM {table.name} WHERE {' AND '.join(relations)};"
+
     def write(self):
         table = self.pick(self.tables)
         self.written_tables.append(table)
@@ -265,18 +278,16 @@ class Transaction(Values):
         static_only = columns and all(c in table.statics for c in columns)
         keys = table.partition + ([] if static_only else table.clustering)
         where = " AND ".join(table.key_relations(key, keys))
-        kind = self.pick(["insert"] * 6 + ["update"] * 10 + ["delete columns"] * 2 + ["delete rows"])
-        if kind == "delete rows":
-            relations = table.equalities(table.partition, 0.1) + table.clustering_range(0.1)
-            return f"DELETE FROM {table.name} WHERE {' AND '.join(relations)};"
+        kind = self.pick(["insert"] * 6 + ["update"] * 10 + ["delete"] * 2)
         if kind == "insert" or not columns:
             values = [self.constant(key[c.name], 0.001) for c in keys] + [self.whole_value(c) for c in columns]
             return f"INSERT INTO {table.name} ({names(keys + columns)}) VALUES ({', '.join(values)});"
-        # No operation reads a static column [transaction-unread-row].
+        # No operation reads a static column [transaction-unread-row] or a deleted row [transaction-order].
+        readable = [] if table in self.deleted_tables else table.regulars
         if kind == "update":
-            assignments = ", ".join(self.assignment(c, c in table.regulars) for c in columns)
+            assignments = ", ".join(self.assignment(c, c in readable) for c in columns)
             return f"UPDATE {table.name} SET {assignments} WHERE {where};"
-        targets = ", ".join(table.deletion(c, c in table.regulars and self.chance(0.3)) for c in columns)
+        targets = ", ".join(table.deletion(c, c in readable and self.chance(0.3)) for c in columns)
         return f"DELETE {targets} FROM {table.name} WHERE {where};"
 
     def steps(self, number):
@@ -289,9 +300,11 @@ class Transaction(Values):
             conditions = [self.condition() for _ in range(self.pick([1, 1, 1, 1, 2, 3]))]
             parts.append(f"IF {' AND '.join(conditions)} THEN")
         if not is_read_only:
-            writes = [self.write() for _ in range(self.pick([1, 1, 2, 2, 3, 5]))]
             # Deletions of rows come first [transaction-order].
-            parts += sorted(writes, key=lambda write: not write.startswith("DELETE FROM"))
+            count = self.pick([1, 1, 2, 2, 3, 5])
+            deletion_count = sum(self.chance(0.08) for _ in range(count))
+            parts += [self.delete_rows() for _ in range(deletion_count)]
+            parts += [self.write() for _ in range(count - deletion_count)]
         if is_conditional:
             parts.append(f"INSERT INTO witness (k) VALUES ({number}); END IF")
         statement = f"BEGIN TRANSACTION {' '.join(parts)} COMMIT TRANSACTION"
@@ -302,13 +315,12 @@ class Transaction(Values):
             # The runner counts the conditions that held by this query.
             yield step(f"SELECT k FROM witness WHERE k = {number}")
         for table in self.tables:
-            if table in self.written_tables:
+            if table in self.written_tables + self.deleted_tables:
                 yield step(table.contents())
 
 
 def ordinary_steps(table):
     table.prepared = table.chance(0.5)
-    table.has_edge_values = False
     table.pick_key()
     if table.chance(0.4):
         yield table.rename(table.select())
