@@ -26,6 +26,7 @@ use helenus_internode::{Call, Encoded, Failure, RequestError};
 use helenus_replica::ReplicaError;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
+use helenus_storage::model::TableId;
 
 use super::message::{Partition, Phase, Report, Request, Response, Vote};
 use crate::requests::Coordinator;
@@ -235,6 +236,14 @@ impl Electorate {
         self.is_quorum(&complete)
             || self.is_quorum(nodes)
                 && replicas.filter(is_required).all(|index| nodes.contains(index))
+    }
+
+    /// Returns whether every write of `table` has been a Paxos value, so that nothing can shadow
+    /// the next one. A sole replica writes without ballots, and its clock may be set back.
+    pub(super) fn has_only_paxos_values(&self, table: TableId) -> bool {
+        let transactions = self.state.transaction_state(table);
+        transactions.is_some_and(|transactions| transactions.fence_epoch == 0)
+            && !self.placement.has_or_had_one_replica()
     }
 
     /// Returns whether a voter's data counts toward a read at this consistency level.

@@ -353,7 +353,9 @@ impl Proposer {
             return Ok((origin, Candidate { proposal, rows, output }));
         }
         self.check_committable(&electorate, &mutation, mutations.is_empty(), params.consistency)?;
-        if let Some(overwritten) = selection.overwritten(&mutation, params.now_seconds)? {
+        if !electorate.has_only_paxos_values(self.partition.table)
+            && let Some(overwritten) = selection.overwritten(&mutation, params.now_seconds)?
+        {
             // Unless the ballot is preempted, only plain writes can be newer.
             let partition = PartitionRows::for_overwritten(first_timestamp);
             rows.merge(Box::pin(self.read_quorum(overwritten, partition)).await?, None);

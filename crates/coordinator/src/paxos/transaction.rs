@@ -508,7 +508,7 @@ impl Participants {
                 return Err(failed(error));
             }
         };
-        let shadowed = self.find_shadowed(&writes, ballot.0, &mut rows, false).await;
+        let shadowed = self.find_shadowed(&writes, ballot.0, &mut rows, Some(&promises)).await;
         if let Some((index, timestamp)) = shadowed.map_err(failed)? {
             // The data may be that of a later transaction, which then preempts the validation.
             Box::pin(self.validate(&promises, ballot)).await?;
@@ -580,22 +580,28 @@ impl Participants {
     }
 
     /// Returns a participant with data that would shadow its write, and that data's timestamp.
+    /// Without `promises`, it reads only this node.
     async fn find_shadowed(
         &self,
         writes: &Writes,
         timestamp: i64,
         rows: &mut SelectedRows,
-        is_local: bool,
+        promises: Option<&[Promise]>,
     ) -> Result<Option<(usize, i64)>> {
         let mut reads = Vec::new();
-        for (member, mutation) in self.members.iter().zip(writes) {
+        for (index, (member, mutation)) in self.members.iter().zip(writes).enumerate() {
+            if let Some(promises) = promises
+                && promises[index].electorate.has_only_paxos_values(member.partition().table)
+            {
+                continue;
+            }
             if !mutation.is_empty()
                 && let Some(command) =
                     self.selection.overwritten(mutation, self.params.now_seconds)?
             {
                 reads.push(Box::pin(async move {
                     let collector = PartitionRows::for_overwritten(timestamp);
-                    if is_local {
+                    if promises.is_none() {
                         let read = Read::local(member.partition().keyspace, command);
                         return member.proposer.collect(read, collector).await;
                     }
@@ -858,7 +864,7 @@ impl Participants {
                 let write = WriteStart::Local(rows.newest_position());
                 return Ok(Some(Completion { rows, output, write }));
             }
-            let shadowed = self.find_shadowed(&writes, timestamp, &mut rows, true).await?;
+            let shadowed = self.find_shadowed(&writes, timestamp, &mut rows, None).await?;
             let Some((index, conflict)) = shadowed else {
                 let options =
                     WriteOptions::new(self.params.consistency, WriteType::Cas, records.len());
