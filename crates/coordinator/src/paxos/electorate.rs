@@ -32,8 +32,8 @@ use super::message::{Partition, Phase, Report, Request, Response, Vote};
 use crate::requests::Coordinator;
 
 /// A round contacts the spare voters once it has taken this many times the average.
-const SPECULATION_ROUNDS: u32 = 4;
-const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(5);
+pub(super) const SPECULATION_ROUNDS: u32 = 4;
+pub(super) const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(5);
 
 /// Returns whether `present` replicas intersect every quorum of `factor` replicas, or are all of the
 /// `remaining` ones that have not left and are not being removed.

@@ -10,11 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::select;
+use futures_util::future::{Either, select};
 use helenus_cluster::placement::ReplicaNode;
 use helenus_common::context::RequestContext;
 use helenus_gossip::HostId;
-use helenus_internode::{BASE_LEVEL, Failure, OneWay, Rpc, Target, Verb, VerbRegistry};
+use helenus_internode::{
+    BASE_LEVEL, Failure, OneWay, RequestError, Rpc, Target, Verb, VerbRegistry,
+};
 use helenus_platform::channel::bounded;
 use helenus_platform::stop::StopFlag;
 use helenus_replica::failure;
@@ -22,6 +24,7 @@ use helenus_storage::model::{TableId, Token};
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
+use super::electorate::{SPECULATION_DELAY_MIN, SPECULATION_ROUNDS};
 use super::message::Partition;
 use crate::locks::{LockKey, PartitionLocks};
 use crate::requests::Coordinator;
@@ -190,7 +193,7 @@ impl Coordinator {
         let arbiter = (!node.is_self).then_some(node.target);
         let lease = Lease { coordinator: self.clone(), arbiter, id };
         let grant = match &arbiter {
-            Some(target) => peers.internode.call(target, request, now + wait, None).await.ok(),
+            Some(target) => self.request_lease(target, request, now + wait).await,
             None => self.grant_lease(node.host_id, request, now + wait).ok()?.await.ok(),
         };
         let Some(grant) = grant else {
@@ -202,6 +205,31 @@ impl Coordinator {
         }
         self.paxos.metrics.leases.increment();
         Some(lease)
+    }
+
+    /// Waits for a remote arbiter's grant. A long queue and an arbiter that has lost power look the
+    /// same, so after a few rounds it repeats the request, which a live arbiter refuses at once.
+    async fn request_lease(
+        &self,
+        arbiter: &Target,
+        request: LeaseRequest,
+        deadline: Duration,
+    ) -> Option<LeaseGrant> {
+        let peers = self.peers()?;
+        let delay = (self.paxos.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN);
+        let mut grant = pin!(peers.internode.call(arbiter, request, deadline, None));
+        if let Some(result) = self.runtime.timeout(delay, grant.as_mut()).await {
+            return result.ok();
+        }
+        // If it arrives after the lease has ended, it must not hold up the queue.
+        let repetition = LeaseRequest { duration_micros: 0, ..request };
+        let refusal = peers.internode.call(arbiter, repetition, deadline, None);
+        let refusal = pin!(self.runtime.timeout(delay, refusal));
+        match select(grant, refusal).await {
+            Either::Left((result, _)) => result.ok(),
+            Either::Right((Some(Err(RequestError::Failed(_))), grant)) => grant.await.ok(),
+            Either::Right(_) => None,
+        }
     }
 
     /// Queues a request as the arbiter, and returns a future for its grant.

@@ -176,6 +176,8 @@ pub(crate) struct Proposer {
     conflict_wait: Duration,
     /// The turn among coordinators. It is returned before the next local transaction requests it.
     pub(super) lease: Option<Lease>,
+    /// Whether it has asked for a lease in vain.
+    pub(super) has_missed_lease: bool,
     /// The place at the head of this node's queue for the partition.
     pub(super) turn: Option<PartitionGuard>,
 }
@@ -216,6 +218,7 @@ impl Proposer {
             immediate_retries: 0,
             conflict_wait: Duration::ZERO,
             lease: None,
+            has_missed_lease: false,
             turn: None,
         }
     }
@@ -814,6 +817,7 @@ impl Proposer {
         let Proposer { coordinator, context, partition, .. } = self;
         if coordinator.paxos.leases.is_contended(partition.lock_key(), self.started_at) {
             self.lease = Box::pin(coordinator.acquire_lease(context, partition, rounds)).await;
+            self.has_missed_lease = self.lease.is_none();
         }
     }
 

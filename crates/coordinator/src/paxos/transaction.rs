@@ -395,11 +395,18 @@ impl Participants {
         for member in &mut self.members {
             member.proposer.lease = None;
         }
+        // An arbiter that is down must not delay every partition in every attempt.
+        if self.members.iter().any(|member| member.proposer.has_missed_lease) {
+            return;
+        }
         let mut previous = None;
         for Participant { proposer, .. } in &mut self.members {
             let key = Some(proposer.partition.lock_key());
             if key != previous {
                 proposer.wait_for_lease(LEASE_ROUNDS).await;
+            }
+            if proposer.has_missed_lease {
+                return;
             }
             previous = key;
         }
