@@ -317,7 +317,7 @@ impl Condition {
     }
 }
 
-fn is_empty_collection(ty: &CqlType, bytes: &[u8]) -> bool {
+pub(crate) fn is_empty_collection(ty: &CqlType, bytes: &[u8]) -> bool {
     matches!(ty, CqlType::List(_) | CqlType::Set(_) | CqlType::Map(..)) && bytes == [0; 4]
 }
 

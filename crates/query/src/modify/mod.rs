@@ -32,7 +32,7 @@ mod update_function;
 mod write;
 
 pub(crate) use batch::check as check_batch;
-pub(crate) use condition::{check_durations, evaluate_comparison};
+pub(crate) use condition::{check_durations, evaluate_comparison, is_empty_collection};
 pub(crate) use delete::prepare as prepare_delete;
 pub(crate) use execute::{WriteRequest, WriteStatement};
 pub(crate) use explain::push_statement;

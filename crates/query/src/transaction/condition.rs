@@ -11,7 +11,7 @@ use helenus_common::error::{Error, Result};
 
 use super::reference::first_reference;
 use crate::function::format_argument;
-use crate::modify::{check_durations, evaluate_comparison};
+use crate::modify::{check_durations, evaluate_comparison, is_empty_collection};
 use crate::term::{Environment, Receiver, Term, TermCompiler, TermValue};
 
 /// A compiled condition.
@@ -28,6 +28,8 @@ pub(super) enum Condition {
 pub(super) struct Operand {
     term: Term,
     has_references: bool,
+    /// Whether it is a whole non-frozen column. A part of a frozen value can have the same type.
+    is_multi_cell: bool,
 }
 
 /// Compiles `reference IS [NOT] NULL`.
@@ -112,18 +114,39 @@ fn compile_operand(
     let is_widened = own_receiver.is_some_and(|own| {
         own.ty != receiver.ty && own.ty.is_numeric() && receiver.ty.is_numeric()
     });
+    let is_column = matches!(term, ast::Term::Reference(reference) if reference.path.is_empty());
+    let is_multi_cell = is_column && own_receiver.is_some_and(|own| own.ty.is_multi_cell());
     let term = if is_widened {
         let cast = format!("cast_as_{}", receiver.ty);
         compiler.compile_call(&cast, slice::from_ref(term), receiver)?
     } else {
         compiler.compile(term, receiver)?
     };
-    Ok(Operand { term, has_references: own_receiver.is_some() })
+    Ok(Operand { term, has_references: own_receiver.is_some(), is_multi_cell })
 }
 
 /// Returns the bytes of a value that is present. As in Cassandra, an empty number is not.
 fn present_bytes<'v>(value: &'v TermValue<'_>, ty: &CqlType) -> Option<&'v [u8]> {
     value.bytes().filter(|bytes| !bytes.is_empty() || ty.is_empty_meaningful())
+}
+
+/// Rejects an inequality with an empty non-frozen collection, which stands for null. As in
+/// Cassandra, this is checked only once the other operand has a value.
+fn check_ordered_operands(
+    operator: CompareOperator,
+    ty: &CqlType,
+    operands: [&[u8]; 2],
+) -> Result<()> {
+    if matches!(operator, CompareOperator::Equal | CompareOperator::NotEqual) {
+        return Ok(());
+    }
+    if operands.iter().any(|bytes| is_empty_collection(ty, bytes)) {
+        return Err(Error::invalid(format!(
+            "Invalid comparison with an empty {ty} for operator \"{}\"; use IS NULL or IS NOT NULL",
+            operator.symbol()
+        )));
+    }
+    Ok(())
 }
 
 impl Condition {
@@ -160,6 +183,9 @@ impl Condition {
                 let right = right.term.evaluate(environment)?;
                 let Some(left) = present_bytes(&left, ty) else { return Ok(false) };
                 let Some(right) = present_bytes(&right, ty) else { return Ok(false) };
+                if operands.iter().any(|operand| operand.is_multi_cell) {
+                    check_ordered_operands(*operator, ty, [left, right])?;
+                }
                 environment.meter.charge(cost::scan(ty, left.len() + right.len()))?;
                 evaluate_comparison(*operator, ty.unfrozen(), Some(left), Some(right))
             }
