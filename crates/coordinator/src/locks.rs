@@ -1,7 +1,8 @@
 //! Partition locks that serialize read-before-write requests and Paxos rounds.
 //!
-//! Locks are granted in arrival order, so no waiter starves. A partition takes memory only while it
-//! is locked.
+//! Locks are granted in arrival order, so no waiter starves. A request joins the queues of all its
+//! partitions at once, so it waits only for earlier requests, and cannot deadlock. A partition
+//! takes memory only while it is locked.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -29,6 +30,8 @@ struct Shard {
 /// A set of partition locks.
 pub(crate) struct PartitionLocks {
     shards: [Arc<Mutex<Shard>>; SHARDS],
+    /// Held while a request joins several queues, so that all queues agree on the order.
+    arrival: Mutex<()>,
 }
 
 /// A place in the queue of one lock. Dropping it releases the lock or leaves the queue.
@@ -45,7 +48,7 @@ pub(crate) struct PartitionGuard(SmallVec<[Ticket; 1]>);
 
 impl PartitionLocks {
     pub(crate) fn new() -> Self {
-        Self { shards: std::array::from_fn(|_| Arc::default()) }
+        Self { shards: std::array::from_fn(|_| Arc::default()), arrival: Mutex::new(()) }
     }
 
     /// Locks the given partitions, or returns `None` if any is already locked. `keys` must be
@@ -64,19 +67,30 @@ impl PartitionLocks {
         Some(guard)
     }
 
-    /// Locks the given partitions. `keys` must be sorted, which avoids deadlock.
+    /// Locks the given partitions. `keys` must be sorted.
     pub(crate) async fn lock(&self, keys: &[LockKey]) -> PartitionGuard {
-        let mut guard = PartitionGuard(SmallVec::new());
-        for key in keys {
-            if !guard.ends_with(*key) {
-                let (ticket, is_granted) = self.enqueue(*key);
-                if !is_granted {
-                    ticket.granted().await;
-                }
-                guard.0.push(ticket);
+        let (guard, is_granted) = self.enqueue_all(keys);
+        if !is_granted {
+            for ticket in &guard.0 {
+                ticket.granted().await;
             }
         }
         guard
+    }
+
+    /// Takes a ticket for each key, and returns whether all hold their locks.
+    fn enqueue_all(&self, keys: &[LockKey]) -> (PartitionGuard, bool) {
+        let _arrival = (keys.len() > 1).then(|| self.arrival.lock());
+        let mut guard = PartitionGuard(SmallVec::new());
+        let mut are_granted = true;
+        for key in keys {
+            if !guard.ends_with(*key) {
+                let (ticket, is_granted) = self.enqueue(*key);
+                are_granted &= is_granted;
+                guard.0.push(ticket);
+            }
+        }
+        (guard, are_granted)
     }
 
     /// Returns whether the partition is locked.
@@ -97,6 +111,15 @@ impl PartitionLocks {
 }
 
 impl PartitionGuard {
+    /// Moves the lock of `key`, if this guard still holds it, to a guard of its own.
+    pub(crate) fn split_off(&mut self, key: LockKey) -> PartitionGuard {
+        let mut guard = PartitionGuard::default();
+        if let Ok(index) = self.0.binary_search_by_key(&key, |ticket| ticket.key) {
+            guard.0.push(self.0.remove(index));
+        }
+        guard
+    }
+
     fn ends_with(&self, key: LockKey) -> bool {
         self.0.last().is_some_and(|ticket| ticket.key == key)
     }
@@ -157,6 +180,20 @@ mod tests {
         drop(held);
         assert!(locks.try_lock([A, B]).is_some());
         assert!(locks.shards.iter().all(|shard| shard.lock().queues.is_empty()));
+    }
+
+    #[test]
+    fn request_for_several_locks_is_not_overtaken_while_it_waits_for_the_first() {
+        let locks = PartitionLocks::new();
+        let held = locks.try_lock([A]).unwrap();
+        let mut both = Box::pin(locks.lock(&[A, B]));
+        assert!((&mut both).now_or_never().is_none());
+        assert!(locks.try_lock([B]).is_none());
+        drop(held);
+        let mut both = both.now_or_never().unwrap();
+        drop(both.split_off(B));
+        assert!(locks.is_locked(A));
+        assert!(!locks.is_locked(B));
     }
 
     #[test]

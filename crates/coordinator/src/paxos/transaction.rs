@@ -40,7 +40,7 @@ use super::proposer::{
 };
 use super::recovery::Lock;
 use crate::drain::WriteGuard;
-use crate::locks::{LockKey, PartitionGuard};
+use crate::locks::LockKey;
 use crate::read::Read;
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRead, PartitionRows, ReadSelection, SelectedRows};
@@ -375,22 +375,23 @@ impl Participants {
         Ok(())
     }
 
-    /// Waits for this node's earlier transactions. The fixed order avoids deadlock.
+    fn lock_keys(&self) -> Vec<LockKey> {
+        self.members.iter().map(|member| member.partition().lock_key()).collect()
+    }
+
+    /// Waits for this node's earlier transactions on any of the partitions.
     async fn wait_for_turns(&mut self) -> Result<()> {
-        let mut previous = None;
-        for Participant { proposer, .. } in &mut self.members {
-            let key = Some(proposer.partition.lock_key());
-            // Partitions whose tokens collide share a turn.
-            if key == previous {
-                proposer.turn = Some(PartitionGuard::default());
-            }
-            proposer.wait_for_turn().await?;
-            previous = key;
+        let Coordinator { paxos, runtime, .. } = &*self.coordinator;
+        let keys = self.lock_keys();
+        let turns = runtime.timeout(self.first().time_remaining(), paxos.queue.lock(&keys)).await;
+        let mut turns = turns.ok_or_else(|| self.first().contention_timeout())?;
+        for (member, key) in self.members.iter_mut().zip(keys) {
+            member.proposer.turn = Some(turns.split_off(key));
         }
         Ok(())
     }
 
-    /// Waits for the other coordinators of the contended partitions, in the same order.
+    /// Waits for the other coordinators of the contended partitions. The order avoids deadlock.
     async fn wait_for_leases(&mut self) {
         for member in &mut self.members {
             member.proposer.lease = None;
@@ -486,7 +487,7 @@ impl Participants {
         if InjectedFault::TransactionSkipsReadSet.is_active() {
             for member in &mut self.members {
                 member.proposer.lease = None;
-                member.proposer.turn = Some(PartitionGuard::default());
+                member.proposer.turn = Some(crate::locks::PartitionGuard::default());
             }
             Box::pin(self.skip_read_set(update)).await?;
         }
@@ -844,7 +845,7 @@ impl Participants {
         let context = self.first().context.clone();
         let partitions: Vec<Partition> =
             self.members.iter().map(|member| member.partition().clone()).collect();
-        let keys: Vec<LockKey> = partitions.iter().map(Partition::lock_key).collect();
+        let keys = self.lock_keys();
         let mut earliest = coordinator.earliest_timestamp(self.params.client_timestamp);
         let mut conflict_wait = Duration::ZERO;
         loop {
