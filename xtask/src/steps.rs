@@ -135,6 +135,13 @@ pub(crate) const CI: &[Step] = &[
         ],
     },
     Step {
+        name: "model",
+        summary: "The protocol of transactions in the model checker Spin",
+        needs: &["packages"],
+        after: &[],
+        commands: &["tests/model/run"],
+    },
+    Step {
         name: "python",
         summary: "The wheel and its pytest fixtures",
         needs: &["packages", "build"],
@@ -332,6 +339,13 @@ pub(crate) const EXTENDED: &[Step] = &[
             "tests/linearizability/run target/release/helenus --duration 5m",
             "tests/linearizability/run target/release/helenus --transactions --duration 5m",
         ],
+    },
+    Step {
+        name: "model",
+        summary: "The protocol of transactions in Spin, with the large scenarios",
+        needs: &["packages"],
+        after: &[],
+        commands: &["tests/model/run --extended"],
     },
     Step {
         name: "applications",
