@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from dml import COLLECTIONS, FIELDS, INEQUALITIES, INT, NUMBERS, Type, Values, Workload, marker, names, step
 
 TABLE_COUNT = 3
-STEP_COUNT = 600
+STEP_COUNT = 1000
 OPERATORS = ("=", "=", "!=", "!=", *INEQUALITIES)
 REFERENCE = re.compile(r"\br\d\.")
 LEVELS = ("QUORUM", "QUORUM", "ALL", "SERIAL")
@@ -45,12 +45,14 @@ class Reference:
 
 
 class Table(Workload):
-    counter_rate, timestamped_rate, transaction_rate = 0, 0, 0.3
+    counter_rate, timestamped_rate = 0, 0
 
     def __init__(self, rng, number, key_types, cell_types):
         self.name, self.number = f"t{number}", number
         self.key_types, self.cell_types = key_types, cell_types
         super().__init__(rng)
+        # No conditional updates beside static columns [transaction-unread-row].
+        self.transaction_rate = 0 if self.statics else 0.5
 
     def frozen_type(self, nested=0):
         return self.pick(self.key_types)
@@ -84,12 +86,21 @@ class Table(Workload):
             return marker(f"[{', '.join(values)}]")
         return "(" + ", ".join(self.constant(value, 0) for value in values) + ")"
 
+    def using(self, timestamp, ttl):
+        return ""  # [transactional-timestamp] [transaction-ttl]
+
+    def assignment(self, column, may_read, conditional):
+        return super().assignment(column, may_read and column in self.regulars, conditional)  # [transaction-unread-row]
+
+    def deletion(self, column, may_read):
+        return super().deletion(column, may_read and column in self.regulars)
+
     def rename(self, statement):
         return re.sub(r"\b(TABLE|INTO|UPDATE|FROM) t\b", rf"\1 {self.name}", statement)
 
     def create_table(self):
         mode = self.pick(["full", "mixed_reads"])
-        # No default TTL [transaction-default-ttl].
+        # No default TTL [transaction-ttl].
         return re.sub(r"default_time_to_live = \d+", f"transactional_mode = '{mode}'", self.rename(list(self.create())[1]))
 
     def pick_key(self):
@@ -194,6 +205,10 @@ class Transaction(Values):
         if parent and parent.kind == "set":  # [transaction-extensions]
             return reference.text + null_test
         value = self.pick(reference.domain) if reference.domain else self.literal(reference.type)
+        if parent and reference.type.kind == "text":
+            # The result must be false for an empty element [transaction-empty-element].
+            value = self.pick(["'B'", "'a'", "'ab'"])
+            return f"{reference.text} {self.pick(['=', '>', '>='])} {self.constant(value, 0)}"
         value = self.constant(value, 0)
         if self.chance(0.15):
             return f"{value} {operator} {reference.text}"
