@@ -23,7 +23,11 @@ pub(super) fn text(requested: &[String]) -> String {
     }
     // Multi-word topics may be written with spaces or underscores.
     let joined = requested.join("_");
-    if let Some(text) = topic(&joined) {
+    if joined.eq_ignore_ascii_case("begin") {
+        return text(&["BATCH".to_owned(), "TRANSACTION".to_owned()]);
+    }
+    let joined = joined.to_ascii_uppercase();
+    if let Some(text) = topic(joined.strip_prefix("BEGIN_").unwrap_or(&joined)) {
         return format!("\n{text}\n\n");
     }
     let mut out = String::new();
@@ -71,6 +75,8 @@ mod tests {
         let help_for = |text: &str| super::text(&[text.to_owned()]);
         assert!(help_for("select").contains("SELECT"));
         assert!(text(&["create".to_owned(), "table".to_owned()]).contains("PRIMARY KEY"));
+        assert_eq!(text(&["begin".to_owned(), "transaction".to_owned()]), help_for("transaction"));
+        assert_eq!(help_for("begin"), help_for("batch") + &help_for("transaction"));
         assert!(help_for("selct").contains("Did you mean SELECT?"));
     }
 }

@@ -8,7 +8,7 @@ use super::builtins::FUNCTIONS;
 use super::error::ShellError;
 use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
-use super::sql_advice::{advice_for_unknown_type, find_sql_habit};
+use super::sql_advice::{advice_for_unknown_type, find_sql_habit, find_transaction_mistake};
 use helenus_common::suggest::closest_match;
 use helenus_schema::TableOptions;
 
@@ -89,6 +89,11 @@ pub(super) fn report(
     let mut habit = None;
     if error.kind == ErrorKind::Syntax {
         habit = find_sql_habit(statement, &|name| is_column(name, statement, schema));
+        if habit.is_none()
+            && let Some(span) = span
+        {
+            habit = find_transaction_mistake(statement, span.start);
+        }
     }
     // The parser often fails a token after the cause, and then a similar keyword is no remedy.
     if let Some((token, _)) = habit
@@ -165,8 +170,8 @@ fn locate_syntax_error(error: &ErrorBody, statement: &str) -> (Option<Span>, Opt
     let word = statement.get(span.start..span.end).unwrap_or_default();
     let is_word = !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_alphabetic());
     let is_keyword = Keyword::lookup(word.as_bytes()).is_some();
-    // A message without a position is about a rule other than the grammar's.
-    if !is_word || is_keyword || reported_position.is_none() {
+    // A message without a position, or for a statement that parses, is not about the grammar.
+    if !is_word || is_keyword || reported_position.is_none() || local_error.is_none() {
         return (Some(span), None);
     }
     let expected = local_error.and_then(|local_error| local_error.expected);
@@ -431,6 +436,26 @@ mod tests {
         for (message, statement, expected) in cases {
             let text = render(ErrorKind::Invalid, message, statement);
             assert!(text.trim_end().ends_with(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn mistakes_in_transactions_are_explained() {
+        let layout = "^\n  A transaction has its LETs";
+        for (body, expected) in [
+            ("DELETE FROM t WHERE k = a.v;", " ^\n  WHERE cannot use a value"),
+            ("IF a.v = 1 THEN DELETE FROM t WHERE k = 1 END IF", layout),
+            ("IF a.v = 1 THEN DELETE FROM t WHERE k = 1;", layout),
+            ("IF a.v = 1 THEN DELETE FROM t WHERE k = 1; END IF;", layout),
+            ("DELETE FROM t WHERE k = 1; SELECT a.v;", layout),
+            ("UPDATE t SET v = a.v WHRE k = 1;", "^ did you mean WHERE?"),
+        ] {
+            let statement = format!(
+                "BEGIN TRANSACTION LET a = (SELECT v FROM t WHERE k = 1); {body} COMMIT TRANSACTION"
+            );
+            let message = parse(&statement).unwrap_err().message;
+            let text = render(ErrorKind::Syntax, &message, &statement);
+            assert!(text.contains(expected), "{text}");
         }
     }
 

@@ -33,6 +33,11 @@ const DATABASE: &str = "A database is called a keyspace: CREATE KEYSPACE or DROP
     create one, add\nWITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}.";
 const TRANSACTION: &str = "A transaction is one statement, and has no ROLLBACK: BEGIN TRANSACTION \
     ... COMMIT TRANSACTION,\nwithout a semicolon after BEGIN TRANSACTION. See HELP TRANSACTION.";
+const TRANSACTION_LAYOUT: &str = "A transaction has its LETs, at most one SELECT, and then either \
+    writes or one\nIF ... THEN ... END IF. Each statement ends with a semicolon, but END IF has \
+    none.";
+const REFERENCE_IN_WHERE: &str = "WHERE cannot use a value that the transaction reads. Read the \
+    key beforehand,\nand test in IF that it has not changed.";
 const IS_NULL: &str = "CQL cannot search for nulls. Select the column and filter in the client.\n\
     In an IF condition, write column = null.";
 const NOT_EQUAL: &str = "CQL has no <>. Write column != value.";
@@ -56,6 +61,10 @@ const JOIN_WORDS: [&str; 8] =
 const VALUE_OPERATORS: [&str; 9] = ["!=", "<", "<=", ">", ">=", "contains", "key", "like", "json"];
 const SIZED_TYPES: [&str; 9] =
     ["varchar", "char", "text", "int", "bigint", "tinyint", "decimal", "numeric", "float"];
+
+/// The words that start a part of a transaction.
+const TRANSACTION_PARTS: [&str; 9] =
+    ["let", "select", "if", "insert", "update", "delete", "else", "end", "commit"];
 
 /// The tokens of a statement, without a leading `EXPLAIN`.
 struct Tokens<'a> {
@@ -110,6 +119,28 @@ pub(super) fn find_sql_habit(
             return Some((*tokens.tokens.get(index)?, advice));
         }
         tokens.advance(index, &mut context, is_data_statement);
+    }
+    None
+}
+
+/// Returns the cause of a syntax error at byte `offset` of a transaction, and the advice for it.
+pub(super) fn find_transaction_mistake(
+    statement: &str,
+    offset: usize,
+) -> Option<(Token, &'static str)> {
+    let tokens = Tokens::new(statement);
+    if !tokens.is_cql_transaction() {
+        return None;
+    }
+    let failed = tokens.tokens.iter().position(|token| token.start == offset)?;
+    if let Some(variable) = tokens.find_reference_in_where(failed) {
+        return Some((*tokens.tokens.get(variable)?, REFERENCE_IN_WHERE));
+    }
+    let follows_end_if = tokens.is(failed.saturating_sub(2), &["end"])
+        && tokens.is(failed.saturating_sub(1), &["if"]);
+    let lacks_parenthesis = tokens.is(failed.saturating_sub(1), &["="]);
+    if follows_end_if || (tokens.is(failed, &TRANSACTION_PARTS) && !lacks_parenthesis) {
+        return Some((*tokens.tokens.get(failed)?, TRANSACTION_LAYOUT));
     }
     None
 }
@@ -223,6 +254,21 @@ impl<'a> Tokens<'a> {
             && self.is(1, &["transaction"])
             && !self.is(2, &[";"])
             && (2..self.tokens.len()).any(is_commit)
+    }
+
+    /// Finds a variable of a `LET` in the `WHERE` clause that reaches the token at `end`.
+    fn find_reference_in_where(&self, end: usize) -> Option<usize> {
+        let clause = (0..end).rfind(|index| self.is(*index, &["where", "if", ";"]))?;
+        if !self.is(clause, &["where"]) {
+            return None;
+        }
+        let mut variables = Vec::new();
+        for index in 0..clause {
+            if self.is(index, &["let"]) && self.is(index + 2, &["="]) {
+                variables.push(self.source(index + 1));
+            }
+        }
+        (clause..end).find(|index| self.is(*index, &variables) && self.is(index + 1, &["."]))
     }
 
     /// Finds a construct that the first tokens of a statement identify.
