@@ -114,7 +114,7 @@ fn check_variable_syntax(variable: &ast::Let) -> Result<()> {
 /// Checks that a transaction may use `table`.
 fn check_table(table: &Table) -> Result<()> {
     let problem = if table.counter {
-        "counter columns cannot be accessed within a transaction"
+        "counter columns cannot be accessed within a transaction; use a bigint column and +="
     } else if table.source == TableSource::Virtual {
         "it is a virtual table"
     } else if table.base_name().is_some() {
@@ -136,7 +136,8 @@ fn check_inserted_key(table: &Table, statement: &Modification) -> Result<()> {
             && table.find_column(name.as_str()).is_some_and(|(_, column)| column.kind.is_key())
         {
             return Err(Error::invalid(format!(
-                "Value reference {reference} cannot be used to insert PRIMARY KEY column {name}"
+                "Value reference {reference} cannot be used to insert PRIMARY KEY column {name}; \
+                 read the key beforehand, and test in IF that it has not changed"
             )));
         }
     }
@@ -227,7 +228,10 @@ impl Planner<'_> {
             };
             let table = self.variables.table(syntax)?;
             let Some(column) = &syntax.column else {
-                return Err(Error::invalid("SELECT references must specify a column."));
+                return Err(Error::invalid(format!(
+                    "SELECT references must specify a column; write {}.column",
+                    syntax.variable.name
+                )));
             };
             let (reference, ty) = self.compile(&table, |compiler| {
                 let resolved = compiler.resolve_reference(syntax)?;

@@ -91,7 +91,12 @@ impl Variables {
 
     fn variable(&self, reference: &ast::Reference) -> Result<&Variable> {
         let name = reference.variable.as_str();
-        let undefined = || Error::invalid(format!("Cannot resolve reference to tuple '{name}'."));
+        let undefined = || {
+            Error::invalid(format!(
+                "Cannot resolve reference to tuple '{name}'; name a row with LET, and refer to its \
+                 columns as variable.column"
+            ))
+        };
         self.by_name.get(name).ok_or_else(undefined)
     }
 
