@@ -24,6 +24,9 @@ use crate::paxos::message::Partition;
 use crate::read::Read;
 use crate::requests::Coordinator;
 
+/// The memory of a collected row, apart from its position and its encoding.
+const ROW_OVERHEAD_BYTES: usize = 96;
+
 /// The partitions and rows that an update reads.
 #[derive(Debug, Default)]
 pub struct ReadSelection {
@@ -314,6 +317,16 @@ impl SelectedRows {
         meter.release_to(0);
     }
 
+    /// Moves the memory of these rows to `meter`, which limits several reads together.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `meter` cannot reserve it.
+    pub(crate) fn move_memory_to(&mut self, meter: &Meter) -> Result<()> {
+        self.memory.clear();
+        Ok(meter.allocate(self.bytes)?)
+    }
+
     /// Returns the rows of a partition, or `None` if it was not selected.
     pub fn partition(&self, table: TableId, key: &PartitionKey) -> Option<&PartitionRows> {
         self.partitions.get(&(table, key.clone()))
@@ -440,17 +453,36 @@ pub struct PartitionRows {
 
 impl PartitionRead {
     /// Returns the collector of its rows, for a write whose timestamp will be at least `earliest`.
-    pub(crate) fn collector(&self, earliest: i64) -> PartitionRows {
-        if self.query.is_none() {
+    /// Without `keeps_rows`, it only finds the data that would shadow that write.
+    pub(crate) fn collector(&self, earliest: i64, keeps_rows: bool) -> PartitionRows {
+        if self.query.is_some() {
+            return PartitionRows { bytes_remaining: self.bytes_max, ..PartitionRows::default() };
+        }
+        if keeps_rows {
             return PartitionRows::for_conditional_update(earliest);
         }
-        PartitionRows { bytes_remaining: self.bytes_max, ..PartitionRows::default() }
+        PartitionRows::for_overwritten(earliest)
     }
+}
+
+/// Returns the memory that a collected row takes, in bytes.
+fn row_memory(position: &[u8], row: &[u8]) -> usize {
+    ROW_OVERHEAD_BYTES + position.len() + row.len()
 }
 
 impl PartitionRows {
     fn bytes(&self) -> usize {
-        self.rows.values().chain(&self.static_row).map(Vec::len).sum()
+        let rows = self.rows.iter().map(|(position, row)| row_memory(position, row));
+        rows.sum::<usize>() + self.static_row.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Counts `bytes` toward the limit, if there is one, and returns whether they fit.
+    fn admit(&mut self, bytes: usize) -> bool {
+        if let Some(remaining) = &mut self.bytes_remaining {
+            self.is_truncated |= bytes > *remaining;
+            *remaining = remaining.saturating_sub(bytes);
+        }
+        !self.is_truncated
     }
 
     /// Passes the rows that `command` selects to `sink`, in its order and up to its limit per
@@ -643,7 +675,8 @@ impl Sink for RowCollector<'_> {
         }
         self.partition.exists = true;
         let static_row = static_row.map(|row| row.bytes());
-        if self.meter.allocate(static_row.map_or(0, <[u8]>::len)).is_err() {
+        let bytes = static_row.map_or(0, <[u8]>::len);
+        if !self.partition.admit(bytes) || self.meter.allocate(bytes).is_err() {
             return Flow::Stop;
         }
         self.partition.static_row = static_row.map(<[u8]>::to_vec);
@@ -654,14 +687,10 @@ impl Sink for RowCollector<'_> {
         if self.partition.is_overwritten_data {
             return Flow::Continue;
         }
-        if let Some(remaining) = &mut self.partition.bytes_remaining {
-            let Some(rest) = remaining.checked_sub(position.len() + row.bytes().len()) else {
-                self.partition.is_truncated = true;
-                return Flow::Stop;
-            };
-            *remaining = rest;
+        if !self.partition.admit(position.len() + row.bytes().len()) {
+            return Flow::Stop;
         }
-        if self.meter.allocate(row.bytes().len()).is_err() {
+        if self.meter.allocate(row_memory(position, row.bytes())).is_err() {
             return Flow::Stop;
         }
         self.partition.rows.insert(position.to_vec(), row.bytes().to_vec());

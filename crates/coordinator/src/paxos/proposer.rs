@@ -942,6 +942,13 @@ impl Proposer {
         self.timeout(self.no_responses(), message)
     }
 
+    /// Returns the error for a transaction that ran out of time between its reads.
+    pub(super) fn reads_timeout(&self) -> Error {
+        let message = "The transaction timed out while reading, and wrote nothing: use fewer or \
+                       smaller queries";
+        self.timeout(self.no_responses(), message.to_owned())
+    }
+
     fn no_quorum(&self, counts: ResponseCounts, failures: &[ReplicaFailure]) -> Error {
         if failures.is_empty() {
             let received = counts.received;

@@ -24,11 +24,13 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
+use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_replica::storage_error;
 use helenus_storage::model::{ColumnSet, LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaCommand;
+use parking_lot::Mutex;
 
 use super::electorate::{Electorate, RoundError};
 use super::message::{
@@ -93,6 +95,8 @@ struct Participant {
     proposer: Proposer,
     /// At least one. The first is part of the prepare.
     reads: Vec<PartitionRead>,
+    /// Whether the update depends on the rows. If not, they only show what would shadow it.
+    keeps_rows: bool,
     #[cfg(feature = "fault-injection")]
     is_skipped: bool,
 }
@@ -142,9 +146,10 @@ impl Coordinator {
     ///
     /// Returns InvalidRequest, before anything is locked, for more than
     /// [`TRANSACTION_PARTITIONS_MAX`] partitions, for mutations that together exceed
-    /// [`Self::write_bytes_max`], and for a table whose transactions are not enabled. After a write
-    /// timeout, a write failure or `CAS_WRITE_UNKNOWN`, the whole transaction may still take
-    /// effect. After any other error, nothing was written.
+    /// [`Self::write_bytes_max`], for rows that together exceed the memory of a request, and for a
+    /// table whose transactions are not enabled. After a write timeout, a write failure or
+    /// `CAS_WRITE_UNKNOWN`, the whole transaction may still take effect. After any other error,
+    /// nothing was written.
     pub async fn transact<U: Update>(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -152,7 +157,9 @@ impl Coordinator {
     ) -> Result<UpdateOutcome<U>> {
         let TransactionRequest { mut update, selection, params, access } = request;
         let started_at = self.clock.monotonic();
-        let mut participants = Participants::new(self, context, selection, params, access)?;
+        let keeps_rows = update.reads_rows();
+        let mut participants =
+            Participants::new(self, context, selection, params, access, keeps_rows)?;
         let result = Box::pin(participants.run(&mut update)).await;
 
         let metrics = &self.paxos.metrics.transactions;
@@ -204,11 +211,22 @@ impl Participant {
         &self.proposer.partition
     }
 
-    /// Prepares `ballot`, or probes without one, and runs the reads.
+    /// Fails if the time is up before the read with this index. A transaction may repeat an
+    /// expensive read thousands of times, while other requests wait for the partition.
+    fn check_deadline(&self, index: usize) -> Result<()> {
+        if index > 0 && self.proposer.time_remaining().is_zero() {
+            return Err(self.proposer.reads_timeout());
+        }
+        Ok(())
+    }
+
+    /// Prepares `ballot`, or probes without one, and runs the reads. `meter` is shared by those of
+    /// all partitions.
     async fn read(
         &self,
         ballot: Option<Ballot>,
         page_bytes_max: usize,
+        meter: &Mutex<Meter>,
     ) -> Attempt<(Promise, Vec<SelectedRows>)> {
         let mut command = ReplicaCommand::new(self.reads[0].command.clone());
         command.bytes_max = page_bytes_max;
@@ -218,13 +236,16 @@ impl Participant {
         let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0);
         let mut pages = Some(pages);
         let mut results = Vec::with_capacity(self.reads.len());
-        for read in &self.reads {
+        for (index, read) in self.reads.iter().enumerate() {
+            self.check_deadline(index)?;
             let command = read.command.clone();
-            let collector = read.collector(earliest);
-            results.push(match pages.take() {
+            let collector = read.collector(earliest, self.keeps_rows);
+            let mut result = match pages.take() {
                 Some(pages) => self.proposer.read_rows(command, pages, collector).await?,
                 None => Box::pin(self.proposer.read_quorum(command, collector)).await?,
-            });
+            };
+            result.move_memory_to(&meter.lock())?;
+            results.push(result);
         }
         Ok((promise, results))
     }
@@ -250,6 +271,7 @@ impl Participants {
         selection: ReadSelection,
         mut params: UpdateParams,
         access: TransactionAccess,
+        keeps_rows: bool,
     ) -> Result<Participants> {
         let reads = selection.reads(params.now_seconds, params.tombstones_max);
         if reads.len() > TRANSACTION_PARTITIONS_MAX {
@@ -280,6 +302,7 @@ impl Participants {
             members.push(Participant {
                 proposer,
                 reads,
+                keeps_rows,
                 #[cfg(feature = "fault-injection")]
                 is_skipped: false,
             });
@@ -297,6 +320,11 @@ impl Participants {
 
     fn first(&self) -> &Proposer {
         &self.members[0].proposer
+    }
+
+    /// Returns the meter that limits the rows of one attempt.
+    fn new_meter(&self) -> Meter {
+        Meter::new(WorkClass::Exempt, self.first().context.account.clone())
     }
 
     async fn run<U: Update>(&mut self, update: &mut U) -> Result<Completion<U>> {
@@ -421,11 +449,12 @@ impl Participants {
     ) -> Step<(Vec<Promise>, SelectedRows)> {
         self.check_tables(state).map_err(failed)?;
         let page_bytes_max = (PAGE_BYTES_MAX / self.members.len()).max(FIRST_PAGE_BYTES_MIN);
+        let meter = Mutex::new(self.new_meter());
         let mut rounds = Vec::with_capacity(self.members.len());
         for member in &self.members {
             #[cfg(feature = "fault-injection")]
             let ballot = ballot.filter(|_| !member.is_skipped);
-            rounds.push(member.read(ballot, page_bytes_max));
+            rounds.push(member.read(ballot, page_bytes_max, &meter));
         }
         let mut promises = Vec::with_capacity(rounds.len());
         let mut rows = SelectedRows::default();
@@ -436,6 +465,7 @@ impl Participants {
             }
             promises.push(promise);
         }
+        rows.retain_memory(&meter.lock());
         Ok((promises, rows))
     }
 
@@ -898,13 +928,18 @@ impl Participants {
 
     async fn read_locally(&self, earliest: i64) -> Result<SelectedRows> {
         let mut rows = SelectedRows::default();
+        let meter = self.new_meter();
         for member in &self.members {
-            for read in &member.reads {
+            for (index, read) in member.reads.iter().enumerate() {
+                member.check_deadline(index)?;
                 let local = Read::local(read.partition.keyspace, read.command.clone());
-                let result = member.proposer.collect(local, read.collector(earliest)).await?;
+                let collector = read.collector(earliest, member.keeps_rows);
+                let mut result = member.proposer.collect(local, collector).await?;
+                result.move_memory_to(&meter)?;
                 rows.merge(result, read.query);
             }
         }
+        rows.retain_memory(&meter);
         Ok(rows)
     }
 }

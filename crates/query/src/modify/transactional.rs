@@ -160,6 +160,10 @@ impl Update for BatchUpdate {
     /// Includes the mutations to write outside the transaction.
     type Output = (Evaluation, Vec<Vec<u8>>);
 
+    fn reads_rows(&self) -> bool {
+        self.statements.reads_rows()
+    }
+
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Self::Output)> {
         let (mutations, evaluation) = self.statements.apply(rows, timestamp)?;
         if !self.writes_transactional_table(&mutations)? {

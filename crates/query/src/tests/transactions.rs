@@ -196,3 +196,17 @@ fn explain_lists_reads_and_branches_without_running_them() {
     }
     assert_eq!(rows(&node, "SELECT v FROM t"), "5");
 }
+
+#[test]
+fn reads_share_one_memory_limit() {
+    let node = node();
+    let columns = "(k int, c int, t text, PRIMARY KEY (k, c))";
+    node.run(&format!("CREATE TABLE large {columns} WITH transactional_mode = 'full'")).unwrap();
+    let value = "x".repeat(1 << 20);
+    node.run(&format!("INSERT INTO large (k, c, t) VALUES (1, 1, '{value}')")).unwrap();
+    let read = |index| format!("LET a{index} = (SELECT c FROM large WHERE k = 1 LIMIT 1);");
+    let body = (0..200).map(read).collect::<Vec<_>>().concat();
+    let error = transact(&node, &format!("{body} DELETE FROM t WHERE k = 1;")).unwrap_err();
+    assert!(error.to_string().contains("bytes of memory"), "{error}");
+    assert_eq!(rows(&node, "SELECT v FROM t"), "5");
+}

@@ -108,7 +108,7 @@ pub(crate) fn start(
     });
     let mut tombstones_max = services.guardrails.limits.tombstone.fail();
     // The tombstones of a row must not fail a transaction that only overwrites it.
-    if plan.reads.is_empty() && !plan.writes().any(|write| write.requires_read()) {
+    if !update.reads_rows() {
         tombstones_max = u64::MAX;
     }
     let params = UpdateParams {
@@ -406,6 +406,10 @@ impl BoundTransaction {
 
 impl Update for BoundTransaction {
     type Output = Evaluation;
+
+    fn reads_rows(&self) -> bool {
+        !self.plan.reads.is_empty() || self.plan.writes().any(|write| write.requires_read())
+    }
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {
         self.run(rows, || self.evaluate(rows, timestamp))
