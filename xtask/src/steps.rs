@@ -164,6 +164,18 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
     },
+    // This holds the lock of the target directory, for which `cargo test` would wait.
+    Step {
+        name: "embedded",
+        summary: "The embedded driver alone",
+        needs: &[],
+        after: &["s3", "privileged"],
+        commands: &[
+            // The extended suite `features` lints it.
+            "unset RUSTC_WORKSPACE_WRAPPER",
+            "cargo check --package helenus-driver --no-default-features --features embedded --locked",
+        ],
+    },
 ];
 
 pub(crate) const EXTENDED: &[Step] = &[
