@@ -220,6 +220,10 @@ pub struct SelectedRows {
     newest_position: LogPosition,
     memory: Vec<MemoryPermit>,
     has_overwritten_data: bool,
+    /// The tombstones that a transaction's reads have scanned together.
+    pub(crate) tombstones: u64,
+    /// The most tombstones that one of those reads has scanned.
+    pub(crate) tombstones_per_read_max: u64,
 }
 
 impl SelectedRows {
@@ -246,6 +250,9 @@ impl SelectedRows {
     /// Adds the partition in `other`, as the result of `query` if there is one.
     pub(crate) fn merge(&mut self, other: SelectedRows, query: Option<usize>) {
         self.memory.extend(other.memory);
+        self.tombstones += other.tombstones;
+        self.tombstones_per_read_max =
+            self.tombstones_per_read_max.max(other.tombstones_per_read_max);
         for ((table, key), rows) in other.partitions {
             let Some(index) = query else {
                 self.insert(table, key, rows, other.newest_position);

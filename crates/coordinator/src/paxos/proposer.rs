@@ -714,6 +714,8 @@ impl Proposer {
         let mut rows = SelectedRows::default();
         let Partition { table, key, .. } = &self.partition;
         rows.insert(*table, key.clone(), partition, read.newest_position());
+        rows.tombstones = read.scanned().tombstones;
+        rows.tombstones_per_read_max = read.tombstones();
         rows.retain_memory(&meter);
         Ok(rows)
     }

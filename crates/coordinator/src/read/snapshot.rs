@@ -18,7 +18,7 @@ use crate::update::{Update, UpdateParams};
 /// The rows of a command's partitions at one instant.
 pub(super) struct Snapshot {
     /// One query for each key of the command.
-    rows: SelectedRows,
+    pub(super) rows: SelectedRows,
     /// The number of partitions that the sink has received.
     emitted: usize,
     is_stopped: bool,

@@ -213,7 +213,8 @@ impl Read {
             Source::Local(cursor) => cursor.threshold_tombstones(),
             Source::Point(read) => read.stats.tombstones,
             Source::Replicas(read) => read.tombstones(),
-            Source::Paxos(_) | Source::Snapshot(_) => 0,
+            Source::Paxos(_) => 0,
+            Source::Snapshot(snapshot) => snapshot.rows.tombstones_per_read_max,
             Source::View(read) => read.tombstones(),
         }
     }
@@ -224,7 +225,10 @@ impl Read {
             Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
             Source::Point(read) => read.stats.scanned,
             Source::Replicas(read) => read.scanned(),
-            Source::Paxos(_) | Source::Snapshot(_) => ScanCounts::default(),
+            Source::Paxos(_) => ScanCounts::default(),
+            Source::Snapshot(snapshot) => {
+                ScanCounts { rows: 0, tombstones: snapshot.rows.tombstones }
+            }
             Source::View(read) => read.scanned(),
         }
     }
@@ -286,7 +290,8 @@ impl Read {
             Source::Local(cursor) => cursor.reset_tombstone_count(),
             Source::Point(read) => read.stats.tombstones = 0,
             Source::Replicas(read) => read.begin_page(),
-            Source::Paxos(_) | Source::Snapshot(_) => {}
+            Source::Paxos(_) => {}
+            Source::Snapshot(snapshot) => snapshot.rows.tombstones_per_read_max = 0,
             Source::View(read) => read.begin_page(),
         }
     }

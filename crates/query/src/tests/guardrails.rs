@@ -56,6 +56,18 @@ fn create_table_with_tombstones(node: &TestNode, rows: usize) {
 }
 
 #[test]
+fn snapshot_of_a_transactional_table_warns_of_tombstones() {
+    let node = node(&[("tombstone_warn_threshold", "2")]);
+    let options = "WITH transactional_mode = 'full'";
+    node.run(&format!("CREATE TABLE t (k int, c int, PRIMARY KEY (k, c)) {options}")).unwrap();
+    node.run("DELETE FROM t WHERE k IN (1, 2) AND c IN (1, 2)").unwrap();
+    let query = "SELECT * FROM t WHERE k IN (1, 2)";
+    assert_eq!(warnings(&node, query), [""; 0]);
+    node.run("DELETE FROM t WHERE k = 1 AND c = 3").unwrap();
+    assert!(warnings(&node, query).concat().contains("3 tombstone cells"));
+}
+
+#[test]
 fn tombstone_thresholds_warn_then_fail() {
     let settings = [("tombstone_warn_threshold", "20"), ("tombstone_failure_threshold", "40")];
     let mut node = node(&settings);
