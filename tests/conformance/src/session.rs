@@ -74,18 +74,13 @@ impl Session {
         Ok(session)
     }
 
+    /// Drops the keyspace. Cassandra 6 refuses that if it has transactional tables. Those are left
+    /// in place, because dropping one takes many seconds there, and sometimes never finishes.
     pub(crate) fn close(mut self) -> Result<()> {
-        const DROP_KEYSPACE: &str = "DROP KEYSPACE IF EXISTS $ks";
-        if self.run(DROP_KEYSPACE).is_ok() {
-            return Ok(());
+        match self.run("DROP KEYSPACE IF EXISTS $ks") {
+            Err(error) if error.to_string().contains("as it contains accord tables") => Ok(()),
+            result => result,
         }
-        // Cassandra 6 does not drop a keyspace that has transactional tables.
-        let cql = "SELECT table_name FROM system_schema.tables WHERE keyspace_name = '$ks'";
-        let tables = self.execute(&CaseStep { cql: cql.to_owned(), ..CaseStep::default() })?;
-        for literal in &tables.0 {
-            self.run(&format!("DROP TABLE $ks.\"{}\"", literal.trim_matches('\'')))?;
-        }
-        self.run(DROP_KEYSPACE)
     }
 
     pub(crate) fn run(&mut self, cql: &str) -> Result<()> {
