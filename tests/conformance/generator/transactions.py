@@ -53,6 +53,8 @@ class Table(Workload):
         super().__init__(rng)
         # No conditional updates beside static columns [transaction-unread-row].
         self.transaction_rate = 0 if self.statics else 0.5
+        # Cassandra scans a table slowly in the mode `full`.
+        self.mode = "full" if self.chance(0.2) else "mixed_reads"
 
     def frozen_type(self, nested=0):
         return self.pick(self.key_types)
@@ -99,9 +101,8 @@ class Table(Workload):
         return re.sub(r"\b(TABLE|INTO|UPDATE|FROM) t\b", rf"\1 {self.name}", statement)
 
     def create_table(self):
-        mode = self.pick(["full", "mixed_reads"])
         # No default TTL [transaction-ttl].
-        return re.sub(r"default_time_to_live = \d+", f"transactional_mode = '{mode}'", self.rename(list(self.create())[1]))
+        return re.sub(r"default_time_to_live = \d+", f"transactional_mode = '{self.mode}'", self.rename(list(self.create())[1]))
 
     def pick_key(self):
         """Returns the literals of a primary key, by column name."""
@@ -330,18 +331,20 @@ class Transaction(Values):
             # The runner counts the conditions that held by this query.
             yield step(f"SELECT k FROM witness WHERE k = {number}")
         for table in self.tables:
-            if table in self.written_tables + self.deleted_tables:
+            if table in self.written_tables + self.deleted_tables and self.chance(0.5):
                 yield step(table.contents())
 
 
 def ordinary_steps(table):
     table.prepared = table.chance(0.5)
     table.pick_key()
-    if table.chance(0.4):
-        yield table.rename(table.select())
+    is_read = table.chance(0.4)
+    lines = table.rename(table.select() if is_read else step(table.annotated_write()))
+    if table.mode == "full" and re.search(r"\bk\d IN ", lines):  # [transactional-in]
         return
-    yield step(table.rename(table.annotated_write()))
-    yield step(table.contents())
+    yield lines
+    if not is_read:
+        yield step(table.contents())
 
 
 def generate(rng):
@@ -353,13 +356,16 @@ def generate(rng):
     cell_types += [values.cell_type() for _ in range(4)]
     tables = [Table(rng, number, key_types, cell_types) for number in range(TABLE_COUNT)]
     tables[0].fields = values.fields
-    yield step(next(tables[0].create()))
-    for table in tables:
-        yield step(table.create_table())
-    yield step("CREATE TABLE witness (k int PRIMARY KEY) WITH transactional_mode = 'mixed_reads'")
-    yield step("CREATE TABLE plain (k0 int PRIMARY KEY)")
+    schema = [next(tables[0].create())] + [table.create_table() for table in tables]
+    schema.append("CREATE TABLE witness (k int PRIMARY KEY) WITH transactional_mode = 'mixed_reads'")
+    schema.append("CREATE TABLE plain (k0 int PRIMARY KEY)")
+    for statement in schema:
+        # Cassandra 6 can reject a schema change that races with one of another run.
+        yield step(statement, "retry")
     for number in range(STEP_COUNT):
         if values.chance(0.15):
             yield from ordinary_steps(values.pick(tables))
         else:
             yield from Transaction(rng, tables).steps(number)
+    for table in tables:
+        yield step(table.contents())
