@@ -88,6 +88,12 @@ class Table(Workload):
             return marker(f"[{', '.join(values)}]")
         return "(" + ", ".join(self.constant(value, 0) for value in values) + ")"
 
+    def clustering_range(self, *arguments):
+        while True:
+            relations = super().clustering_range(*arguments)
+            if not re.search(r"IN (\(\)|‹\[\]›)", " ".join(relations)):  # [transaction-validation]
+                return relations
+
     def using(self, timestamp, ttl):
         return ""  # [transactional-timestamp] [transaction-ttl]
 
@@ -165,8 +171,8 @@ class Transaction(Values):
             self.references.append(Reference(f"{text}[{self.literal(ty.parts[0])}]", ty.parts[-1], parent=ty))
 
     def readable_references(self):
-        """Cassandra throws if it reads an element beyond the end of a non-frozen list [internal-error]."""
-        return [r for r in self.references if not (r.parent and r.parent.kind == "list" and r.parent.multi_cell)]
+        """Cassandra throws if it reads an element beyond the end of a list [internal-error]."""
+        return [r for r in self.references if not (r.parent and r.parent.kind == "list")]
 
     def select(self):
         if self.references and self.chance(0.7):
