@@ -309,7 +309,8 @@ class Transaction(Values):
         if kind == "update":
             assignments = ", ".join(self.assignment(c, c in readable) for c in columns)
             return f"UPDATE {table.name} SET {assignments} WHERE {where};"
-        targets = ", ".join(table.deletion(c, c in readable and self.chance(0.3)) for c in columns)
+        # No list elements [transaction-list-deletion].
+        targets = ", ".join(table.deletion(c, False) for c in columns)
         return f"DELETE {targets} FROM {table.name} WHERE {where};"
 
     def steps(self, number):
