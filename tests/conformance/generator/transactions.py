@@ -349,6 +349,10 @@ def ordinary_steps(table):
     lines = table.rename(table.select() if is_read else step(table.annotated_write()))
     if table.mode == "full" and re.search(r"\bk\d IN ", lines):  # [transactional-in]
         return
+    if "BATCH" in lines and " IF " in lines:  # [transaction-order]
+        return
+    if "token(" in lines and re.search(r"\bk\d (=|IN) ", lines):  # [empty-token-range]
+        return
     yield lines
     if not is_read:
         yield step(table.contents())
