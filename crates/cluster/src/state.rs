@@ -410,9 +410,7 @@ impl ClusterState {
         for change in changes {
             match change {
                 Change::StreamingComplete { host, ring_epoch } => {
-                    let mut streamed_epochs = BTreeMap::clone(&new_state.streamed_epochs);
-                    streamed_epochs.insert(*host, *ring_epoch);
-                    new_state.streamed_epochs = Arc::new(streamed_epochs);
+                    Arc::make_mut(&mut new_state.streamed_epochs).insert(*host, *ring_epoch);
                 }
                 Change::ReplicationChangeComplete { keyspace } => {
                     let mut previous_replication = BTreeMap::clone(&new_state.previous_replication);
