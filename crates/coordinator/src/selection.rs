@@ -127,6 +127,11 @@ impl ReadSelection {
             .any(|(_, selection)| selection.first_row && selection.rows.is_empty())
     }
 
+    /// Returns whether it has [queries](Self::add_query).
+    pub(crate) fn has_queries(&self) -> bool {
+        !self.queries.is_empty()
+    }
+
     /// Also selects the rows that `other` names.
     pub(crate) fn include(&mut self, other: &ReadSelection) {
         for ((table, key), (keyspace, selection)) in &other.partitions {
@@ -274,10 +279,13 @@ impl SelectedRows {
         self.queries.remove(&index)
     }
 
-    /// Copies the static rows, and the rows that `selection` names or else all.
+    /// Copies the rows that `selection` names, with their static rows, or else all.
     pub(crate) fn copy(&self, selection: Option<&ReadSelection>) -> SelectedRows {
         let mut result = SelectedRows::default();
         for (id, partition) in &self.partitions {
+            if selection.is_some_and(|selection| !selection.partitions.contains_key(id)) {
+                continue;
+            }
             let static_row = partition.static_row.clone();
             let mut copy = PartitionRows { static_row, ..PartitionRows::default() };
             if let Some((_, selection)) =

@@ -15,7 +15,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::storage_error;
-use helenus_storage::model::{MutationBuilder, MutationRef};
+use helenus_storage::model::{KeyspaceId, MutationBuilder, MutationRef, TableId};
 use parking_lot::Mutex;
 
 use super::message::Partition;
@@ -26,7 +26,7 @@ use crate::selection::{ReadSelection, SelectedRows};
 use crate::update::{Update, UpdateOutcome, UpdateParams};
 use crate::write::WriteStart;
 
-const MEMBERS_MAX: usize = 128;
+pub(super) const MEMBERS_MAX: usize = 128;
 /// Bounds the mutations of a group, together with its members' copies of the rows.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 
@@ -113,7 +113,12 @@ impl Coordinator {
         proposer.turn = self.paxos.queue.try_lock([lock_key]);
         let mut member = Member { request, proposer };
         if member.proposer.turn.is_none() {
-            if self.can_group(context, &partition, &member.request.selection) {
+            if self.can_group(
+                context,
+                partition.keyspace,
+                partition.table,
+                &member.request.selection,
+            ) {
                 let UpdateParams { consistency, now_seconds, .. } = member.request.params;
                 let epoch = self.metadata.epoch();
                 let key =
@@ -131,10 +136,12 @@ impl Coordinator {
         member.run_alone().await
     }
 
-    fn can_group(
+    /// Returns whether an update of `table` may be evaluated together with others.
+    pub(super) fn can_group(
         &self,
         context: &RequestContext,
-        partition: &Partition,
+        keyspace: KeyspaceId,
+        table: TableId,
         selection: &ReadSelection,
     ) -> bool {
         if context.is_expensive() || context.trace.is_some() || selection.reads_first_row() {
@@ -143,8 +150,8 @@ impl Coordinator {
         let state = self.metadata.state();
         // A change event stands for one mutation. A sole replica does not report the timestamps
         // that it has written without Paxos.
-        let table = state.schema.table_by_id(partition.table);
-        let placement = self.locator.placement(&state, partition.keyspace);
+        let table = state.schema.table_by_id(table);
+        let placement = self.locator.placement(&state, keyspace);
         table.is_some_and(|table| !table.has_change_log())
             && placement.is_ok_and(|placement| !placement.has_or_had_one_replica())
     }
@@ -172,12 +179,11 @@ impl Coordinator {
         }
         let partition = key.partition.clone();
         let kind = TransactionKind::Write;
-        let proposer =
-            Proposer::new(self, context, partition.clone(), key.serial_consistency, kind);
+        let proposer = Proposer::new(self, context, partition, key.serial_consistency, kind);
         let members = Arc::new(Mutex::new(vec![member]));
         let admission = Admission { coordinator: self.clone(), lock_key, members: members.clone() };
         let future: GroupFuture<U> = Box::pin(async move {
-            let outcomes = run_group(proposer, partition, admission).await;
+            let outcomes = run_group(proposer, admission).await;
             Arc::new(Mutex::new(outcomes.into_iter().map(Some).collect()))
         });
         let future = future.shared();
@@ -206,12 +212,11 @@ impl<U: Update> Member<U> {
 /// Waits for the group's turn, and returns the outcomes of its members in order.
 async fn run_group<U: Update>(
     mut proposer: Proposer,
-    partition: Partition,
     admission: Admission<U>,
 ) -> Vec<Result<UpdateOutcome<U>>> {
     let coordinator = admission.coordinator.clone();
     let turn = proposer.wait_for_write_turn().await;
-    let mut request = Group { partition, members: admission.close() }.into_request();
+    let mut request = Group { members: admission.close() }.into_request();
     let result = match turn {
         Ok(()) => proposer.write(&mut request).await,
         Err(error) => Err(error),
@@ -250,7 +255,6 @@ fn may_concern_one_member(error: &Error) -> bool {
 
 /// At least one update of a partition, in arrival order.
 struct Group<U> {
-    partition: Partition,
     members: Vec<Member<U>>,
 }
 
@@ -269,61 +273,71 @@ impl<U: Update> Group<U> {
 }
 
 impl<U: Update> Update for Group<U> {
-    type Output = Vec<Result<Decision<U>>>;
+    type Output = Decisions<U>;
 
     fn timestamp_count(&self) -> i64 {
         self.members.len() as i64
     }
 
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Self::Output)> {
-        let too_large = || Error::overloaded("the updates are too large to be grouped");
-        // Copies of a large row would otherwise keep its blind writes from being grouped.
-        let has_reader = self.members.iter().any(|member| member.request.update.reads_rows());
-        let mut bytes = if has_reader { rows.bytes() } else { 0 };
+        let requests: Vec<_> = self.members.iter().map(|member| &member.request).collect();
+        apply_in_order(&requests, rows, timestamp)
+    }
+}
+
+/// The result of each update of a group.
+pub(super) type Decisions<U> = Vec<Result<Decision<U>>>;
+
+/// Evaluates each update against the result of its predecessors, with consecutive timestamps from
+/// `timestamp`. Returns their combined mutation of each partition.
+pub(super) fn apply_in_order<U: Update>(
+    requests: &[&ConditionalUpdate<U>],
+    rows: &SelectedRows,
+    timestamp: i64,
+) -> Result<(Vec<Vec<u8>>, Decisions<U>)> {
+    let too_large = || Error::overloaded("the updates are too large to be grouped");
+    // Copies of a large row would otherwise keep its blind writes from being grouped.
+    let has_reader = requests.iter().any(|request| request.update.reads_rows());
+    let mut bytes = if has_reader { rows.bytes() } else { 0 };
+    if bytes > GROUP_BYTES_MAX {
+        return Err(too_large());
+    }
+    let mut current = if has_reader { rows.copy(None) } else { SelectedRows::default() };
+    let mut values = BTreeMap::new();
+    let mut decisions = Vec::with_capacity(requests.len());
+    for (request, timestamp) in requests.iter().zip(timestamp..) {
+        let rows = if request.update.reads_rows() {
+            current.copy(Some(&request.selection))
+        } else {
+            SelectedRows::default()
+        };
+        let (mutations, output) = match request.update.apply(&rows, timestamp) {
+            Ok(result) => result,
+            Err(error) => {
+                decisions.push(Err(error));
+                continue;
+            }
+        };
+        bytes += rows.bytes() + mutations.iter().map(Vec::len).sum::<usize>();
         if bytes > GROUP_BYTES_MAX {
             return Err(too_large());
         }
-        let mut current = if has_reader { rows.copy(None) } else { SelectedRows::default() };
-        let mut value = MutationBuilder::new(self.partition.keyspace, self.partition.key.as_ref());
-        let mut decisions = Vec::with_capacity(self.members.len());
-        for (Member { request, .. }, timestamp) in self.members.iter().zip(timestamp..) {
-            let rows = if request.update.reads_rows() {
-                current.copy(Some(&request.selection))
-            } else {
-                SelectedRows::default()
-            };
-            let (mutations, output) = match request.update.apply(&rows, timestamp) {
-                Ok(result) => result,
-                Err(error) => {
-                    decisions.push(Err(error));
-                    continue;
-                }
-            };
-            bytes += rows.bytes() + mutations.iter().map(Vec::len).sum::<usize>();
-            if bytes > GROUP_BYTES_MAX {
-                return Err(too_large());
+        for mutation in &mutations {
+            let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
+            let value = values
+                .entry((mutation.keyspace(), mutation.key().to_key()))
+                .or_insert_with(|| MutationBuilder::new(mutation.keyspace(), mutation.key()));
+            value.append(&mutation).map_err(storage_error)?;
+            if has_reader {
+                current.apply(&mutation, request.params.now_seconds).map_err(storage_error)?;
             }
-            for mutation in &mutations {
-                let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
-                if mutation.key() != self.partition.key.as_ref() {
-                    return Err(Error::invalid("the mutation is for another partition"));
-                }
-                value.append(&mutation).map_err(storage_error)?;
-                if has_reader {
-                    current.apply(&mutation, request.params.now_seconds).map_err(storage_error)?;
-                }
-            }
-            let position = rows.newest_position();
-            decisions.push(Ok(Decision {
-                rows,
-                output,
-                is_applied: !mutations.is_empty(),
-                position,
-            }));
         }
-        if value.is_empty() {
-            return Ok((Vec::new(), decisions));
-        }
-        Ok((vec![value.finish().map_err(storage_error)?], decisions))
+        let position = rows.newest_position();
+        decisions.push(Ok(Decision { rows, output, is_applied: !mutations.is_empty(), position }));
     }
+    let mut mutations = Vec::with_capacity(values.len());
+    for value in values.into_values().filter(|value| !value.is_empty()) {
+        mutations.push(value.finish().map_err(storage_error)?);
+    }
+    Ok((mutations, decisions))
 }

@@ -38,6 +38,8 @@ pub struct TransactionMetrics {
     pub read_latency: Arc<LatencyHistogram>,
     /// Attempts that were repeated.
     pub retries: Arc<Counter>,
+    /// Transactions that shared the rounds of an earlier one.
+    pub grouped: Arc<Counter>,
     /// Waits for another transaction's lock.
     pub lock_waits: Arc<Counter>,
     /// Locks whose primary partition was resolved.
@@ -66,6 +68,10 @@ impl TransactionMetrics {
             retries: counter(
                 "helenus_transaction_retries_total",
                 "Attempts of transactions that were repeated, mostly because of contention.",
+            ),
+            grouped: counter(
+                "helenus_transaction_grouped_total",
+                "Transactions that shared the Paxos rounds of an earlier one.",
             ),
             lock_waits: counter(
                 "helenus_transaction_lock_waits_total",

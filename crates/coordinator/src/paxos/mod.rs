@@ -6,16 +6,17 @@
 //! failed condition    prepare + read --> (empty proposal, not awaited)
 //! serial read         probe + read
 //!
-//! group.rs        combines the updates that queue for a partition
-//! leases.rs       lets the coordinators of a contended partition take turns
-//! transaction.rs  runs a transaction over several partitions, with a proposer for each
-//! recovery.rs     finishes or aborts the transactions that others have left
-//! proposer.rs     runs a transaction, completes unfinished ones, retries after contention
-//! electorate.rs   selects the voters and collects a quorum of their responses
-//! acceptor.rs     a replica's votes
-//! reservations.rs gives the next round to the oldest preempted transaction
-//! store.rs        a replica's durable state, and its purging after a Paxos repair
-//! message.rs      wire and storage formats
+//! group.rs             combines the updates that queue for a partition
+//! leases.rs            lets the coordinators of a contended partition take turns
+//! transaction.rs       runs a transaction over several partitions, with a proposer for each
+//! transaction_group.rs combines the transactions that queue for the same partitions
+//! recovery.rs          finishes or aborts the transactions that others have left
+//! proposer.rs          runs a transaction, completes unfinished ones, retries after contention
+//! electorate.rs        selects the voters and collects a quorum of their responses
+//! acceptor.rs          a replica's votes
+//! reservations.rs      gives the next round to the oldest preempted transaction
+//! store.rs             a replica's durable state, and its purging after a Paxos repair
+//! message.rs           wire and storage formats
 //! ```
 //!
 //! A partition's values form a chain. A proposer makes sure that the latest chosen value is durable
@@ -33,6 +34,7 @@ mod recovery;
 mod reservations;
 mod store;
 mod transaction;
+mod transaction_group;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -61,6 +63,7 @@ pub struct Paxos {
     /// Queues the transactions that this node coordinates, so that they do not preempt each other.
     queue: PartitionLocks,
     open_groups: group::OpenGroups,
+    open_transaction_groups: transaction_group::OpenGroups,
     leases: leases::Leases,
     reservations: Reservations,
     /// Moving average of the duration of a round, in microseconds. It scales the backoff and
@@ -76,6 +79,7 @@ impl Paxos {
             store: PaxosStore::open(replica, now_micros),
             queue: PartitionLocks::new(),
             open_groups: group::OpenGroups::default(),
+            open_transaction_groups: transaction_group::OpenGroups::default(),
             leases: leases::Leases::new(),
             reservations: Reservations::new(),
             round_micros: AtomicU64::new(0),

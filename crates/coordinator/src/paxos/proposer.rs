@@ -167,7 +167,7 @@ pub(crate) struct Proposer {
     /// How often it has waited for a lock to be committed.
     pub(super) lock_waits: u32,
     /// The number of timestamps that the value takes below its ballot.
-    extra_timestamps: i64,
+    pub(super) extra_timestamps: i64,
     pub(super) contentions: u16,
     backoffs: u32,
     /// Retries since the last backoff.

@@ -33,6 +33,7 @@ use helenus_storage::replica::ReplicaCommand;
 use parking_lot::Mutex;
 
 use super::electorate::{Electorate, RoundError};
+use super::group::ConditionalUpdate;
 use super::message::{
     History, Partition, Proposal, Role, TRANSACTION_PARTITIONS_MAX, check_mutation,
 };
@@ -120,11 +121,26 @@ type Step<T> = std::result::Result<T, Interruptions>;
 type Writes = Vec<Bytes>;
 
 /// A transaction that has taken effect, or has nothing to write.
-struct Completion<U: Update> {
+pub(super) struct Completion<U: Update> {
     rows: SelectedRows,
-    output: U::Output,
-    write: WriteStart,
+    pub(super) output: U::Output,
+    pub(super) write: WriteStart,
 }
+
+/// The error that ends a transaction.
+#[derive(Clone)]
+pub(super) struct Failure {
+    pub(super) error: Error,
+    pub(super) may_be_applied: bool,
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        Failure { error, may_be_applied: false }
+    }
+}
+
+pub(super) type TransactionResult<T> = std::result::Result<T, Failure>;
 
 /// The part of a transaction that its concurrent rounds share.
 struct Participants {
@@ -155,31 +171,65 @@ impl Coordinator {
         context: &RequestContext,
         request: TransactionRequest<U>,
     ) -> Result<UpdateOutcome<U>> {
-        let TransactionRequest { mut update, selection, params, access } = request;
+        let TransactionRequest { update, selection, params, access } = request;
         let started_at = self.clock.monotonic();
-        let keeps_rows = update.reads_rows();
-        let mut participants =
-            Participants::new(self, context, selection, params, access, keeps_rows)?;
-        let result = Box::pin(participants.run(&mut update)).await;
+        let request = ConditionalUpdate { update, selection, params };
+        let result =
+            if access == TransactionAccess::ReadWrite && self.should_group(context, &request) {
+                Box::pin(self.run_in_group(context, request)).await
+            } else {
+                self.run_alone(context, request, access).await
+            };
 
         let metrics = &self.paxos.metrics.transactions;
         let is_read_only = access == TransactionAccess::ReadOnly;
         let latency = if is_read_only { &metrics.read_latency } else { &metrics.write_latency };
         latency.record(self.clock.monotonic().saturating_sub(started_at));
-        match result {
-            Ok(Completion { rows, output, write }) => {
-                Ok(UpdateOutcome { update, rows, output, write: Ok(write) })
-            }
+        let Failure { error, may_be_applied } = match result {
+            Ok(outcome) => return Ok(outcome),
+            Err(failure) => failure,
+        };
+        if may_be_applied {
+            metrics.unknown_outcomes.increment();
+        } else if !matches!(*error.kind, ErrorKind::Invalid) {
+            metrics.failures.increment();
+        }
+        Err(error)
+    }
+
+    pub(super) async fn run_alone<U: Update>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        request: ConditionalUpdate<U>,
+        access: TransactionAccess,
+    ) -> TransactionResult<UpdateOutcome<U>> {
+        let ConditionalUpdate { mut update, selection, params } = request;
+        let Completion { rows, output, write } =
+            self.run_transaction(context, &mut update, selection, params, access).await?;
+        Ok(UpdateOutcome { update, rows, output, write: Ok(write) })
+    }
+
+    pub(super) async fn run_transaction<U: Update>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        update: &mut U,
+        selection: ReadSelection,
+        params: UpdateParams,
+        access: TransactionAccess,
+    ) -> TransactionResult<Completion<U>> {
+        let keeps_rows = update.reads_rows();
+        let mut participants =
+            Participants::new(self, context, selection, params, access, keeps_rows)?;
+        for member in &mut participants.members {
+            member.proposer.extra_timestamps = update.timestamp_count() - 1;
+        }
+        match Box::pin(participants.run(update)).await {
+            Ok(completion) => Ok(completion),
             Err(error) if participants.may_be_applied => {
-                metrics.unknown_outcomes.increment();
-                Err(participants.first().unknown_outcome(error))
+                let error = participants.first().unknown_outcome(error);
+                Err(Failure { error, may_be_applied: true })
             }
-            Err(error) => {
-                if !matches!(*error.kind, ErrorKind::Invalid) {
-                    metrics.failures.increment();
-                }
-                Err(error)
-            }
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -233,7 +283,7 @@ impl Participant {
         // Read repair needs the values of all columns.
         command.read.columns = ColumnSet::All;
         let (promise, pages) = self.prepare(ballot, Some(command)).await?;
-        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0);
+        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0 - self.proposer.extra_timestamps);
         let mut pages = Some(pages);
         let mut results = Vec::with_capacity(self.reads.len());
         for (index, read) in self.reads.iter().enumerate() {
@@ -330,7 +380,8 @@ impl Participants {
     async fn run<U: Update>(&mut self, update: &mut U) -> Result<Completion<U>> {
         self.wait_until_enabled().await;
         let coordinator = self.coordinator.clone();
-        if self.members.iter().all(|member| coordinator.is_only_voter(member.partition()))
+        if self.first().extra_timestamps == 0
+            && self.members.iter().all(|member| coordinator.is_only_voter(member.partition()))
             && let Some(completion) = Box::pin(self.run_locally(update)).await?
         {
             return Ok(completion);
@@ -528,7 +579,12 @@ impl Participants {
             member.proposer.highest = ballot;
         }
         let (promises, mut rows) = self.read(&state, Some(ballot)).await?;
-        let evaluation = update.apply(&rows, ballot.0);
+        let timestamp = ballot.0 - self.first().extra_timestamps;
+        if timestamp < ballot.0 && promises.iter().any(|promise| promise.highest >= timestamp) {
+            // The promises cover only the last timestamp. The next ballot leaves room for all.
+            return Err(vec![(0, Interruption::Restart)]);
+        }
+        let evaluation = update.apply(&rows, timestamp);
         let evaluation = evaluation.and_then(|(mutations, output)| {
             let writes = self.assign_writes(&state, &mutations)?;
             Ok((self.choose_primary(&state, &writes)?, writes, output))
@@ -546,7 +602,7 @@ impl Participants {
                 return Err(failed(error));
             }
         };
-        let shadowed = self.find_shadowed(&writes, ballot.0, &mut rows, Some(&promises)).await;
+        let shadowed = self.find_shadowed(&writes, timestamp, &mut rows, Some(&promises)).await;
         if let Some((index, timestamp)) = shadowed.map_err(failed)? {
             // The data may be that of a later transaction, which then preempts the validation.
             Box::pin(self.validate(&promises, ballot)).await?;
