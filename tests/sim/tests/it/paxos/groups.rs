@@ -123,6 +123,57 @@ fn grouped_updates_match_sequential_ones() {
     assert!(script.grouped_updates() > 300, "{}", script.grouped_updates());
 }
 
+/// Returns a transaction on the partition `key` and on one of the next two.
+fn random_transaction(random: &dyn Random, key: u64) -> String {
+    let first = format!("WHERE p = {key} AND c = {}", random.below(2));
+    let partition = key + 1 + random.below(2);
+    let second = format!("WHERE p = {partition} AND c = {}", random.below(2));
+    let v = random.below(3);
+    let write = match random.below(9) {
+        0 => format!("UPDATE sim.t SET v += 1, l += [{v}] {second};"),
+        1 => format!("UPDATE sim.t SET v = a.v, l = a.l, s = {v} {second};"),
+        2 => format!("DELETE FROM sim.t {second};"),
+        3 => format!("DELETE FROM sim.t WHERE p = {partition};"),
+        4 => format!("DELETE FROM sim.t {second}; UPDATE sim.t SET v = {v} {second};"),
+        // This fails unless the list is long enough.
+        5 => format!("UPDATE sim.t SET l[{v}] = 7 {second};"),
+        _ => format!("UPDATE sim.t SET v = {v}, l += [{v}] {second};"),
+    };
+    format!(
+        "BEGIN TRANSACTION LET a = (SELECT * FROM sim.t {first}); \
+         LET b = (SELECT * FROM sim.t {second}); SELECT [applied], a.v, a.l, b.v, b.l, b.s; \
+         IF a.v IS NULL OR b.v IS NULL OR b.v != {v} THEN \
+         UPDATE sim.t SET v = {v}, l += [{v}] {first}; {write} END IF COMMIT TRANSACTION"
+    )
+}
+
+#[test]
+fn grouped_transactions_match_sequential_ones() {
+    let script = start();
+    let cluster = &script.cluster;
+    for table in ["a", "b"] {
+        cluster.ddl(&format!(
+            "CREATE TABLE sim.{table} (p int, c int, s int STATIC, v int, l list<int>, \
+             PRIMARY KEY (p, c)) WITH transactional_mode = 'full'"
+        ));
+    }
+    let run_on =
+        |table, cql: &str| cluster.execute_with(1, &cql.replace("sim.t", table), options());
+    for key in [0, 3, 6] {
+        let statements: Vec<_> =
+            (0..40).map(|_| random_transaction(&cluster.random, key)).collect();
+        let grouped: Vec<_> = statements.iter().map(|cql| cql.replace("sim.t", "sim.a")).collect();
+        for (cql, response) in statements.iter().zip(script.run_all(&grouped)) {
+            let expected = describe(&run_on("sim.b", cql));
+            assert_eq!(describe(&response), expected, "{cql} in {statements:#?}");
+        }
+        let select = format!("SELECT * FROM sim.t WHERE p IN ({key}, {}, {})", key + 1, key + 2);
+        assert_eq!(describe(&run_on("sim.a", &select)), describe(&run_on("sim.b", &select)));
+    }
+    let grouped = cluster.node(0).managed().paxos.metrics.transactions.grouped.get();
+    assert!(grouped > 100, "{grouped}");
+}
+
 fn inserts(count: usize, value: &str) -> Vec<String> {
     let insert =
         |row| format!("INSERT INTO sim.t (p, c, large) VALUES (0, {row}, '{value}') IF NOT EXISTS");
