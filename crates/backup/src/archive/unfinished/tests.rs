@@ -1,3 +1,5 @@
+//! Tests of the matching of archived proposals with commits.
+
 use helenus_platform::codec::Put;
 use helenus_storage::model::position::ROW;
 use helenus_storage::model::{Cell, ColumnId, KeyspaceId, MutationBuilder, RowBuilder, Token};
