@@ -87,23 +87,24 @@ mod tests {
     use super::*;
     use crate::views::{ViewState, ViewStates};
 
-    fn fenced_at(fence_epoch: u64) -> Arc<ClusterState> {
+    fn fenced_at(base: &ClusterState, fence_epoch: u64) -> Arc<ClusterState> {
         let view = ViewState { fence_epoch, ..ViewState::default() };
-        let mut state = ClusterState::empty().unwrap();
+        let mut state = base.clone();
         state.views = ViewStates::new(BTreeMap::from([(TableId(2000), view)]));
         Arc::new(state)
     }
 
     #[test]
     fn fence_waits_for_all_earlier_permits() {
-        let gate = WriteGate::new(fenced_at(1));
+        let base = ClusterState::empty().unwrap();
+        let gate = WriteGate::new(fenced_at(&base, 1));
         let permit = gate.enter();
         // A state without a new fence does not wait, and must not make the gate forget the permit.
-        gate.advance(fenced_at(1));
+        gate.advance(fenced_at(&base, 1));
         let is_released = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                gate.advance(fenced_at(2));
+                gate.advance(fenced_at(&base, 2));
                 assert!(is_released.load(Ordering::SeqCst));
             });
             while gate.enter().view_fence_epoch() < 2 {
