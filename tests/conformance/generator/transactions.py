@@ -351,6 +351,9 @@ def ordinary_steps(table):
         return
     if "BATCH" in lines and " IF " in lines:  # [transaction-order]
         return
+    has_empty_collection = re.search(r"\{\}|\[\]", lines)
+    if has_empty_collection and re.search(r" IF .*\b[sv]\d\d IN ", lines):  # [empty-collection-in]
+        return
     if "token(" in lines and re.search(r"\bk\d (=|IN) ", lines):  # [empty-token-range]
         return
     yield lines
