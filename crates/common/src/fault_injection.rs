@@ -69,6 +69,26 @@ pub enum InjectedFault {
     PrimaryCommittedFirst,
     /// A proposer overwrites a transaction's lock without resolving its primary partition.
     LockPresumedDead,
+    /// An empty node initializes a cluster although one of its seeds has not answered.
+    InitializeWithSilentSeed,
+    /// A replica applies a write however long it was in transit.
+    AcceptDelayedWrite,
+    /// The only replica of a range purges tombstones without waiting for unfinished Paxos rounds.
+    SoleReplicaIgnoresPaxosBound,
+    /// A restore merges old rows into a table that may have purged their tombstones.
+    MergeOverPurgedTombstones,
+    /// The sweep of a view expires rows by the node's clock instead of the guarded purge time.
+    SweepByUnguardedClock,
+    /// A token range that starts at the lowest token omits the empty partition key.
+    RangeOmitsEmptyKey,
+    /// A full disk rejects the writes that finish Paxos rounds.
+    FullDiskRejectsPaxosRecovery,
+    /// The commit log treats a shortage of file descriptors as a disk failure.
+    DescriptorShortageIsPermanent,
+    /// Grouped conditional updates share the deadline and the error of the first.
+    GroupSharesDeadline,
+    /// A transaction locks partitions that it cannot release while another keyspace lacks a quorum.
+    LockAcrossReplicationFactors,
 }
 
 thread_local! {
