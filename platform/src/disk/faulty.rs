@@ -193,8 +193,15 @@ impl FaultyDisk {
         }
     }
 
+    /// Like `begin_atomic_op`, for operations that need a new file descriptor.
+    fn begin_opening_op(&self, op_kind: IoOpKind) -> io::Result<MutexGuard<'_, State>> {
+        let mut state = self.begin_atomic_op(op_kind)?;
+        state.faults.take_descriptor()?;
+        Ok(state)
+    }
+
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
-        let state = self.begin_atomic_op(IoOpKind::Lookup)?;
+        let state = self.begin_opening_op(IoOpKind::Lookup)?;
         let inode = state.namespace.cached.file(path)?;
         if writable {
             state.faults.check_writable()?;
@@ -227,7 +234,7 @@ fn injected_error(kind: io::ErrorKind) -> io::Error {
 
 impl Disk for FaultyDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
+        let mut state = self.begin_opening_op(IoOpKind::Namespace)?;
         state.namespace.cached.check_absent(path)?;
         state.faults.check_writable()?;
         state.check_space(1)?;
@@ -267,7 +274,7 @@ impl Disk for FaultyDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.begin_atomic_op(IoOpKind::Lookup)?
+        self.begin_opening_op(IoOpKind::Lookup)?
             .namespace
             .cached
             .list(dir, |file| locked(file).len())
@@ -284,7 +291,7 @@ impl Disk for FaultyDisk {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let mut state = self.begin_atomic_op(IoOpKind::Namespace)?;
+        let mut state = self.begin_opening_op(IoOpKind::Namespace)?;
         state.namespace.cached.check_dir(dir)?;
         state.faults.check_writable()?;
         let mut removed: Vec<PathBuf> =
@@ -308,7 +315,7 @@ impl Disk for FaultyDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // A failed sync leaves the changes pending: they may or may not survive.
-        let mut state = self.begin_atomic_op(IoOpKind::SyncDir)?;
+        let mut state = self.begin_opening_op(IoOpKind::SyncDir)?;
         state.namespace.cached.check_dir(dir)?;
         state.namespace.sync(dir);
         Ok(())
@@ -317,7 +324,7 @@ impl Disk for FaultyDisk {
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
         let mut state = self
-            .begin_atomic_op(IoOpKind::Namespace)
+            .begin_opening_op(IoOpKind::Namespace)
             .map_err(|error| lock_error(None, Some(error)))?;
         if let Some(holder) = state.locks.get(path) {
             return Err(lock_error(Some(holder.clone()), None));

@@ -328,3 +328,25 @@ fn data_loss_is_deterministic() {
     assert_eq!(run(7), run(7));
     assert_ne!(run(7), run(8));
 }
+
+#[test]
+fn exhausted_descriptors_fail_only_the_calls_that_open_something() {
+    let (disk, file) = setup(1);
+    disk.set_descriptors_exhausted(true);
+    let errors = [
+        disk.create(path("/d/g")).err(),
+        disk.open(path("/d/f")).err(),
+        disk.open_write(path("/d/f")).err(),
+        disk.list(path("/d")).err(),
+        disk.sync_dir(path("/d")).err(),
+        disk.remove_dir_all(path("/d")).err(),
+    ];
+    for error in errors {
+        assert!(error.unwrap().to_string().starts_with("Too many open files"));
+    }
+    file.write_all_at(0, b"kept").unwrap();
+    file.sync_data().unwrap();
+    disk.rename(path("/d/f"), path("/d/g")).unwrap();
+    disk.set_descriptors_exhausted(false);
+    assert_eq!(contents(&disk, "/d/g"), b"kept");
+}

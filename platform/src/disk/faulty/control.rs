@@ -75,6 +75,8 @@ pub(super) struct Faults {
     /// Overrides the reported free space.
     pub(super) free_bytes: Option<u64>,
     read_only: bool,
+    /// How many more calls may open a file descriptor, if that is limited.
+    opens_left: Option<u64>,
     /// Probability that a non-blocking read reports a cache miss.
     pub(super) cache_miss_probability: f64,
     pub(super) short_read_probability: f64,
@@ -129,9 +131,17 @@ impl Faults {
         if self.read_only { Err(io::ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
 
+    pub(super) fn take_descriptor(&mut self) -> io::Result<()> {
+        if let Some(left) = &mut self.opens_left {
+            *left = left.checked_sub(1).ok_or(rustix::io::Errno::MFILE)?;
+        }
+        Ok(())
+    }
+
     /// Starts a new process generation with the power on.
     pub(super) fn next_generation(&mut self) {
         self.generation += 1;
+        self.opens_left = None;
         self.powered_off = false;
     }
 
@@ -225,6 +235,24 @@ impl FaultyDisk {
         locked(&self.state).faults.free_bytes = Some(bytes);
     }
 
+    /// While set, every call that needs a new file descriptor fails with `EMFILE`: creating, opening
+    /// or locking a file, and listing, syncing or removing a directory. Open files keep working. A
+    /// crash ends the shortage.
+    pub fn set_descriptors_exhausted(&self, exhausted: bool) {
+        locked(&self.state).faults.opens_left = exhausted.then_some(0);
+    }
+
+    /// Like [`FaultyDisk::set_descriptors_exhausted`], but lets `n` more such calls succeed.
+    pub fn exhaust_descriptors_after(&self, n: u64) {
+        locked(&self.state).faults.opens_left = Some(n);
+    }
+
+    /// Returns whether the next call that needs a file descriptor fails.
+    #[must_use]
+    pub fn are_descriptors_exhausted(&self) -> bool {
+        locked(&self.state).faults.opens_left == Some(0)
+    }
+
     /// Rejects all modifications while set, like a file system mounted read-only or remounted after
     /// a device error.
     pub fn set_read_only(&self, read_only: bool) {
@@ -247,11 +275,12 @@ impl FaultyDisk {
         locked(&self.state).faults.delay_hook = hook;
     }
 
-    /// Clears scheduled I/O failures, sync failures and the disk-full condition.
+    /// Clears scheduled I/O failures, sync failures, and shortages of space and descriptors.
     pub fn heal(&self) {
         let faults = &mut locked(&self.state).faults;
         faults.scheduled = None;
         faults.fail_sync = false;
         faults.capacity = None;
+        faults.opens_left = None;
     }
 }
