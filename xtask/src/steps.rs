@@ -42,13 +42,13 @@ pub(crate) const CI: &[Step] = &[
     },
     Step {
         name: "build",
-        summary: "Compiles and lints the binary and the tests, for all later steps",
+        summary: "Compiles and lints all targets, for all later steps",
         needs: &[],
         after: &["format"],
         commands: &[
             // The container image needs a static binary.
             "export RUSTC_WRAPPER=$PWD/tests/containers/rustc-static",
-            "cargo build --workspace --lib --bins --tests --examples --locked --keep-going",
+            "cargo build --workspace --all-targets --locked --keep-going",
         ],
     },
     Step {
@@ -164,7 +164,19 @@ pub(crate) const CI: &[Step] = &[
         after: &[],
         commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
     },
-    // This holds the lock of the target directory, for which `cargo test` would wait.
+    // These hold the lock of the target directory, for which `cargo test` would wait.
+    Step {
+        name: "docs",
+        summary: "Links and warnings of the API documentation",
+        needs: &[],
+        after: &["s3", "privileged"],
+        commands: &[
+            // The step `build` has linted the same code.
+            "unset RUSTC_WORKSPACE_WRAPPER",
+            "export RUSTDOCFLAGS='-D warnings'",
+            "cargo doc --workspace --no-deps --document-private-items --locked",
+        ],
+    },
     Step {
         name: "embedded",
         summary: "The embedded driver alone",
@@ -199,23 +211,6 @@ pub(crate) const EXTENDED: &[Step] = &[
         needs: &[],
         after: &[],
         commands: &["tests/tools/cargo-deny --locked check advisories"],
-    },
-    Step {
-        name: "docs",
-        summary: "Links and warnings of the API documentation",
-        needs: &[],
-        after: &[],
-        commands: &[
-            "export RUSTDOCFLAGS='-D warnings'",
-            "cargo doc --workspace --no-deps --document-private-items --locked",
-        ],
-    },
-    Step {
-        name: "lints",
-        summary: "Clippy on all targets, of which CI omits unit tests and benchmarks",
-        needs: &[],
-        after: &[],
-        commands: &["cargo clippy --workspace --all-targets --locked -- -D warnings"],
     },
     Step {
         name: "features",
@@ -262,6 +257,16 @@ pub(crate) const EXTENDED: &[Step] = &[
         commands: &[
             "export SIM_FIRST=${SIM_FIRST:-$(date +%s)} SIM_SEEDS=${SIM_SEEDS:-20}",
             "cargo test --package helenus-sim --test it -- --show-output",
+        ],
+    },
+    Step {
+        name: "mixed",
+        summary: "The mixed simulation on $MIXED_SEEDS (200) fresh seeds, optimized",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "seeds=\"${SIM_FIRST:-$(date +%s)} --seeds ${MIXED_SEEDS:-200}\"",
+            "cargo run --release --package helenus-sim -- $seeds --mixed",
         ],
     },
     Step {
