@@ -15,7 +15,7 @@ use helenus_sim::cluster::{
 };
 
 const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
-                     [--self-healing|--paxos|--indexes|--views|--token-moves|\
+                     [--mixed|--self-healing|--paxos|--indexes|--views|--token-moves|\
                      --transactions] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
                      [--upgrades] [--inject hints] [--shrink] [--quiet]";
@@ -76,6 +76,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--seeds" => seeds = arguments.next()?.parse().ok()?,
+            "--mixed" => options = Options::mixed(seed),
             "--self-healing" => options = Options::self_healing(seed),
             "--paxos" => options = Options::paxos(seed),
             "--transactions" => options = Options::multi_partition(seed),
@@ -88,7 +89,7 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
             "--multi-dc" => options.multi_dc = true,
             "--topology" => options.topology_changes = true,
             "--replication" => options.replication_changes = true,
-            "--schema" => options.workload = Workload::Schema,
+            "--schema" => options.workloads = Workload::Schema.into(),
             "--inject" => {
                 options.injected_bug = match arguments.next()?.as_str() {
                     "hints" => Some(InjectedBug::LostHints),

@@ -25,6 +25,6 @@ mod oracle;
 mod run;
 mod workload;
 
-pub use harness::{Client, DiskImage, Machine, SimCluster};
+pub use harness::{Client, DiskImage, Machine, SimCluster, files, files_containing, read_file};
 pub use oracle::{Oracle, Value, Violation};
 pub use run::{InjectedBug, Options, Report, run};

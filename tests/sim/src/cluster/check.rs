@@ -7,13 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_cluster::state::ClusterState;
+use helenus_gossip::ClusterId;
 
 use super::indexed_table::IndexedTable;
 use super::oracle::Guarantee;
-use super::workload::{Inspector, TABLES, multi_partition};
+use super::workload::{Inspector, TABLES, changes, multi_partition, records};
 use super::{
-    CHECK_INTERVAL, GC_GRACE, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload,
-    transaction,
+    CHECK_INTERVAL, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload, mixed,
+    transaction, view_model,
 };
 use crate::workload::locked;
 
@@ -34,6 +35,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The metadata observed so far.
 #[derive(Default)]
 pub(super) struct MetadataHistory {
+    cluster_id: Option<ClusterId>,
     by_epoch: BTreeMap<u64, Bytes>,
     newest: Option<Arc<ClusterState>>,
     /// Each node's state at the last comparison.
@@ -94,38 +96,52 @@ impl Simulation {
         let replication = self.replication(self.initial_replication_factor());
         let keyspace = format!("CREATE KEYSPACE sim WITH replication = {replication}");
         let context = self.workload_context();
-        let has_transactions = self.options.workload == Workload::Transactions;
-        let options = match self.options.workload {
-            Workload::Deletions => format!(" WITH gc_grace_seconds = {}", GC_GRACE.as_secs()),
-            _ => String::new(),
-        };
-        let mut tables = TABLES
-            .map(|(name, columns)| format!("CREATE TABLE sim.{name} ({columns}){options}"))
-            .to_vec();
-        if self.options.workload == Workload::Indexes {
-            let create = |client| IndexedTable::new("sim", client).create(&self.cluster.random);
-            tables.extend((0..self.options.clients).flat_map(create));
-        }
-        if self.options.workload == Workload::Changes {
-            tables.push(super::workload::changes::CREATE_TABLE.to_owned());
-        }
-        if self.options.workload == Workload::Views {
-            // The shared tables would stay empty, and only add to every repair and range movement.
-            tables = vec![super::view_model::CREATE_TABLE.to_owned()];
-        }
-        if self.options.workload == Workload::MultiPartition {
+        let mut statements = vec![keyspace];
+        if self.options.mix.is_some() || self.options.runs(Workload::MultiPartition) {
             let replication = self.replication(self.second_replication_factor());
-            tables = multi_partition::create_tables(&replication);
+            statements.push(format!("CREATE KEYSPACE second WITH replication = {replication}"));
+        }
+        for workload in self.options.workloads.iter() {
+            statements.extend(self.schema_of(workload));
+        }
+        if self.options.rare_faults().full_cluster {
+            statements.push(mixed::CREATE_SCRATCH_TABLE.to_owned());
         }
         self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(context, 0).await?;
-            let statements = std::iter::once(&keyspace).chain(&tables).map(String::as_str);
-            for statement in statements.chain(has_transactions.then_some(transaction::CREATE_TABLE))
-            {
-                inspector.execute(statement, Consistency::Quorum).await?;
+            for statement in &statements {
+                let result = inspector.execute(statement, Consistency::Quorum).await;
+                result.map_err(|error| format!("{statement}: {error}"))?;
             }
             Ok(())
         })
+    }
+
+    /// Returns the statements that create the tables and indexes of `workload`.
+    fn schema_of(&self, workload: Workload) -> Vec<String> {
+        let mut statements = match workload {
+            Workload::Rows | Workload::UniqueKeys | Workload::Deletions => {
+                let create = |(name, columns)| format!("CREATE TABLE sim.{name} ({columns})");
+                TABLES.map(create).to_vec()
+            }
+            Workload::Schema => Vec::new(),
+            Workload::Transactions => vec![transaction::CREATE_TABLE.to_owned()],
+            Workload::Indexes => {
+                let create = |client| IndexedTable::new("sim", client).create(&self.cluster.random);
+                (0..self.options.clients).flat_map(create).collect()
+            }
+            Workload::Changes => vec![changes::CREATE_TABLE.to_owned()],
+            Workload::Views => vec![view_model::CREATE_TABLE.to_owned()],
+            Workload::MultiPartition => multi_partition::create_tables(),
+            Workload::Records => return records::create_tables(&self.options),
+        };
+        if let Some(grace) = self.options.gc_grace() {
+            for statement in statements.iter_mut().filter(|cql| cql.starts_with("CREATE TABLE")) {
+                let keyword = if statement.contains(" WITH ") { "AND" } else { "WITH" };
+                *statement += &format!(" {keyword} gc_grace_seconds = {}", grace.as_secs());
+            }
+        }
+        statements
     }
 
     /// Waits until every node writes and reads at QUORUM.
@@ -139,7 +155,7 @@ impl Simulation {
         if self.options.replication_changes {
             self.await_replication_change()?;
         }
-        let probes = if self.options.workload.writes_shared_rows() { PROBES } else { &PROBES[..1] };
+        let probes = if self.options.workloads.write_shared_rows() { PROBES } else { &PROBES[..1] };
         for node in self.members() {
             self.retry_until_ok(&format!("node {node} after all faults"), || {
                 let context = self.workload_context();
@@ -164,24 +180,27 @@ impl Simulation {
     pub(super) fn check_invariants(&self) -> Result<(), String> {
         locked(&self.oracle).set_ownership_may_change(false);
         self.await_metadata_agreement()?;
-        if self.options.workload.writes_shared_rows() {
+        if self.options.workloads.write_shared_rows() {
             self.check_quorum_durability()?;
             if !locked(&self.oracle).violations().is_empty() {
                 return Ok(());
             }
             self.check_convergence()?;
         }
-        if self.options.workload == Workload::Indexes {
+        if self.options.runs(Workload::Indexes) {
             self.check_index_usage()?;
         }
-        if self.options.workload == Workload::Changes {
+        if self.options.runs(Workload::Changes) {
             self.check_change_log()?;
         }
-        if self.options.workload == Workload::Views {
+        if self.options.runs(Workload::Views) {
             self.check_views()?;
         }
-        if self.options.workload == Workload::MultiPartition {
+        if self.options.runs(Workload::MultiPartition) {
             self.check_multi_partition_recovery()?;
+        }
+        if self.options.runs(Workload::Records) {
+            self.check_records()?;
         }
         self.await_empty_queues()?;
         self.await_metadata_agreement()?;
@@ -205,17 +224,19 @@ impl Simulation {
     /// Checks that hints, repair and cleanup do their work. Reads at ALL come last, because read
     /// repair would do it for them.
     fn check_convergence(&self) -> Result<(), String> {
-        let workload = self.options.workload;
         // With a short `gc_grace_seconds`, hints and logged batches expire.
-        if workload != Workload::Deletions {
+        if !self.options.runs(Workload::Deletions) {
             self.await_hint_convergence()?;
             self.check_batches()?;
         }
-        if workload == Workload::UniqueKeys {
+        if self.options.runs(Workload::UniqueKeys) {
             return Ok(());
         }
-        if workload == Workload::Deletions || self.options.repair_scheduler {
-            self.await_purge()?;
+        if self.options.runs(Workload::Deletions) || self.options.repair_scheduler {
+            if self.options.gc_grace().is_none() {
+                self.alter_tables("gc_grace_seconds = 2")?;
+            }
+            self.await_purge(&TABLES.map(|(name, _)| ("sim", name)))?;
             self.await_full_replication()?;
         }
         self.await_cleanup()?;
@@ -362,6 +383,18 @@ impl Simulation {
             }
             self.run_for(CHECK_INTERVAL)?;
         }
+    }
+
+    /// Checks that no node has initialized a cluster beside the existing one.
+    pub(super) fn check_single_cluster(&self) -> Result<(), String> {
+        let metadata = &mut *self.metadata.borrow_mut();
+        for (number, node) in self.serving_nodes() {
+            let cluster_id = node.metadata().cluster_id();
+            if *metadata.cluster_id.get_or_insert(cluster_id) != cluster_id {
+                return Err(format!("node {number} serves a second cluster"));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that all nodes have identical metadata at each epoch.

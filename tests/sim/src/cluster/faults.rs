@@ -53,6 +53,9 @@ pub enum FaultKind {
     ResetConnections(usize, usize),
     /// Offsets the wall clock by this many microseconds.
     ClockSkew(usize, i64),
+    /// Offsets the wall clocks of all nodes by this many microseconds. Clients pause meanwhile,
+    /// because their writes would get wrong timestamps (docs/clocks.md).
+    ClockJump(i64),
     /// Speeds up the wall clock by this many parts per million.
     ClockDrift(usize, i64),
     /// Delays each worker step by up to this long.
@@ -63,6 +66,13 @@ pub enum FaultKind {
     BrokenDisk(usize),
     /// Fails every sync and loses the unsynced data. Otherwise like `BrokenDisk`.
     FailingSyncs(usize),
+    /// Lets the process open no further file. It must recover without a restart.
+    NoDescriptors(usize),
+    /// Runs a backup through the node.
+    Backup(usize),
+    /// Asks the node to merge a table of [`Workload::Records`](super::Workload::Records), by index,
+    /// from the last backup. The cluster must refuse if that could undo a delete.
+    MergingRestore(usize, usize),
     /// Starts a new machine, whose node joins the cluster.
     Join(usize),
     /// Decommissions the node, unless too few would remain.
@@ -98,7 +108,7 @@ pub enum FaultSet {
     /// All faults.
     All,
     /// All faults and lost hints, at half the rate. Delays and clock skew are well below
-    /// [`GC_GRACE`], since a write that is in transit for longer may outlive a later tombstone.
+    /// [`GC_GRACE`], so that repairs and topology operations advance between them.
     ShortDelays,
 }
 

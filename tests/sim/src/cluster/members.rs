@@ -49,6 +49,10 @@ impl Simulation {
         self.options.nodes.min(self.options.replication_factor)
     }
 
+    pub(super) fn second_replication_factor(&self) -> usize {
+        self.options.nodes.min(self.options.second_replication_factor)
+    }
+
     /// Returns the nodes that are members or are joining.
     pub(super) fn members(&self) -> Vec<usize> {
         self.members_where(|_| true)

@@ -17,6 +17,7 @@ mod incidents;
 pub mod indexed_table;
 mod linearizability;
 mod members;
+mod mixed;
 mod operator;
 mod oracle;
 mod private_table;
@@ -51,6 +52,7 @@ pub use faults::{Fault, FaultKind, FaultSet};
 pub use hints::HintCoverage;
 pub use incidents::{Disruption, Effect, Incident, IncidentKind, Role, Trigger};
 pub use linearizability::History;
+pub use mixed::{Mix, RareFaults, TableFeatures, TransactionalMode};
 pub use progress::Progress;
 
 use crate::harness::{Machine, POLLS_MAX, SimCluster, machine::DECOMMISSIONED_ERROR};
@@ -90,22 +92,26 @@ pub struct Options {
     pub seed: u64,
     /// Initial number of nodes: 1 to 5.
     pub nodes: usize,
-    /// Initial replication factor, capped at `nodes`.
+    /// Initial replication factor of the keyspace `sim`, capped at `nodes`.
     pub replication_factor: usize,
+    /// Replication factor of the keyspace `second`, capped at `nodes`. It never changes.
+    pub second_replication_factor: usize,
     /// Inbound streaming throttle of each node.
     pub stream_bytes_per_second: u64,
     /// Commit log mode of each node. Only the workloads that use Paxos tolerate `Periodic`.
     pub durability: DurabilityMode,
     /// Maximum one-way latency of a healthy link between nodes.
     pub latency_max: Duration,
-    /// Number of concurrent clients.
+    /// Number of concurrent clients of each workload.
     pub clients: u64,
     /// Duration of the fault phase.
     pub duration: Duration,
     /// Kinds of faults to inject.
     pub fault_set: FaultSet,
-    /// Client workload.
-    pub workload: Workload,
+    /// The workloads, which run at the same time.
+    pub workloads: Workloads,
+    /// The further features and faults of [`Options::mixed`].
+    pub mix: Option<Mix>,
     /// Whether nodes join and leave during the run.
     pub topology_changes: bool,
     /// Whether the replication factor changes during the run.
@@ -133,18 +139,18 @@ pub struct Options {
     pub injected_bug: Option<InjectedBug>,
 }
 
-/// The client workload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// What a group of clients does. Apart from the shared rows, each workload has its own tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
     /// Writes, reads, batches, counters, scans and occasional schema changes.
-    Mixed,
+    Rows,
     /// Schema changes only.
     Schema,
     /// Lightweight transactions only, which must be linearizable.
     Transactions,
     /// QUORUM reads and writes of keys that are written once, with a fixed coordinator per client.
     UniqueKeys,
-    /// Like `Mixed` at a lower rate, with rows that are deleted and never touched again. Tombstones
+    /// Like `Rows` at a lower rate, with rows that are deleted and never touched again. Tombstones
     /// can be purged after [`GC_GRACE`], and compactions are frequent.
     Deletions,
     /// Writes, index changes, and indexed and `ALLOW FILTERING` queries on one table per client.
@@ -155,15 +161,67 @@ pub enum Workload {
     Views,
     /// List-append and bank transactions across partitions, which must be strictly serializable.
     MultiPartition,
+    /// Rows that are inserted once and deleted at most once, in tables with any [`TableFeatures`].
+    Records,
 }
 
 impl Workload {
-    fn writes_shared_rows(self) -> bool {
-        matches!(self, Workload::Mixed | Workload::UniqueKeys | Workload::Deletions)
+    const ALL: [Workload; 10] = [
+        Workload::Rows,
+        Workload::Schema,
+        Workload::Transactions,
+        Workload::UniqueKeys,
+        Workload::Deletions,
+        Workload::Indexes,
+        Workload::Changes,
+        Workload::Views,
+        Workload::MultiPartition,
+        Workload::Records,
+    ];
+}
+
+/// A set of workloads. At most one of them may write the shared rows.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct Workloads(u16);
+
+impl Workloads {
+    /// Returns whether `workload` is in the set.
+    #[must_use]
+    pub fn contains(self, workload: Workload) -> bool {
+        self.0 & Workloads::from(workload).0 != 0
     }
 
-    fn uses_only_paxos(self) -> bool {
-        matches!(self, Workload::Transactions | Workload::MultiPartition)
+    fn contains_any(self, workloads: &[Workload]) -> bool {
+        workloads.iter().any(|workload| self.contains(*workload))
+    }
+
+    fn insert(&mut self, workload: Workload) {
+        self.0 |= Workloads::from(workload).0;
+    }
+
+    fn iter(self) -> impl Iterator<Item = Workload> {
+        Workload::ALL.into_iter().filter(move |workload| self.contains(*workload))
+    }
+
+    fn write_shared_rows(self) -> bool {
+        self.contains_any(&[Workload::Rows, Workload::UniqueKeys, Workload::Deletions])
+    }
+
+    fn use_only_paxos(self) -> bool {
+        self.iter()
+            .all(|workload| matches!(workload, Workload::Transactions | Workload::MultiPartition))
+    }
+}
+
+impl From<Workload> for Workloads {
+    fn from(workload: Workload) -> Self {
+        Workloads(1 << workload as u16)
+    }
+}
+
+impl std::fmt::Debug for Workloads {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_set().entries(self.iter()).finish()
     }
 }
 
@@ -180,13 +238,15 @@ impl Options {
             seed,
             nodes,
             replication_factor: faults::REPLICATION_FACTOR_MAX,
+            second_replication_factor: [3, 2, 1][(seed / 6 % 3) as usize],
             stream_bytes_per_second: Config::default().cluster.stream.throughput,
             durability: DurabilityMode::Group,
             latency_max: Latency::default().max,
             clients: 4,
             duration: Duration::from_secs(12),
             fault_set,
-            workload: Workload::Mixed,
+            workloads: Workload::Rows.into(),
+            mix: None,
             topology_changes: false,
             replication_changes: false,
             network_topology_strategy,
@@ -210,7 +270,7 @@ impl Options {
             stream_bytes_per_second: [20 << 10, 100 << 10, 64 << 20][random.below(3) as usize],
             duration: Duration::from_secs(48),
             fault_set: FaultSet::ShortDelays,
-            workload: Workload::Deletions,
+            workloads: Workload::Deletions.into(),
             disk_faults: random.next_bool(0.3),
             incidents: 4,
             repair_scheduler: seed % 3 != 2,
@@ -230,7 +290,7 @@ impl Options {
             clients: 6,
             duration: Duration::from_secs(24),
             fault_set: [FaultSet::ShortDelays, FaultSet::All][random.below(2) as usize],
-            workload: Workload::Transactions,
+            workloads: Workload::Transactions.into(),
             topology_changes: true,
             ..Self::new(seed)
         };
@@ -261,11 +321,18 @@ impl Options {
     #[must_use]
     pub fn multi_partition(seed: u64) -> Self {
         let options = Self::paxos(seed);
+        // With fewer replicas, an incident would lose data.
+        let second_replication_factor = if options.incidents > 0 || options.multi_dc {
+            options.replication_factor
+        } else {
+            options.replication_factor.min(options.second_replication_factor)
+        };
         Self {
+            second_replication_factor,
             // Most of them wait for a timeout while a node is silent.
             clients: 8,
             duration: Duration::from_secs(6),
-            workload: Workload::MultiPartition,
+            workloads: Workload::MultiPartition.into(),
             incidents: options.incidents.min(1),
             ..options
         }
@@ -277,7 +344,7 @@ impl Options {
     pub fn token_moves(seed: u64) -> Self {
         let mut options = Self::self_healing(seed);
         if !seed.is_multiple_of(2) {
-            options.workload = Workload::Transactions;
+            options.workloads = Workload::Transactions.into();
             options.latency_max = Self::paxos(seed).latency_max;
             options.disk_faults = false;
         }
@@ -299,7 +366,7 @@ impl Options {
             nodes: [3, 3, 4, 5][SeededRandom::new(seed ^ 0x1d8).below(4) as usize],
             clients: 3,
             fault_set: FaultSet::ShortDelays,
-            workload: Workload::Indexes,
+            workloads: Workload::Indexes.into(),
             topology_changes: true,
             ..Self::new(seed)
         };
@@ -315,7 +382,8 @@ impl Options {
     #[must_use]
     pub fn changes(seed: u64) -> Self {
         let fault_set = [FaultSet::ShortDelays, FaultSet::All][(seed / 4 % 2) as usize];
-        let options = Self { clients: 4, workload: Workload::Changes, ..Self::indexes(seed) };
+        let options =
+            Self { clients: 4, workloads: Workload::Changes.into(), ..Self::indexes(seed) };
         if options.incidents > 0 { options } else { Self { fault_set, ..options } }
     }
 
@@ -331,7 +399,7 @@ impl Options {
             clients: 5,
             duration: Duration::from_secs(8),
             fault_set: [FaultSet::ShortDelays, FaultSet::All][random.below(2) as usize],
-            workload: Workload::Views,
+            workloads: Workload::Views.into(),
             topology_changes: true,
             ..Self::new(seed)
         };
@@ -353,7 +421,16 @@ impl Options {
     pub fn plan(&self) -> Vec<Fault> {
         let seed = self.seed ^ 0xfa_0175;
         let mut plan = faults::plan(seed, self.machine_count(), self.duration, self.fault_set);
-        if self.topology_changes {
+        if self.disk_faults {
+            plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
+        }
+        if self.has_interruptions() {
+            plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
+        }
+        if let Some(mix) = &self.mix {
+            mix.adjust_plan(self, &mut plan);
+        }
+        if self.topology_changes && !self.rare_faults().empty_seeds {
             plan.extend(faults::topology_changes(self.seed ^ 0x30_7e5, self.nodes, self.duration));
         }
         if self.replication_changes {
@@ -363,20 +440,36 @@ impl Options {
                 self.duration,
             ));
         }
-        if self.disk_faults {
-            plan.extend(faults::disk_faults(self.seed ^ 0xd1_5c5, self.nodes, self.duration));
-        }
-        if self.workload.uses_only_paxos()
-            || matches!(self.workload, Workload::Indexes | Workload::Changes | Workload::Views)
-        {
-            plan.extend(faults::interruptions(self.seed ^ 0x1e44, self.nodes, self.duration));
-        }
         if self.upgrades {
             plan.extend(upgrade::plan(self.seed ^ 0x1e7e1, self.machine_count(), self.duration));
         }
         plan.extend(incidents::plan(self.seed ^ 0x1c1d, self));
         plan.sort_by_key(|fault| fault.start_time);
         plan
+    }
+
+    fn has_interruptions(&self) -> bool {
+        match &self.mix {
+            Some(mix) => mix.faults.interruptions,
+            None => !self.workloads.write_shared_rows() && !self.runs(Workload::Schema),
+        }
+    }
+
+    fn runs(&self, workload: Workload) -> bool {
+        self.workloads.contains(workload)
+    }
+
+    fn rare_faults(&self) -> RareFaults {
+        self.mix.map(|mix| mix.faults).unwrap_or_default()
+    }
+
+    /// Returns the `gc_grace_seconds` of the workloads' tables, unless it is the default.
+    /// [`Workload::Records`] has its own.
+    fn gc_grace(&self) -> Option<Duration> {
+        match &self.mix {
+            Some(mix) => mix.gc_grace,
+            None => self.runs(Workload::Deletions).then_some(GC_GRACE),
+        }
     }
 
     /// Configures small buffers, so that a short run flushes, compacts and reads from disk.
@@ -407,30 +500,37 @@ impl Options {
             // A node that is alone in its rack would replicate everything at any weight.
             config.rack = format!("rack{}", number % 2);
         }
-        if self.workload.uses_only_paxos() && !self.seed.is_multiple_of(5) {
-            // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
-            config.clock.max_offset = Duration::ZERO;
-        }
         if self.seed % 3 == 1 {
             // Members that join or were down then catch up through a snapshot.
             config.cluster.metadata.log_size = 1 << 10;
         }
-        if self.workload == Workload::Views {
+        match &self.mix {
+            Some(mix) => mix.configure_node(self, number, config),
+            None => self.configure_single_workload(config),
+        }
+    }
+
+    fn configure_single_workload(&self, config: &mut Config) {
+        if self.workloads.use_only_paxos() && !self.seed.is_multiple_of(5) {
+            // Paxos must be safe with any clocks, so most runs let large steps reach the ballots.
+            config.clock.max_offset = Duration::ZERO;
+        }
+        if self.runs(Workload::Views) {
             // Every build and sweep reads each range at ALL.
             config.cluster.tokens.num_tokens = 3;
             config.cluster.replace_delay = Duration::from_secs(2);
             config.views.sweep_delay = Duration::from_secs(1);
         }
-        if self.workload == Workload::MultiPartition {
+        if self.runs(Workload::MultiPartition) {
             // Few ranges keep repairs and range movements cheap.
             config.cluster.tokens.num_tokens = 3;
             config.cluster.replace_delay = Duration::from_secs(2);
         }
-        if self.workload == Workload::Deletions {
+        if self.runs(Workload::Deletions) {
             config.cluster.hints.window = GC_GRACE - Duration::from_secs(2);
             config.cluster.replace_delay = Duration::from_secs(2);
         }
-        if matches!(self.workload, Workload::Indexes | Workload::Changes | Workload::Views)
+        if self.workloads.contains_any(&[Workload::Indexes, Workload::Changes, Workload::Views])
             && !self.repair_scheduler
         {
             // A replica that was down stays stale until it is read.
@@ -458,8 +558,8 @@ pub struct Report {
     pub checks: u64,
     /// Successful requests in the fault phase. A random plan can legitimately prevent all of them.
     pub progress_during_faults: Progress,
-    /// `None` if hint convergence was not checked: the run failed earlier, or its workload is
-    /// neither [`Workload::Mixed`] nor [`Workload::UniqueKeys`].
+    /// `None` if hint convergence was not checked: the run failed earlier, or has neither
+    /// [`Workload::Rows`] nor [`Workload::UniqueKeys`].
     pub hint_coverage: Option<HintCoverage>,
     /// How often notable events occurred, such as `nodes destroyed` or `replace completed`.
     pub events: BTreeMap<String, u64>,
@@ -501,6 +601,7 @@ pub fn run_plan(options: &Options, plan: &[Fault]) -> Report {
     simulation.check_transactions();
     simulation.check_serializability();
     simulation.count_view_events();
+    simulation.count_record_events();
     let mut oracle = locked(&simulation.oracle);
     if let Err(message) = outcome {
         oracle.record_violation(message);
@@ -560,6 +661,8 @@ struct Simulation {
     ownerships: Mutex<BTreeMap<u64, Arc<ClusterState>>>,
     progress_during_faults: Cell<Progress>,
     hint_coverage: Cell<Option<HintCoverage>>,
+    /// Whether all clocks have jumped ahead, which suspends purging for a day.
+    have_clocks_jumped: Cell<bool>,
 }
 
 impl Simulation {
@@ -575,6 +678,9 @@ impl Simulation {
             if machine.number >= options.nodes {
                 machine.set_absent();
             }
+        }
+        if options.mix.is_some() {
+            mixed::mount_shared_disk(&mut cluster);
         }
         // A sole replica that acknowledged a write may lose the range.
         let ignore_weak_acks =
@@ -601,6 +707,7 @@ impl Simulation {
             ownerships: Mutex::default(),
             progress_during_faults: Cell::default(),
             hint_coverage: Cell::default(),
+            have_clocks_jumped: Cell::default(),
         }
     }
 
@@ -616,10 +723,7 @@ impl Simulation {
                 &self.options,
                 self.initial_replication_factor(),
             ),
-            workload: self.options.workload,
-            initial_nodes: self.options.nodes,
-            multi_dc: self.options.multi_dc,
-            latency_max: self.options.latency_max,
+            options: self.options.clone(),
             stop: Arc::default(),
             active_clients: Arc::default(),
         }
@@ -638,9 +742,10 @@ impl Simulation {
         self.await_all_serving(STARTUP_TIMEOUT)?;
         self.create_tables()?;
         let context = self.workload_context();
-        for number in 0..self.options.clients {
+        for (workload, number) in self.clients() {
             context.active_clients.fetch_add(1, Ordering::SeqCst);
-            let client = ClientTask::new(number, self.cluster.random.next_u64(), context.clone());
+            let seed = self.cluster.random.next_u64();
+            let client = ClientTask::new(workload, number, seed, context.clone());
             self.cluster.runtime.spawn("client", Box::pin(client.run()));
         }
         self.await_views()?;
@@ -653,6 +758,10 @@ impl Simulation {
         self.complete_upgrade()?;
         self.await_recovery()?;
         self.await_progress("after healing")?;
+        if self.options.rare_faults().full_cluster {
+            self.fill_all_disks()?;
+            self.await_progress("after the disks were full")?;
+        }
         context.stop.store(true, Ordering::SeqCst);
         // Each client finishes its request and then makes its final reads.
         let deadline = self.now() + 2 * RECOVERY_TIMEOUT;
@@ -669,8 +778,23 @@ impl Simulation {
         self.cluster.now()
     }
 
+    /// Returns the workload and the number of each client.
+    fn clients(&self) -> impl Iterator<Item = (Workload, u64)> {
+        let numbers = 0..self.options.clients;
+        let workloads = self.options.workloads.iter();
+        workloads.flat_map(move |workload| numbers.clone().map(move |number| (workload, number)))
+    }
+
+    /// Returns a client for the checks, once the workload's own have stopped.
+    fn new_client(&self, workload: Workload) -> ClientTask {
+        ClientTask::new(workload, 0, self.cluster.random.next_u64(), self.workload_context())
+    }
+
     /// Advances time while applying faults and checking the invariants that hold at all times.
     fn run_for(&self, duration: Duration) -> Result<(), String> {
+        let compacted = [Workload::Deletions, Workload::Indexes, Workload::Views];
+        let needs_compactions =
+            self.options.mix.is_some() || self.options.workloads.contains_any(&compacted);
         let end = self.now() + duration;
         while self.now() < end {
             let step_start = self.now();
@@ -683,6 +807,10 @@ impl Simulation {
             self.check_failures()?;
             if self.next_periodic_check.get() <= self.now() {
                 self.next_periodic_check.set(self.now() + METADATA_CHECK_INTERVAL);
+                if self.options.mix.is_some() && !locked(&self.oracle).violations().is_empty() {
+                    return Err("the run ended early because of the violations above".to_owned());
+                }
+                self.check_single_cluster()?;
                 self.compare_metadata();
                 self.check_feature_levels()?;
                 self.check_queues()?;
@@ -690,11 +818,7 @@ impl Simulation {
                 self.check_recorded_repairs()?;
                 self.request_sweep();
             }
-            if matches!(
-                self.options.workload,
-                Workload::Deletions | Workload::Indexes | Workload::Views
-            ) && self.next_compaction.get() <= self.now()
-            {
+            if needs_compactions && self.next_compaction.get() <= self.now() {
                 self.next_compaction.set(self.now() + COMPACTION_INTERVAL);
                 self.request_compaction();
             }
@@ -724,7 +848,7 @@ impl Simulation {
         let start = self.now();
         let is_timed = |fault: &&Fault| !matches!(fault.kind, FaultKind::Incident(_));
         for fault in plan.iter().filter(is_timed) {
-            if self.options.workload == Workload::MultiPartition {
+            if self.options.workloads.contains_any(&[Workload::MultiPartition, Workload::Records]) {
                 self.schedule_fault(&self.align_with_burst(fault));
             } else {
                 self.schedule_fault(fault);

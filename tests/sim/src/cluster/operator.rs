@@ -16,11 +16,12 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_node::Node;
 use helenus_platform::random::Random;
+use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use serde_json::Value;
 
 use super::incidents::{Disruption, Effect, Incident, IncidentKind, Role, Trigger};
-use super::workload::TABLES;
+use super::workload::PRIVATE_TABLE_PREFIX;
 use super::{CHECK_INTERVAL, Fault, FaultKind, Simulation};
 use crate::workload::locked;
 
@@ -586,8 +587,9 @@ pub(super) fn is_in_flight(outcome: Option<&CommandOutcome>) -> bool {
 /// Returns the ids of the tables that exist throughout a run, and of their views.
 pub(super) fn shared_tables(node: &Node) -> Vec<TableId> {
     let schema = node.metadata().schema();
-    let others = ["registers", "indexed0", "indexed1", "indexed2", "items", "lists", "mixed"];
-    let names = TABLES.iter().map(|(name, _)| *name).chain(others);
-    let tables = names.filter_map(|name| Some(schema.table("sim", name)?.id));
-    tables.chain(schema.views().map(|view| view.id)).collect()
+    let is_shared = |table: &&Arc<Table>| {
+        ["sim", "second"].contains(&table.keyspace.as_str())
+            && !table.name.starts_with(PRIVATE_TABLE_PREFIX)
+    };
+    schema.tables().values().filter(is_shared).map(|table| table.id).collect()
 }

@@ -7,7 +7,9 @@
 //! raises the floor.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use super::Workload;
 use super::hints::AcknowledgedWrite;
 use super::progress::Progress;
 use super::workload::Transactions;
@@ -115,7 +117,10 @@ pub(crate) struct Oracle {
     pub(crate) multi_partition: super::workload::multi_partition::MultiPartition,
     pub(crate) changes: super::workload::changes::Changes,
     pub(crate) views: super::view_model::ViewModel,
-    pub(crate) progress: Progress,
+    pub(crate) records: super::workload::records::Records,
+    pub(crate) progress: BTreeMap<Workload, Progress>,
+    /// Clients send nothing before this time, because the nodes would give it a wrong timestamp.
+    pub(crate) clients_paused_until: Duration,
     pub(crate) acknowledged_writes: Vec<AcknowledgedWrite>,
     violations: Vec<String>,
     checks: u64,
@@ -126,6 +131,10 @@ impl Oracle {
     /// persist.
     pub(crate) fn new(ignore_weak_acks: bool) -> Self {
         Oracle { ignore_weak_acks, ..Oracle::default() }
+    }
+
+    pub(crate) fn progress_of(&mut self, workload: Workload) -> &mut Progress {
+        self.progress.entry(workload).or_default()
     }
 
     /// Sets whether ranges may move from now on.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cql_lite::wire::Rows;
 
 use super::transaction::applied_flag;
-use super::{CHECK_INTERVAL, Simulation};
+use super::{CHECK_INTERVAL, Simulation, Workload};
 use crate::workload::locked;
 
 /// Long enough for a request and a connection attempt to time out first.
@@ -41,19 +41,34 @@ impl Progress {
 }
 
 impl Simulation {
-    /// Returns the progress since the previous call.
+    /// Returns the progress of all workloads together since the previous call.
     pub(super) fn take_progress(&self) -> Progress {
-        std::mem::take(&mut locked(&self.oracle).progress)
+        let mut total = Progress::default();
+        for progress in std::mem::take(&mut locked(&self.oracle).progress).into_values() {
+            total.reads += progress.reads;
+            total.writes += progress.writes;
+        }
+        total
     }
 
-    /// Runs the workload on a healthy cluster until it has made progress.
+    /// Returns a workload that has not made enough progress yet.
+    fn lagging_workload(&self) -> Option<(Workload, Progress)> {
+        let mut oracle = locked(&self.oracle);
+        let workloads = self.options.workloads.iter();
+        let mut progress = workloads.map(|workload| (workload, *oracle.progress_of(workload)));
+        progress.find(|(_, progress)| !progress.is_sufficient())
+    }
+
+    /// Runs a healthy cluster until every workload has made progress.
     pub(super) fn await_progress(&self, phase: &str) -> Result<(), String> {
-        let deadline = self.now() + PROGRESS_TIMEOUT;
+        let start = self.now().max(locked(&self.oracle).clients_paused_until);
+        let deadline = start + PROGRESS_TIMEOUT;
         self.take_progress();
-        while !locked(&self.oracle).progress.is_sufficient() {
+        while let Some((workload, progress)) = self.lagging_workload() {
             if self.now() > deadline {
-                let progress = self.take_progress();
-                return Err(format!("no progress {phase}: {progress:?} in {PROGRESS_TIMEOUT:?}"));
+                return Err(format!(
+                    "no progress {phase}: {progress:?} of {workload:?} in {PROGRESS_TIMEOUT:?}"
+                ));
             }
             self.run_for(CHECK_INTERVAL)?;
         }

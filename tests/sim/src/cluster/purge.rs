@@ -11,9 +11,9 @@ use helenus_platform::random::Random;
 use helenus_storage::model::{Deletion, PartitionHeader, Token};
 use helenus_storage::{Budget, ScanOptions, SpanSink, TableSpan};
 
+use super::Simulation;
 use super::operator::{is_in_flight, shared_tables};
 use super::workload::{FIRST_COLD_KEY, ROWS_PER_PARTITION};
-use super::{Simulation, Workload};
 use crate::workload::locked;
 
 /// Time allowed for the purge. Some tombstones come from clocks that ran ahead.
@@ -88,20 +88,24 @@ impl Simulation {
         }
     }
 
-    /// Compacts all nodes until no tombstone is left.
-    pub(super) fn await_purge(&self) -> Result<(), String> {
-        if self.options.workload != Workload::Deletions {
-            self.alter_tables("gc_grace_seconds = 2")?;
-        }
+    /// Compacts `tables`, given by keyspace and name, on all nodes until no tombstone is left.
+    ///
+    /// After a jump of all clocks, the nodes purge nothing for a day. One round then has to do.
+    pub(super) fn await_purge(&self, tables: &[(&str, &str)]) -> Result<(), String> {
         let deadline = self.now() + PURGE_TIMEOUT;
+        let is_suspended = self.have_clocks_jumped.get();
+        let repairs_manually = is_suspended || !self.options.repair_scheduler;
         loop {
             self.run_for(COMPACTION_INTERVAL)?;
-            for node in self.members().into_iter().filter(|_| !self.options.repair_scheduler) {
+            for node in self.members().into_iter().filter(|_| repairs_manually) {
                 let outcome = self.send_command(node, Repair::default().into());
                 self.wait_until(deadline, "repaired", || !is_in_flight(outcome.as_ref()))?;
             }
             self.check_quorum_durability()?;
-            let remaining = self.compact_all(deadline)?;
+            let remaining = self.compact_all(tables, deadline)?;
+            if is_suspended {
+                return Ok(());
+            }
             if remaining.is_empty() {
                 self.cluster.log.append("--- all tombstones purged");
                 return Ok(());
@@ -112,21 +116,28 @@ impl Simulation {
         }
     }
 
-    /// Flushes and compacts all shared tables, and describes those that still have tombstones.
-    fn compact_all(&self, deadline: Duration) -> Result<Vec<String>, String> {
+    /// Flushes and compacts `tables`, and describes those that still have tombstones.
+    fn compact_all(
+        &self,
+        tables: &[(&str, &str)],
+        deadline: Duration,
+    ) -> Result<Vec<String>, String> {
         let mut remaining = Vec::new();
         for (number, node) in self.serving_nodes() {
             let engine = node.engine();
             let position = engine.flush(None).map_err(|error| error.to_string())?;
             self.wait_until(deadline, "flushed", || engine.is_flushed(None, position))?;
-            for table in shared_tables(&node) {
+            for (keyspace, name) in tables {
+                let schema = node.metadata().schema();
+                let table = schema.table(keyspace, name).ok_or("a table is missing")?.id;
                 let tombstones = || engine.table_stats(table).map_or(0, |stats| stats.tombstones);
                 if tombstones() > 0 {
                     engine.compact(table).map_err(|error| error.to_string())?;
                     self.wait_until(deadline, "compacted", || !engine.is_compacting(table))?;
                 }
                 if tombstones() > 0 {
-                    remaining.push(format!("{} in {table:?} on node {number}", tombstones()));
+                    remaining
+                        .push(format!("{} in {keyspace}.{name} on node {number}", tombstones()));
                 }
             }
         }

@@ -29,7 +29,7 @@ impl Simulation {
     /// Checks the cold rows, which get no read repair, against the repair history.
     pub(super) fn check_recorded_repairs(&self) -> Result<(), String> {
         let mut check = self.repair_check.borrow_mut();
-        if self.options.workload != Workload::Deletions || self.now() < check.next_check {
+        if !self.options.runs(Workload::Deletions) || self.now() < check.next_check {
             return Ok(());
         }
         check.next_check = self.now() + CHECK_INTERVAL;

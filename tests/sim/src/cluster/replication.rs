@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use super::{LOCAL_DC, RANGE_MOVEMENT_TIMEOUT, REMOTE_DC, Simulation};
 use crate::harness::client::{Client, QueryParams};
 use crate::harness::log::EventLog;
-use crate::harness::machine::{self, Machine};
+use crate::harness::machine::Machine;
 use crate::workload::locked;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,8 +40,8 @@ struct Operator {
     runtime: SimRuntime,
     network: SimNetwork,
     log: EventLog,
-    /// Number of machines, whether serving or not.
-    nodes: usize,
+    /// The address of each machine, whether serving or not.
+    nodes: Vec<SocketAddr>,
 }
 
 impl Operator {
@@ -51,7 +51,7 @@ impl Operator {
 
     async fn run(self) {
         while let Some(text) = self.next_statement() {
-            let node = usize::try_from(self.random.below(self.nodes as u64)).unwrap_or(0);
+            let node = usize::try_from(self.random.below(self.nodes.len() as u64)).unwrap_or(0);
             let result = self.execute(node, &text).await;
             self.log.append(&format!("operator -> node {node}: {text}: {result:?}"));
             if result.is_err() {
@@ -64,8 +64,8 @@ impl Operator {
 
     /// Executes a statement from the node's own machine, bypassing network faults.
     async fn execute(&self, node: usize, text: &str) -> Result<(), String> {
-        let host = self.network.host(machine::ip(node));
-        let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
+        let address = self.nodes[node];
+        let host = self.network.host(address.ip());
         let runtime: Arc<dyn Runtime> = Arc::new(self.runtime.clone());
         let client = Client::connect(&host, runtime, address).await?;
         let mut client = client.with_timeout(OPERATOR_TIMEOUT);
@@ -104,12 +104,16 @@ impl Simulation {
         Strategy::NetworkTopology { factors }
     }
 
-    /// Returns whether `machines` suffice for the initial replication factor.
+    /// Returns whether `machines` suffice for the initial replication factors.
     pub(super) fn can_satisfy_replication_factor(&self, machines: &[&Machine]) -> bool {
         let nodes_in =
             |name: &str| machines.iter().filter(|m| m.config.data_center == name).count();
-        let factors_by_dc = self.replicas_by_data_center(self.initial_replication_factor());
-        machines.len() >= self.initial_replication_factor()
+        let mut factor = self.initial_replication_factor();
+        if self.options.mix.is_some() {
+            factor = factor.max(self.second_replication_factor());
+        }
+        let factors_by_dc = self.replicas_by_data_center(factor);
+        machines.len() >= factor
             && (!self.options.network_topology_strategy
                 || factors_by_dc.into_iter().all(|(name, count)| nodes_in(name) >= count))
     }
@@ -132,7 +136,7 @@ impl Simulation {
             runtime: self.cluster.runtime.clone(),
             network: self.cluster.network.clone(),
             log: self.cluster.log.clone(),
-            nodes: self.cluster.machines.len(),
+            nodes: self.cluster.machines.iter().map(Machine::address).collect(),
         };
         self.cluster.runtime.spawn("operator", Box::pin(operator.run()));
     }

@@ -7,11 +7,15 @@ use std::time::Duration;
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::net::Latency;
 
+use super::workload::client_ip;
 use super::{Fault, FaultKind, Simulation};
-use crate::harness::{Machine, machine};
+use crate::harness::Machine;
+use crate::workload::locked;
 
 /// Maximum time that a power loss waits for its triggering sync.
 const POWER_LOSS_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for the nodes to accept a step of all clocks: 3 s, and a round of comparisons.
+const CLOCK_CORRECTION_TIME: Duration = Duration::from_secs(5);
 
 /// The start or end of a fault.
 #[derive(Clone, Debug)]
@@ -79,7 +83,7 @@ impl Simulation {
         self.cluster
             .log
             .append(&format!("--- {} {kind:?}", if is_start { "begins:" } else { "ends:" }));
-        let ip = |node: usize| machine::ip(node);
+        let ip = |node: usize| self.cluster.ip(node);
         let Some(machine) = self.cluster.machines.get(primary_node(kind)) else { return };
         match (kind, is_start) {
             (FaultKind::Kill(_), true) => machine.kill(),
@@ -146,6 +150,15 @@ impl Simulation {
             }
             (FaultKind::ClockSkew(_, micros), true) => machine.group.step_wall_clock(*micros),
             (FaultKind::ClockSkew(_, micros), false) => machine.group.step_wall_clock(-micros),
+            (FaultKind::ClockJump(micros), true) => {
+                self.have_clocks_jumped.set(true);
+                locked(&self.oracle).clients_paused_until = Duration::MAX;
+                self.step_all_clocks(*micros);
+            }
+            (FaultKind::ClockJump(micros), false) => {
+                self.step_all_clocks(-micros);
+                self.resume_clients();
+            }
             (FaultKind::ClockDrift(_, rate), true) => machine.group.set_drift(*rate),
             (FaultKind::ClockDrift(..), false) => machine.group.set_drift(0),
             (FaultKind::SlowDisk(_, max_delay), true) => {
@@ -160,6 +173,14 @@ impl Simulation {
             }
             (FaultKind::FailingSyncs(_), true) => machine.fail_disk(|disk| disk.fail_sync(true)),
             (FaultKind::BrokenDisk(_) | FaultKind::FailingSyncs(_), false) => machine.restart(),
+            // A process that cannot open its files does not start.
+            (FaultKind::NoDescriptors(_), true) if machine.node().is_none() => {}
+            (FaultKind::NoDescriptors(_), is_start) => {
+                machine.record_stall();
+                machine.disk.set_descriptors_exhausted(is_start);
+            }
+            (FaultKind::Backup(node), true) => self.request_backup(*node),
+            (FaultKind::MergingRestore(node, table), true) => self.request_merge(*node, *table),
             (FaultKind::Join(_), true) => machine.power_on(),
             (FaultKind::Decommission(_), true) => self.request_decommission(machine),
             (FaultKind::SetReplicationFactor(replicas), true) => {
@@ -170,6 +191,8 @@ impl Simulation {
             (FaultKind::UseNewFeatures(node), true) => self.request_new_features(*node),
             (
                 FaultKind::Join(_)
+                | FaultKind::Backup(_)
+                | FaultKind::MergingRestore(..)
                 | FaultKind::InstallBinary(..)
                 | FaultKind::FinalizeUpgrade(_)
                 | FaultKind::UseNewFeatures(_)
@@ -181,15 +204,26 @@ impl Simulation {
         }
     }
 
+    fn step_all_clocks(&self, micros: i64) {
+        for machine in &self.cluster.machines {
+            machine.group.step_wall_clock(micros);
+        }
+    }
+
+    /// Lets paused clients continue, once the nodes have accepted the corrected time.
+    fn resume_clients(&self) {
+        let paused_until = &mut locked(&self.oracle).clients_paused_until;
+        *paused_until = (self.now() + CLOCK_CORRECTION_TIME).min(*paused_until);
+    }
+
     /// Undoes the isolation of a node from its peers and clients.
     pub(super) fn reconnect(&self, node: usize) {
-        let clients = (0..self.options.clients).map(|client| {
-            std::net::IpAddr::from([10, 0, 1, u8::try_from(client + 1).unwrap_or(u8::MAX)])
-        });
-        let peers = (0..self.cluster.machines.len()).map(machine::ip).chain(clients);
-        for peer in peers.filter(|peer| *peer != machine::ip(node)) {
-            self.cluster.network.heal(machine::ip(node), peer);
-            self.cluster.network.heal(peer, machine::ip(node));
+        let ip = self.cluster.ip(node);
+        let clients = self.clients().map(|(workload, number)| client_ip(workload, number));
+        let peers = self.cluster.machines.iter().map(Machine::ip).chain(clients);
+        for peer in peers.filter(|peer| *peer != ip) {
+            self.cluster.network.heal(ip, peer);
+            self.cluster.network.heal(peer, ip);
         }
     }
 
@@ -206,7 +240,9 @@ impl Simulation {
         self.cluster.log.append("--- all faults end");
         self.cluster.network.heal_all();
         self.reset_latencies();
+        self.resume_clients();
         for machine in &self.cluster.machines {
+            machine.disk.set_descriptors_exhausted(false);
             machine.group.resume();
             machine.group.set_worker_delay(Duration::ZERO);
             machine.group.reset_clock();
@@ -239,11 +275,14 @@ fn primary_node(kind: &FaultKind) -> usize {
         | FaultKind::FullDisk(node)
         | FaultKind::BrokenDisk(node)
         | FaultKind::FailingSyncs(node)
+        | FaultKind::NoDescriptors(node)
+        | FaultKind::Backup(node)
+        | FaultKind::MergingRestore(node, _)
         | FaultKind::InstallBinary(node, _)
         | FaultKind::FinalizeUpgrade(node)
         | FaultKind::UseNewFeatures(node)
         | FaultKind::Join(node)
         | FaultKind::Decommission(node) => *node,
-        FaultKind::SetReplicationFactor(_) | FaultKind::Incident(_) => 0,
+        FaultKind::ClockJump(_) | FaultKind::SetReplicationFactor(_) | FaultKind::Incident(_) => 0,
     }
 }

@@ -1,16 +1,17 @@
-//! The cluster workload: all clients write the same keys through any node.
+//! The clients of a cluster simulation, and the workload in which all of them write the same keys.
 
 pub(super) mod changes;
 mod cold_rows;
 mod indexes;
 pub(super) mod multi_partition;
+pub(super) mod records;
 mod schema;
 mod transactions;
 mod unique_keys;
 pub(super) mod views;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -25,15 +26,15 @@ use parking_lot::Mutex;
 
 pub(super) use transactions::Transactions;
 
-use super::Workload;
 use super::consistency::ConsistencyModel;
 use super::hints::AcknowledgedWrite;
 use super::indexed_table::IndexedTable;
 use super::oracle::{Guarantee, Oracle, Value, Write};
 use super::private_table::PrivateTable;
+use super::{Options, Workload};
 use crate::harness::client::{Client, QueryError, QueryParams};
 use crate::harness::log::EventLog;
-use crate::harness::machine::{self, NodeHandle};
+use crate::harness::machine::NodeHandle;
 use crate::workload::locked;
 
 const PARTITIONS: u64 = 8;
@@ -60,10 +61,16 @@ const OP_INDEXES: u64 = 103;
 const OP_CHANGES: u64 = 104;
 const OP_VIEWS: u64 = 105;
 const OP_MULTI_PARTITION: u64 = 106;
+const OP_RECORDS: u64 = 107;
 /// Start of the range for single-row reads.
 const OP_READ: u64 = 57;
 /// Maximum skew between client clocks, in microseconds.
 const CLIENT_SKEW_MAX_MICROS: u64 = 200_000;
+/// Longest pause of a client in a mixed run, whose many clients would otherwise make it slow.
+const PAUSE_MAX_MILLIS: u64 = 2_000;
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Starts the name of each table that one client creates and drops, and of no other.
+pub(super) const PRIVATE_TABLE_PREFIX: &str = "t";
 
 /// Names and columns of the tables that all clients share.
 pub(crate) const TABLES: [(&str, &str); 4] = [
@@ -84,10 +91,7 @@ pub(crate) struct WorkloadContext {
     /// One handle per machine, whether serving or not.
     pub(crate) nodes: Vec<NodeHandle>,
     pub(crate) consistency_model: ConsistencyModel,
-    pub(crate) workload: Workload,
-    pub(crate) initial_nodes: usize,
-    pub(crate) multi_dc: bool,
-    pub(crate) latency_max: Duration,
+    pub(crate) options: Options,
     pub(crate) stop: Arc<AtomicBool>,
     /// Number of clients still running.
     pub(crate) active_clients: Arc<AtomicUsize>,
@@ -172,8 +176,14 @@ fn read_rows(rows: &Rows, values: &mut BTreeMap<u64, Value>) {
     }
 }
 
+pub(super) fn client_ip(workload: Workload, number: u64) -> IpAddr {
+    IpAddr::from([10, 1, workload as u8, u8::try_from(number + 1).unwrap_or(u8::MAX)])
+}
+
 /// A workload client.
 pub(crate) struct ClientTask {
+    workload: Workload,
+    /// Counts from zero in each workload.
     number: u64,
     random: SeededRandom,
     context: WorkloadContext,
@@ -191,13 +201,18 @@ pub(crate) struct ClientTask {
 }
 
 impl ClientTask {
-    pub(crate) fn new(number: u64, seed: u64, context: WorkloadContext) -> Self {
-        let ip = IpAddr::from([10, 0, 1, u8::try_from(number + 1).unwrap_or(u8::MAX)]);
-        let host = context.network.host(ip);
+    pub(crate) fn new(
+        workload: Workload,
+        number: u64,
+        seed: u64,
+        context: WorkloadContext,
+    ) -> Self {
+        let host = context.network.host(client_ip(workload, number));
         let random = SeededRandom::new(seed);
         let skew_micros = i64::try_from(random.below(CLIENT_SKEW_MAX_MICROS)).unwrap_or(0);
         let (connection, private_table) = (None, None);
         ClientTask {
+            workload,
             number,
             random,
             context,
@@ -214,8 +229,9 @@ impl ClientTask {
     /// Runs the workload until stopped.
     pub(crate) async fn run(mut self) {
         while !self.context.stop.load(Ordering::SeqCst) {
-            let (operation, think_time_max) = match self.context.workload {
-                Workload::Mixed => (self.random.below(100), 60_000),
+            self.await_correct_clocks().await;
+            let (operation, think_time_max) = match self.workload {
+                Workload::Rows => (self.random.below(100), 60_000),
                 Workload::Deletions if self.random.next_bool(0.4) => (OP_COLD_ROWS, 300_000),
                 Workload::Deletions => (self.random.below(100), 300_000),
                 Workload::Schema => (OP_SCHEMA, 600_000),
@@ -225,6 +241,7 @@ impl ClientTask {
                 Workload::Changes => (OP_CHANGES, 80_000),
                 Workload::Views => (OP_VIEWS, 150_000),
                 Workload::MultiPartition => (OP_MULTI_PARTITION, 2_000),
+                Workload::Records => (OP_RECORDS, 2_000),
             };
             let think_time = Duration::from_micros(self.random.below(think_time_max));
             self.context.runtime.sleep(think_time).await;
@@ -245,15 +262,39 @@ impl ClientTask {
                 OP_CHANGES => self.use_change_log().await,
                 OP_VIEWS => self.use_views().await,
                 OP_MULTI_PARTITION => self.use_multiple_partitions().await,
+                OP_RECORDS => self.use_records().await,
                 _ => self.scan().await,
             }
+            let progress = *locked(&self.context.oracle).progress_of(self.workload);
+            if progress.is_sufficient() {
+                self.pause_in_mixed_run().await;
+            }
         }
-        self.verify_private_table().await;
-        self.read_all_partitions().await;
-        if self.context.workload == Workload::Indexes {
-            self.verify_indexed_table().await;
+        match self.workload {
+            Workload::Transactions => self.read_all_partitions().await,
+            Workload::Indexes => self.verify_indexed_table().await,
+            _ => self.verify_private_table().await,
         }
         self.context.active_clients.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    async fn pause_in_mixed_run(&mut self) {
+        if self.context.options.mix.is_some() {
+            let pause = Duration::from_millis(self.random.below(PAUSE_MAX_MILLIS));
+            self.context.runtime.sleep(pause).await;
+        }
+    }
+
+    /// Waits for the end of a [`FaultKind::ClockJump`](super::FaultKind::ClockJump).
+    async fn await_correct_clocks(&mut self) {
+        while self.context.clock.monotonic() < locked(&self.context.oracle).clients_paused_until {
+            self.context.runtime.sleep(PAUSE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns whether the tombstones of this client's tables may be purged during the run.
+    fn has_short_grace(&self) -> bool {
+        self.workload == Workload::Records || self.context.options.gc_grace().is_some()
     }
 
     fn random_key(&self) -> u64 {
@@ -287,17 +328,13 @@ impl ClientTask {
         if let Some((node, _)) = &self.connection {
             return Ok(*node);
         }
-        let node = match self.context.workload {
-            Workload::UniqueKeys => self.number % self.context.initial_nodes as u64,
-            Workload::Deletions
-            | Workload::Indexes
-            | Workload::Changes
-            | Workload::Views
-            | Workload::MultiPartition => {
+        let node = match self.workload {
+            Workload::UniqueKeys => self.number % self.context.options.nodes as u64,
+            Workload::Rows | Workload::Schema => self.random.below(self.context.nodes.len() as u64),
+            _ => {
                 let members = self.context.members();
                 members[self.random.below(members.len() as u64) as usize] as u64
             }
-            _ => self.random.below(self.context.nodes.len() as u64),
         };
         let node = usize::try_from(node).unwrap_or(0);
         self.connect_to(node).await?;
@@ -307,7 +344,7 @@ impl ClientTask {
     /// Replaces the current connection with one to `node`.
     async fn connect_to(&mut self, node: usize) -> Result<(), QueryError> {
         self.connection = None;
-        let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
+        let address = self.context.nodes[node].address;
         let runtime: Arc<dyn Runtime> = Arc::new(self.context.runtime.clone());
         match Client::connect(&self.host, runtime, address).await {
             Ok(client) => {
@@ -337,6 +374,7 @@ impl ClientTask {
         params: QueryParams<'_>,
         schema_is_current: bool,
     ) -> Result<Rows, QueryError> {
+        self.await_correct_clocks().await;
         let Some((node, client)) = &mut self.connection else {
             return Err(QueryError::Unknown("no connection".to_owned()));
         };
@@ -346,9 +384,9 @@ impl ClientTask {
         let result = client.query(text, params).await;
         // The multi-partition workload counts its own progress.
         if let Ok(rows) = &result
-            && self.context.workload != Workload::MultiPartition
+            && self.workload != Workload::MultiPartition
         {
-            locked(&self.context.oracle).progress.record_success(text, rows);
+            locked(&self.context.oracle).progress_of(self.workload).record_success(text, rows);
         }
         let elapsed = self.context.clock.monotonic().saturating_sub(start_time).as_secs_f64();
         let summary = match &result {
@@ -360,8 +398,9 @@ impl ClientTask {
             params.timestamp.map_or_else(String::new, |timestamp| format!(" @{timestamp}"));
         let text: String = text.chars().take(240).collect();
         self.context.log.append(&format!(
-            "client {} -> node {node}: {text}{timestamp_suffix} {level_name}: {summary} ({elapsed:.3} s)",
-            self.number
+            "{:?} client {} -> node {node}: {text}{timestamp_suffix} {level_name}: {summary} \
+             ({elapsed:.3} s)",
+            self.workload, self.number
         ));
         match &result {
             Err(QueryError::Invalid(error)) => {
@@ -371,7 +410,15 @@ impl ClientTask {
                 let message = format!("node {node} rejected {text}: {error:?}");
                 locked(&self.context.oracle).record_violation(message);
             }
-            Err(QueryError::Unknown(_)) => self.connection = None,
+            Err(QueryError::Unknown(_)) => {
+                if self.has_short_grace() {
+                    // A node cannot tell a request that waited in its socket from a new one with an
+                    // old timestamp, which may undo a purged delete. A reset discards the request.
+                    let server = self.context.nodes[node].address.ip();
+                    self.context.network.reset(client_ip(self.workload, self.number), server);
+                }
+                self.connection = None;
+            }
             _ => {}
         }
         result
@@ -570,7 +617,7 @@ impl Inspector {
         node: usize,
     ) -> Result<Inspector, String> {
         let host = context.network.host(IpAddr::from([10, 0, 2, 1]));
-        let address = SocketAddr::new(machine::ip(node), machine::CQL_PORT);
+        let address = context.nodes[node].address;
         let runtime: Arc<dyn Runtime> = Arc::new(context.runtime.clone());
         let client = Client::connect(&host, runtime, address).await?;
         Ok(Inspector { client })

@@ -25,7 +25,7 @@ use super::shared_disk::MountedDisk;
 use crate::blocking_io::BlockingIoCheck;
 use crate::workload::locked;
 
-pub(crate) const CQL_PORT: u16 = 9042;
+const CQL_PORT: u16 = 9042;
 const INTERNODE_PORT: u16 = 7000;
 /// Time for a healthy coordinator to persist a hint: the 2 s write timeout, the 1 s flush
 /// interval and a margin.
@@ -61,22 +61,26 @@ type SharedStatus = Arc<Mutex<NodeStatus>>;
 
 /// A read-only handle to a machine's node.
 #[derive(Clone)]
-pub(crate) struct NodeHandle(SharedStatus);
+pub(crate) struct NodeHandle {
+    status: SharedStatus,
+    /// The address for clients.
+    pub(crate) address: SocketAddr,
+}
 
 impl NodeHandle {
     /// Returns the node if it is serving.
     pub(crate) fn node(&self) -> Option<Node> {
-        serving_node(&self.0)
+        serving_node(&self.status)
     }
 
     /// Returns whether the node is starting. It responds to peers before it serves clients.
     pub(crate) fn is_starting(&self) -> bool {
-        matches!(*locked(&self.0), NodeStatus::Starting)
+        matches!(*locked(&self.status), NodeStatus::Starting)
     }
 
     /// Returns whether the machine is a cluster member or is joining.
     pub(crate) fn is_member(&self) -> bool {
-        is_member(&self.0)
+        is_member(&self.status)
     }
 }
 
@@ -442,7 +446,7 @@ impl Machine {
 
     /// Returns a handle that stays valid across restarts.
     pub(crate) fn handle(&self) -> NodeHandle {
-        NodeHandle(self.status.clone())
+        NodeHandle { status: self.status.clone(), address: self.address() }
     }
 
     /// Returns whether the machine is a cluster member or is joining.

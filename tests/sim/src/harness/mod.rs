@@ -20,6 +20,7 @@
 #![expect(clippy::panic, reason = "a test harness reports failures by panicking")]
 
 pub(crate) mod client;
+mod files;
 mod hardware;
 mod injected_bug;
 pub(crate) mod log;
@@ -47,6 +48,7 @@ use serde_json::Value;
 use tracing::subscriber::DefaultGuard;
 
 pub use client::Client;
+pub use files::{files, files_containing, read_file};
 pub use hardware::DiskImage;
 pub use injected_bug::InjectedBug;
 use log::EventLog;

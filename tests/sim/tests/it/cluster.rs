@@ -45,12 +45,14 @@ pub(crate) fn assert_passes(
         }
         progress.reads += report.progress_during_faults.reads;
         progress.writes += report.progress_during_faults.writes;
+        let checks_hints = options.workloads.contains(Workload::Rows)
+            || options.workloads.contains(Workload::UniqueKeys);
         if !report.violations.is_empty() {
             let start = report.history.len().saturating_sub(lines);
             report.history[start..].iter().for_each(|line| println!("{line}"));
             println!("seed {} FAILED: {:.2000}", options.seed, report.violations.join("\n"));
             failed.push((options, report.violations));
-        } else if matches!(options.workload, Workload::Mixed | Workload::UniqueKeys) {
+        } else if options.mix.is_none() && checks_hints {
             let checked = report.hint_coverage.map_or(0, |hints| hints.checked);
             assert!(checked > 0, "the hint convergence check covered no write: {options:?}");
         }
@@ -119,7 +121,7 @@ fn single_node_invariants_hold_over_network() {
 
 #[test]
 fn schema_history_is_identical_on_all_nodes() {
-    run_seeds(2, |options| Options { workload: Workload::Schema, ..options });
+    run_seeds(2, |options| Options { workloads: Workload::Schema.into(), ..options });
 }
 
 #[test]
@@ -184,7 +186,7 @@ fn run_racing_transactions(seed: u64) -> Vec<String> {
         clients: 8,
         latency_max: Duration::from_millis(10),
         duration: Duration::from_secs(1),
-        workload: Workload::MultiPartition,
+        workloads: Workload::MultiPartition.into(),
         repair_scheduler: false,
         ..Options::new(seed)
     };
@@ -308,7 +310,7 @@ fn base_row_before_its_pointer_is_detected() {
             clients: 10,
             latency_max: Duration::from_millis(40),
             duration: Duration::from_secs(6),
-            workload: Workload::Views,
+            workloads: Workload::Views.into(),
             ..Options::new(seed)
         };
         let report = InjectedFault::BaseRowBeforePointer.scope(|| run_plan(&options, &plan));

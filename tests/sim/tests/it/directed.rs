@@ -35,7 +35,7 @@ impl Scenario {
             nodes,
             replication_factor,
             clients: 6,
-            workload: Workload::UniqueKeys,
+            workloads: Workload::UniqueKeys.into(),
             duration: Duration::from_secs(2),
             repair_scheduler: false,
             ..Options::new(0)
@@ -152,7 +152,7 @@ fn suspended_receiver_loses_no_writes() {
         (FaultKind::SetReplicationFactor(3), 2, 1_200, Workload::Transactions),
     ] {
         let mut scenario = Scenario::new(3, 2);
-        scenario.options.workload = workload;
+        scenario.options.workloads = workload.into();
         scenario.options.clients = 2;
         scenario.options.duration = Duration::from_secs(10);
         scenario.options.stream_bytes_per_second = 2_000;
@@ -203,7 +203,7 @@ fn hints_converge_across_replication_increase() {
 fn tombstones_wait_for_repair() {
     let (start, downtime) = (Duration::from_secs(3), GC_GRACE * 2);
     let mut scenario = Scenario::new(3, 3).with_incident(start, IncidentKind::Outage, 0, downtime);
-    scenario.options.workload = Workload::Deletions;
+    scenario.options.workloads = Workload::Deletions.into();
     scenario.options.repair_scheduler = true;
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::PurgeBeforeRepair, RESURRECTED_ROW);
@@ -215,7 +215,7 @@ fn incremental_repair_delivers_late_writes() {
     let start = Duration::from_secs(9);
     let mut scenario =
         Scenario::new(3, 3).with_incident(start, IncidentKind::Outage, 0, Duration::from_secs(6));
-    scenario.options.workload = Workload::Deletions;
+    scenario.options.workloads = Workload::Deletions.into();
     scenario.options.clients = 3;
     scenario.options.repair_scheduler = true;
     scenario.assert_passes();
@@ -240,7 +240,7 @@ fn replacement_merges_all_surviving_replicas() {
         .with_incident(seconds(1), IncidentKind::Outage, 0, seconds(3))
         .with_incident(seconds(8), IncidentKind::Outage, 1, seconds(3))
         .with_incident(seconds(14), IncidentKind::Replace, 2, Duration::ZERO);
-    scenario.options.workload = Workload::Deletions;
+    scenario.options.workloads = Workload::Deletions.into();
     scenario.assert_passes();
     scenario.assert_detects(InjectedFault::ReplaceFromSingleReplica, LOST_WRITE);
 }

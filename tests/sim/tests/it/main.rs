@@ -8,6 +8,7 @@ mod blocking_io;
 mod cluster;
 mod directed;
 mod metadata;
+mod mixed;
 mod node;
 mod paxos;
 mod reads;

@@ -10,8 +10,8 @@ use helenus_platform::random::Random;
 use helenus_schema::cdc::SEGMENT_OFFSETS;
 
 use super::{ClientTask, PARTITIONS, bigint};
-use crate::cluster::Simulation;
 use crate::cluster::consistency::ConsistencyModel;
+use crate::cluster::{Simulation, Workload};
 use crate::harness::client::{QueryError, QueryParams};
 use crate::workload::locked;
 
@@ -144,9 +144,7 @@ impl ClientTask {
 impl Simulation {
     pub(in crate::cluster) fn check_change_log(&self) -> Result<(), String> {
         self.retry_until_ok("checking the change log", || {
-            let seed = self.cluster.random.next_u64();
-            ClientTask::new(CONSUMER, seed, self.workload_context())
-                .check_completeness(self.members())
+            self.new_client(Workload::Changes).check_completeness(self.members())
         })?;
         let changes = &locked(&self.oracle).changes;
         self.count("changes acknowledged", changes.acknowledged.len() as u64);

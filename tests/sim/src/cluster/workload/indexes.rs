@@ -70,6 +70,7 @@ impl ClientTask {
         {
             self.connection = None;
             self.context.runtime.sleep(RETRY_INTERVAL).await;
+            self.pause_in_mixed_run().await;
         }
     }
 

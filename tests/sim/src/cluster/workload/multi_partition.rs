@@ -186,14 +186,11 @@ fn sample(random: &dyn Random, mut keys: Vec<Key>, count: usize) -> Vec<Key> {
 }
 
 /// Returns the statements that create the workload's tables.
-pub(in crate::cluster) fn create_tables(second_replication: &str) -> Vec<String> {
-    let mut statements =
-        vec![format!("CREATE KEYSPACE second WITH replication = {second_replication}")];
-    for (name, mode) in TABLES {
-        statements
-            .push(format!("CREATE TABLE {name} ({COLUMNS}) WITH transactional_mode = '{mode}'"));
-    }
-    statements
+pub(in crate::cluster) fn create_tables() -> Vec<String> {
+    let create = |(name, mode)| {
+        format!("CREATE TABLE {name} ({COLUMNS}) WITH transactional_mode = '{mode}'")
+    };
+    TABLES.map(create).to_vec()
 }
 
 /// Records a response. Only transactions across partitions count as progress.
@@ -213,23 +210,28 @@ fn record(
     let spans_partitions = |keys: &[Key]| keys.iter().any(|key| key.partition != keys[0].partition);
     if request.form == Form::Transaction {
         if outcome == Outcome::Committed && spans_partitions(&request.written_keys()) {
-            oracle.progress.writes += 1;
+            oracle.progress_of(Workload::MultiPartition).writes += 1;
         } else if spans_partitions(&request.reads) {
-            oracle.progress.reads += 1;
+            oracle.progress_of(Workload::MultiPartition).reads += 1;
         }
     }
     Ok(outcome)
 }
 
 impl ClientTask {
+    /// Waits until some moment of the next burst.
+    pub(super) async fn await_burst(&mut self) {
+        let now = self.context.clock.monotonic();
+        let spread = self.context.options.latency_max * BURST_LATENCIES;
+        let jitter = Duration::from_micros(self.random.below(spread.as_micros() as u64));
+        self.context.runtime.sleep(BURST_INTERVAL - time_since_burst(now) + jitter).await;
+    }
+
     pub(super) async fn use_multiple_partitions(&mut self) {
         if self.connect().await.is_err() {
             return;
         }
-        let now = self.context.clock.monotonic();
-        let spread = self.context.latency_max * BURST_LATENCIES;
-        let jitter = Duration::from_micros(self.random.below(spread.as_micros() as u64));
-        self.context.runtime.sleep(BURST_INTERVAL - time_since_burst(now) + jitter).await;
+        self.await_burst().await;
         let request = locked(&self.context.oracle).multi_partition.generate(&self.random);
         let mut consistency = LEVELS[self.random.below(LEVELS.len() as u64) as usize];
         if request.form == Form::Select && TABLES[request.reads[0].table].1 == "mixed_reads" {
@@ -267,16 +269,6 @@ impl Simulation {
         Fault { start_time, ..fault.clone() }
     }
 
-    /// Returns the replication factor of the second keyspace, which never changes.
-    pub(in crate::cluster) fn second_replication_factor(&self) -> usize {
-        let factor = self.initial_replication_factor();
-        // With fewer replicas, an incident would lose data.
-        if self.options.incidents > 0 || self.options.multi_dc {
-            return factor;
-        }
-        factor.min([3, 2, 1][(self.options.seed / 6 % 3) as usize])
-    }
-
     /// Checks that Paxos repair alone resolves and purges all state, and that every row can then be
     /// read and written.
     pub(in crate::cluster) fn check_multi_partition_recovery(&self) -> Result<(), String> {
@@ -285,8 +277,7 @@ impl Simulation {
             locked(&self.oracle).multi_partition.expected.keys().copied().collect();
         for keys in keys.chunks(FINAL_ROWS) {
             self.retry_until_ok("a final transaction", || {
-                let seed = self.cluster.random.next_u64();
-                let mut client = ClientTask::new(0, seed, self.workload_context());
+                let mut client = self.new_client(Workload::MultiPartition);
                 let request = Request::new(Form::Transaction, keys, keys);
                 async move {
                     client.connect().await.map_err(|error| error.to_string())?;
@@ -326,7 +317,7 @@ impl Simulation {
 
     /// Checks the history so far. It must be strictly serializable even if the run has failed.
     pub(in crate::cluster) fn check_serializability(&self) {
-        if self.options.workload != Workload::MultiPartition {
+        if !self.options.runs(Workload::MultiPartition) {
             return;
         }
         let mut oracle = locked(&self.oracle);

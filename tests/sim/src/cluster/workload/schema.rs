@@ -8,7 +8,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
-use super::{ClientTask, bigint};
+use super::{ClientTask, PRIVATE_TABLE_PREFIX, bigint};
 use crate::cluster::RECOVERY_TIMEOUT;
 use crate::cluster::private_table::{Cells, PrivateTable};
 use crate::harness::client::{QueryError, QueryParams};
@@ -138,7 +138,7 @@ impl ClientTask {
 
     async fn create_table(&mut self) {
         self.write_count += 1;
-        let table = format!("t{}x{}", self.number, self.write_count);
+        let table = format!("{PRIVATE_TABLE_PREFIX}{}x{}", self.number, self.write_count);
         let text = format!("CREATE TABLE IF NOT EXISTS sim.{table} (k bigint PRIMARY KEY, v text)");
         if self.execute(&text, QueryParams::new(Consistency::Quorum)).await.is_ok() {
             locked(&self.context.oracle).record_create_table(&table);
@@ -175,7 +175,7 @@ impl ClientTask {
 
     async fn drop_table(&mut self) {
         let existing_table = {
-            let prefix = format!("t{}x", self.number);
+            let prefix = format!("{PRIVATE_TABLE_PREFIX}{}x", self.number);
             let oracle = locked(&self.context.oracle);
             let existing_table = oracle.tables().find(|table| table.starts_with(&prefix));
             existing_table.map(str::to_owned)

@@ -169,9 +169,12 @@ impl ClientTask {
     /// LOCAL_SERIAL is linearizable only if all transactions use the same data center.
     fn serial_scope(&self, key: usize) -> (Consistency, Vec<usize>) {
         let mut nodes = self.context.members();
-        let is_local =
-            if self.context.multi_dc { !key.is_multiple_of(3) } else { self.random.next_bool(0.2) };
-        if is_local && self.context.multi_dc {
+        let is_local = if self.context.options.multi_dc {
+            !key.is_multiple_of(3)
+        } else {
+            self.random.next_bool(0.2)
+        };
+        if is_local && self.context.options.multi_dc {
             nodes.retain(|node| (*node == 0) == (key % 3 == 1));
         }
         (if is_local { Consistency::LocalSerial } else { Consistency::Serial }, nodes)
@@ -187,7 +190,7 @@ impl ClientTask {
             }
         }
         // EACH_QUORUM, the last level, is invalid with `SimpleStrategy`.
-        let levels = COMMIT_LEVELS.len() - usize::from(!self.context.multi_dc);
+        let levels = COMMIT_LEVELS.len() - usize::from(!self.context.options.multi_dc);
         let params = if transaction.is_write() {
             QueryParams {
                 serial_consistency: Some(serial),

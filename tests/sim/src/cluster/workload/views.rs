@@ -157,7 +157,9 @@ impl ClientTask {
     fn new_item_timestamp(&self, row: RowId) -> Timestamp {
         let mut oracle = locked(&self.context.oracle);
         let mut preferred = self.context.clock.wall_micros() + self.skew_micros;
-        if row.0 < FIRST_CONDITIONAL_PARTITION && self.random.next_bool(0.25) {
+        // Against a purged tombstone, it would always win.
+        let may_be_old = row.0 < FIRST_CONDITIONAL_PARTITION && !self.has_short_grace();
+        if may_be_old && self.random.next_bool(0.25) {
             let newest = oracle.views.newest_timestamp(row).unwrap_or(1_000_000_000);
             preferred = newest - 1_000 + self.random.below(5_000).cast_signed();
         }

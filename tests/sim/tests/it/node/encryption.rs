@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, MemoryDisk, PowerLossOptions};
 use helenus_platform::encryption::NonceLog;
 use helenus_platform::net::Latency;
-use helenus_sim::SimCluster;
+use helenus_sim::{SimCluster, files, files_containing, read_file};
 
 use super::corruption::await_recovery;
 use super::{compact, flush, sstable};
@@ -135,30 +135,6 @@ fn restart_with(cluster: &mut SimCluster, node: usize, keys: &[&str]) {
     cluster.run_for(Duration::from_secs(5));
 }
 
-fn files(disk: &dyn Disk, dir: impl AsRef<Path>) -> Vec<PathBuf> {
-    let mut paths = Vec::new();
-    for entry in disk.list(dir.as_ref()).unwrap_or_default() {
-        let path = dir.as_ref().join(entry.name);
-        paths.extend(if entry.is_dir { files(disk, path) } else { vec![path] });
-    }
-    paths
-}
-
-fn read(disk: &dyn Disk, path: &Path) -> Vec<u8> {
-    let file = disk.open(path).unwrap();
-    let mut bytes = vec![0; file.len().unwrap() as usize];
-    file.read_exact_at(0, &mut bytes).unwrap();
-    bytes
-}
-
-fn files_containing(disk: &dyn Disk, dir: &str, needle: &[u8]) -> Vec<String> {
-    let mut paths = files(disk, dir);
-    // The reserve is large, and nothing is written to it.
-    paths.retain(|path| !path.ends_with("RESERVE"));
-    paths.retain(|path| read(disk, path).windows(needle.len()).any(|bytes| bytes == needle));
-    paths.iter().map(|path| path.display().to_string()).collect()
-}
-
 /// Returns the kinds of files that contain the marker, and the paths of any others.
 fn kinds_with_marker(cluster: &SimCluster, shared: &dyn Disk) -> BTreeSet<String> {
     let kinds = [
@@ -214,7 +190,7 @@ fn run_workload(keys: &[&str]) -> BTreeSet<String> {
     // Tampering with a block quarantines the file, and the peers repair the loss.
     let (path, _) = sstable(&cluster, 1, "t");
     cluster.stop(1);
-    let byte = read(cluster.disk(1), &path)[200];
+    let byte = read_file(cluster.disk(1), &path)[200];
     let file = cluster.disk(1).open_write(&path).unwrap();
     file.write_all_at(200, &[!byte]).unwrap();
     file.sync_data().unwrap();
@@ -428,7 +404,7 @@ fn wrong_or_missing_key_stops_the_node_and_changes_nothing() {
     let image = |cluster: &SimCluster| {
         let mut paths = files(cluster.disk(0), "/data/engine");
         paths.push("/data/IDENTITY".into());
-        paths.into_iter().map(|path| (read(cluster.disk(0), &path), path)).collect::<Vec<_>>()
+        paths.into_iter().map(|path| (read_file(cluster.disk(0), &path), path)).collect::<Vec<_>>()
     };
     let before = image(&cluster);
     for (keys, reason) in failures {
@@ -460,7 +436,7 @@ fn another_cluster_restores_backups_and_snapshots_only_with_the_master_key() {
     for path in files(source.disk(0), "/data/snapshots") {
         let copy = Path::new("/shared").join(path.strip_prefix("/data/snapshots").unwrap());
         shared.create_dir_all(copy.parent().unwrap()).unwrap();
-        shared.create(&copy).unwrap().write_all_at(0, &read(source.disk(0), &path)).unwrap();
+        shared.create(&copy).unwrap().write_all_at(0, &read_file(source.disk(0), &path)).unwrap();
     }
     drop(source);
 

@@ -13,16 +13,16 @@ use helenus_storage::model::{PartitionBound, PartitionKey, RowRef};
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, Sink};
 use serde_json::Value;
 
-use super::ADMINISTRATOR;
 use crate::cluster::members::Ownership;
 use crate::cluster::view_model::{RowId, Shape};
-use crate::cluster::workload::{ClientTask, bigint};
+use crate::cluster::workload::{ClientTask, bigint, records};
 use crate::cluster::{CHECK_INTERVAL, STARTUP_TIMEOUT, Simulation, Workload};
 use crate::harness::client::run_with_timeout;
 use crate::workload::locked;
 
 /// Time between the end of a sweep and the start of the next.
 const SWEEP_PAUSE: Duration = Duration::from_millis(300);
+const MIXED_SWEEP_PAUSE: Duration = Duration::from_secs(2);
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// A sweep may keep the pointer of a row that expired this recently: twice `clock.max_offset`,
 /// rounded up.
@@ -35,8 +35,8 @@ pub(in crate::cluster) struct SweepSchedule {
     next_start: Duration,
 }
 
-fn sweep_command(name: &str) -> SweepView {
-    SweepView(ViewName { keyspace: "sim".to_owned(), view: name.to_owned() })
+fn sweep_command(keyspace: &str, name: &str) -> SweepView {
+    SweepView(ViewName { keyspace: keyspace.to_owned(), view: name.to_owned() })
 }
 
 /// The partition keys and positions of the live pointers in a node's engine.
@@ -116,7 +116,7 @@ impl ClientTask {
         let nodes: Vec<Node> = self.context.nodes.iter().filter_map(|node| node.node()).collect();
         let coordinator = nodes.first().ok_or("no node is serving")?;
         let runtime: Arc<dyn Runtime> = Arc::new(self.context.runtime.clone());
-        let sweep = Box::pin(helenus_admin::execute(coordinator, sweep_command(name)));
+        let sweep = Box::pin(helenus_admin::execute(coordinator, sweep_command("sim", name)));
         run_with_timeout(&runtime, SWEEP_TIMEOUT, sweep).await.ok_or("the sweep is stuck")??;
         for node in &nodes {
             let mut stale = stored_pointers(node, name)?;
@@ -146,14 +146,15 @@ impl ClientTask {
 impl Simulation {
     /// Waits until the first views, which are created under load, are built.
     pub(in crate::cluster) fn await_views(&self) -> Result<(), String> {
-        if self.options.workload != Workload::Views {
-            return Ok(());
+        let mut expected = records::view_count(&self.options);
+        if self.options.runs(Workload::Views) {
+            expected += Shape::ALL.len();
         }
         let deadline = self.now() + STARTUP_TIMEOUT;
         loop {
             let state = self.newest_state()?;
             let built = state.schema.views().filter(|view| state.view_build(view.id).is_built());
-            if built.count() >= Shape::ALL.len() {
+            if built.count() >= expected {
                 return Ok(());
             }
             if self.now() > deadline {
@@ -172,24 +173,30 @@ impl Simulation {
                 self.count("sweeps", 1);
                 self.count("pointers swept", status["discarded"].as_u64().unwrap_or(0));
             }
-            *schedule = SweepSchedule { outcome: None, next_start: self.now() + SWEEP_PAUSE };
+            let pause = if self.options.mix.is_some() { MIXED_SWEEP_PAUSE } else { SWEEP_PAUSE };
+            *schedule = SweepSchedule { outcome: None, next_start: self.now() + pause };
         }
-        let views = locked(&self.oracle).views.views.clone();
-        if views.is_empty() || self.now() < schedule.next_start {
+        let is_wanted = self.options.workloads.contains_any(&[Workload::Views, Workload::Records]);
+        if !is_wanted || self.now() < schedule.next_start {
+            return;
+        }
+        let Ok(state) = self.newest_state() else { return };
+        let views: Vec<_> = state.schema.views().collect();
+        if views.is_empty() {
             return;
         }
         let random = &self.cluster.random;
-        let (name, _) = &views[random.below(views.len() as u64) as usize];
+        let view = views[random.below(views.len() as u64) as usize];
         let node = random.below(self.cluster.machines.len() as u64) as usize;
-        schedule.outcome = self.send_command(node, sweep_command(name).into());
+        let command = sweep_command(&view.keyspace, &view.name);
+        schedule.outcome = self.send_command(node, command.into());
     }
 
     /// Checks that each view equals its base table, and that a sweep leaves no stale pointer.
     pub(in crate::cluster) fn check_views(&self) -> Result<(), String> {
         self.sweeps.replace(SweepSchedule { outcome: None, next_start: Duration::MAX });
         self.retry_until_ok("checking the views", || {
-            let seed = self.cluster.random.next_u64();
-            let client = ClientTask::new(ADMINISTRATOR, seed, self.workload_context());
+            let client = self.new_client(Workload::Views);
             let ownership = self.current_ownership();
             async move { client.check_final_views(ownership?).await }
         })

@@ -1,0 +1,345 @@
+//! The mixed scenario, in which each seed draws its workloads, features and faults independently.
+//!
+//! Most bugs lie where two features meet, or a feature and a fault. A run with everything at once
+//! would rarely get far enough to reach them, so each seed omits most of it (swarm testing, Groce et
+//! al., 2012).
+
+use std::mem::discriminant;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use cql_lite::wire::Consistency;
+use helenus_node::config::{Config, DurabilityMode};
+use helenus_platform::disk::{Disk, MemoryDisk};
+use helenus_platform::random::{Random, SeededRandom};
+
+use super::faults::{REPLICATION_FACTOR_MAX, random_millis};
+use super::workload::Inspector;
+use super::{Fault, FaultKind, FaultSet, Options, Simulation, Workload, Workloads};
+use crate::harness::{SimCluster, machine};
+
+/// The repository of the scheduled backups and the archive.
+pub(super) const ARCHIVE_URL: &str = "/shared/archive";
+const KEY_FILE: &str = "/shared/key";
+/// Creates the table that [`RareFaults::full_cluster`] drops.
+pub(super) const CREATE_SCRATCH_TABLE: &str =
+    "CREATE TABLE second.to_drop (k bigint PRIMARY KEY) WITH transactional_mode = 'full'";
+/// The fault phase of most runs.
+const SHORT_RUN: Duration = Duration::from_secs(10);
+/// A fault phase in which a tombstone can be written, repaired and purged during one fault.
+const LONG_RUN: Duration = Duration::from_secs(45);
+const TWO_DAYS_MICROS: i64 = 2 * 86_400_000_000;
+
+/// The features and faults that only [`Options::mixed`] draws.
+#[derive(Clone, Copy, Debug)]
+pub struct Mix {
+    /// The `gc_grace_seconds` of the tables of all workloads but [`Workload::Records`], or `None` for
+    /// the default.
+    pub gc_grace: Option<Duration>,
+    /// The tables of [`Workload::Records`], in the keyspaces `sim` and `second`.
+    pub record_tables: [TableFeatures; 2],
+    /// Whether the nodes encrypt their files.
+    pub encryption: bool,
+    /// Whether the nodes take backups and archive their commit logs.
+    pub archive: bool,
+    /// Whether coordinators store hints.
+    pub hints: bool,
+    /// Whether `DROP` and `TRUNCATE` take a snapshot.
+    pub auto_snapshot: bool,
+    /// The faults beyond [`Options::fault_set`].
+    pub faults: RareFaults,
+}
+
+/// The features of one table.
+#[derive(Clone, Copy, Debug)]
+pub struct TableFeatures {
+    /// `gc_grace_seconds`, or `None` for the default.
+    pub gc_grace: Option<Duration>,
+    /// `transactional_mode`.
+    pub transactional_mode: TransactionalMode,
+    /// Whether the table has a materialized view.
+    pub view: bool,
+    /// Whether it has an index.
+    pub index: bool,
+    /// Whether its changes are captured.
+    pub cdc: bool,
+    /// Whether it is compacted in time windows.
+    pub time_windows: bool,
+    /// Whether clients' reads repair stale replicas.
+    pub read_repair: bool,
+}
+
+/// A value of the table option `transactional_mode`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransactionalMode {
+    /// Only conditional updates use Paxos.
+    Off,
+    /// All writes use Paxos.
+    MixedReads,
+    /// All writes and all reads of partitions use Paxos.
+    Full,
+}
+
+/// Faults that need a long run or a particular cluster.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RareFaults {
+    /// Brief partitions, clock steps and simultaneous power losses.
+    pub interruptions: bool,
+    /// A cut link, a pause or an outage that outlasts every timeout and the short grace periods.
+    pub long_delay: bool,
+    /// Nodes run out of file descriptors for a while.
+    pub no_descriptors: bool,
+    /// All clocks jump two days ahead, and are corrected.
+    pub clock_jump: bool,
+    /// Two empty seeds with low addresses start while their only other seed, a member, is silent.
+    pub empty_seeds: bool,
+    /// The operator merges an old backup into a table.
+    pub merging_restore: bool,
+    /// After the other faults, all disks fill up, and the operator drops a table.
+    pub full_cluster: bool,
+}
+
+fn choose<T: Copy>(random: &SeededRandom, choices: &[T]) -> T {
+    choices[random.below(choices.len() as u64) as usize]
+}
+
+impl TableFeatures {
+    fn draw(random: &SeededRandom) -> Self {
+        use TransactionalMode::{Full, MixedReads, Off};
+        let grace_seconds = choose(random, &[Some(0), Some(1), Some(1), Some(3), Some(10), None]);
+        TableFeatures {
+            gc_grace: grace_seconds.map(Duration::from_secs),
+            transactional_mode: choose(random, &[Off, Off, MixedReads, Full]),
+            // As in Cassandra, the base table of a view needs a grace period.
+            view: random.next_bool(0.4) && grace_seconds != Some(0),
+            index: random.next_bool(0.3),
+            cdc: random.next_bool(0.2),
+            time_windows: random.next_bool(0.3),
+            read_repair: random.next_bool(0.8),
+        }
+    }
+}
+
+fn draw_workloads(random: &SeededRandom, shared_rows: Workload) -> Workloads {
+    let mut workloads = Workloads::default();
+    for (workload, probability) in [
+        (shared_rows, 0.3),
+        (Workload::Transactions, 0.25),
+        (Workload::MultiPartition, 0.25),
+        (Workload::Indexes, 0.2),
+        (Workload::Changes, 0.2),
+        (Workload::Views, 0.25),
+    ] {
+        if random.next_bool(probability) {
+            workloads.insert(workload);
+        }
+    }
+    if random.next_bool(0.8) || workloads == Workloads::default() {
+        workloads.insert(Workload::Records);
+    }
+    workloads
+}
+
+impl Options {
+    /// Returns a run whose workloads, features, replication factors and faults are all drawn.
+    #[must_use]
+    pub fn mixed(seed: u64) -> Self {
+        let random = &SeededRandom::new(seed ^ 0x5a_a211);
+        let nodes = choose(random, &[1, 2, 3, 3, 3, 3, 4, 4, 4, 5]);
+        let factors = [(); 2].map(|()| choose(random, &[1, 2, 3, 3, 3]).min(nodes));
+        // Below three replicas, an incident loses data, and a data center may have no replica.
+        let is_redundant = factors == [REPLICATION_FACTOR_MAX; 2];
+        let has_incident = is_redundant && random.next_bool(0.3);
+        let multi_dc = is_redundant && !has_incident && random.next_bool(0.25);
+        let topology_changes = !has_incident && random.next_bool(0.35);
+
+        let gc_grace = choose(random, &[None, None, Some(4), Some(10)]).map(Duration::from_secs);
+        let hints = random.next_bool(0.7);
+        let fault_set =
+            choose(random, &[FaultSet::NoCrashes, FaultSet::All, FaultSet::ShortDelays]);
+        let clock_jump = random.next_bool(0.12);
+        // `Workload::Rows` checks that hints alone deliver every write.
+        let loses_hints = !hints || has_incident || fault_set == FaultSet::ShortDelays;
+        let shared_rows =
+            if gc_grace.is_some() || loses_hints { Workload::Deletions } else { Workload::Rows };
+        let workloads = draw_workloads(random, shared_rows);
+        let faults = RareFaults {
+            interruptions: random.next_bool(0.4),
+            long_delay: random.next_bool(0.25),
+            no_descriptors: random.next_bool(0.2),
+            clock_jump,
+            empty_seeds: topology_changes && random.next_bool(0.25),
+            merging_restore: workloads.contains(Workload::Records) && random.next_bool(0.1),
+            full_cluster: random.next_bool(0.1),
+        };
+        let is_long = faults.long_delay || faults.merging_restore;
+        let mix = Mix {
+            gc_grace,
+            record_tables: [(); 2].map(|()| TableFeatures::draw(random)),
+            encryption: random.next_bool(0.25),
+            archive: random.next_bool(0.2),
+            hints,
+            auto_snapshot: random.next_bool(0.5),
+            faults,
+        };
+        Self {
+            nodes,
+            replication_factor: factors[0],
+            second_replication_factor: factors[1],
+            stream_bytes_per_second: choose(random, &[100 << 10, 64 << 20]),
+            durability: choose(random, &[DurabilityMode::Group, DurabilityMode::Batch]),
+            latency_max: Duration::from_millis(choose(random, &[1, 5, 20])),
+            duration: if is_long { LONG_RUN } else { SHORT_RUN },
+            fault_set,
+            workloads,
+            mix: Some(mix),
+            topology_changes,
+            replication_changes: !has_incident && !multi_dc && random.next_bool(0.15),
+            network_topology_strategy: multi_dc || random.next_bool(0.5),
+            disk_faults: random.next_bool(0.2),
+            multi_dc,
+            incidents: u32::from(has_incident),
+            repair_scheduler: random.next_bool(0.8),
+            ..Self::new(seed)
+        }
+    }
+
+    /// Returns the member that is silent during [`RareFaults::empty_seeds`].
+    fn silent_seed(&self) -> usize {
+        self.seed as usize % self.nodes
+    }
+}
+
+/// Returns the address of an empty seed. The seed with the lowest address initializes a cluster.
+fn low_ip(number: usize) -> std::net::IpAddr {
+    [9, 0, 0, u8::try_from(number + 1).unwrap_or(u8::MAX)].into()
+}
+
+impl Mix {
+    pub(super) fn configure_node(&self, options: &Options, number: usize, config: &mut Config) {
+        // Few ranges keep repairs, sweeps and range movements cheap.
+        config.cluster.tokens.num_tokens = 2;
+        config.cluster.replace_delay = Duration::from_secs(2);
+        config.views.sweep_delay = Duration::from_secs(1);
+        config.repair.interval = Duration::from_secs(5);
+        config.snapshot.auto_snapshot = self.auto_snapshot;
+        if !self.hints {
+            config.cluster.hints.window = Duration::ZERO;
+        }
+        if self.encryption {
+            config.encryption.key_file = Some(KEY_FILE.into());
+        }
+        if self.archive {
+            config.backup.url = ARCHIVE_URL.into();
+            config.backup.archive_interval = Duration::from_secs(2);
+        }
+        if self.faults.empty_seeds && number >= options.nodes {
+            config.listen.address = low_ip(number);
+            let member = machine::ip(options.silent_seed());
+            let seeds = [member, low_ip(options.nodes), low_ip(options.nodes + 1)];
+            config.cluster.seeds = seeds.map(|seed| seed.to_string()).to_vec();
+        }
+    }
+
+    /// Removes some kinds of faults from `plan`, thins out the others, and adds the rare ones.
+    pub(super) fn adjust_plan(&self, options: &Options, plan: &mut Vec<Fault>) {
+        let random = &SeededRandom::new(options.seed ^ 0x4a_4e);
+        // A long run keeps as many faults as a short one.
+        let share = choose(random, &[0.3, 1.0, 1.0]) * SHORT_RUN.div_duration_f64(options.duration);
+        let mut kinds = Vec::new();
+        plan.retain(|fault| {
+            let kind = discriminant(&fault.kind);
+            if kinds.iter().all(|(other, _)| *other != kind) {
+                kinds.push((kind, random.next_bool(0.7)));
+            }
+            kinds.contains(&(kind, true)) && random.next_bool(share)
+        });
+
+        let node = || random.below(options.nodes as u64) as usize;
+        let millis = |min, max| random_millis(random, min, max);
+        let mut add = |start_time, duration, kind| plan.push(Fault { start_time, duration, kind });
+        if self.faults.long_delay {
+            let first = node();
+            let offset = 1 + random.below(options.nodes.max(2) as u64 - 1) as usize;
+            let second = (first + offset) % options.nodes;
+            let kind = match random.below(6) {
+                0..2 if first != second => FaultKind::Partition(first, second),
+                2 if first != second => FaultKind::OneWayPartition(first, second),
+                0..4 => FaultKind::Pause(first),
+                _ => FaultKind::Kill(first),
+            };
+            add(millis(200, 4_000), millis(25_000, 40_000), kind);
+        }
+        if self.faults.no_descriptors {
+            for _ in 0..=random.below(2) {
+                add(millis(200, 8_000), millis(100, 6_000), FaultKind::NoDescriptors(node()));
+            }
+        }
+        if self.faults.clock_jump {
+            add(millis(200, 1_000), millis(1_000, 12_000), FaultKind::ClockJump(TWO_DAYS_MICROS));
+        }
+        if self.faults.empty_seeds {
+            let (start, member) = (millis(200, 4_000), options.silent_seed());
+            let is_paused = random.next_bool(0.5);
+            let silence =
+                if is_paused { FaultKind::Pause(member) } else { FaultKind::Kill(member) };
+            add(start, millis(1_000, 8_000), silence);
+            for empty in [options.nodes, options.nodes + 1] {
+                add(start + millis(0, 500), Duration::ZERO, FaultKind::Join(empty));
+            }
+        }
+        if self.faults.merging_restore {
+            add(millis(0, 2_000), Duration::ZERO, FaultKind::Backup(node()));
+            for table in 0..self.record_tables.len() {
+                add(
+                    millis(5_000, 42_000),
+                    Duration::ZERO,
+                    FaultKind::MergingRestore(node(), table),
+                );
+            }
+        }
+    }
+}
+
+/// Mounts the file system that holds the backups and the master key.
+#[expect(clippy::expect_used, reason = "a disk in memory does not fail")]
+pub(super) fn mount_shared_disk(cluster: &mut SimCluster) {
+    let disk = MemoryDisk::new();
+    disk.create_dir_all(Path::new("/shared"))
+        .and_then(|()| disk.create(Path::new(KEY_FILE)))
+        .and_then(|file| file.write_all_at(0, "a".repeat(64).as_bytes()))
+        .expect("the key file is written");
+    let disk: Arc<dyn Disk> = Arc::new(disk);
+    for machine in &mut cluster.machines {
+        machine.shared_disk = Some(disk.clone());
+    }
+}
+
+impl Simulation {
+    /// Fills every disk under load, checks that a table can be dropped, and frees the space again.
+    pub(super) fn fill_all_disks(&self) -> Result<(), String> {
+        self.cluster.log.append("--- all disks fill up");
+        // The later rounds take the space that the nodes free in response.
+        for _ in 0..4 {
+            for machine in &self.cluster.machines {
+                machine.record_stall();
+                machine.disk.set_full(true);
+            }
+            self.run_for(Duration::from_millis(500))?;
+        }
+        self.retry_until_ok("dropping a table while all disks are full", || {
+            let (context, node) = (self.workload_context(), self.any_member());
+            async move {
+                let mut inspector = Inspector::connect(context, node).await?;
+                inspector.execute("DROP TABLE IF EXISTS second.to_drop", Consistency::Quorum).await
+            }
+        })?;
+        self.cluster.log.append("--- all disks have space");
+        for machine in &self.cluster.machines {
+            machine.disk.set_full(false);
+        }
+        self.count("full clusters", 1);
+        Ok(())
+    }
+}

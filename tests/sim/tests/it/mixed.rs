@@ -1,0 +1,99 @@
+//! The mixed scenario, and the proof that its random seeds find bugs without being directed.
+#![expect(clippy::print_stdout, reason = "reports which seed finds each bug")]
+
+use helenus_common::fault_injection::InjectedFault;
+use helenus_sim::cluster::{Mix, Options, TransactionalMode, Workload, run};
+
+use crate::cluster::assert_passes;
+use crate::{env_number, seeds};
+
+#[test]
+fn mixed_features_and_faults_violate_no_invariant() {
+    let runs = seeds(12).map(Options::mixed).map(|options| {
+        let plan = options.plan();
+        (options, plan)
+    });
+    println!("{:#?}", assert_passes(runs));
+}
+
+#[test]
+fn same_mixed_seed_gives_same_run() {
+    let options = Options::mixed(1);
+    assert_eq!(run(&options), run(&options));
+}
+
+/// Runs the mixed seeds in order, with a fix removed, until one reports `violation`.
+///
+/// To save time, it skips the seeds that have not drawn what the bug `needs`.
+fn assert_found(fault: InjectedFault, violation: &str, needs: impl Fn(&Options, &Mix) -> bool) {
+    let first = env_number("SIM_FIRST").unwrap_or(0);
+    let candidates = (first..first + 1_000).map(Options::mixed);
+    let candidates = candidates.filter(|options| needs(options, &options.mix.unwrap()));
+    for (index, options) in candidates.enumerate() {
+        let report = fault.scope(|| run(&options));
+        if let Some(found) = report.violations.iter().find(|other| other.contains(violation)) {
+            let (seeds, runs) = (options.seed - first + 1, index + 1);
+            return println!("{fault:?}: found in {seeds} seeds, of which {runs} ran: {found}");
+        }
+    }
+    panic!("no seed found {fault:?}");
+}
+
+fn has_records_view(options: &Options, mix: &Mix) -> bool {
+    options.workloads.contains(Workload::Records)
+        && mix.record_tables.iter().any(|table| table.view)
+}
+
+#[test]
+fn mixed_seeds_find_a_second_cluster() {
+    let fault = InjectedFault::InitializeWithSilentSeed;
+    assert_found(fault, "second cluster", |_, mix| mix.faults.empty_seeds);
+}
+
+#[test]
+fn mixed_seeds_find_a_delayed_write() {
+    assert_found(InjectedFault::AcceptDelayedWrite, "resurrected row", |options, mix| {
+        mix.faults.long_delay && options.nodes > 1
+    });
+}
+
+#[test]
+fn mixed_seeds_find_a_recovery_after_the_purge() {
+    assert_found(InjectedFault::SoleReplicaIgnoresPaxosBound, "resurrected row", |options, mix| {
+        let factors = [options.replication_factor, options.second_replication_factor];
+        let modes = mix.record_tables.map(|table| table.transactional_mode);
+        let is_exposed =
+            |table: usize| factors[table] == 1 && modes[table] != TransactionalMode::Off;
+        mix.faults.long_delay && options.nodes > 1 && (0..2).any(is_exposed)
+    });
+}
+
+#[test]
+fn mixed_seeds_find_a_merge_over_purged_tombstones() {
+    let fault = InjectedFault::MergeOverPurgedTombstones;
+    assert_found(fault, "resurrected row", |_, mix| mix.faults.merging_restore);
+}
+
+#[test]
+fn mixed_seeds_find_a_sweep_by_a_wrong_clock() {
+    assert_found(InjectedFault::SweepByUnguardedClock, "missing row", |options, mix| {
+        mix.faults.clock_jump && has_records_view(options, mix)
+    });
+}
+
+#[test]
+fn mixed_seeds_find_a_range_without_the_empty_key() {
+    assert_found(InjectedFault::RangeOmitsEmptyKey, "missing row", has_records_view);
+}
+
+#[test]
+fn mixed_seeds_find_a_full_cluster_that_cannot_drop() {
+    let fault = InjectedFault::FullDiskRejectsPaxosRecovery;
+    assert_found(fault, "while all disks are full", |_, mix| mix.faults.full_cluster);
+}
+
+#[test]
+fn mixed_seeds_find_a_permanent_shortage_of_descriptors() {
+    let fault = InjectedFault::DescriptorShortageIsPermanent;
+    assert_found(fault, "did not recover", |_, mix| mix.faults.no_descriptors);
+}
