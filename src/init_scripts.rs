@@ -21,8 +21,8 @@ use helenus_shell::ShellError;
 /// Exists in the data directory while a node waits for the scripts of another.
 const AWAITING_FILE: &str = "INIT_SCRIPTS_AWAITED";
 
-const RESTART_ADVICE: &str = "The next start runs this file again from its first line; to start \
-    over, empty the data directories of all nodes";
+const RESTART_ADVICE: &str = "The next start runs this file again from its first line, so its \
+    statements must be repeatable, as with IF NOT EXISTS";
 
 /// A failure to find or run the init scripts.
 #[derive(Debug, thiserror::Error)]

@@ -52,7 +52,7 @@ pub struct ShadowReport {
     /// The number of seeds, excluding this node.
     pub seeds: usize,
     /// The existing cluster. `None` if no seed reported one, which proves that none exists only if
-    /// enough seeds responded.
+    /// every seed responded.
     pub cluster_id: Option<ClusterId>,
     /// Whether a seed sent its complete state. For a restarting member, the seed must be in the
     /// same cluster.
@@ -77,7 +77,8 @@ pub(crate) struct ShadowRound {
     pub(crate) deadline: u64,
     responses: Vec<SeedResponse>,
     complete: bool,
-    exchange_id: u64,
+    /// One for each SYN that this round has sent to the seeds.
+    exchange_ids: Vec<u64>,
     reported: bool,
 }
 
@@ -87,7 +88,7 @@ impl ShadowRound {
             deadline,
             responses: Vec::new(),
             complete: false,
-            exchange_id: 0,
+            exchange_ids: Vec::new(),
             reported: false,
         }
     }
@@ -111,7 +112,7 @@ impl Gossiper {
             self.emit(Event::ShadowRoundComplete(report));
             return;
         }
-        shadow.exchange_id = exchange_id;
+        shadow.exchange_ids.push(exchange_id);
         let (window, digests) = self.digests();
         for seed in self.seeds.clone() {
             let body = Body::Syn { window, digests: digests.clone() };
@@ -127,8 +128,15 @@ impl Gossiper {
         if !message.shadow || !self.seeds.contains(&from) || message.host == self.local_host {
             return;
         }
-        if message.exchange_id != shadow.exchange_id {
+        if shadow.exchange_ids.last() != Some(&message.exchange_id) {
             self.counters.late_messages += 1;
+        }
+        // A seed may have joined a cluster since it sent a delayed answer that it has none.
+        let is_member = |known: &SeedResponse| known.address == from && known.cluster_id.is_some();
+        let is_outdated = !shadow.exchange_ids.contains(&message.exchange_id)
+            || shadow.responses.iter().any(is_member);
+        if message.cluster_id.is_none() && is_outdated {
+            return;
         }
         let in_shadow = !is_complete && deltas.is_empty();
         let host = message.host;

@@ -68,10 +68,10 @@ fn write_report(out: Out<'_>, report: EncryptionReport) -> io::Result<()> {
         let remedy = match dir.as_str() {
             "snapshots" => "remove them with `helenus clearsnapshot`",
             "hints" => "wait for their delivery, or run `helenus truncatehints`",
-            "engine/quarantine" => "delete them",
+            "engine/quarantine" => "move them to encrypted storage, since they may hold lost rows",
             "engine/log" => {
                 "run `helenus encryption rewrite` while backup.url, if set, is reachable, and \
-                 delete any corrupt-*.log"
+                 move any corrupt-*.log to encrypted storage"
             }
             _ => "run `helenus encryption rewrite`",
         };

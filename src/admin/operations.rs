@@ -30,7 +30,7 @@ pub(crate) enum OperationsCommand {
     /// Stream this node's data to other nodes and remove it from the cluster
     #[command(
         after_help = "The node serves requests until its ranges have been streamed, and then exits. It \
-            can rejoin only with an empty data directory.\n\nExamples:\n  helenus \
+            can rejoin only with a new data directory.\n\nExamples:\n  helenus \
             decommission\n  helenus decommission --force"
     )]
     Decommission {

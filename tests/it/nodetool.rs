@@ -42,7 +42,8 @@ fn await_event(watcher: &mut RawClient, node: &Node, status: &str) {
 
 #[test]
 fn disablebinary_closes_the_port_of_a_node_that_remains_a_replica() {
-    let cluster = TestCluster::new(&["repair.enabled=false"]);
+    let mut cluster = TestCluster::new(&["repair.enabled=false"]);
+    cluster.ips.truncate(2);
     let dir = cluster.dirs[1].path();
     let mut nodes = [cluster.spawn(0), cluster.spawn(1)];
     nodes.iter_mut().for_each(Node::wait_until_ready);

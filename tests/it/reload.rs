@@ -304,12 +304,13 @@ fn sighup_is_handled_before_the_command_line_is_parsed() {
 
 #[test]
 fn sighup_during_startup_is_deferred_and_timeouts_change() {
-    let cluster = TestCluster::new(&[
+    let mut cluster = TestCluster::new(&[
         "timeouts.read_request_timeout=60s",
         "timeouts.range_request_timeout=60s",
         "timeouts.write_request_timeout=60s",
         "timeouts.counter_write_request_timeout=60s",
     ]);
+    cluster.ips.truncate(2);
     let mut first = cluster.spawn(0);
     first.wait_for_log("waiting: ");
     first.signal("-HUP");

@@ -1,11 +1,10 @@
 //! Cluster initialization: each node with an empty data directory decides, from its gossip shadow
 //! round, whether to initialize a cluster, join one or wait.
 //!
-//! Nodes that start together must never initialize two clusters, however the network is
-//! partitioned. Therefore only the seed with the lowest address may initialize, and only if a
-//! majority of the seed list (itself included) is reachable and empty. If a cluster already
-//! existed, one of those seeds would know it, unless most seeds have lost their data directories.
-//! The cost is that the first start needs the lowest seed; waiting nodes report its address.
+//! Silence is not evidence: a seed that does not answer may hold the only copy of a cluster. A node
+//! therefore initializes one only if every seed has answered that it knows of none. Of nodes that
+//! start together, only the seed with the lowest address does so, and only if the others list it
+//! and will therefore wait for it. The cost is that the first start needs every seed.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -31,15 +30,12 @@ pub enum InitDecision {
 }
 
 /// The reason a node can neither initialize nor join a cluster yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {
-    /// Fewer than a majority of the seeds are reachable.
-    SeedMajority {
-        /// Number of reachable seeds, including this node if it is a seed.
-        reachable: usize,
-        /// Number of configured seeds.
-        total: usize,
-    },
+    /// These seeds have not answered, so they may belong to a cluster.
+    SilentSeeds(Vec<SocketAddr>),
+    /// This seed is empty, but has not queried this node, so it may not wait for it.
+    NotListedBy(SocketAddr),
     /// Only the seed at this address may initialize the cluster.
     Initializer(SocketAddr),
     /// With `cluster.seed_timeout`: another node is to initialize the cluster.
@@ -48,22 +44,31 @@ pub enum WaitReason {
     SeedTimeout(std::time::Duration),
     /// A starting seed belongs to a different cluster than the other seeds.
     ConflictingClusters,
-    /// Some seed names are unresolved, and one of them may have the lowest address.
-    UnresolvedSeeds {
-        /// Number of seeds with a resolved address.
-        resolved: usize,
-        /// Number of configured seeds.
-        total: usize,
-    },
+    /// Some seed names do not resolve, so those seeds cannot be asked.
+    UnresolvedSeeds,
+    /// Two seed names have this address, so the DNS record of one may be outdated.
+    SharedAddress(SocketAddr),
 }
+
+const SEED_REMEDY: &str = "Only if no cluster has existed yet, you can instead remove the missing \
+    seeds from cluster.seeds on every node, or set cluster.seed_timeout";
 
 impl std::fmt::Display for WaitReason {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            WaitReason::SeedMajority { reachable, total } => write!(
+            WaitReason::SilentSeeds(seeds) => {
+                let seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
+                write!(
+                    formatter,
+                    "no answer from seed {}, which may hold an existing cluster: start it, or \
+                     make it reachable. {SEED_REMEDY}",
+                    seeds.join(" and seed ")
+                )
+            }
+            WaitReason::NotListedBy(seed) => write!(
                 formatter,
-                "{reachable} of {total} seeds are reachable, but initializing a cluster \
-                 requires a majority: start more seeds"
+                "seed {seed} belongs to no cluster yet, but has not contacted this node: give \
+                 every node the same cluster.seeds, and check that the names resolve there"
             ),
             WaitReason::Initializer(seed) => write!(
                 formatter,
@@ -82,18 +87,30 @@ impl std::fmt::Display for WaitReason {
                 "a starting seed belongs to a different cluster than the other seeds: \
                  list the seeds of one cluster only",
             ),
-            WaitReason::UnresolvedSeeds { resolved, total } => write!(
+            WaitReason::UnresolvedSeeds => write!(
                 formatter,
-                "resolved the addresses of {resolved} of {total} seeds, but initializing a \
-                 cluster requires all of them"
+                "a seed whose name does not resolve may hold an existing cluster: start it, or \
+                 correct its name. {SEED_REMEDY}"
+            ),
+            WaitReason::SharedAddress(address) => write!(
+                formatter,
+                "two names in cluster.seeds resolve to {address}, so one of those seeds may not \
+                 have been asked: wait for DNS to catch up, or list each seed only once"
             ),
         }
     }
 }
 
 /// Decides the startup action for the node at `local`. The configured `seeds` may include `local`.
+///
+/// `is_seed_of` returns whether a peer lists this node as a seed.
 #[must_use]
-pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) -> InitDecision {
+pub fn decide(
+    local: SocketAddr,
+    seeds: &[SocketAddr],
+    report: &ShadowReport,
+    is_seed_of: impl Fn(&SocketAddr) -> bool,
+) -> InitDecision {
     let cluster_ids = |in_shadow: bool| -> BTreeSet<ClusterId> {
         let responses = report.responses.iter().filter(|response| response.in_shadow == in_shadow);
         responses.filter_map(|response| response.cluster_id).collect()
@@ -121,24 +138,29 @@ pub fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) ->
         }
         (None, _) => {}
     }
-    let mut unique_seeds = seeds.to_vec();
-    unique_seeds.sort_unstable();
-    unique_seeds.dedup();
+    let peers: BTreeSet<SocketAddr> = seeds.iter().copied().filter(|seed| *seed != local).collect();
+    let has_answered =
+        |seed: &SocketAddr| report.responses.iter().any(|response| response.address == *seed);
+    let (answered, silent): (Vec<SocketAddr>, Vec<SocketAddr>) =
+        peers.into_iter().partition(has_answered);
+    let is_evidence_missing = !silent.is_empty();
+    #[cfg(feature = "fault-injection")]
+    let is_evidence_missing = is_evidence_missing
+        && !(silent.len() <= answered.len()
+            && helenus_common::fault_injection::InjectedFault::InitializeWithSilentSeed
+                .is_active());
+    if is_evidence_missing {
+        return InitDecision::Wait(WaitReason::SilentSeeds(silent));
+    }
     // A node with no configured seeds is its own only seed.
-    let initializer = unique_seeds.first().copied().unwrap_or(local);
-    let is_seed = unique_seeds.is_empty() || unique_seeds.contains(&local);
-    let responded = |seed: &&SocketAddr| {
-        **seed != local && report.responses.iter().any(|response| response.address == **seed)
-    };
-    let reachable = unique_seeds.iter().filter(responded).count() + usize::from(is_seed);
-    let seed_count = unique_seeds.len().max(1);
+    let initializer = seeds.iter().min().copied().unwrap_or(local);
     if initializer != local {
         return InitDecision::Wait(WaitReason::Initializer(initializer));
     }
-    if 2 * reachable <= seed_count {
-        return InitDecision::Wait(WaitReason::SeedMajority { reachable, total: seed_count });
+    match answered.into_iter().find(|seed| !is_seed_of(seed)) {
+        Some(seed) => InitDecision::Wait(WaitReason::NotListedBy(seed)),
+        None => InitDecision::Initialize,
     }
-    InitDecision::Initialize
 }
 
 #[cfg(test)]
@@ -149,6 +171,11 @@ mod tests {
 
     fn address(number: usize) -> SocketAddr {
         ([10, 0, 0, u8::try_from(number + 1).unwrap()], 7000).into()
+    }
+
+    /// Decides for a node that all of its seeds list in turn.
+    fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) -> InitDecision {
+        super::decide(local, seeds, report, |_| true)
     }
 
     fn seeds(count: usize) -> Vec<SocketAddr> {
@@ -240,7 +267,11 @@ mod tests {
         for _ in 0..5_000 {
             let count = 1 + usize::try_from(random.below(6)).unwrap();
             let mut clusters = vec![None; count];
-            let mut initialized = 0;
+            // One of the seeds may hold a cluster already.
+            let mut initialized = usize::from(random.next_bool(0.5));
+            if initialized == 1 {
+                clusters[usize::try_from(random.below(count as u64)).unwrap()] = Some(99);
+            }
             for _ in 0..30 {
                 let node = usize::try_from(random.below(count as u64)).unwrap();
                 // Reachability may be asymmetric.
@@ -275,15 +306,20 @@ mod tests {
     }
 
     #[test]
-    fn minority_waits_and_reports_reason() {
-        let isolated_report = report(0, &[None; 3], |_| false);
-        let InitDecision::Wait(reason) = decide(address(0), &seeds(3), &isolated_report) else {
-            panic!()
-        };
-        assert_eq!(reason, WaitReason::SeedMajority { reachable: 1, total: 3 });
-        assert!(reason.to_string().contains("1 of 3 seeds"));
-        let half_reachable = report(0, &[None; 4], |peer| peer == 1);
-        assert!(matches!(decide(address(0), &seeds(4), &half_reachable), InitDecision::Wait(_)));
+    fn every_node_names_the_seed_that_has_not_answered() {
+        for local in [0, 1] {
+            let report = report(local, &[None, None, Some(9)], |peer| peer != 2);
+            let reason = WaitReason::SilentSeeds(vec![address(2)]);
+            assert!(reason.to_string().starts_with("no answer from seed 10.0.0.3:7000,"));
+            assert_eq!(decide(address(local), &seeds(3), &report), InitDecision::Wait(reason));
+        }
+    }
+
+    #[test]
+    fn seed_with_another_list_is_waited_for() {
+        let report = report(0, &[None; 3], |_| true);
+        let decision = super::decide(address(0), &seeds(3), &report, |peer| *peer != address(2));
+        assert_eq!(decision, InitDecision::Wait(WaitReason::NotListedBy(address(2))));
     }
 
     #[test]

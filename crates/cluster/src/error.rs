@@ -59,7 +59,10 @@ pub enum MembershipError {
          let it complete, then reverse it with another operation"
     )]
     OwnershipChanged(OperationId),
-    #[error("the node belongs to another cluster; it can join with an empty data directory")]
+    #[error(
+        "the node belongs to another cluster, whose only copy it may hold: check cluster.seeds, or \
+         join with a new data directory and keep this one"
+    )]
     ForeignCluster,
     #[error(
         "member {host} has the address {address} and is alive; if it has moved, this node joins \
@@ -122,7 +125,7 @@ pub enum MembershipError {
     #[error("the cluster has reached the maximum number of members")]
     TooManyMembers,
     #[error(
-        "a node with this host id has left the cluster: it can rejoin with an empty data directory"
+        "a node with this host id has left the cluster: to rejoin, move its data directory aside"
     )]
     HostIdRetired,
     #[error(
@@ -131,8 +134,8 @@ pub enum MembershipError {
     )]
     HostIdInUse(SocketAddr),
     #[error(
-        "a node with this host id is a member but has lost its data directory: start it with an \
-         empty one"
+        "a node with this host id is a member but has lost its data directory: restore that, or move \
+         what is left of it aside to replace the member"
     )]
     DataDirectoryLost,
 }

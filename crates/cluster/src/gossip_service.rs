@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -39,9 +39,10 @@ use helenus_internode::{
 };
 
 const INBOX_CAPACITY: usize = 512;
+const SHADOW_REQUESTERS_MAX: usize = 1 << 16;
 /// Fatal error reported when peers have removed this node.
 const REMOVED_MESSAGE: &str =
-    "this node has been removed from the cluster: it can rejoin with an empty data directory";
+    "this node has been removed from the cluster: to rejoin, move its data directory aside";
 /// Maximum number of inputs handled before outgoing messages are sent.
 const BATCH_MAX: usize = 64;
 /// Interval between requests to the seeds during a shadow round.
@@ -135,6 +136,7 @@ struct Shared {
     removed: Mutex<BTreeSet<HostId>>,
     /// The peers whose shadow rounds reached this node before it announced itself.
     shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
+    withholds_answers: AtomicBool,
 }
 
 /// Handle to the running gossip service. Dropping it ends the task.
@@ -223,6 +225,7 @@ impl GossipService {
             fatal_error: OnceLock::new(),
             pending_states: Mutex::default(),
             shadow_requesters: Mutex::default(),
+            withholds_answers: AtomicBool::new(false),
             removed: Mutex::default(),
         });
         let runtime = options.runtime.clone();
@@ -290,6 +293,12 @@ impl GossipService {
     #[must_use]
     pub fn is_seed_of(&self, peer: &SocketAddr) -> bool {
         self.shared.shadow_requesters.lock().contains(peer)
+    }
+
+    /// Sets whether this node ignores the shadow rounds of its peers until it announces itself.
+    /// Otherwise, an empty node answers that it knows of no cluster.
+    pub fn withhold_answers(&self, withholds: bool) {
+        self.shared.withholds_answers.store(withholds, Ordering::SeqCst);
     }
 
     /// Leaves shadow mode and starts gossiping this node's state.
@@ -388,6 +397,11 @@ fn new_state_machine(
     Ok((machine, interval))
 }
 
+fn is_shadow_request(bytes: &[u8]) -> bool {
+    use helenus_gossip::{Body, Message};
+    matches!(Message::decode(bytes), Ok(Message { shadow: true, body: Body::Syn { .. }, .. }))
+}
+
 struct GossipTask {
     options: GossipOptions,
     shared: Arc<Shared>,
@@ -452,8 +466,11 @@ impl GossipTask {
             Input::Message(from, host, bytes) => {
                 self.senders.insert(from, host);
                 let now = self.now();
-                if !self.is_announced {
-                    self.record_shadow_request(from, &bytes);
+                if !self.is_announced && is_shadow_request(&bytes) {
+                    self.record_shadow_request(from);
+                    if self.shared.withholds_answers.load(Ordering::SeqCst) {
+                        return;
+                    }
                 }
                 if let Err(error) = self.machine.receive_bytes(now, from, &bytes) {
                     tracing::debug!(peer = %from, %error, "malformed gossip message");
@@ -488,12 +505,10 @@ impl GossipTask {
         }
     }
 
-    fn record_shadow_request(&self, from: SocketAddr, bytes: &[u8]) {
-        use helenus_gossip::{Body, Message, SEEDS_MAX};
+    fn record_shadow_request(&self, from: SocketAddr) {
         let mut requesters = self.shared.shadow_requesters.lock();
-        if requesters.len() < SEEDS_MAX
-            && let Ok(Message { shadow: true, body: Body::Syn { .. }, .. }) = Message::decode(bytes)
-        {
+        // The nodes that list a seed may outnumber the seeds.
+        if requesters.len() < SHADOW_REQUESTERS_MAX {
             requesters.insert(from);
         }
     }
@@ -581,7 +596,7 @@ impl GossipTask {
             Event::DuplicateHostId { generation } => self.fail(format!(
                 "another process is running with this node's host id (its generation \
                  {generation} is newer than ours): a data directory was copied; stop one \
-                 of the two and restart it with an empty directory"
+                 of the two, and move its data directory aside before you restart it"
             )),
             Event::LocalNodeRemoved => {
                 tracing::info!("peers report that this node was removed from the cluster");

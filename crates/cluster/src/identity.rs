@@ -100,7 +100,7 @@ pub enum IdentityError {
     #[error(
         "data directory {dir} has format version {version}, but this build reads \
          {FORMAT_VERSION}: serve it with the build that wrote it and run `helenus backup URL`, \
-         then start this build on an empty directory and run `helenus restore URL` (with --roles \
+         then start this build on another directory and run `helenus restore URL` (with --roles \
          to keep the roles)"
     )]
     ObsoleteVersion {

@@ -416,8 +416,8 @@ pub(super) fn duplicate_host_id(host_id: HostId) -> Rejection {
     Rejection::new(
         RejectReason::DuplicateHostId,
         format!(
-            "two nodes have the host id {}: a data directory was copied; stop one of them \
-             and restart it with an empty directory",
+            "two nodes have the host id {}: a data directory was copied; stop the copy, \
+             and move its data directory aside before you restart it",
             host_id
         ),
     )

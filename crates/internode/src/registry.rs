@@ -140,8 +140,8 @@ fn host_id_in_use(peer: &Peer, conflict: &InboundState) -> Rejection {
         RejectReason::HostIdInUse,
         format!(
             "host id {} already belongs to a live node at {} (connected from {}): a data \
-             directory was copied; stop one of the nodes and restart it with an empty \
-             directory (a node that changed address is accepted once its old connections \
+             directory was copied; stop the copy, and move its data directory aside before you \
+             restart it (a node that changed address is accepted once its old connections \
              are idle)",
             peer.host_id,
             conflict.peer.address,

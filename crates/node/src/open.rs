@@ -72,7 +72,7 @@ pub enum OpenError {
     /// The directory is neither empty nor a data directory.
     #[error(
         "{path} is not empty and is not a data directory (it has no IDENTITY but contains \
-         '{entry}'); use an empty directory"
+         '{entry}'); choose another directory, or restore the missing file"
     )]
     NotADataDirectory {
         /// The directory.

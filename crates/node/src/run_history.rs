@@ -32,8 +32,8 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 const RUNS_MAX: usize = 256;
 /// Why a node in [`RollbackPhase::SoleVoter`] does not run.
 pub(crate) const SOLE_VOTER: &str = "the data directory is a copy from before other nodes joined the \
-    cluster, and would split it in two: restore a newer copy, or replace the node by starting it \
-    with an empty data directory. Only if nothing was restored, start once with \
+    cluster, and would split it in two: restore a newer copy, or move the directory aside, keep it, \
+    and start the node, which then replaces its former self. Only if nothing was restored, start once with \
     --set repair.allow_stale_directory=true";
 
 /// The progress of a node's recovery from a rollback.
@@ -278,8 +278,8 @@ impl RunHistory {
 fn partly_restored(config: &Config, part: &str, alternative: &str) -> OpenError {
     OpenError::Cluster(format!(
         "{} is older than the rest of the data directory, so it could resurrect deleted data. \
-         Restore the whole directory from one copy, or replace the node: start it with an empty \
-         data directory. {alternative}",
+         Restore the whole directory from one copy, or move it aside, keep it, and start the node, \
+         which then replaces its former self. {alternative}",
         config.data_dir.join(part).display()
     ))
 }

@@ -112,6 +112,29 @@ fn foreign_cluster_id_gets_no_responses() {
     assert!(cluster.node(0).counters().rejected_cluster > 0);
 }
 
+/// The seed may have joined a cluster since.
+#[test]
+fn answer_to_an_earlier_round_does_not_show_that_a_seed_is_empty() {
+    let mut cluster = TestCluster::converged(1);
+    cluster.nodes = (0..2).map(|node| Some(new_joiner(&cluster, node, GENERATION))).collect();
+    cluster.now += cluster.config.interval;
+    let now = cluster.now;
+    cluster.node(0).tick(now);
+    let (_, syn) = cluster.node(0).take_outputs().remove(0);
+    cluster.deliver(0, 1, &syn);
+    let (_, delayed_ack) = cluster.node(1).take_outputs().remove(0);
+
+    cluster.nodes = vec![Some(new_joiner(&cluster, 0, GENERATION + 8)), None];
+    cluster.rounds(1);
+    cluster.deliver(1, 0, &delayed_ack);
+    cluster.rounds(1_000);
+    let report = cluster.events.iter().find_map(|(_, event)| match event {
+        Event::ShadowRoundComplete(report) => Some(report),
+        _ => None,
+    });
+    assert_eq!(report.unwrap().responses, []);
+}
+
 #[test]
 fn seeds_in_shadow_mode_report_no_cluster() {
     let mut cluster = TestCluster::converged(1);

@@ -9,7 +9,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-nodes
   replicas: {{ .Values.replicas }}
-  # The first start needs a majority of the seeds. Updates still replace one pod at a time.
+  # The first start needs all seeds at once. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
   # Lets drivers reconnect to an updated pod before the next one stops.
   minReadySeconds: 10

@@ -1,5 +1,6 @@
 //! Resolution of the node's advertised addresses and its seeds.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -123,6 +124,8 @@ pub(super) struct Seeds {
     pub(super) addresses: Vec<SocketAddr>,
     /// Error messages for the seeds that failed to resolve.
     pub(super) unresolved: Vec<String>,
+    /// An address to which two different names resolve.
+    pub(super) shared_address: Option<SocketAddr>,
 }
 
 impl Seeds {
@@ -134,38 +137,64 @@ impl Seeds {
         runtime: &Arc<dyn Runtime>,
     ) -> Seeds {
         let mut seeds = Seeds::default();
+        let mut names = BTreeMap::new();
         for seed in config.parsed_seeds() {
-            let address = match seed {
-                Seed::Address(address) => Ok(address),
-                Seed::Name(host, port) => {
-                    let lookup = resolve(network, runtime, &host).await;
-                    let local = local.internode;
-                    let chosen_ip = lookup.map(|resolved| {
-                        if resolved.contains(&local.ip()) {
-                            Some(local.ip())
-                        } else {
-                            choose_address(&resolved, local.ip())
+            let (host, port) = match seed {
+                Seed::Address(address) => {
+                    seeds.add(address);
+                    continue;
+                }
+                Seed::Name(host, port) => (host, port),
+            };
+            match resolve(network, runtime, &host).await {
+                Ok(resolved) => {
+                    for ip in nodes_of_name(&resolved, local.internode.ip(), network).await {
+                        let address = SocketAddr::new(ip, port);
+                        if *names.entry(address).or_insert_with(|| host.clone()) != host {
+                            seeds.shared_address = Some(address);
                         }
-                    });
-                    match chosen_ip {
-                        Ok(Some(ip)) => Ok(SocketAddr::new(ip, port)),
-                        Ok(None) => Err(format!("{host}: no addresses found")),
-                        Err(error) => Err(format!("{host}: {error}")),
+                        seeds.add(address);
                     }
                 }
-            };
-            match address {
-                Ok(address) if !seeds.addresses.contains(&address) => seeds.addresses.push(address),
-                Ok(_) => {}
-                Err(error) => seeds.unresolved.push(error),
+                Err(error) => seeds.unresolved.push(format!("{host}: {error}")),
             }
         }
         seeds
     }
+
+    fn add(&mut self, address: SocketAddr) {
+        if !self.addresses.contains(&address) && self.addresses.len() < helenus_gossip::SEEDS_MAX {
+            self.addresses.push(address);
+        }
+    }
+}
+
+/// Returns the seeds that a name with the `resolved` addresses stands for.
+///
+/// A name that includes this node may be that of a whole service. Its addresses on other machines
+/// are then seeds too, or each node would take itself for the only one.
+async fn nodes_of_name(resolved: &[IpAddr], local: IpAddr, network: &dyn Network) -> Vec<IpAddr> {
+    if !resolved.contains(&local) {
+        return Vec::from_iter(choose_address(resolved, local));
+    }
+    let mut nodes = vec![local];
+    for ip in resolved.iter().filter(|ip| **ip != local && ip.is_ipv4() == local.is_ipv4()) {
+        let is_on_this_machine = network.bind(SocketAddr::new(*ip, 0)).await.is_ok();
+        if !is_on_this_machine {
+            nodes.push(*ip);
+        }
+    }
+    nodes
 }
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
+    use futures_util::FutureExt;
+    use helenus_platform::net::{Listener, MemoryNetwork, Stream};
+    use helenus_platform::runtime::{BoxFuture, SimRuntime};
+
     use super::*;
 
     #[test]
@@ -185,6 +214,51 @@ mod tests {
         wildcard.listen.storage_port = 7001;
         assert_eq!(effective(&wildcard, Some("10.9.9.9")), ["10.9.9.9:7001", "10.9.9.9:9042"]);
         assert_eq!(effective(&wildcard, None), ["127.0.0.1:7001", "127.0.0.1:9042"]);
+    }
+
+    /// A machine with the addresses 10.0.0.1 and 10.0.1.1, on which a name such as `n-1-2` resolves
+    /// to 10.0.0.1 and 10.0.0.2.
+    struct TwoHomedHost(MemoryNetwork);
+
+    impl Network for TwoHomedHost {
+        fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+            if address.ip() == IpAddr::from([10, 0, 1, 1]) {
+                return self.0.bind(address);
+            }
+            Box::pin(async { Err(io::ErrorKind::AddrNotAvailable.into()) })
+        }
+
+        fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>> {
+            self.0.connect(address)
+        }
+
+        fn resolve(&self, host: String) -> BoxFuture<'_, io::Result<Vec<IpAddr>>> {
+            let ip = |number: &str| {
+                let [high, low] = number.parse::<u16>().unwrap().to_be_bytes();
+                IpAddr::from([10, 0, high, low])
+            };
+            let ips = host.split('-').skip(1).map(ip).collect();
+            Box::pin(async { Ok(ips) })
+        }
+    }
+
+    #[test]
+    fn names_hide_no_seed() {
+        let resolve = |names: &str| {
+            let mut config = Config::default();
+            config.set("listen.internode_address", "10.0.0.1").unwrap();
+            config.set("cluster.seeds", names).unwrap();
+            let local = Addresses::from_config(&config, None);
+            let clock = Arc::new(helenus_platform::clock::ManualClock::new(1));
+            let runtime: Arc<dyn Runtime> = Arc::new(SimRuntime::new(1, clock));
+            let network = TwoHomedHost(MemoryNetwork::default());
+            let seeds = Seeds::resolve(&config, &local, &network, &runtime).now_or_never().unwrap();
+            (seeds.addresses.len(), seeds.shared_address.is_some())
+        };
+        assert_eq!(resolve("service-1-2-3"), (3, false));
+        assert_eq!(resolve("local-1-257"), (1, false));
+        assert_eq!(resolve("a-1,b-2,b-2,10.0.0.2"), (2, false));
+        assert_eq!(resolve("a-1,b-2,outdated-2"), (2, true));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Seed discovery for a node with an empty data directory: decides whether to initialize a cluster
 //! or join one, and waits until a dead member may be replaced.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -83,7 +84,7 @@ impl Discovery<'_> {
         &self,
         on_wait: &mut (dyn FnMut(&str) + Send),
     ) -> Result<DirectoryState, OpenError> {
-        let Discovery { platform, config, addresses, messaging, host_id, former_peer } = *self;
+        let Discovery { platform, config, addresses, host_id, .. } = *self;
         let mut wait_logger = WaitLogger {
             last_reason: String::new(),
             logged_at: Duration::ZERO,
@@ -91,36 +92,13 @@ impl Discovery<'_> {
         };
         // The member that this node would succeed, and since when it has been unreachable.
         let mut suspect: Option<(HostId, Duration)> = None;
-        let mut seed_timer =
-            SeedTimer { timeout: config.cluster.seed_timeout, candidate_since: None };
+        let mut init_rule = InitRule::new(config.cluster.seed_timeout);
         let mut join_backoff = JOIN_BACKOFF;
         loop {
             let seeds = self.resolve_seeds().await;
-            let generation =
-                u64::try_from(platform.clock.wall_micros() / 1_000_000).unwrap_or(0).max(1);
-            let targets = seeds.addresses.clone();
-            let Some(report) =
-                messaging.gossip.shadow_round(targets, generation, SHADOW_ROUND_TIMEOUT).await
-            else {
-                return Err(OpenError::Cluster("the node is stopping".to_owned()));
-            };
-            self.check_registration_not_aborted()?;
-            // Seeds that reject this node look as if they were down, and it might initialize a
-            // second cluster. One misconfigured seed among others must not stop it.
-            if report.responses.is_empty() {
-                messaging.check_authenticated(1)?;
-            }
-            let mut action = next_action(addresses.internode, &seeds, &report);
-            let is_empty = report.responses.iter().all(|response| response.cluster_id.is_none());
-            if is_empty && !config.cluster.seed_timeout.is_zero() {
-                let is_seed_of = |peer: &SocketAddr| messaging.gossip.is_seed_of(peer);
-                let now = platform.clock.monotonic();
-                action = seed_timer.decide(addresses.internode, &seeds, &report, is_seed_of, now);
-            }
+            let action = self.next_action(&seeds, &mut init_rule).await?;
             let (reason, delay) = match action {
-                InitDecision::Initialize
-                    if former_peer.is_some() || config.cluster.replace_address.is_some() =>
-                {
+                InitDecision::Initialize if self.is_replacement() => {
                     let reason = "this node is to replace a member, but no seed belongs to a \
                         cluster: list a live member in cluster.seeds";
                     (reason.to_owned(), ROUND_INTERVAL)
@@ -175,6 +153,62 @@ impl Discovery<'_> {
             wait_logger.log(platform, reason);
             platform.runtime.sleep(delay).await;
         }
+    }
+
+    fn is_replacement(&self) -> bool {
+        self.former_peer.is_some() || self.config.cluster.replace_address.is_some()
+    }
+
+    /// Queries the seeds, and decides what to do.
+    async fn next_action(
+        &self,
+        seeds: &Seeds,
+        rule: &mut InitRule,
+    ) -> Result<InitDecision, OpenError> {
+        let gossip = &self.messaging.gossip;
+        let local = self.addresses.internode;
+        let is_seed_of = |peer: &SocketAddr| gossip.is_seed_of(peer);
+        let mut report = self.query(seeds).await?;
+        // Seeds that reject this node look as if they were down. One misconfigured seed among
+        // others must not stop it.
+        if report.responses.is_empty() {
+            self.messaging.check_authenticated(1)?;
+        }
+        let mut action = apply_init_rule(local, seeds, &report, is_seed_of);
+        let members = match rule {
+            InitRule::AllSeeds { members } => members,
+            InitRule::Timeout(timer) => {
+                if report.responses.iter().all(|response| response.cluster_id.is_none()) {
+                    let now = self.platform.clock.monotonic();
+                    action = timer.decide(local, seeds, &report, is_seed_of, now);
+                }
+                return Ok(action);
+            }
+        };
+        let is_candidate =
+            |action: &InitDecision| *action == InitDecision::Initialize && !self.is_replacement();
+        if is_candidate(&action) && !report.responses.is_empty() {
+            // Two nodes may each take itself for the lowest seed, if an address has changed. Each
+            // stops answering before it asks again, so at most one of them gets all answers.
+            gossip.withhold_answers(true);
+            report = self.query(seeds).await?;
+            action = apply_init_rule(local, seeds, &report, is_seed_of);
+        }
+        update_members(members, seeds, &report);
+        gossip.withhold_answers(is_candidate(&action) || !members.is_empty());
+        Ok(action)
+    }
+
+    async fn query(&self, seeds: &Seeds) -> Result<ShadowReport, OpenError> {
+        let seconds = self.platform.clock.wall_micros() / 1_000_000;
+        let generation = u64::try_from(seconds).unwrap_or(0).max(1);
+        let targets = seeds.addresses.clone();
+        let round = self.messaging.gossip.shadow_round(targets, generation, SHADOW_ROUND_TIMEOUT);
+        let Some(report) = round.await else {
+            return Err(OpenError::Cluster("the node is stopping".to_owned()));
+        };
+        self.check_registration_not_aborted()?;
+        Ok(report)
     }
 
     /// Resolves the configured seeds and adds the former peer.
@@ -240,16 +274,60 @@ impl Discovery<'_> {
     }
 }
 
-/// Applies the cluster initialization rule, but waits while any seed is unresolved, since that seed
-/// may be the one to initialize.
-fn next_action(local_address: SocketAddr, seeds: &Seeds, report: &ShadowReport) -> InitDecision {
-    let total = seeds.addresses.len() + seeds.unresolved.len();
-    match decide(local_address, &seeds.addresses, report) {
-        InitDecision::Initialize if !seeds.unresolved.is_empty() => {
-            let resolved = seeds.addresses.len();
-            InitDecision::Wait(WaitReason::UnresolvedSeeds { resolved, total })
+/// The condition under which an empty node initializes a cluster.
+enum InitRule {
+    /// Every seed has answered that it knows of no cluster.
+    AllSeeds {
+        /// The seeds whose last answer named a cluster. While there is one, this node must not
+        /// tell others that it knows of none.
+        members: BTreeSet<SocketAddr>,
+    },
+    Timeout(SeedTimer),
+}
+
+impl InitRule {
+    fn new(timeout: Duration) -> InitRule {
+        if timeout.is_zero() {
+            InitRule::AllSeeds { members: BTreeSet::new() }
+        } else {
+            InitRule::Timeout(SeedTimer { timeout, candidate_since: None })
         }
-        decision => decision,
+    }
+}
+
+fn update_members(members: &mut BTreeSet<SocketAddr>, seeds: &Seeds, report: &ShadowReport) {
+    if seeds.unresolved.is_empty() {
+        members.retain(|member| seeds.addresses.contains(member));
+    }
+    for response in &report.responses {
+        if response.cluster_id.is_some() {
+            members.insert(response.address);
+        } else {
+            members.remove(&response.address);
+        }
+    }
+}
+
+/// Applies the cluster initialization rule, but waits unless every seed's address is known.
+fn apply_init_rule(
+    local: SocketAddr,
+    seeds: &Seeds,
+    report: &ShadowReport,
+    is_seed_of: impl Fn(&SocketAddr) -> bool,
+) -> InitDecision {
+    let decision = decide(local, &seeds.addresses, report, is_seed_of);
+    if !matches!(
+        decision,
+        InitDecision::Initialize | InitDecision::Wait(WaitReason::Initializer(_))
+    ) {
+        return decision;
+    }
+    if !seeds.unresolved.is_empty() {
+        return InitDecision::Wait(WaitReason::UnresolvedSeeds);
+    }
+    match seeds.shared_address {
+        Some(address) => InitDecision::Wait(WaitReason::SharedAddress(address)),
+        None => decision,
     }
 }
 
@@ -269,7 +347,7 @@ impl SeedTimer {
         is_seed_of: impl Fn(&SocketAddr) -> bool,
         now: Duration,
     ) -> InitDecision {
-        let Seeds { addresses, unresolved } = seeds;
+        let Seeds { addresses, unresolved, .. } = seeds;
         let mut peers = report.responses.iter().map(|response| &response.address).peekable();
         let is_eligible = addresses.contains(&local) || peers.peek().is_some();
         // A seed that does not list this node cannot defer to it. Others go by their addresses.
@@ -332,7 +410,7 @@ mod tests {
         let list = |node: u16| lists.get(usize::from(node)).copied();
         let own_seeds = list(node).unwrap().iter().copied();
         let seeds =
-            Seeds { addresses: own_seeds.clone().map(address).collect(), unresolved: Vec::new() };
+            Seeds { addresses: own_seeds.clone().map(address).collect(), ..Seeds::default() };
         let response = |seed| SeedResponse {
             address: address(seed),
             host: HostId::from_u128(1),
@@ -390,9 +468,12 @@ mod tests {
             known_generation: None,
             conflicts: Vec::new(),
         };
-        let mut seeds = Seeds { addresses: vec![address(1), address(2)], unresolved: Vec::new() };
-        assert_eq!(next_action(address(1), &seeds, &report), InitDecision::Initialize);
+        let mut seeds = Seeds { addresses: vec![address(1), address(2)], ..Seeds::default() };
+        let action = |seeds: &Seeds| apply_init_rule(address(1), seeds, &report, |_| true);
+        assert_eq!(action(&seeds), InitDecision::Initialize);
+        seeds.shared_address = Some(address(2));
+        assert_eq!(action(&seeds), InitDecision::Wait(WaitReason::SharedAddress(address(2))));
         seeds.unresolved.push("node3: no addresses found".to_owned());
-        assert!(matches!(next_action(address(1), &seeds, &report), InitDecision::Wait(_)));
+        assert_eq!(action(&seeds), InitDecision::Wait(WaitReason::UnresolvedSeeds));
     }
 }

@@ -78,8 +78,8 @@ pub(crate) fn record_fence(
 
 fn fenced_message(dir: &Path, marker: &str) -> String {
     format!(
-        "{marker}. Its files in {} are kept, but are out of date and are not served: it can \
-         rejoin only with an empty data directory",
+        "{marker}. Its files in {} are kept, but are out of date and are not served: to rejoin, \
+         move that directory aside. Keep it, since it may hold writes that no other node has",
         dir.display()
     )
 }

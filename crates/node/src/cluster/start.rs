@@ -299,8 +299,8 @@ fn check_location(
     }
     Err(OpenError::Cluster(format!(
         "this node is registered in data center {}, rack {}, but configured for data \
-         center {}, rack {}: restore data_center and rack, or decommission the node and \
-         rejoin with an empty data directory",
+         center {}, rack {}: restore data_center and rack, and then decommission the node \
+         if it is to join elsewhere",
         registered_location.0, registered_location.1, configured_location.0, configured_location.1
     )))
 }
@@ -332,8 +332,9 @@ async fn check_conflicts(
         {
             return reject(format!(
                 "the data directory belongs to cluster {cluster_id}, but cluster.seeds belong to \
-                 cluster {other_id}: fix the seed list, or start with an empty data \
-                 directory to join that cluster"
+                 cluster {other_id}: fix the seed list. Keep this directory, which may hold the \
+                 only copy of its cluster. If the seeds formed theirs by mistake, stop them, start \
+                 this node, and start them with new data directories"
             ));
         }
         Some(other_id) => {
@@ -346,8 +347,8 @@ async fn check_conflicts(
         match conflict {
             Conflict::Departed { .. } => {
                 return reject(format!(
-                    "node {host_id} has left its cluster or was removed: it can only \
-                     rejoin with an empty data directory"
+                    "node {host_id} has left its cluster or was removed: to rejoin, move its data \
+                     directory aside"
                 ));
             }
             Conflict::Generation { known, address } => {

@@ -27,14 +27,15 @@ config_section! {
     /// How a node finds, joins and communicates with its cluster.
     pub struct ClusterConfig {
         /// Nodes to contact at startup. Use the same list on every node; it may include the node
-        /// itself. A node with an empty data directory joins the seeds' cluster. If there is none
-        /// and a majority of the seeds is reachable, the seed with the lowest address initializes
-        /// it. A node without seeds initializes its own cluster, which other nodes join by listing
-        /// it as a seed.
+        /// itself. A node with an empty data directory joins the seeds' cluster. Once every seed
+        /// has answered that there is none, the seed with the lowest address initializes it. A node
+        /// without seeds initializes its own cluster, which other nodes join by listing it as a
+        /// seed.
         seeds: Vec<String> = Vec::new() => key("cluster.seeds", SEEDS),
         /// If not 0, the reachable seed with the lowest address initializes the cluster after this
-        /// time, without a majority. Seeds can then start one after another, as in Cassandra, but a
-        /// network partition during the first start can create two clusters.
+        /// time, without waiting for the others. Seeds can then start one after another, as in
+        /// Cassandra, but an empty node creates a second cluster if the seeds that hold the first
+        /// are down or unreachable for that long.
         seed_timeout: Duration = Duration::ZERO
             => key("cluster.seed_timeout", Time(Duration::ZERO, HOUR)),
         /// Address advertised to other nodes and drivers. Required behind NAT. A node that listens

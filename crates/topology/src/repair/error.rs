@@ -39,8 +39,8 @@ pub enum RepairError {
     #[error(
         "this node's data directory predates its last recorded repair (sequence number {local}, \
          but the cluster recorded {recorded}), so it was restored from an old copy and could \
-         resurrect deleted data. No file was deleted. Replace the node: start it with an empty \
-         data directory"
+         resurrect deleted data. No file was deleted. If the other replicas have the data, move \
+         the directory aside, keep it, and start the node, which then replaces its former self"
     )]
     StaleDirectory { local: u64, recorded: u64 },
     #[error("replica {0} restarted during the repair: run it again")]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, Event, StatusChangeKind, TopologyChangeKind};
 use helenus_admin::{Ready, RemoveNode};
 use helenus_cluster::members::MemberState;
+use helenus_common::fault_injection::InjectedFault;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 
@@ -194,8 +195,7 @@ fn wiped_seed_does_not_initialize_second_cluster() {
         cluster.wipe(0);
         initial_nodes.iter().for_each(|index| cluster.start(*index));
         if initial_nodes.len() < 3 {
-            // A majority of seeds but only one of three voters is up, so the join cannot commit
-            // yet.
+            // Only one of three voters is up, so the join cannot commit yet.
             cluster.run_for(Duration::from_secs(10));
             assert!(!cluster.is_serving(0));
             cluster.start(2);
@@ -203,6 +203,103 @@ fn wiped_seed_does_not_initialize_second_cluster() {
         cluster.await_serving(0..3);
         assert!((0..3).all(|index| cluster.node(index).identity().cluster_id == cluster_id));
     }
+}
+
+/// Starts node 2 as its own seed, and writes a row.
+fn cluster_of_the_highest_seed(seed: u64) -> SimCluster {
+    let mut cluster = SimCluster::new(seed, 3);
+    cluster.start_with_seeds(2, &[2]);
+    cluster.await_serving([2]);
+    for cql in [
+        "CREATE KEYSPACE k WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+        "CREATE TABLE k.t (a int PRIMARY KEY)",
+        "INSERT INTO k.t (a) VALUES (1)",
+    ] {
+        cluster.execute(2, cql, Consistency::One).unwrap();
+    }
+    cluster
+}
+
+fn cluster_count(cluster: &SimCluster) -> usize {
+    cluster.await_serving(cluster.nodes());
+    let ids = cluster.nodes().map(|node| cluster.node(node).identity().cluster_id);
+    ids.collect::<BTreeSet<_>>().len()
+}
+
+/// Starts two empty seeds while the third, which has the data, is paused.
+fn start_beside_paused_seed() -> SimCluster {
+    let cluster = cluster_of_the_highest_seed(64);
+    cluster.machines[2].group.pause();
+    cluster.start(0);
+    cluster.start(1);
+    cluster.run_for(Duration::from_secs(20));
+    cluster.machines[2].group.resume();
+    cluster
+}
+
+#[test]
+fn empty_seeds_wait_for_a_silent_seed() {
+    let paused = start_beside_paused_seed();
+    assert_eq!(cluster_count(&paused), 1);
+    for node in [0, 1] {
+        paused.await_log(node, "no answer from seed 10.0.0.3:7000, which");
+        assert_eq!(paused.count_rows(node, "SELECT a FROM k.t", Consistency::One), 1);
+    }
+    drop(paused);
+
+    let stopped = cluster_of_the_highest_seed(65);
+    stopped.crash(2);
+    stopped.start(0);
+    stopped.start(1);
+    stopped.run_for(Duration::from_secs(20));
+    // The node listens long before it has opened its data.
+    stopped.machines[2].group.set_worker_delay(Duration::from_millis(500));
+    stopped.start(2);
+    stopped.run_for(Duration::from_secs(5));
+    stopped.machines[2].group.set_worker_delay(Duration::ZERO);
+    assert_eq!(cluster_count(&stopped), 1);
+}
+
+#[test]
+fn initialization_with_a_silent_seed_is_detected() {
+    let count = || cluster_count(&start_beside_paused_seed());
+    assert_eq!(InjectedFault::InitializeWithSilentSeed.scope(count), 2);
+}
+
+#[test]
+fn seed_timeout_gives_up_on_a_silent_seed() {
+    let cluster = SimCluster::new(66, 3)
+        .configure(|_, config| config.cluster.seed_timeout = Duration::from_secs(5));
+    cluster.start(1);
+    cluster.await_serving([1]);
+    cluster.start(0);
+    cluster.start(2);
+    assert_eq!(cluster_count(&cluster), 1);
+}
+
+#[test]
+fn empty_seed_with_another_list_is_no_evidence() {
+    let mut cluster = cluster_of_the_highest_seed(67);
+    cluster.machines[2].group.pause();
+    cluster.start_with_seeds(1, &[2]);
+    cluster.start_with_seeds(0, &[0, 1]);
+    cluster.run_for(Duration::from_secs(10));
+    cluster.machines[2].group.resume();
+    assert_eq!(cluster_count(&cluster), 1);
+    cluster.await_log(0, "seed 10.0.0.2:7000 belongs to no cluster yet, but has not contacted");
+}
+
+#[test]
+fn empty_seed_that_has_seen_a_cluster_does_not_deny_it() {
+    let mut cluster = cluster_of_the_highest_seed(68);
+    // Node 2 answers, but cannot register a member.
+    cluster.machines[2].group.stall_workers(true);
+    cluster.start(1);
+    cluster.run_for(Duration::from_secs(3));
+    cluster.start_with_seeds(0, &[0, 1]);
+    cluster.run_for(Duration::from_secs(20));
+    cluster.machines[2].group.stall_workers(false);
+    assert_eq!(cluster_count(&cluster), 1);
 }
 
 #[test]
@@ -235,7 +332,7 @@ fn seeds_from_another_cluster_are_rejected() {
     cluster.crash(1);
     cluster.start_with_seeds(1, &[0]);
     let message = cluster.await_failure(1);
-    assert!(message.contains("fix the seed list"), "{message}");
+    assert!(message.contains("fix the seed list. Keep this directory"), "{message}");
     cluster.crash(1);
     cluster.start_with_seeds(1, &[]);
     cluster.await_serving([1]);

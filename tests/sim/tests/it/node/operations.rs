@@ -303,7 +303,7 @@ fn dead_joining_node_is_aborted_after_the_timeout() {
         if phase == OperationPhase::Streaming {
             cluster.start(joiner);
             let message = cluster.await_failure(joiner);
-            assert!(message.contains("empty"), "{message}");
+            assert!(message.contains(" aside"), "{message}");
         }
     }
 }
@@ -491,7 +491,7 @@ fn failed_replacement_keeps_quorum_available_and_can_be_replaced() {
     let second = start_slow_replacement(&mut cluster, 2);
     assert!(operations(&cluster).iter().any(|op| op.id == first && op.phase == "aborted"));
     cluster.admin(1, AbortOperation { id: second }).unwrap();
-    assert!(cluster.await_failure(2).contains("empty"));
+    assert!(cluster.await_failure(2).contains(" aside"));
     insert(&cluster, 1030..1040, Consistency::Quorum);
     cluster.machines[2].config.cluster.stream.throughput = 0;
     cluster.start_empty(2);

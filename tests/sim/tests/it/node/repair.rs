@@ -520,7 +520,7 @@ fn stale_directory_is_rejected_before_it_serves() {
     cluster.stop(1);
     cluster.restart(2);
     cluster.start(0);
-    assert!(cluster.await_failure(2).contains("Replace the node"));
+    assert!(cluster.await_failure(2).contains("replaces its former self"));
 
     cluster.machines[2].config.repair.allow_stale_directory = true;
     cluster.start(1);
