@@ -14,7 +14,7 @@ use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, LockError, RealDisk};
 use helenus_platform::memory_limit::disable_huge_pages;
 use helenus_platform::net::{Network, TokioNetwork, bind_unix};
-use helenus_platform::open_files::raise_open_file_limit;
+use helenus_platform::open_files::{HEADROOM, raise_open_file_limit};
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{
     Supervisor, TaskPanic, TokioRuntime, reload_signal, request_shutdown, set_shutdown_timeout,
@@ -561,18 +561,15 @@ fn log_shutdown(reason: Option<&ShutdownReason>) {
     }
 }
 
-/// File descriptors reserved for uses other than sockets, mainly SSTables.
-const NON_SOCKET_FILES: u64 = 1024;
-
 /// Raises the open file limit and warns if it is still too low for the configuration.
 fn check_open_files(config: &Config) {
-    let required = config.limits.connections_max as u64 + NON_SOCKET_FILES;
+    let required = (config.limits.connections_max + HEADROOM) as u64;
     if let Some(open_files_max) = raise_open_file_limit().filter(|max| *max < required) {
         tracing::warn!(
             open_files_max,
             required,
-            "open file limit is too low for limits.max_concurrent_connections; raise it (systemd \
-             LimitNOFILE, ulimit -n) or lower limits.max_concurrent_connections"
+            "open file limit is too low for limits.max_concurrent_connections, so fewer clients \
+             are admitted; raise it (systemd LimitNOFILE, ulimit -n)"
         );
     }
 }

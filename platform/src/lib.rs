@@ -27,7 +27,6 @@ pub mod memory_limit;
 pub mod meter;
 pub mod murmur3;
 pub mod net;
-#[cfg(unix)]
 pub mod open_files;
 pub mod pool;
 pub mod random;

@@ -35,6 +35,8 @@ use crate::stop::StopFlag;
 
 /// Delay after a failed accept. Retrying immediately would spin if file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Delay after each accept while descriptors are scarce, in which evicted connections close.
+const SCARCE_ACCEPT_DELAY: Duration = Duration::from_millis(1);
 
 /// Opens listeners and connections.
 pub trait Network: Send + Sync {
@@ -125,6 +127,7 @@ pub async fn accept_until(
     mut on_connection: impl FnMut(Box<dyn Stream>, SocketAddr),
 ) {
     let mut slot = WaiterSlot::default();
+    let mut is_failing = false;
     loop {
         let accepted = poll_fn(|context| {
             if stop.poll(&mut slot, context.waker()) {
@@ -134,9 +137,17 @@ pub async fn accept_until(
         });
         match accepted.await {
             None => return,
-            Some(Ok((stream, peer))) => on_connection(stream, peer),
+            Some(Ok((stream, peer))) => {
+                is_failing = false;
+                on_connection(stream, peer);
+                if crate::open_files::is_scarce() {
+                    runtime.sleep(SCARCE_ACCEPT_DELAY).await;
+                }
+            }
             Some(Err(error)) => {
-                tracing::warn!(%error, "{server} failed to accept a connection");
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!(%error, "{server} failed to accept a connection, retrying");
+                }
                 runtime.sleep(ACCEPT_RETRY_DELAY).await;
             }
         }

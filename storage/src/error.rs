@@ -6,6 +6,7 @@
 //! | `Incomplete` | the token range lost data to corruption | after a repair |
 //! | `Io` | a disk operation failed | no |
 //! | `DiskFull` | no space left on the device | after space is freed |
+//! | `TooManyOpenFiles` | no file descriptor is free | yes, later |
 //! | `MemtableFull` | memtables are full and flushing has not caught up | yes, later |
 //! | `Closed` | the engine is closed or has failed | after a restart |
 //! | `Invalid` | invalid argument or request | no |
@@ -27,6 +28,7 @@ use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
 use helenus_platform::encryption::KeyError;
+use helenus_platform::open_files::is_descriptor_shortage;
 
 /// `Result` with this crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -43,6 +45,8 @@ pub enum ErrorKind {
     Io,
     /// No space is left on the device.
     DiskFull,
+    /// No file descriptor is free. The disk and its files are not at fault.
+    TooManyOpenFiles,
     /// The memtables are full and flushing has not caught up.
     MemtableFull,
     /// The engine was closed, or has failed before.
@@ -61,6 +65,13 @@ pub enum ErrorKind {
     Locked,
     /// Too much work is already queued.
     Overloaded,
+}
+
+impl ErrorKind {
+    /// Returns whether the operation lacked disk space or a file descriptor, and may be repeated.
+    pub fn is_shortage(self) -> bool {
+        matches!(self, ErrorKind::DiskFull | ErrorKind::TooManyOpenFiles)
+    }
 }
 
 /// The location of a failure.
@@ -119,6 +130,7 @@ impl Error {
         let kind = match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::DiskFull,
             io::ErrorKind::NotFound => ErrorKind::NotFound,
+            _ if is_descriptor_shortage(&source) => ErrorKind::TooManyOpenFiles,
             _ => ErrorKind::Io,
         };
         Error::new(kind, message).at_file(path, None).caused_by(source)

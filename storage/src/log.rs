@@ -337,10 +337,10 @@ impl CommitLog {
         self.failure.get().cloned()
     }
 
-    /// Returns the error if the last segment allocation ran out of disk space. Records that fit in
-    /// the active segment are still accepted.
-    pub fn disk_full_error(&self) -> Option<Arc<Error>> {
-        self.tail.lock().disk_full_error()
+    /// Returns the error if the last segment allocation ran out of disk space or file descriptors.
+    /// Records that fit in the active segment are still accepted.
+    pub fn next_segment_error(&self) -> Option<Arc<Error>> {
+        self.tail.lock().next_segment_error()
     }
 
     /// Returns the maximum total mutation size of one record.
@@ -471,8 +471,10 @@ fn map_rejection<T>(rejection: AppendRejection) -> Result<AppendOutcome<T>> {
     match rejection {
         AppendRejection::Full => Ok(AppendOutcome::Full),
         AppendRejection::NoSegment(cause) => {
-            let message = format!("no disk space for a new commit log segment: {cause}");
-            Err(Error::new(ErrorKind::DiskFull, message))
+            let is_full = cause.kind() == ErrorKind::DiskFull;
+            let resource = if is_full { "disk space" } else { "file descriptor" };
+            let message = format!("no {resource} for a new commit log segment: {cause}");
+            Err(Error::new(cause.kind(), message))
         }
         AppendRejection::Closed => Err(closed_error()),
         AppendRejection::Failed(cause) => Err(log_failed(&cause)),

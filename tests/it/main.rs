@@ -23,6 +23,7 @@ mod copy;
 mod corruption;
 mod data_directory;
 mod demo;
+mod descriptors;
 mod encryption;
 mod ephemeral;
 mod expensive;

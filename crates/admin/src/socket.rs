@@ -13,6 +13,7 @@ use std::time::Duration;
 use helenus_node::managed::ManagedServices;
 use helenus_node::{Node, Platform};
 use helenus_platform::net::{Listener, Stream, accept_until, write_all};
+use helenus_platform::open_files::auxiliary_connections_max;
 use helenus_platform::runtime::Supervisor;
 
 use crate::audit::{Caller, run_audited};
@@ -126,13 +127,17 @@ async fn accept_loop(listener: Box<dyn Listener>, shared: Arc<AdminState>) {
 /// A command that counts toward `COMMANDS_MAX` until dropped.
 struct InFlightCommand {
     shared: Arc<AdminState>,
-    is_over_limit: bool,
+    /// The limit that this command exceeds, if any.
+    exceeded_limit: Option<usize>,
 }
 
 impl InFlightCommand {
     fn begin(shared: &Arc<AdminState>) -> Self {
-        let is_over_limit = shared.in_flight.fetch_add(1, Ordering::SeqCst) >= COMMANDS_MAX;
-        InFlightCommand { shared: shared.clone(), is_over_limit }
+        let in_flight = shared.in_flight.fetch_add(1, Ordering::SeqCst);
+        // Local sockets are few, so the platform does not count them as open.
+        let limit = COMMANDS_MAX.min(auxiliary_connections_max(0));
+        let exceeded_limit = (in_flight >= limit).then_some(limit);
+        InFlightCommand { shared: shared.clone(), exceeded_limit }
     }
 
     async fn serve(self, mut stream: Box<dyn Stream>) {
@@ -149,8 +154,8 @@ impl InFlightCommand {
     }
 
     async fn read_request(&self, stream: &mut dyn Stream) -> Result<Box<dyn AnyCommand>, String> {
-        if self.is_over_limit {
-            return Err(format!("too many concurrent admin commands (limit {COMMANDS_MAX})"));
+        if let Some(limit) = self.exceeded_limit {
+            return Err(format!("too many concurrent admin commands (limit {limit})"));
         }
         let mut timeout = self.shared.platform.runtime.sleep(REQUEST_TIMEOUT);
         let mut read_future = pin!(read_line(stream, REQUEST_BYTES_MAX));

@@ -352,7 +352,7 @@ pub(crate) async fn upload(
         let table_entries = entries.entry(file.table.0).or_default();
         match uploader.upload(&file.path).await {
             Ok(entry) => table_entries.push(entry),
-            Err(BackupError::Engine(error)) => {
+            Err(BackupError::Engine(error)) if !error.kind().is_shortage() => {
                 let error = context.engine.report_snapshot_error(file, error);
                 tracing::warn!(%error, "backing up only the readable part of an SSTable");
                 if file_errors.len() < CORRUPT_FILES_MAX {

@@ -214,7 +214,7 @@ impl MetadataError {
             | Self::Rejected(_)
             | Self::Join { .. }
             | Self::Membership(MembershipError::LastVoter) => true,
-            Self::Log(error) => matches!(**error, MetadataLogError::DiskFull { .. }),
+            Self::Log(error) => matches!(**error, MetadataLogError::Shortage { .. }),
             Self::Applier(error) => error.is_overloaded(),
             _ => false,
         }

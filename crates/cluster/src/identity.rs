@@ -125,11 +125,12 @@ pub enum IdentityError {
 }
 
 impl IdentityError {
-    /// Returns whether the disk was full, in which case the file is unchanged.
+    /// Returns whether there was no disk space or no file descriptor, so that a retry may succeed.
     pub fn is_disk_full(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         let IdentityError::Io { source, .. } = self else { return false };
         matches!(source.kind(), StorageFull | QuotaExceeded)
+            || helenus_platform::open_files::is_descriptor_shortage(source)
     }
 }
 

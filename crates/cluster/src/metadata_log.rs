@@ -26,6 +26,7 @@ use std::sync::Arc;
 use helenus_gossip::ClusterId;
 use helenus_platform::codec::Reader;
 use helenus_platform::disk::{Disk, File};
+use helenus_platform::open_files::is_descriptor_shortage;
 
 use self::format::{
     FileScanner, LOG_MAGIC, SNAPSHOT_MAGIC, ScannedLog, cluster_salt, encode_header, encode_marker,
@@ -84,9 +85,9 @@ pub enum MetadataLogError {
         /// The index known to be committed.
         committed: u64,
     },
-    /// The disk is full. Nothing was changed, so the operation can be retried.
-    #[error("metadata log: no disk space for {path}: {source}")]
-    DiskFull {
+    /// There is no disk space or no file descriptor. The operation can be retried.
+    #[error("metadata log: cannot access {path} for now: {source}")]
+    Shortage {
         /// The file's path.
         path: PathBuf,
         /// The underlying error.
@@ -134,6 +135,8 @@ pub struct MetadataLog {
     path: PathBuf,
     end_offset: u64,
     failed: bool,
+    /// Whether a power loss could still bring back the previous snapshot and its log.
+    is_install_pending: bool,
 }
 
 /// Writes snapshot files, which may take long, while the log remains in use.
@@ -169,7 +172,12 @@ fn io_error(
     path: &Path,
 ) -> impl FnOnce(std::io::Error) -> MetadataLogError {
     let path = path.to_path_buf();
-    move |source| MetadataLogError::Io { operation, path, source }
+    move |source| {
+        if is_descriptor_shortage(&source) {
+            return MetadataLogError::Shortage { path, source };
+        }
+        MetadataLogError::Io { operation, path, source }
+    }
 }
 
 /// Like [`io_error`], for operations that have no effect if the disk is full.
@@ -180,9 +188,9 @@ fn io_or_disk_full(
     let path = path.to_path_buf();
     move |source| match source.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            MetadataLogError::DiskFull { path, source }
+            MetadataLogError::Shortage { path, source }
         }
-        _ => MetadataLogError::Io { operation, path, source },
+        _ => io_error(operation, &path)(source),
     }
 }
 
@@ -295,6 +303,7 @@ impl MetadataLog {
             path,
             end_offset: end,
             failed: false,
+            is_install_pending: false,
         };
         if !is_marked {
             log.write_marker(commit)?;
@@ -368,16 +377,20 @@ impl MetadataLog {
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
-        let staged = self.snapshot_writer().stage(snapshot.clone())?;
-        self.install(&staged, vote, entries, commit)
+        let is_retry = self.is_install_pending && snapshot.index == self.base_index;
+        if !is_retry {
+            let staged = self.snapshot_writer().stage(snapshot.clone())?;
+            self.install(&staged, vote, entries, commit)?;
+        }
+        self.finish_install()
     }
 
     /// Like [`Self::replace`], for a snapshot that is already written. It must be newer than the
-    /// current one.
+    /// current one. The switch may become durable only with the next write.
     ///
     /// # Errors
     ///
-    /// See [`Self::save`]. If the disk is full, `staged` is discarded.
+    /// See [`Self::save`]. After a shortage, `staged` is discarded.
     pub fn install(
         &mut self,
         staged: &StagedSnapshot,
@@ -391,9 +404,30 @@ impl MetadataLog {
         }
         let result = self.try_install(staged, vote, entries, commit);
         self.failed |= leaves_unknown_state(&result);
-        if matches!(result, Err(MetadataLogError::DiskFull { .. })) {
+        if matches!(result, Err(MetadataLogError::Shortage { .. })) {
             self.discard(staged)?;
         }
+        result?;
+        match self.finish_install() {
+            Err(MetadataLogError::Shortage { .. }) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Makes the last installed snapshot durable, and removes the files that it supersedes.
+    fn finish_install(&mut self) -> Result<()> {
+        if !self.is_install_pending {
+            return Ok(());
+        }
+        let synced = self.disk.sync_dir(&self.dir).map_err(io_error("syncing", &self.dir));
+        let result = synced.and_then(|()| {
+            let mut names = list_file_names(self.disk.as_ref(), &self.dir)?;
+            // Another worker may be staging a snapshot.
+            names.retain(|name| !name.ends_with(".tmp"));
+            self.remove_obsolete_files(&names)
+        });
+        self.is_install_pending = result.is_err();
+        self.failed |= leaves_unknown_state(&result);
         result
     }
 
@@ -413,6 +447,7 @@ impl MetadataLog {
         entries: &[Entry],
         commit: u64,
     ) -> Result<()> {
+        self.finish_install()?;
         let snapshot = &staged.snapshot;
         let disk = self.disk.clone();
         let base = snapshot.index;
@@ -420,21 +455,23 @@ impl MetadataLog {
         // it.
         let bytes = encode_log_file(&self.cluster_id, (base, snapshot.term), vote, entries, commit);
         write_atomically(disk.as_ref(), &self.dir, &log_name(base), &bytes)?;
-        rename_durably(disk.as_ref(), &staged.path, &self.dir, &snapshot_name(base))?;
         let path = self.dir.join(log_name(base));
-        self.file = disk.open_write(&path).map_err(io_error("opening", &path))?;
+        let file = disk.open_write(&path).map_err(io_error("opening", &path))?;
+        let snapshot_path = self.dir.join(snapshot_name(base));
+        let renamed = disk.rename(&staged.path, &snapshot_path);
+        renamed.map_err(io_error("renaming to", &snapshot_path))?;
+        self.file = file;
         (self.path, self.base_index, self.end_offset) = (path, base, bytes.len() as u64);
         self.snapshot_bytes = snapshot.state.len() as u64;
-        let mut names = list_file_names(disk.as_ref(), &self.dir)?;
-        // Another worker may be staging a snapshot.
-        names.retain(|name| !name.ends_with(".tmp"));
-        self.remove_obsolete_files(&names)
+        self.is_install_pending = true;
+        Ok(())
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         if self.failed {
             return Err(MetadataLogError::Failed);
         }
+        self.finish_install()?;
         let result = self.try_write(bytes);
         self.failed |= leaves_unknown_state(&result);
         result
@@ -471,7 +508,7 @@ impl MetadataLog {
 
 /// Returns whether `result` leaves the on-disk state unknown.
 fn leaves_unknown_state(result: &Result<()>) -> bool {
-    !matches!(result, Ok(()) | Err(MetadataLogError::DiskFull { .. }))
+    !matches!(result, Ok(()) | Err(MetadataLogError::Shortage { .. }))
 }
 
 /// Encodes a complete log file, ending in a marker.
@@ -501,7 +538,9 @@ fn list_file_names(disk: &dyn Disk, dir: &Path) -> Result<Vec<String>> {
 fn write_atomically(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Result<()> {
     remove_if_present(disk, &dir.join(name))?;
     let temporary = write_temporary(disk, dir, name, bytes)?;
-    rename_durably(disk, &temporary, dir, name)
+    let path = dir.join(name);
+    disk.rename(&temporary, &path).map_err(io_error("renaming to", &path))?;
+    disk.sync_dir(dir).map_err(io_error("syncing", dir))
 }
 
 fn remove_if_present(disk: &dyn Disk, path: &Path) -> Result<()> {
@@ -524,12 +563,6 @@ fn write_temporary(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> Res
     }
     file.sync_data().map_err(io_error("syncing", &temporary))?;
     Ok(temporary)
-}
-
-fn rename_durably(disk: &dyn Disk, temporary: &Path, dir: &Path, name: &str) -> Result<()> {
-    let path = dir.join(name);
-    disk.rename(temporary, &path).map_err(io_error("renaming to", &path))?;
-    disk.sync_dir(dir).map_err(io_error("syncing", dir))
 }
 
 fn read_file(disk: &dyn Disk, path: &Path) -> Result<Vec<u8>> {

@@ -23,11 +23,13 @@ pub enum Condition {
     StaleData = 5,
     /// Some token ranges cannot be read until they are repaired. The others can.
     IncompleteRanges = 6,
+    /// No file can be opened until a descriptor is free.
+    TooManyOpenFiles = 7,
 }
 
 impl Condition {
     /// Every condition.
-    pub const ALL: [Condition; 7] = [
+    pub const ALL: [Condition; 8] = [
         Condition::DiskLow,
         Condition::DiskFull,
         Condition::DiskStalled,
@@ -35,6 +37,7 @@ impl Condition {
         Condition::SuspectClock,
         Condition::StaleData,
         Condition::IncompleteRanges,
+        Condition::TooManyOpenFiles,
     ];
 
     /// Returns the name in logs, metrics and admin commands.
@@ -47,6 +50,7 @@ impl Condition {
             Condition::SuspectClock => "suspect_clock",
             Condition::StaleData => "stale_data",
             Condition::IncompleteRanges => "incomplete_ranges",
+            Condition::TooManyOpenFiles => "too_many_open_files",
         }
     }
 
@@ -84,6 +88,7 @@ impl Conditions {
     #[inline]
     pub fn impairs_writes(self) -> bool {
         self.contains(Condition::DiskFull)
+            || self.contains(Condition::TooManyOpenFiles)
             || self.contains(Condition::DiskStalled)
             || self.contains(Condition::DiskFailed)
     }

@@ -41,6 +41,7 @@ const CONDITIONS = {
   disk_full: ['critical', 'has a full disk', 'Free space, for example by clearing snapshots.'],
   disk_stalled: ['critical', 'has a stalled disk', 'Check the device and the kernel log.'],
   disk_failed: ['critical', 'has a failed disk', 'Fix the disk and restart it, or replace it.'],
+  too_many_open_files: ['critical', 'is out of file descriptors', 'Raise its open file limit.'],
   suspect_clock: ['critical', 'has a suspect clock', 'Fix its time synchronization.'],
   stale_data: ['warning', 'was rolled back', 'It is being repaired. Keep the other replicas up.'],
   incomplete_ranges: ['warning', 'has lost data', 'It is being repaired. Keep the other replicas up.'],

@@ -12,6 +12,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
 use helenus_platform::disk::Disk;
+use helenus_platform::open_files::is_descriptor_shortage;
 use serde::Deserialize;
 
 use crate::ImportOptions;
@@ -87,7 +88,13 @@ impl Search<'_> {
         let mut entries = self.disk.list(dir).map_err(ImportError::io("list", dir))?;
         for entry in entries.iter_mut().filter(|entry| !entry.is_dir) {
             // A listing does not follow symbolic links.
-            entry.is_dir = self.disk.list(&dir.join(&entry.name)).is_ok();
+            let path = dir.join(&entry.name);
+            entry.is_dir = match self.disk.list(&path) {
+                Err(error) if is_descriptor_shortage(&error) => {
+                    return Err(ImportError::io("list", &path)(error));
+                }
+                result => result.is_ok(),
+            };
         }
         let holds_snapshots = file_name(dir) == Some(SNAPSHOTS)
             && dir.parent().and_then(file_name).and_then(strip_table_id).is_some();

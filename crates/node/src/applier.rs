@@ -11,7 +11,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{Keyring, active_key};
 use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
-use helenus_storage::{Engine, ErrorKind, TableOptions};
+use helenus_storage::{Engine, TableOptions};
 use parking_lot::Mutex;
 
 use super::encryption::unlock;
@@ -184,7 +184,7 @@ fn apply_error(operation: &str, error: &dyn std::fmt::Display) -> Error {
 
 impl EngineApplier {
     fn engine_error(&self, operation: &str, error: &helenus_storage::Error) -> Error {
-        self.disk_full.store(error.kind() == ErrorKind::DiskFull, Ordering::SeqCst);
+        self.disk_full.store(error.kind().is_shortage(), Ordering::SeqCst);
         apply_error(operation, error)
     }
 

@@ -58,6 +58,16 @@ pub enum RecoveryError {
     Repair(#[from] RepairError),
 }
 
+impl RecoveryError {
+    fn is_shortage(&self) -> bool {
+        match self {
+            RecoveryError::Engine(error) => error.kind().is_shortage(),
+            RecoveryError::Identity(error) => error.is_disk_full(),
+            _ => false,
+        }
+    }
+}
+
 type Result<T> = std::result::Result<T, RecoveryError>;
 
 /// The part of a token range that has one set of replicas.
@@ -217,17 +227,17 @@ impl CorruptionRecovery {
     }
 
     async fn run_salvage(self: Arc<Self>, tasks: Supervisor) {
-        let mut failed_at = BTreeMap::<PathBuf, Duration>::new();
+        let mut failed_at = BTreeMap::<PathBuf, (Duration, SalvageMode)>::new();
         while !tasks.is_stopping() {
             let files = self.store.engine.corrupt_sstables();
             failed_at.retain(|path, _| files.iter().any(|file| file.path == *path));
             for file in files.iter().filter(|file| self.is_recoverable(file)) {
                 let mode = match failed_at.get(&file.path) {
                     None => SalvageMode::SkipCorrupt,
-                    Some(at) if self.store.clock.monotonic() < *at + SALVAGE_RETRY_DELAY => {
+                    Some((at, _)) if self.store.clock.monotonic() < *at + SALVAGE_RETRY_DELAY => {
                         continue;
                     }
-                    Some(_) => SalvageMode::SkipUnreadable,
+                    Some((_, mode)) => *mode,
                 };
                 let path = file.path.display().to_string();
                 let task = self.store.task_registry.start("salvage", path.clone());
@@ -235,7 +245,10 @@ impl CorruptionRecovery {
                 if let Err(error) = &result {
                     let retry_in = SALVAGE_RETRY_DELAY;
                     tracing::warn!(file = path, %error, ?retry_in, "salvage failed, retrying");
-                    failed_at.insert(file.path.clone(), self.store.clock.monotonic());
+                    // Only a read that fails twice justifies giving up its block.
+                    let next_mode =
+                        if error.is_shortage() { mode } else { SalvageMode::SkipUnreadable };
+                    failed_at.insert(file.path.clone(), (self.store.clock.monotonic(), next_mode));
                 }
                 task.finish(result.map(|()| Value::Null).map_err(|error| error.to_string()));
             }

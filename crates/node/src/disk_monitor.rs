@@ -1,4 +1,5 @@
-//! Detects a disk that is low on space, full, stalled or failed, and maintains the [`Reserve`].
+//! Detects a disk that is low on space, full, stalled or failed, and a shortage of file
+//! descriptors. Maintains the [`Reserve`].
 //!
 //! A worker checks the disk and counts its checks. A stall blocks that worker, so a task that takes
 //! no storage lock and performs no I/O watches the count.
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use helenus_common::config::Live;
 use helenus_common::health::Condition;
+use helenus_platform::open_files::{self, is_descriptor_shortage};
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Guardrails;
 use helenus_storage::SpaceShortage;
@@ -104,8 +106,10 @@ struct DiskMonitor {
 impl DiskMonitor {
     async fn run(mut self, tasks: Supervisor) {
         loop {
-            let result = self.check_space().and_then(|()| self.probe());
-            set_condition(&self.store, Condition::DiskFailed, self.failure(result));
+            let mut error = self.check_space().and_then(|()| self.probe()).err();
+            let shortage = error.take_if(|error| is_descriptor_shortage(error));
+            set_condition(&self.store, Condition::TooManyOpenFiles, self.shortage(shortage));
+            set_condition(&self.store, Condition::DiskFailed, self.failure(error));
             self.checks.fetch_add(1, Ordering::Relaxed);
             if tasks.sleep(CHECK_INTERVAL).await.is_err() {
                 return;
@@ -121,13 +125,25 @@ impl DiskMonitor {
         self.reserve.probe()
     }
 
-    fn failure(&self, check_result: io::Result<()>) -> Option<String> {
+    fn shortage(&self, check_error: Option<io::Error>) -> Option<String> {
+        let cause = match self.store.engine.descriptor_shortage() {
+            Some(error) => error.to_string(),
+            None => check_error?.to_string(),
+        };
+        Some(format!(
+            "cannot open files: {cause}; the node resumes by itself once descriptors are free. If \
+             this persists, {}",
+            open_files::REMEDY
+        ))
+    }
+
+    fn failure(&self, check_error: Option<io::Error>) -> Option<String> {
         let cause = if let Some(error) = self.store.engine.failure() {
             error.to_string()
         } else if let Some(error) = self.store.metadata.failure() {
             error.to_string()
         } else {
-            let error = check_result.err()?;
+            let error = check_error?;
             format!("cannot write to {}: {error}", self.config.data_dir.display())
         };
         Some(format!("{cause}; {FAILURE_REMEDY}"))

@@ -360,9 +360,10 @@ impl StorageMaintenance {
                     runtime.timeout(delay, signal.changed_since(epoch)).await;
                 }
                 Err(error) => {
-                    // Normalize disk-full errors, since each attempt names a different file.
+                    // Normalize shortages, since each attempt names a different file.
                     let text = match error.kind() {
                         ErrorKind::DiskFull => "disk full".to_owned(),
+                        ErrorKind::TooManyOpenFiles => "too many open files".to_owned(),
                         _ => error.to_string(),
                     };
                     let is_new = last_message.as_ref() != Some(&text);
@@ -427,6 +428,9 @@ fn log_job_error(kind: JobKind, error: &helenus_storage::Error) {
         ErrorKind::DiskFull if kind == JobKind::Flush => {}
         ErrorKind::DiskFull => {
             tracing::warn!(?kind, %error, "background job is waiting for disk space");
+        }
+        ErrorKind::TooManyOpenFiles => {
+            tracing::warn!(?kind, %error, "background job is waiting for file descriptors");
         }
         ErrorKind::Corrupt => tracing::error!(?kind, %error, "corrupt file detected"),
         _ => tracing::error!(?kind, %error, "background job failed, retrying"),

@@ -112,6 +112,8 @@ impl Readiness {
             // A stall may be momentary, and shared by all nodes of an overloaded cluster.
             Condition::DiskLow | Condition::DiskStalled | Condition::IncompleteRanges => true,
             Condition::DiskFull | Condition::DiskFailed | Condition::StaleData => false,
+            // Writes continue until the commit log or a flush needs a file.
+            Condition::TooManyOpenFiles => self.engine.descriptor_shortage().is_none(),
             // The peer that would confirm the time may not be started until this node is ready.
             Condition::SuspectClock => {
                 let state = self.membership.metadata.state();

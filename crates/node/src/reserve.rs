@@ -218,6 +218,15 @@ impl Reserve {
     }
 }
 
+/// Storage cannot see injected faults, so this makes the error look like that of a broken disk.
+#[cfg(feature = "fault-injection")]
+fn disguise_descriptor_shortage(error: io::Error) -> io::Error {
+    use helenus_common::fault_injection::InjectedFault;
+    let is_disguised = InjectedFault::DescriptorShortageIsPermanent.is_active()
+        && helenus_platform::open_files::is_descriptor_shortage(&error);
+    if is_disguised { io::Error::other(error.to_string()) } else { error }
+}
+
 struct ReservedDisk(Arc<Reserve>);
 
 impl ReservedDisk {
@@ -227,7 +236,10 @@ impl ReservedDisk {
         open: impl Fn() -> io::Result<Arc<dyn File>>,
     ) -> io::Result<Arc<dyn File>> {
         let Some(purpose) = self.0.purpose(path) else { return open() };
-        let file = self.0.run(purpose, 0, open)?;
+        let result = self.0.run(purpose, 0, open);
+        #[cfg(feature = "fault-injection")]
+        let result = result.map_err(disguise_descriptor_shortage);
+        let file = result?;
         Ok(Arc::new(ReservedFile { file, reserve: self.0.clone(), purpose }))
     }
 }

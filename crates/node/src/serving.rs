@@ -73,7 +73,7 @@ impl ServingStatus {
         }
         let message = match (self.engine.is_drained(), self.failure_state.stop_reason()) {
             (false, _) => {
-                "The node's disk is full or has failed, and it has missed a schema change: it \
+                "The node cannot write to its disk, and it has missed a schema change: it \
                  serves no requests until it catches up; see `helenus status`"
             }
             (true, Some(_)) => {

@@ -112,6 +112,7 @@ impl ReplicaError {
                     ErrorKind::MemtableFull
                         | ErrorKind::Overloaded
                         | ErrorKind::DiskFull
+                        | ErrorKind::TooManyOpenFiles
                         | ErrorKind::Incomplete
                 )
             }
@@ -135,9 +136,9 @@ impl ReplicaError {
         matches!(self, Self::MemtablesFull)
     }
 
-    /// Returns whether a write was rejected for lack of disk space.
+    /// Returns whether a write was rejected for lack of disk space or file descriptors.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Write(error) if error.kind() == ErrorKind::DiskFull)
+        matches!(self, Self::Write(error) if error.kind().is_shortage())
     }
 
     /// Returns the [`failure`] code that reports this error to a remote coordinator.
@@ -188,6 +189,10 @@ pub fn storage_error(error: helenus_storage::Error) -> Error {
         ErrorKind::DiskFull => Error::server(format!(
             "the disk is full: writes are rejected until space is freed, reads are \
              still served: {message}"
+        )),
+        ErrorKind::TooManyOpenFiles => Error::server(format!(
+            "the node is out of file descriptors, and resumes by itself once some are free: \
+             {message}"
         )),
         _ => Error::server(message),
     }

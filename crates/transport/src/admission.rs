@@ -15,14 +15,16 @@ use super::metrics::ServerMetrics;
 pub(super) enum Rejection {
     NodeLimit,
     AddressLimit,
+    OpenFileLimit,
 }
 
 impl Rejection {
-    /// Returns the configuration key of the exceeded limit.
+    /// Returns the setting of the exceeded limit.
     pub(super) fn config_key(self) -> &'static str {
         match self {
             Rejection::NodeLimit => "limits.max_concurrent_connections",
             Rejection::AddressLimit => "limits.max_concurrent_connections_per_ip",
+            Rejection::OpenFileLimit => "the open file limit (systemd LimitNOFILE, ulimit -n)",
         }
     }
 }

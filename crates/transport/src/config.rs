@@ -26,7 +26,8 @@ config_section! {
         /// Size at which a page ends even if the client requested more rows. The last row may
         /// exceed it.
         page_bytes_max: usize = 1 << 20 => key("limits.max_page_size", Size(4 * KIB, 128 * MIB)),
-        /// Maximum number of client connections. Excess connections are closed.
+        /// Maximum number of client connections. Excess connections are closed. Fewer are admitted
+        /// if storage would otherwise run out of file descriptors.
         connections_max: usize = 16_384
             => key("limits.max_concurrent_connections", Number(1, 1 << 20)),
         /// Maximum number of client connections per IP address. Excess connections are closed. 0

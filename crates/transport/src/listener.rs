@@ -3,15 +3,22 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use helenus_platform::net::{Listener, Network, Stream, accept_until};
+use helenus_platform::net::{
+    ConnectionSlot, ConnectionSlots, Listener, Network, Stream, accept_until,
+};
+use helenus_platform::open_files;
 use helenus_platform::runtime::{Runtime, Supervisor};
 use parking_lot::Mutex;
 
-use super::admission::Admission;
+use super::admission::{Admission, Rejection};
 use super::connection::{Connection, Services};
 use super::socket::ConnectionTask;
 use helenus_telemetry::LogRateLimiter;
+
+/// How often the server checks whether storage needs descriptors that connections hold.
+const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running native protocol server.
 pub struct Server {
@@ -27,7 +34,7 @@ pub struct Acceptor(Arc<Shared>);
 impl Acceptor {
     /// Serves `stream` as a client at `peer`, within the same limits as any other.
     pub fn accept(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
-        serve(stream, peer, &self.0, &self.0.tasks);
+        serve(stream, peer, None, &self.0, &self.0.tasks);
     }
 }
 
@@ -42,6 +49,8 @@ struct Shared {
     /// The tasks of in-process connections. Stopped only with the whole server.
     tasks: Supervisor,
     admission: Arc<Admission>,
+    /// The connections that hold a file descriptor.
+    sockets: ConnectionSlots,
     /// Rate-limits log messages about rejected connections.
     log_limiter: LogRateLimiter,
 }
@@ -64,6 +73,7 @@ impl Server {
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
             admission: Admission::new(&services.limits, services.metrics.clone()),
+            sockets: ConnectionSlots::default(),
             services,
             tasks: Supervisor::nested(runtime),
             log_limiter: LogRateLimiter::default(),
@@ -138,35 +148,70 @@ impl Drop for Server {
 fn spawn_listener(listener: Box<dyn Listener>, shared: &Arc<Shared>) -> Supervisor {
     let tasks = Supervisor::nested(shared.tasks.runtime().clone());
     tasks.spawn("accept", accept(listener, shared.clone(), tasks.clone()));
+    if open_files::is_rationed() {
+        tasks.spawn("release descriptors", release_descriptors(shared.clone(), tasks.clone()));
+    }
     tasks
 }
 
+/// Closes connections once storage has grown into the descriptors that they left free.
+async fn release_descriptors(shared: Arc<Shared>, tasks: Supervisor) {
+    while tasks.sleep(DESCRIPTOR_CHECK_INTERVAL).await.is_ok() {
+        let retained = open_files::client_connections_retained(shared.sockets.count());
+        let closed = shared.sockets.evict_newest(retained);
+        if closed > 0 {
+            let remedy = open_files::REMEDY;
+            tracing::warn!(closed, "closed client connections to free file descriptors; {remedy}");
+        }
+    }
+}
+
 async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>, tasks: Supervisor) {
-    let on_accept = |stream, peer| serve(stream, peer, &shared, &tasks);
+    let on_accept = |stream, peer: SocketAddr| {
+        let slot = shared.sockets.insert(peer.ip());
+        let count = shared.sockets.count();
+        if count > open_files::client_connections_max(count) {
+            shared.services.metrics.rejected.increment();
+            log_rejection(&shared, peer, Rejection::OpenFileLimit);
+        } else {
+            serve(stream, peer, Some(slot), &shared, &tasks);
+        }
+    };
     accept_until(listener, "the server", tasks.stop_flag(), &**tasks.runtime(), on_accept).await;
 }
 
 /// Spawns a connection's task. Beyond a limit, closes the socket without a response, as Cassandra
 /// does: that is cheapest, and drivers treat the node as down.
-fn serve(stream: Box<dyn Stream>, peer: SocketAddr, shared: &Shared, tasks: &Supervisor) {
+fn serve(
+    stream: Box<dyn Stream>,
+    peer: SocketAddr,
+    slot: Option<ConnectionSlot>,
+    shared: &Shared,
+    tasks: &Supervisor,
+) {
     let permit = match shared.admission.admit(peer) {
         Ok(permit) => permit,
-        Err(rejection) => {
-            if let Some(suppressed) = shared.log_limiter.admit(shared.services.clock.monotonic()) {
-                let limit = rejection.config_key();
-                tracing::warn!(client = %peer, limit, suppressed, "connection rejected: too many connections");
-            }
-            return;
-        }
+        Err(rejection) => return log_rejection(shared, peer, rejection),
     };
     let connection = Connection::new(shared.services.clone(), peer);
     let socket = ConnectionTask::new(stream, connection, tasks.clone());
     let task = async move {
-        let result = socket.await;
-        if let Err(error) = result {
+        let socket = std::pin::pin!(socket);
+        let result = match slot {
+            Some(slot) => slot.run(socket).await,
+            None => Some(socket.await),
+        };
+        if let Some(Err(error)) = result {
             tracing::debug!(client = %peer, %error, "connection closed");
         }
         drop(permit);
     };
     tasks.spawn_isolated("connection", task);
+}
+
+fn log_rejection(shared: &Shared, peer: SocketAddr, rejection: Rejection) {
+    if let Some(suppressed) = shared.log_limiter.admit(shared.services.clock.monotonic()) {
+        let limit = rejection.config_key();
+        tracing::warn!(client = %peer, limit, suppressed, "connection rejected: too many connections");
+    }
 }

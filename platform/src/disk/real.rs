@@ -18,6 +18,7 @@ use std::sync::{Arc, OnceLock};
 use parking_lot::Mutex;
 
 use super::{Disk, DiskLock, Entry, File, LockError, pad};
+use crate::open_files::CountedDescriptor;
 use direct::DirectWriter;
 
 /// Maximum number of bytes read from a lock file to identify its holder.
@@ -40,7 +41,11 @@ impl RealDisk {
 }
 
 fn wrap_file(file: io::Result<fs::File>) -> io::Result<Arc<dyn File>> {
-    Ok(Arc::new(RealFile { file: file?, direct: OnceLock::new() }))
+    Ok(Arc::new(RealFile {
+        file: file?,
+        direct: OnceLock::new(),
+        _count: CountedDescriptor::new(),
+    }))
 }
 
 fn private_file() -> OpenOptions {
@@ -173,6 +178,7 @@ struct RealFile {
     file: fs::File,
     /// Set by the first direct write. It holds `None` if the file system does not support those.
     direct: OnceLock<Mutex<Option<DirectWriter>>>,
+    _count: CountedDescriptor,
 }
 
 impl RealFile {

@@ -18,6 +18,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::{Listener, Network, Stream};
 use crate::cpu::yield_cpu_sparingly;
+use crate::open_files::CountedDescriptor;
 use crate::runtime::BoxFuture;
 
 /// TCP keepalive idle time and probe interval. Without keepalive, connections to a vanished machine
@@ -128,11 +129,17 @@ struct RealStream {
     read_size: usize,
     /// Set after a maximum-size write.
     should_yield: bool,
+    _count: CountedDescriptor,
 }
 
 impl RealStream {
     fn new(socket: TcpStream) -> Self {
-        RealStream { socket, read_size: READ_BYTES_MIN, should_yield: false }
+        RealStream {
+            socket,
+            read_size: READ_BYTES_MIN,
+            should_yield: false,
+            _count: CountedDescriptor::new(),
+        }
     }
 }
 

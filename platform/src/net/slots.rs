@@ -1,5 +1,6 @@
-//! A bound on unauthenticated connections that idle peers cannot exhaust.
+//! A bound on connections that idle peers cannot exhaust.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
@@ -9,40 +10,91 @@ use std::task::Poll;
 
 use parking_lot::Mutex;
 
+use crate::open_files::auxiliary_connections_max;
 use crate::signal::WaiterSlot;
 use crate::stop::StopFlag;
 
-/// The address and eviction flag of each connection, oldest first.
-type Occupants = Arc<Mutex<Vec<(IpAddr, Arc<StopFlag>)>>>;
-
-/// A bounded set of connections. A new connection is always admitted: if no slot is free, it evicts
-/// the oldest connection of the address that holds the most slots.
 #[derive(Debug, Default)]
-pub struct ConnectionSlots(Occupants);
+struct Occupants {
+    /// The address and eviction flag of each connection, oldest first.
+    by_sequence: BTreeMap<u64, (IpAddr, Arc<StopFlag>)>,
+    next_sequence: u64,
+}
+
+impl Occupants {
+    fn insert(&mut self, peer: IpAddr) -> (u64, Arc<StopFlag>) {
+        let evicted = Arc::<StopFlag>::default();
+        self.next_sequence += 1;
+        self.by_sequence.insert(self.next_sequence, (peer, evicted.clone()));
+        (self.next_sequence, evicted)
+    }
+}
+
+/// A set of connections. It makes room by evicting the oldest connection of the address that holds
+/// the most slots.
+#[derive(Debug, Default)]
+pub struct ConnectionSlots(Arc<Mutex<Occupants>>);
 
 /// One connection's place in [`ConnectionSlots`], which is freed on drop.
 #[derive(Debug)]
 pub struct ConnectionSlot {
-    occupants: Occupants,
+    occupants: Arc<Mutex<Occupants>>,
+    sequence: u64,
     evicted: Arc<StopFlag>,
 }
 
 impl ConnectionSlots {
-    /// Admits a connection from `peer`, and evicts another if more than `limit` would be open.
+    /// Admits a connection from `peer`, and evicts others if more than `limit` would be open, or
+    /// more than [`auxiliary_connections_max`].
     pub fn admit(&self, peer: IpAddr, limit: usize) -> ConnectionSlot {
-        let evicted = Arc::<StopFlag>::default();
-        let mut occupants = self.0.lock();
-        occupants.push((peer, evicted.clone()));
-        if occupants.len() > limit {
-            let mut counts = BTreeMap::<IpAddr, usize>::new();
-            for (ip, _) in occupants.iter() {
-                *counts.entry(*ip).or_default() += 1;
-            }
-            let most = counts.values().max();
-            let victim = occupants.iter().position(|(ip, _)| counts.get(ip) == most);
-            occupants.remove(victim.unwrap_or(0)).1.trigger();
+        let slot = self.insert(peer);
+        self.shrink_to(limit.min(auxiliary_connections_max(self.count())));
+        slot
+    }
+
+    /// Adds a connection from `peer`, and evicts none.
+    pub fn insert(&self, peer: IpAddr) -> ConnectionSlot {
+        let (sequence, evicted) = self.0.lock().insert(peer);
+        ConnectionSlot { occupants: self.0.clone(), sequence, evicted }
+    }
+
+    /// Returns the number of connections.
+    pub fn count(&self) -> usize {
+        self.0.lock().by_sequence.len()
+    }
+
+    /// Evicts the newest connections until at most `limit` are left, and returns their number.
+    pub fn evict_newest(&self, limit: usize) -> usize {
+        let occupants = &mut self.0.lock().by_sequence;
+        let excess = occupants.len().saturating_sub(limit);
+        while occupants.len() > limit
+            && let Some((_, (_, evicted))) = occupants.pop_last()
+        {
+            evicted.trigger();
         }
-        ConnectionSlot { occupants: self.0.clone(), evicted }
+        excess
+    }
+
+    fn shrink_to(&self, limit: usize) {
+        let occupants = &mut self.0.lock().by_sequence;
+        let excess = occupants.len().saturating_sub(limit);
+        if excess == 0 {
+            return;
+        }
+        // A connection's rank is its address's count at the time that it would be evicted.
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        let mut ranked = Vec::with_capacity(occupants.len());
+        for (sequence, (ip, _)) in occupants.iter().rev() {
+            let count = counts.entry(*ip).or_default();
+            *count += 1;
+            ranked.push((Reverse(*count), *sequence));
+        }
+        ranked.sort_unstable();
+        for (_, sequence) in ranked.into_iter().take(excess) {
+            if let Some((_, evicted)) = occupants.remove(&sequence) {
+                evicted.trigger();
+            }
+        }
     }
 }
 
@@ -63,7 +115,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.occupants.lock().retain(|(_, flag)| !Arc::ptr_eq(flag, &self.evicted));
+        self.occupants.lock().by_sequence.remove(&self.sequence);
     }
 }
 

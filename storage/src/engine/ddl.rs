@@ -67,7 +67,9 @@ impl EngineInner {
         let ddl_guard = self.tables.lock_for_ddl();
         let table = self.tables.load().get(&id).cloned();
         if table.is_none() && !self.manifest.state().tables.contains_key(&id) {
-            return Ok(());
+            // An earlier attempt may have failed after its commit.
+            let is_dropped = self.manifest.state().dropped.contains_key(&id);
+            return if is_dropped { self.remove_directory(id) } else { Ok(()) };
         }
         if let Some(table) = table {
             let change_guard = table.lock_view();

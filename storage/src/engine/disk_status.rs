@@ -1,5 +1,6 @@
 //! The engine's interface to a monitor of its disk.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
@@ -59,6 +60,11 @@ impl Engine {
             return Ok(());
         }
         Err(Error::new(ErrorKind::DiskFull, shortage.reason))
+    }
+
+    /// Returns the error if the commit log or a flush is waiting for a file descriptor.
+    pub fn descriptor_shortage(&self) -> Option<Arc<Error>> {
+        self.inner.shortage(ErrorKind::TooManyOpenFiles)
     }
 
     /// Returns the memory of all memtables in bytes, which estimates the space to flush them.

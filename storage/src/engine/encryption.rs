@@ -12,7 +12,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// `ErrorKind::DiskFull` if there is no space for a segment. The call may then be repeated.
+    /// A shortage of space or descriptors if no segment can be created. The call may be repeated.
     pub fn switch_data_key(&self) -> Result<()> {
         let _close_guard = self.inner.lifecycle.block_close();
         self.inner.lifecycle.check_not_closed()?;

@@ -50,8 +50,8 @@ struct State {
     claimed: BTreeSet<TableId>,
     /// Earliest retry after a failure, on the monotonic clock.
     retry_at: BTreeMap<TableId, Duration>,
-    /// The error of each table whose last flush ran out of disk space.
-    disk_full_errors: BTreeMap<TableId, Arc<Error>>,
+    /// The error of each table whose last flush ran out of disk space or file descriptors.
+    shortage_errors: BTreeMap<TableId, Arc<Error>>,
 }
 
 /// The exclusive right to flush one table. Released on drop.
@@ -66,16 +66,16 @@ impl FlushClaim {
     pub(super) fn record_success(&self) {
         let mut state = self.scheduler.state.lock();
         state.retry_at.remove(&self.table.id);
-        state.disk_full_errors.remove(&self.table.id);
+        state.shortage_errors.remove(&self.table.id);
     }
 
     pub(super) fn record_failure(&self, error: &Error) {
         let retry_at = self.scheduler.clock.monotonic() + RETRY_AFTER;
         let mut state = self.scheduler.state.lock();
         state.retry_at.insert(self.table.id, retry_at);
-        if error.kind() == ErrorKind::DiskFull {
-            let cause = Error::new(ErrorKind::DiskFull, error.to_string());
-            state.disk_full_errors.insert(self.table.id, Arc::new(cause));
+        if error.kind().is_shortage() {
+            let cause = Error::new(error.kind(), error.to_string());
+            state.shortage_errors.insert(self.table.id, Arc::new(cause));
         }
         drop(state);
         // Let waiters observe the failure.
@@ -142,9 +142,10 @@ impl FlushScheduler {
         self.state.lock().retry_at.contains_key(&table)
     }
 
-    /// Returns the error of a pending flush that ran out of disk space, if any.
-    pub(super) fn disk_full_error(&self, tables: &TableRegistry) -> Option<Arc<Error>> {
-        let errors = self.state.lock().disk_full_errors.clone();
+    /// Returns the error of a pending flush that failed with a shortage of this `kind`, if any.
+    pub(super) fn shortage(&self, kind: ErrorKind, tables: &TableRegistry) -> Option<Arc<Error>> {
+        let mut errors = self.state.lock().shortage_errors.clone();
+        errors.retain(|_, error| error.kind() == kind);
         // The table may have been dropped or truncated since the flush failed.
         let is_pending = |id| tables.get(id).is_ok_and(|t| !t.view.load().flushing.is_empty());
         errors.into_iter().find_map(|(id, cause)| is_pending(id).then_some(cause))

@@ -85,6 +85,7 @@ pub(super) fn open_index_files(
             Some(Ok(())) => continue,
             // The file contains a dropped index, which is not a fault.
             Some(Err(error)) if error.kind() == ErrorKind::Invalid => {}
+            Some(Err(error)) if error.kind() == ErrorKind::TooManyOpenFiles => return Err(error),
             Some(Err(error)) => discarded.push(error),
             None => {}
         }

@@ -3,7 +3,8 @@
 //! After a failed sync or manifest append, the on-disk state is unknown. The engine then rejects
 //! writes with the original cause until it is reopened, but keeps serving reads.
 //!
-//! A full disk is not fatal. The operation is retried, and writes resume once space is available.
+//! A shortage of disk space or file descriptors is not fatal. The operation is retried, and writes
+//! resume once it succeeds.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -85,7 +85,7 @@ pub(crate) use table::TableView;
 pub use write::WriteOutcome;
 
 use crate::compaction::{CompactionJob, DiskSpace};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::CommitLog;
 use crate::manifest::{Edit, Manifest};
 use crate::metrics::Metrics;
@@ -153,10 +153,11 @@ pub(crate) struct EngineInner {
 }
 
 impl EngineInner {
-    /// Returns the disk-full error from the latest segment allocation or flush, if any. Both retry
-    /// every second.
-    fn disk_full(&self) -> Option<Arc<Error>> {
-        self.log.disk_full_error().or_else(|| self.flushes.disk_full_error(&self.tables))
+    /// Returns the error from the latest segment allocation or flush, if it is a shortage of this
+    /// `kind`. Both retry every second.
+    fn shortage(&self, kind: ErrorKind) -> Option<Arc<Error>> {
+        let log_error = self.log.next_segment_error().filter(|error| error.kind() == kind);
+        log_error.or_else(|| self.flushes.shortage(kind, &self.tables))
     }
 
     /// Returns the tables with a corrupt SSTable or an incomplete range.
@@ -184,7 +185,12 @@ impl EngineInner {
         };
         let is_obsolete = |id, start, end| state.covers(id, start, end) || is_flushed(id, end);
         self.limit_unarchived_log();
-        self.log.recycle(&is_obsolete, &|gaps| self.commit_gaps(gaps))?;
+        match self.log.recycle(&is_obsolete, &|gaps| self.commit_gaps(gaps)) {
+            // The caller's own work is complete, and the next flush recycles the segments.
+            Err(error) if error.kind() == ErrorKind::TooManyOpenFiles => {}
+            Err(error) => return Err(error),
+            Ok(_) => {}
+        }
         self.flushes.update_log_start(&self.log);
         Ok(())
     }
@@ -692,7 +698,10 @@ impl Engine {
     /// Returns the disk-full error if writes are being rejected, or soon will be, for lack of disk
     /// space. Writes resume automatically once space is available.
     pub fn disk_full(&self) -> Option<Arc<Error>> {
-        self.check_disk_space(false).err().map(Arc::new).or_else(|| self.inner.disk_full())
+        self.check_disk_space(false)
+            .err()
+            .map(Arc::new)
+            .or_else(|| self.inner.shortage(ErrorKind::DiskFull))
     }
 
     /// Stops background work, rejects further writes, syncs the commit log and releases the

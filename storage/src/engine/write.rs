@@ -49,8 +49,9 @@ impl EngineInner {
         if self.memory.is_full() {
             self.metrics.write_stalls.add(1);
             self.flushes.signal_pressure();
-            // Fail instead of waiting if a full disk prevents flushing.
-            return match self.disk_full() {
+            // Fail instead of waiting if a shortage prevents flushing.
+            let disk_full = self.shortage(ErrorKind::DiskFull);
+            return match disk_full.or_else(|| self.shortage(ErrorKind::TooManyOpenFiles)) {
                 Some(cause) => Err(memtables_full_error(&cause)),
                 None => Ok(WriteOutcome::Full),
             };
@@ -203,5 +204,5 @@ fn late_write_error() -> Error {
 
 fn memtables_full_error(cause: &Error) -> Error {
     let message = format!("memtables are full and cannot be flushed: {cause}");
-    Error::new(ErrorKind::DiskFull, message)
+    Error::new(cause.kind(), message)
 }

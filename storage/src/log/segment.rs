@@ -11,7 +11,7 @@
 //! file that may hold plaintext is deleted instead of being reused.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -106,6 +106,8 @@ pub(crate) struct SegmentStore {
     spares_max: usize,
     /// File names of the spares available for reuse.
     spares: Mutex<BTreeSet<String>>,
+    /// The segments that have lost their name, but not yet durably, and the spares that they became.
+    unsynced_retirements: Mutex<BTreeMap<u64, Option<String>>>,
 }
 
 impl SegmentStore {
@@ -117,7 +119,9 @@ impl SegmentStore {
         spares_max: usize,
     ) -> Self {
         let spares = Mutex::new(BTreeSet::new());
-        SegmentStore { disk, dir: dir.to_path_buf(), random, clock, spares_max, spares }
+        let unsynced_retirements = Mutex::default();
+        let dir = dir.to_path_buf();
+        SegmentStore { disk, dir, random, clock, spares_max, spares, unsynced_retirements }
     }
 
     fn spares(&self) -> MutexGuard<'_, BTreeSet<String>> {
@@ -253,6 +257,22 @@ impl SegmentStore {
     /// Permanently removes a segment from the log by turning it into a spare or deleting it. With
     /// `preserve`, the file is kept under a name that scans ignore.
     pub(crate) fn retire(&self, path: &Path, base: u64, preserve: bool) -> Result<()> {
+        let earlier_attempt = self.unsynced_retirements.lock().remove(&base);
+        let spare = match earlier_attempt {
+            Some(spare) => spare,
+            None => self.rename_or_remove(path, base, preserve)?,
+        };
+        if let Err(error) = self.disk.sync_dir(&self.dir) {
+            self.unsynced_retirements.lock().insert(base, spare);
+            return Err(Error::io("recycling a commit log segment", path, error));
+        }
+        // The spare may be reused only after the rename is durable.
+        self.spares().extend(spare);
+        Ok(())
+    }
+
+    /// Returns the segment's new name if it has become a spare.
+    fn rename_or_remove(&self, path: &Path, base: u64, preserve: bool) -> Result<Option<String>> {
         let spare_count = self.spares().len();
         let is_recycled = !preserve && spare_count < self.spares_max && self.is_reusable(path);
         let spare = is_recycled.then(|| spare_name(base));
@@ -264,12 +284,8 @@ impl SegmentStore {
             }
             None => self.disk.remove(path),
         };
-        result
-            .and_then(|()| self.disk.sync_dir(&self.dir))
-            .map_err(self.io_error("recycling a commit log segment", path))?;
-        // The spare may be reused only after the rename is durable.
-        self.spares().extend(spare);
-        Ok(())
+        result.map_err(self.io_error("recycling a commit log segment", path))?;
+        Ok(spare)
     }
 }
 

@@ -345,7 +345,7 @@ impl Tail {
     }
 
     /// Returns the error if the next segment could not be created.
-    pub(crate) fn disk_full_error(&self) -> Option<Arc<Error>> {
+    pub(crate) fn next_segment_error(&self) -> Option<Arc<Error>> {
         self.next_segment_error.clone().filter(|_| self.next_segment.is_none())
     }
 

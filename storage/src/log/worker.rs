@@ -39,7 +39,7 @@ const URGENT_BYTES: usize = 1 << 20;
 /// corruption of the last groups is not mistaken for a torn tail.
 const SYNC_MARKER_DELAY: Duration = Duration::from_secs(1);
 
-/// Delay before retrying segment creation on a full disk.
+/// Delay before retrying segment creation without disk space or file descriptors.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Writes are padded to whole pages. A partial write to an uncached page of a recycled segment would
@@ -244,7 +244,7 @@ impl CommitLog {
     ///
     /// # Errors
     ///
-    /// `ErrorKind::DiskFull` if there is no space for a segment. Other errors fail the log.
+    /// A [shortage](ErrorKind::is_shortage) if no segment can be created. Other errors fail the log.
     pub fn switch_data_key(&self) -> Result<()> {
         let mut worker = self.worker.lock();
         let result = self
@@ -399,7 +399,7 @@ impl CommitLog {
         Ok(())
     }
 
-    /// Creates the next segment if there is none. A full disk is not fatal, and appends continue
+    /// Creates the next segment if there is none. A shortage is not fatal, and appends continue
     /// while the active segment has space.
     fn prepare_next_segment(&self, worker: &mut Worker, now: Duration) -> Result<()> {
         let (base, previous) = {
@@ -411,7 +411,7 @@ impl CommitLog {
         };
         match self.store.create(base, self.segment_bytes, Some(previous)) {
             Ok(segment) => self.tail.lock().set_next_segment(Ok(segment)),
-            Err(error) if error.kind() == ErrorKind::DiskFull => {
+            Err(error) if error.kind().is_shortage() => {
                 worker.retry_at = now + RETRY_AFTER;
                 self.tail.lock().set_next_segment(Err(Arc::new(error)));
             }

@@ -132,10 +132,11 @@ impl Directory {
     /// Atomically replaces a small file: write a temporary file, sync, rename, sync the directory.
     pub(super) fn replace_file(&self, name: &str, bytes: &[u8]) -> Result<()> {
         self.write_temporary(name, bytes)?;
-        self.rename_temporary(name)
+        self.rename_temporary(name)?;
+        self.sync()
     }
 
-    /// The first half of `replace_file`. On failure the target file is unchanged.
+    /// The first step of `replace_file`. On failure the target file is unchanged.
     pub(super) fn write_temporary(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let temporary = self.path.join(format!("{name}{TEMPORARY_SUFFIX}"));
         let io_error = |error| Error::io("writing a temporary file", &temporary, error);
@@ -146,14 +147,16 @@ impl Directory {
         file.write_all_at(0, bytes).and_then(|()| file.sync_data()).map_err(io_error)
     }
 
-    /// The second half of `replace_file`. On failure either version may survive a power loss.
+    /// The second step of `replace_file`. Until `sync`, either version may survive a power loss.
     pub(super) fn rename_temporary(&self, name: &str) -> Result<()> {
         let path = self.path.join(name);
-        let io_error = |error| Error::io("renaming a temporary file into place", &path, error);
-        self.disk
-            .rename(&self.path.join(format!("{name}{TEMPORARY_SUFFIX}")), &path)
-            .map_err(io_error)?;
-        self.disk.sync_dir(&self.path).map_err(io_error)
+        let result = self.disk.rename(&self.path.join(format!("{name}{TEMPORARY_SUFFIX}")), &path);
+        result.map_err(|error| Error::io("renaming a temporary file into place", &path, error))
+    }
+
+    pub(super) fn sync(&self) -> Result<()> {
+        let result = self.disk.sync_dir(&self.path);
+        result.map_err(|error| Error::io("syncing the data directory", &self.path, error))
     }
 
     pub(crate) fn exists(&self, path: &Path) -> Result<bool> {

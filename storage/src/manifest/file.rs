@@ -84,7 +84,8 @@ pub(super) struct ManifestFile {
 }
 
 impl ManifestFile {
-    /// Writes a snapshot of `state` as file `number` and makes it the active manifest.
+    /// Writes a snapshot of `state` as file `number` and points CURRENT at it. Nothing may be
+    /// appended before the directory is synced.
     pub(super) fn create(
         directory: &Directory,
         number: u64,

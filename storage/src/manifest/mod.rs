@@ -49,6 +49,8 @@ struct ManifestWriter {
     next_id: u64,
     /// Set when the outcome of the last edit is unknown. No further edits are accepted.
     failure: Option<Arc<Error>>,
+    /// Whether a power loss could still bring back the previous file, which has the same state.
+    is_rollover_pending: bool,
 }
 
 impl ManifestWriter {
@@ -97,9 +99,11 @@ impl Manifest {
         };
         let salt = random.next_u64() as u32;
         let file = ManifestFile::create(&directory, number + 1, salt, &state)?;
+        directory.sync()?;
         remove_other_manifests(&directory, file.number)?;
         let next_id = state.reserved_id_limit;
-        let writer = Mutex::new(ManifestWriter { file, next_id, failure: None });
+        let writer = ManifestWriter { file, next_id, failure: None, is_rollover_pending: false };
+        let writer = Mutex::new(writer);
         Ok(Manifest { directory, random, writer, state: Mutex::new(Arc::new(state)) })
     }
 
@@ -120,14 +124,16 @@ impl Manifest {
     /// Reserves disk space for `edits`, or for other edits of the same size. Other commits block
     /// until the reservation is committed or dropped.
     pub(crate) fn reserve(&self, edits: &[Edit]) -> Result<Reservation<'_>> {
-        let writer = self.writer.lock();
+        let mut writer = self.writer.lock();
         writer.check_not_failed()?;
+        self.finish_rollover(&mut writer)?;
         writer.file.reserve(edits)?;
         Ok(Reservation { manifest: self, writer })
     }
 
     fn commit_locked(&self, writer: &mut ManifestWriter, edits: &[Edit]) -> Result<()> {
         writer.check_not_failed()?;
+        self.finish_rollover(writer)?;
         let mut state = ManifestState::clone(&self.state());
         for edit in edits {
             state.apply(edit).map_err(Error::invalid)?;
@@ -169,7 +175,25 @@ impl Manifest {
         let number = writer.file.number + 1;
         let salt = self.random.next_u64() as u32;
         writer.file = ManifestFile::create(&self.directory, number, salt, state)?;
-        remove_other_manifests(&self.directory, number).map_err(AppendError::Indeterminate)
+        writer.is_rollover_pending = true;
+        // A failure has been recorded, or else the next commit tries again.
+        let _ = self.finish_rollover(writer);
+        Ok(())
+    }
+
+    /// Makes the switch to a new file durable. Only a shortage of descriptors is not fatal.
+    fn finish_rollover(&self, writer: &mut ManifestWriter) -> Result<()> {
+        if !writer.is_rollover_pending {
+            return Ok(());
+        }
+        let directory = &self.directory;
+        match directory.sync().and_then(|()| remove_other_manifests(directory, writer.file.number))
+        {
+            Ok(()) => writer.is_rollover_pending = false,
+            Err(error) if error.kind() == ErrorKind::TooManyOpenFiles => return Err(error),
+            Err(error) => writer.failure = Some(Arc::new(error)),
+        }
+        writer.check_not_failed()
     }
 
     /// Allocates a unique SSTable id: the directory's 8-byte instance id, then a big-endian

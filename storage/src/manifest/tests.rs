@@ -84,6 +84,33 @@ fn long_manifest_rolls_over() {
     assert_eq!(open(&disk).unwrap().state().tables.len(), 1);
 }
 
+#[test]
+fn rollover_survives_a_descriptor_shortage_at_every_step() {
+    let open = |disk: &FaultyDisk| {
+        let random = Arc::new(SeededRandom::new(7));
+        Manifest::open(Arc::new(disk.for_process()), Path::new(DIR), random).unwrap()
+    };
+    for opens in 0..9 {
+        let disk = FaultyDisk::new(1);
+        let manifest = open(&disk);
+        disk.exhaust_descriptors_after(opens);
+        // These edits outgrow the snapshot.
+        let gaps =
+            |count| Edit::LogGaps { positions: (0..count).map(|n| LogPosition(n << 40)).collect() };
+        manifest.commit(&[gaps(200_000), gaps(0), create(1)]).unwrap();
+        let is_committed = manifest.commit(&[create(2)]).is_ok();
+        let image = disk.deep_copy(2);
+        image.power_loss(Default::default());
+        assert_eq!(open(&image).state().tables.len(), 1 + usize::from(is_committed), "{opens}");
+
+        disk.set_descriptors_exhausted(false);
+        manifest.commit(&[create(3)]).unwrap();
+        assert!(opens < 8 || manifest.writer.lock().file.number == 2, "there was no rollover");
+        disk.power_loss(Default::default());
+        assert_eq!(open(&disk).state().tables.len(), 2 + usize::from(is_committed), "{opens}");
+    }
+}
+
 /// On the full disk, edits still fit in the current file's last block, but a new file cannot be
 /// created.
 #[test]

@@ -20,6 +20,8 @@ pub(super) struct RotatingFile {
     number: u64,
     /// The end of the last complete write.
     len: u64,
+    /// Whether the name of `file` is not durable yet.
+    is_rotation_pending: bool,
 }
 
 fn file_path(directory: &Path, series: Series, number: u64) -> PathBuf {
@@ -67,6 +69,7 @@ impl RotatingFile {
             file,
             number,
             len,
+            is_rotation_pending: false,
         })
     }
 
@@ -81,6 +84,9 @@ impl RotatingFile {
         while !lines.is_empty() {
             if self.len >= self.file_bytes_max {
                 self.rotate()?;
+            }
+            if self.is_rotation_pending {
+                self.finish_rotation()?;
             }
             // The line that reaches the limit is the file's last.
             let capacity = usize::try_from(self.file_bytes_max - self.len).unwrap_or(usize::MAX);
@@ -104,10 +110,17 @@ impl RotatingFile {
         let number = self.number.saturating_add(1);
         self.file = self.disk.create(&file_path(&self.directory, self.series, number))?;
         (self.number, self.len) = (number, 0);
+        self.is_rotation_pending = true;
+        Ok(())
+    }
+
+    fn finish_rotation(&mut self) -> io::Result<()> {
         let numbers = file_numbers(&*self.disk, &self.directory, self.series)?;
         for number in numbers.into_iter().rev().skip(self.files_max) {
             self.disk.remove(&file_path(&self.directory, self.series, number))?;
         }
-        self.disk.sync_dir(&self.directory)
+        self.disk.sync_dir(&self.directory)?;
+        self.is_rotation_pending = false;
+        Ok(())
     }
 }

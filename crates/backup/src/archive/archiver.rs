@@ -272,6 +272,11 @@ impl Worker<'_> {
             });
             match result {
                 Ok(position) => next.position = position.0,
+                // The records are still there, and none has been visited.
+                Err(error) if error.kind().is_shortage() => {
+                    self.archiver.set_failing(true);
+                    context.tasks.runtime().sleep(POLL_INTERVAL).await;
+                }
                 Err(error) => {
                     self.report_gap(&error);
                     end.from = until;

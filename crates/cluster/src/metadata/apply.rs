@@ -120,7 +120,7 @@ impl ApplyWorker {
                 return result;
             }
             if !is_retry {
-                tracing::warn!(%error, "disk full, schema change is waiting for space");
+                tracing::warn!(%error, "a schema change is waiting for disk space or descriptors");
             }
             if tasks.sleep(backoff.next_delay()).await.is_err() {
                 // The next start applies the change.

@@ -234,16 +234,16 @@ impl RaftDriver {
         ))
     }
 
-    /// Persists Raft state before any message that depends on it is sent. While the disk is full,
+    /// Persists Raft state before any message that depends on it is sent. During a shortage,
     /// this member sends nothing and appears down to its peers.
     async fn persist(&mut self) -> Result<(), MetadataLogError> {
         let unpersisted = self.raft.take_unpersisted();
         let mut logged = false;
         loop {
             match self.try_persist(&unpersisted) {
-                Err(error @ MetadataLogError::DiskFull { .. }) if !self.inner.is_stopping() => {
+                Err(error @ MetadataLogError::Shortage { .. }) if !self.inner.is_stopping() => {
                     if !std::mem::replace(&mut logged, true) {
-                        tracing::warn!(%error, "disk full, metadata log is waiting for space");
+                        tracing::warn!(%error, "the metadata log is waiting for disk space or descriptors");
                         self.publish_no_leader();
                         self.inner.log_disk_full.store(true, Ordering::Relaxed);
                     }
@@ -300,8 +300,8 @@ impl RaftDriver {
             Compaction::Staged(result) => match result.and_then(|staged| self.install(staged, now))
             {
                 Ok(()) => Compaction::Idle(now + COMPACTION_INTERVAL_MIN),
-                Err(error @ MetadataLogError::DiskFull { .. }) => {
-                    tracing::warn!(%error, "disk full, metadata log compaction is postponed");
+                Err(error @ MetadataLogError::Shortage { .. }) => {
+                    tracing::warn!(%error, "metadata log compaction is postponed");
                     Compaction::Idle(now + COMPACTION_RETRY_INTERVAL)
                 }
                 Err(error) => return Err(error),
@@ -432,10 +432,10 @@ impl RaftDriver {
     }
 }
 
-/// Ignores disk-full errors, for writes that can be postponed.
+/// Ignores a shortage, for writes that can be postponed.
 fn ignore_disk_full(result: Result<(), MetadataLogError>) -> Result<(), MetadataLogError> {
     match result {
-        Err(MetadataLogError::DiskFull { .. }) => Ok(()),
+        Err(MetadataLogError::Shortage { .. }) => Ok(()),
         result => result,
     }
 }

@@ -236,6 +236,42 @@ fn saved_records_survive_power_loss() {
 /// A failed sync may lose data that reads still return from the page cache. Recovery must not treat
 /// such records or markers as durable without rewriting them.
 #[test]
+fn snapshot_survives_a_descriptor_shortage_at_every_step() {
+    for (opens, is_received) in (0..8).flat_map(|opens| [(opens, true), (opens, false)]) {
+        let disk = FaultyDisk::new(1);
+        disk.create_dir_all(Path::new(DIR)).unwrap();
+        disk.sync_dir(Path::new("/")).unwrap();
+        create(&disk, None, &HardState::default());
+        let recover = || {
+            let image = disk.deep_copy(2);
+            image.power_loss(PowerLossOptions::default());
+            open(&(Arc::new(image) as Arc<dyn Disk>)).unwrap().1.log.last_index()
+        };
+        let (mut log, _) = open(&(Arc::new(disk.clone()) as Arc<dyn Disk>)).unwrap();
+        append(&mut log, 1, b"one");
+        let vote = HardState::default();
+        let index = if is_received { 5 } else { 1 };
+        disk.exhaust_descriptors_after(opens);
+        if is_received {
+            if log.replace(&snapshot(index, b"state"), &vote, &[], index).is_err() {
+                disk.set_descriptors_exhausted(false);
+                log.replace(&snapshot(index, b"state"), &vote, &[], index).unwrap();
+            }
+        } else if let Ok(staged) = log.snapshot_writer().stage(snapshot(index, b"state")) {
+            let result = log.install(&staged, &vote, &[], index);
+            assert!(!leaves_unknown_state(&result), "{opens}: {result:?}");
+        }
+        assert_eq!(recover(), index, "{opens}");
+        let next = [entry(index + 1, 1, b"next")];
+        if log.save(None, &next).is_err() {
+            disk.set_descriptors_exhausted(false);
+            log.save(None, &next).unwrap();
+        }
+        assert_eq!(recover(), index + 1, "{opens}");
+    }
+}
+
+#[test]
 fn records_recovered_after_failed_sync_survive_power_loss() {
     for seed in 0..16 {
         for fail_at_marker in [false, true] {

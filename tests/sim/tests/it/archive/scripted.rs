@@ -309,3 +309,39 @@ fn pruning_keeps_the_window_unbroken() {
     restore_copy(&target, moments[index], "copy").unwrap();
     assert_eq!(keys(&target, "copy.t").len(), index + 2);
 }
+
+#[test]
+fn descriptor_shortage_leaves_no_gap() {
+    let (cluster, _repository) = start_archiving(1, |_| {});
+    cluster.disk(0).set_descriptors_exhausted(true);
+    insert(&cluster, 1);
+    let during = moment(&cluster);
+    insert(&cluster, 2);
+    cluster.run_for(Duration::from_secs(5));
+    cluster.disk(0).set_descriptors_exhausted(false);
+    await_window(&cluster, 0);
+    restore_copy(&cluster, during, "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
+}
+
+/// A file that cannot be opened for the moment is not a corrupt one, which a backup would omit.
+#[test]
+fn backup_during_a_descriptor_shortage_omits_nothing() {
+    let (cluster, _repository) = start_archiving(1, |_| {});
+    flush(&cluster, 0);
+    let mut failures = 0;
+    for opens in 0..40 {
+        cluster.disk(0).exhaust_descriptors_after(opens);
+        let result = cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create });
+        cluster.disk(0).set_descriptors_exhausted(false);
+        match result {
+            Ok(backup) => assert_eq!(backup["corrupt_files"], Value::Array(Vec::new()), "{opens}"),
+            Err(error) => {
+                assert!(!error.contains("corrupt"), "{opens}: {error}");
+                failures += 1;
+            }
+        }
+        assert!(cluster.node(0).engine().corrupt_sstables().is_empty(), "{opens}");
+    }
+    assert!((1..40).contains(&failures), "{failures}");
+}

@@ -7,6 +7,7 @@ mod clocks;
 mod corruption;
 mod counter_recovery;
 mod ddl;
+mod descriptors;
 mod encryption;
 mod full_disk;
 mod member_snapshots;
