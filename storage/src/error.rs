@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `Corrupt` | checksum mismatch or malformed data | no |
 //! | `Incomplete` | the token range lost data to corruption | after a repair |
+//! | `Delayed` | the write is older than tombstones that may be purged | as a new request |
 //! | `Io` | a disk operation failed | no |
 //! | `DiskFull` | no space left on the device | after space is freed |
 //! | `TooManyOpenFiles` | no file descriptor is free | yes, later |
@@ -41,6 +42,8 @@ pub enum ErrorKind {
     Corrupt,
     /// The token range lost data to corruption and has not been repaired yet.
     Incomplete,
+    /// The write was requested before the deletion of tombstones that may have been purged.
+    Delayed,
     /// A disk operation failed.
     Io,
     /// No space is left on the device.

@@ -50,15 +50,17 @@ pub mod sstable;
 mod worklist;
 
 pub use engine::{
-    AbortedCompactions, CorruptSsTable, Digest, Engine, ExportMode, ExportedFile, IndexStatus,
-    Ingest, IngestOutcome, Job, JobKind, JobStep, Quarantine, QuarantineReport, RangeExport,
-    ReadTracker, RunningCompaction, SalvageMode, ScanOptions, Snapshot, SnapshotFile,
-    SpaceShortage, SpanDigester, SpanScanner, SpanSink, TableLatencies, TableStats, UnrepairedData,
-    WriteOutcome,
+    AbortedCompactions, CorruptSsTable, Digest, Downtime, Engine, ExportMode, ExportedFile,
+    IndexStatus, Ingest, IngestOutcome, Job, JobKind, JobStep, Quarantine, QuarantineReport,
+    RangeExport, ReadTracker, RequestTime, RunningCompaction, SalvageMode, ScanOptions, Snapshot,
+    SnapshotFile, SpaceShortage, SpanDigester, SpanScanner, SpanSink, TableLatencies, TableStats,
+    UnrepairedData, WriteOutcome,
 };
 pub use error::{Error, ErrorKind, ErrorLocation, Result};
 pub use model::{SpanBound, TableSpan};
-pub use options::{CompactionOptions, Compression, Durability, Options, TableOptions};
+pub use options::{
+    CompactionOptions, Compression, Durability, EarlierGrace, Options, PurgeDelay, TableOptions,
+};
 pub use read::{
     BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadExplanation, ReadStatus,
     RecentWrites, RowSelection, Sink, SourceDecision,

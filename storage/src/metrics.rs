@@ -27,6 +27,8 @@ metrics! {
     write_bytes,
     /// Writes deferred or rejected because memtable memory was full.
     write_stalls,
+    /// Writes rejected because they were delayed until tombstones that may shadow them were purged.
+    writes_too_old,
     /// Calls to `read`.
     reads,
     /// Reads served by the single-partition, single-source fast path.

@@ -63,6 +63,8 @@ pub struct Options {
     /// Delay after expiry before compaction treats a cell as expired. A request's `now` may lag
     /// this node's clock, and it must see the same data on every replica.
     pub expiry_margin_seconds: i64,
+    /// The initial purge delay; see [`Engine::set_purge_delay`](crate::Engine::set_purge_delay).
+    pub purge_delay: PurgeDelay,
     /// Drops tables that are on disk but not listed when opening. Enable only if the list is
     /// authoritative. Otherwise such tables are retained but not served, and their commit log
     /// records are kept.
@@ -100,12 +102,41 @@ impl Options {
             clock_jump_max_seconds: 3600,
             clock_gap_max_seconds: 10 * 24 * 3600,
             expiry_margin_seconds: 3600,
+            purge_delay: PurgeDelay { seconds: 60, is_awaited: false },
             drop_unlisted_tables: false,
             skip_corrupt_log: false,
             executor: Arc::new(SequentialExecutor),
             #[cfg(any(test, feature = "fault-injection"))]
             injected_fault: None,
         }
+    }
+}
+
+/// The time that is allowed for a write to reach its replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PurgeDelay {
+    /// A write that is younger than three quarters of this is never rejected for its age.
+    pub seconds: i64,
+    /// Whether purging waits this long. A node without peers need not: a write that it has yet to
+    /// apply or answer is concurrent with every deletion so far.
+    pub is_awaited: bool,
+}
+
+/// The shorter grace periods that a table has had. Times are in seconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EarlierGrace {
+    /// The last such period, in seconds.
+    pub seconds: i64,
+    /// When it was raised.
+    pub raised_at: i64,
+    /// The deletion time below which the periods before it have allowed purging.
+    pub purged_before: i64,
+}
+
+impl EarlierGrace {
+    /// Returns the deletion time below which these periods may have allowed purging by `now`.
+    pub(crate) fn purged_before(self, now: i64) -> i64 {
+        now.saturating_sub(self.seconds).min(self.raised_at).max(self.purged_before)
     }
 }
 
@@ -128,6 +159,8 @@ pub struct TableOptions {
     pub name: Option<Arc<str>>,
     /// Time after a deletion before its tombstone may be purged.
     pub gc_grace_seconds: i64,
+    /// Set if the grace period has ever been raised.
+    pub earlier_grace: Option<EarlierGrace>,
     /// Target false positive rate of SSTable Bloom filters. 1.0 disables the filter.
     pub bloom_fp_chance: f64,
     /// Block compression for newly written SSTables.
@@ -157,6 +190,7 @@ impl Default for TableOptions {
         TableOptions {
             name: None,
             gc_grace_seconds: 864_000,
+            earlier_grace: None,
             bloom_fp_chance: 0.01,
             compression: Compression::Lz4,
             compression_level: ZSTD_LEVEL_DEFAULT,

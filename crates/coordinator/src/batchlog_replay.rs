@@ -8,6 +8,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
 use helenus_common::error::Result;
 use helenus_replica::batchlog::{Batch, decode, remove, stored_batches};
+use helenus_storage::Downtime;
 use helenus_storage::model::MutationRef;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
@@ -99,7 +100,8 @@ impl BatchlogReplayer {
             Ok(batch) if is_sealed(&state, &batch) => false,
             Ok(batch) => {
                 let created_at = batch.created_micros;
-                let mutations = replayable_mutations(&state, &batch, clock.wall_micros());
+                let now = replica.engine().guarded_micros(Downtime::Trusted);
+                let mutations = replayable_mutations(&state, &batch, now);
                 if let Some(mutations) = &mutations {
                     let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
                     replay_mutations(&self.coordinator, &records, state.epoch, &batch).await?;

@@ -33,6 +33,13 @@ config_section! {
     }
 }
 
+impl Timeouts {
+    /// Returns how long a request may wait on its coordinator before it sends its mutations.
+    pub fn wait_before_write(&self) -> Duration {
+        self.read.max(self.write).max(self.counter_write)
+    }
+}
+
 config_section! {
     /// Hinted handoff settings.
     pub struct HintConfig {

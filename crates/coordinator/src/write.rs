@@ -55,6 +55,8 @@ pub(super) const REPLAN_ATTEMPTS_MAX: u32 = 3;
 /// Maximum number of view fences after which a write is repeated. They need no ring change, so many
 /// can follow each other.
 const FENCES_MAX: u32 = 16;
+/// No timeout is shorter, so a request that is this young is not checked against them.
+const PROMPT_MICROS: i64 = 10_000;
 const FENCED_REPEATEDLY: &str = "the table's materialized views kept changing during the write";
 
 /// Options for a coordinated write.
@@ -459,15 +461,38 @@ impl Coordinator {
         if state.transaction_fence_epoch() > 0 || guard.is_after_drain() {
             write_epoch = self.admit(records, write_epoch, options, Some(&guard))?;
         }
-        let micros = options.request_micros.unwrap_or_else(|| self.clock.wall_micros());
-        let stamp = RequestStamp { micros, epoch: write_epoch };
-        let stamped: PerMutation<Vec<u8>> = records.iter().map(|r| stamp.add_to(r)).collect();
+        let stamped = self.stamp(context, records, write_epoch, options);
         let records: PerMutation<&[u8]> = stamped.iter().map(Vec::as_slice).collect();
         let mut start = self.route_write(context, &state, &records, write_epoch, options, locks);
         if let Ok(WriteStart::Pending(write)) = &mut start {
             write.guard = Some(guard);
         }
         start
+    }
+
+    /// Adds a [`RequestStamp`] to each of `records` that has none.
+    ///
+    /// Its time is now, which follows whatever the request has read. But a request that was held up
+    /// beyond its timeouts must not appear new, or replicas would apply it over purged tombstones.
+    #[inline]
+    fn stamp(
+        &self,
+        context: &RequestContext,
+        records: &[&[u8]],
+        write_epoch: u64,
+        options: WriteOptions,
+    ) -> PerMutation<Vec<u8>> {
+        let micros = options.request_micros.unwrap_or_else(|| {
+            let now = self.clock.wall_micros();
+            let waited = now.saturating_sub(context.timestamp_micros);
+            if waited <= PROMPT_MICROS {
+                return now;
+            }
+            let wait_max = self.timeouts.wait_before_write().as_micros() as i64;
+            now.min(context.timestamp_micros.saturating_add(wait_max))
+        });
+        let stamp = RequestStamp { micros, epoch: write_epoch };
+        records.iter().map(|record| stamp.add_to(record)).collect()
     }
 
     /// Passes a write to the engine, the batchlog or the replicas.
@@ -497,6 +522,8 @@ impl Coordinator {
             // may claim that nothing was applied.
             let kind = options.write_type;
             let counts = self.initial_response_counts(records, options.consistency);
+            let stamped = self.stamp(context, records, write_epoch, options);
+            let records: &PerMutation<&[u8]> = &stamped.iter().map(Vec::as_slice).collect();
             if is_logged {
                 let write = self.write_logged(context, records, write_epoch, options, locks.take());
                 return Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
@@ -764,7 +791,9 @@ impl Coordinator {
         let _span = context.span("storage.write");
         let WriteOptions { deferred, pointer_epoch, .. } = options;
         let is_serial = options.write_type == WriteType::Cas;
-        let origin = WriteOrigin::Coordinator { deferred, pointer_epoch, is_serial };
+        let request_micros = context.timestamp_micros;
+        let origin =
+            WriteOrigin::Coordinator { deferred, pointer_epoch, is_serial, request_micros };
         let position =
             self.replica.apply_with_ballot(records, options.paxos_ballot, write_epoch, origin)?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));

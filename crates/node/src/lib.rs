@@ -48,6 +48,7 @@ mod metrics;
 mod native_transport;
 mod node;
 mod open;
+mod purge_delay;
 mod queues;
 mod readiness;
 mod remote_traces;

@@ -51,6 +51,7 @@ use crate::maintenance::{MaintenanceError, StorageMaintenance};
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
 use crate::metrics::{MetricsService, NodeMetrics};
 use crate::open::{OpenError, explain_write_denied, local_member, open_standalone};
+use crate::purge_delay::PurgeDelayPolicy;
 use crate::queues::{QueueUsage, queue_usage};
 use crate::readiness::{NotReady, Readiness};
 use crate::repair_times::RepairTimesApplier;
@@ -672,6 +673,8 @@ impl Node {
             store: self.shared.store.clone(),
             membership: self.shared.membership.clone(),
             skews: self.shared.managed.clock_skews.clone(),
+            purge_delay: PurgeDelayPolicy::new(&self.shared.config),
+            timeouts: self.services().coordinator.timeouts().clone(),
         }
     }
 

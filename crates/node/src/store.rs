@@ -30,6 +30,7 @@ use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
 use crate::encryption::unlock;
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
+use crate::purge_delay::PurgeDelayPolicy;
 use crate::repair_times::RepairTimesApplier;
 use crate::run_history::RunHistory;
 use crate::snapshots::Snapshots;
@@ -401,6 +402,8 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         // A merge holds several copies of a row, so the limit follows the node's memory.
         merged_row_bytes_max: (config.cache.file_cache_size.bytes / 2).clamp(64 << 20, 256 << 20),
         cut_bytes_min: config.compaction.min_cut_size,
+        // The clock monitor adjusts it.
+        purge_delay: PurgeDelayPolicy::new(config).delay(&config.timeouts, true, Duration::ZERO),
         skip_corrupt_log: config.commit_log.skip_corrupt,
         executor: platform.runtime.clone(),
         // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from

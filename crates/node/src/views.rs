@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::Services;
@@ -13,9 +12,6 @@ use helenus_views::{ViewContext, ViewService};
 use crate::config::Config;
 use crate::maintenance::StorageMaintenance;
 use crate::store::LocalStore;
-
-/// The difference between two clocks that is assumed if `clock.max_offset` disables the checks.
-const UNCHECKED_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 pub(crate) fn service(
     services: &Services,
@@ -32,14 +28,9 @@ pub(crate) fn service(
             maintenance.compact(table, None).await.map_err(|error| error.to_string())
         })
     };
-    let clock_skew_max = match config.clock.max_offset {
-        Duration::ZERO => UNCHECKED_CLOCK_SKEW,
-        // Two nodes may be off in opposite directions.
-        max_offset => 2 * max_offset.max(Duration::from_secs(1)),
-    };
     let context = ViewContext {
         config: config.views.clone(),
-        clock_skew_max,
+        clock_skew_max: config.clock.skew_max(),
         may_have_lost_writes: store.may_have_lost_writes.load(Ordering::SeqCst),
         compact: Box::new(compact),
         coordinator: services.coordinator.clone(),

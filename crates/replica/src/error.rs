@@ -154,6 +154,7 @@ impl ReplicaError {
                     // A write only decodes the sender's bytes, whereas a read decodes local files.
                     ErrorKind::Corrupt | ErrorKind::TooLarge if is_write => failure::MALFORMED,
                     ErrorKind::Incomplete => failure::INCOMPLETE,
+                    ErrorKind::Delayed => failure::DELAYED,
                     ErrorKind::Closed => failure::STOPPING,
                     _ => failure::ENGINE,
                 }

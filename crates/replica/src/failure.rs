@@ -34,6 +34,10 @@ pub const TRUNCATED: u16 = Failure::FIRST_VERB_CODE + 9;
 /// The write predates the seal of a transactional table, and was not applied.
 pub const SEALED: u16 = Failure::FIRST_VERB_CODE + 10;
 
+/// The write was not applied, because tombstones that shadow it may have been purged since it was
+/// requested.
+pub const DELAYED: u16 = Failure::FIRST_VERB_CODE + 11;
+
 /// The replica lost part of the requested data to corruption and has not been repaired yet.
 pub const INCOMPLETE: u16 = Failure::FIRST_VERB_CODE + 22;
 
@@ -80,7 +84,7 @@ pub fn requires_replan(failure: &Failure) -> bool {
 pub fn is_permanent(error: &RequestError) -> bool {
     match error {
         RequestError::Failed(failure) => {
-            matches!(failure.code, UNKNOWN_TABLE | MALFORMED)
+            matches!(failure.code, UNKNOWN_TABLE | MALFORMED | DELAYED)
         }
         RequestError::TooLarge { .. } => true,
         _ => false,

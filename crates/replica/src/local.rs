@@ -9,10 +9,11 @@ use helenus_cluster::state::ClusterState;
 use helenus_internode::{CommitLog, Failure, Position};
 use helenus_platform::clock::Clock;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
-use helenus_storage::model::{LogPosition, MutationRef};
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use helenus_storage::replica::ReplicaRead;
 use helenus_storage::{
-    BlockList, Budget, Cursor, Engine, ErrorKind, ReadCommand, ReadStatus, Sink, WriteOutcome,
+    BlockList, Budget, Cursor, Engine, ErrorKind, Ingest, ReadCommand, ReadStatus, RequestTime,
+    Sink, WriteOutcome,
 };
 use smallvec::SmallVec;
 
@@ -36,6 +37,8 @@ use crate::workers::Workers;
 /// their tables' views. A read repair is not, because another replica already has its data.
 /// The same holds for the [seal](helenus_cluster::transactions) of a transactional table.
 ///
+/// All but the last are rejected if tombstones that followed their [`RequestStamp`] may be purged.
+///
 /// After a deferred write, the caller must pass its position to [`LocalReplica::submit`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WriteOrigin {
@@ -48,6 +51,9 @@ pub enum WriteOrigin {
         pointer_epoch: u64,
         /// Whether this node, as the sole replica, has ordered the write in place of Paxos.
         is_serial: bool,
+        /// When this node received the request, in microseconds since the Unix epoch. It replaces
+        /// the [`RequestStamp`], which a node without peers omits.
+        request_micros: i64,
     },
     /// A write or read repair that a remote coordinator is waiting for.
     Peer {
@@ -85,6 +91,25 @@ impl WriteOrigin {
         match self {
             Self::Coordinator { pointer_epoch, .. } => Some(pointer_epoch),
             _ => self.placement_epoch(),
+        }
+    }
+
+    /// Returns the time by which the engine decides whether a write has been delayed for too long.
+    #[inline]
+    fn request_time(self, mutations: &[&[u8]], is_read_repair: bool) -> RequestTime {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
+            return RequestTime::EXEMPT;
+        }
+        // The mutations of one write share their stamp.
+        let stamp = mutations.first().and_then(|mutation| RequestStamp::split(mutation).0);
+        match (stamp, self) {
+            (Some(stamp), _) if is_read_repair => RequestTime::Read(stamp.micros),
+            (Some(stamp), _) => RequestTime::Written(stamp.micros),
+            (None, Self::Coordinator { request_micros, .. }) => {
+                RequestTime::Written(request_micros)
+            }
+            (None, _) => RequestTime::EXEMPT,
         }
     }
 
@@ -229,19 +254,27 @@ impl LocalReplica {
         if write_epoch < permit.sealed_epoch() && sources.is_none() {
             check_seals(&permit, mutations, paxos_ballot, write_epoch, origin)?;
         }
+        let mut requested_at = origin.request_time(mutations, sources.is_some());
+        let purge_guard = match (paxos_ballot, mutations) {
+            (Some(ballot), [mutation, ..]) => self.exempt_commit(mutation, ballot, requested_at),
+            _ => None,
+        };
+        if purge_guard.is_some() {
+            requested_at = RequestTime::EXEMPT;
+        }
         let may_capture = outbox::may_capture(&permit, mutations);
         #[cfg(feature = "fault-injection")]
         let may_capture = may_capture
             && !(matches!(origin, WriteOrigin::Hint { .. })
                 && helenus_common::fault_injection::InjectedFault::SkipCaptureOfHints.is_active());
         let Some(outbox) = self.outbox.as_ref().filter(|_| may_capture) else {
-            return self.write(mutations, write_epoch, origin);
+            return self.write(mutations, write_epoch, requested_at, origin);
         };
         let capture =
             outbox.capture(mutations, write_epoch, sources).map_err(ReplicaError::Write)?;
         let entries = capture.records.iter().map(Vec::as_slice);
         let records: SmallVec<[&[u8]; 4]> = mutations.iter().copied().chain(entries).collect();
-        self.write(&records, write_epoch, origin)
+        self.write(&records, write_epoch, requested_at, origin)
     }
 
     #[inline]
@@ -249,11 +282,12 @@ impl LocalReplica {
         &self,
         mutations: &[&[u8]],
         write_epoch: u64,
+        requested_at: RequestTime,
         origin: WriteOrigin,
     ) -> Result<LogPosition, ReplicaError> {
         self.check_ring(origin)?;
         let write = |mutations: &[&[u8]]| {
-            self.engine.write_as_of(mutations, write_epoch, origin.is_deferred())
+            self.engine.write_as_of(mutations, write_epoch, requested_at, origin.is_deferred())
         };
         let result = write(mutations).or_else(|error| {
             if error.kind() != ErrorKind::NotFound || !origin.skips_dropped_tables() {
@@ -297,6 +331,27 @@ impl LocalReplica {
         let marker = paxos_table::commit_marker(mutation, ballot).map_err(ReplicaError::Write)?;
         // The marker comes last, so that a reader who sees it also sees the data.
         self.capture_and_write(&[mutation, &marker], paxos_ballot, write_epoch, origin, None)
+    }
+
+    /// Returns a guard that suspends purging if `mutation` is an old Paxos commit that must be
+    /// applied nevertheless.
+    ///
+    /// Until a Paxos repair covers its ballot, the value may be chosen but not yet committed, and
+    /// purging waits for it. Afterwards a quorum has applied it, and it is an ordinary write.
+    fn exempt_commit(
+        &self,
+        mutation: &[u8],
+        ballot: Ballot,
+        requested_at: RequestTime,
+    ) -> Option<Ingest> {
+        let mutation = MutationRef::parse(mutation).ok()?;
+        let table = mutation.tables().next()?.ok()?.table();
+        if !self.engine.is_delayed(table, requested_at) {
+            return None;
+        }
+        let purge_guard = self.engine.begin_ingest(table).ok()?;
+        let repaired = self.metadata.state().paxos_repaired(mutation.keyspace());
+        (ballot.0 > repaired).then_some(purge_guard)
     }
 
     /// Rejects a write planned on an outdated ring, whose sender may not know of a pending replica.

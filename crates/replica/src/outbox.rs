@@ -23,7 +23,9 @@ use helenus_storage::model::{
     PartitionKey, PartitionKeyRef, PositionRange, RequestStamp, RowBuilder, RowRef, Slice, TableId,
     Token, position,
 };
-use helenus_storage::{Cursor, Engine, Flow, Partitions, ReadCommand, Sink, WriteOutcome};
+use helenus_storage::{
+    Cursor, Engine, Flow, Partitions, ReadCommand, RequestTime, Sink, WriteOutcome,
+};
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 
@@ -325,7 +327,11 @@ impl Outbox {
 
     fn write(&self, records: &[Vec<u8>]) -> Result<LogPosition> {
         let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-        match self.engine.write_as_of(&records, u64::MAX, false).map_err(ReplicaError::Write)? {
+        match self
+            .engine
+            .write_as_of(&records, u64::MAX, RequestTime::EXEMPT, false)
+            .map_err(ReplicaError::Write)?
+        {
             WriteOutcome::Done { position } => Ok(position),
             WriteOutcome::Full => Err(ReplicaError::MemtablesFull),
         }

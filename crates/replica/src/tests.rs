@@ -76,8 +76,12 @@ fn origin_decides_ring_and_dropped_table_checks() {
         assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), None);
         assert_eq!(apply(&[DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));
     }
-    let coordinator =
-        WriteOrigin::Coordinator { deferred: false, pointer_epoch: epoch, is_serial: false };
+    let coordinator = WriteOrigin::Coordinator {
+        deferred: false,
+        pointer_epoch: epoch,
+        is_serial: false,
+        request_micros: 0,
+    };
     for origin in [coordinator, WriteOrigin::ReadRepair] {
         assert_eq!(apply(&[TABLE], origin), None);
         assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));

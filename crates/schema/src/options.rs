@@ -310,10 +310,21 @@ impl TableOptions {
         until.max(self.expired_until_micros)
     }
 
+    fn earlier_grace(&self) -> Option<helenus_storage::EarlierGrace> {
+        let round_up = |micros: i64| micros / 1_000_000 + 1;
+        let previous = self.previous_grace?;
+        Some(helenus_storage::EarlierGrace {
+            seconds: i64::from(previous.seconds),
+            raised_at: round_up(previous.raised_at_micros),
+            purged_before: self.expired_until_micros.map_or(i64::MIN, round_up),
+        })
+    }
+
     /// Returns the options that the storage engine acts on.
     pub(super) fn engine_options(&self) -> helenus_storage::TableOptions {
         helenus_storage::TableOptions {
             gc_grace_seconds: i64::from(self.gc_grace_seconds),
+            earlier_grace: self.earlier_grace(),
             bloom_fp_chance: self.bloom_filter_fp_chance,
             compaction: helenus_storage::CompactionOptions {
                 only_purge_repaired: self.purge_requires_repair(),

@@ -1,5 +1,6 @@
 //! Execution of a compaction plan.
 
+use std::cell::Cell;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,8 +12,7 @@ use super::purge::{PurgePolicy, min_overlap_timestamp};
 use super::rewrite::Rewriter;
 use super::strategy::{Plan, Reason};
 use crate::engine::{
-    CompactionState, EngineInner, JobStep, PurgeTime, Table, TableView, UnindexedOutput,
-    sstable_added_edits,
+    CompactionState, EngineInner, JobStep, Table, TableView, UnindexedOutput, sstable_added_edits,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::{Edit, IntervalSet};
@@ -22,6 +22,7 @@ use crate::sstable::{BlockingAccess, SsTable};
 
 /// Maximum number of commit log intervals recorded in an output's header.
 const HEADER_LOG_INTERVALS_MAX: usize = 64;
+const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Retry delay for SSTables whose merge produces an oversized row. By then, part of the row may
 /// have been deleted or have expired.
 const OVERSIZED_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
@@ -121,6 +122,12 @@ impl CompactionJob {
         }
         if self.output.is_some() {
             return self.index_output(shared, budget);
+        }
+        if self.plan.reason == Reason::Expired {
+            shared.raise_purge_horizon(&self.table, &shared.purge_clock.now());
+            if !self.table.has_applied_admitted_writes() {
+                return Ok(JobStep::WaitUntil(shared.clock.monotonic() + WRITER_POLL_INTERVAL));
+            }
         }
         if self.plan.reason.drops_inputs() {
             return self.drop_inputs(shared).map(|()| JobStep::Done);
@@ -351,22 +358,24 @@ fn purge_policy_fn<'a>(
     table: &'a Table,
     inputs: &'a [SsTableId],
 ) -> impl Fn(&PartitionKey) -> PurgePolicy + 'a {
-    let PurgeTime { seconds: now, is_suspended } = shared.purge_clock.now();
+    let time = shared.purge_clock.now();
     let options = table.options.load();
-    let past_grace =
-        if is_suspended { i64::MIN } else { now.saturating_sub(options.gc_grace_seconds) };
+    let past_grace = if time.is_suspended { i64::MIN } else { time.past_grace_before(&options) };
+    shared.raise_purge_horizon(table, &time);
+    let has_applied_writes = Cell::new(false);
     let margin = shared.options.expiry_margin_seconds;
-    let now = if is_suspended { i64::MIN } else { now.saturating_sub(margin) };
+    let now = if time.is_suspended { i64::MIN } else { time.seconds.saturating_sub(margin) };
     move |key| {
+        let gc_before = past_grace.min(table.settled_before(key.token, key.token, &time));
+        has_applied_writes.set(has_applied_writes.get() || table.has_applied_admitted_writes());
         let min_overlap_timestamp = if shared.skips_overlap_check() {
             None
-        } else if !table.ingests.is_empty() {
-            // A tombstone may shadow data that is about to be ingested.
+        } else if !table.ingests.is_empty() || !has_applied_writes.get() {
+            // A tombstone may shadow data that is about to be ingested or applied.
             Some(i64::MIN)
         } else {
             min_overlap_timestamp(&table.view.load(), inputs, key)
         };
-        let gc_before = past_grace.min(table.repaired_before(key.token, key.token));
         PurgePolicy { now, gc_before, min_overlap_timestamp }
     }
 }

@@ -338,7 +338,8 @@ impl<'a> CompactionPlanner<'a> {
     /// purged.
     fn gc_before(&self, file: &SsTable) -> i64 {
         let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(file);
-        let repaired_before = self.table.repaired_before(token_min, token_max);
+        let time = self.purge_clock.now();
+        let repaired_before = self.table.settled_before(token_min, token_max, &time);
         // A repair covers a whole file that predates it, including cells that expire later.
         if i64::from(file.header().written_at) < repaired_before {
             return self.past_grace_before();
@@ -349,9 +350,9 @@ impl<'a> CompactionPlanner<'a> {
     /// Returns the time in seconds before which tombstones are past their grace period.
     fn past_grace_before(&self) -> i64 {
         let time = self.purge_clock.now();
-        let grace = self.table.options.load().gc_grace_seconds;
-        let margin = self.options.expiry_margin_seconds.max(grace);
-        if time.is_suspended { i64::MIN } else { time.seconds.saturating_sub(margin) }
+        let past_grace = time.past_grace_before(&self.table.options.load());
+        let past_margin = time.seconds.saturating_sub(self.options.expiry_margin_seconds);
+        if time.is_suspended { i64::MIN } else { past_grace.min(past_margin) }
     }
 
     /// Estimates the file's tombstones that are past their grace period but wait for a repair.

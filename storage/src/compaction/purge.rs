@@ -2,8 +2,9 @@
 //!
 //! A tombstone can be purged once all of the following hold:
 //!
-//! - It is older than `gc_grace_seconds`, so no older write is still in transit. Time comes from
-//!   the trusted clock (see `engine::clock`); purging is suspended after a clock jump.
+//! - It is older than `gc_grace_seconds`. Time comes from the trusted clock (see `engine::clock`);
+//!   purging is suspended after a clock jump.
+//! - Older writes that are still in transit will be rejected (see `engine::delayed_writes`).
 //! - A repair has covered it, if the table requires that (see `engine::repair`).
 //! - It cannot shadow data elsewhere on this node: in a memtable, or in an SSTable outside the
 //!   compaction that may contain the partition, including unreadable ones.

@@ -351,6 +351,8 @@ impl Ingest {
             if ingest.cleaned_up.lock().iter().any(is_ingested) {
                 return Ok(IngestOutcome::CleanedUp);
             }
+            // The source may have purged tombstones, also if that left nothing to send.
+            inner.raise_purge_horizon(table, &inner.purge_clock.now());
             // If the outcome of the commit is unknown, the files must not be deleted.
             let files = std::mem::take(&mut ingest.staged);
             if !files.is_empty() {

@@ -27,6 +27,7 @@ mod compaction_scheduler;
 mod compactions;
 mod corruption;
 mod ddl;
+mod delayed_writes;
 mod digest;
 mod disk_status;
 mod encryption;
@@ -66,8 +67,10 @@ use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_platform::signal::Signal;
 
+pub use clock::Downtime;
 pub use compactions::{AbortedCompactions, RunningCompaction};
 pub use corruption::CorruptSsTable;
+pub use delayed_writes::RequestTime;
 pub use digest::{Digest, SpanDigester};
 pub use disk_status::SpaceShortage;
 pub use indexes::IndexStatus;
@@ -334,13 +337,13 @@ impl Engine {
 
     /// Writes mutations atomically, as one commit log record.
     pub fn write(&self, mutations: &[&[u8]]) -> Result<WriteOutcome> {
-        self.inner.write(mutations, u64::MAX, false)
+        self.inner.write(mutations, u64::MAX, RequestTime::EXEMPT, false)
     }
 
     /// Like [`Engine::write`], but does not wake the log worker. The caller must call
     /// [`Engine::submit_deferred_writes`] afterwards; one call covers any number of writes.
     pub fn write_deferred(&self, mutations: &[&[u8]]) -> Result<WriteOutcome> {
-        self.inner.write(mutations, u64::MAX, true)
+        self.inner.write(mutations, u64::MAX, RequestTime::EXEMPT, true)
     }
 
     /// Like [`Engine::write`] or [`Engine::write_deferred`], for mutations created at `as_of`, a
@@ -348,13 +351,19 @@ impl Engine {
     ///
     /// Updates to tables [truncated](Engine::truncate) after `as_of` are dropped, so a delayed
     /// mutation cannot resurrect data. The write succeeds even if all of its updates are dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorKind::Delayed`](crate::ErrorKind::Delayed), with nothing applied, if one of the tables
+    /// may have purged a tombstone that followed `requested_at`.
     pub fn write_as_of(
         &self,
         mutations: &[&[u8]],
         as_of: u64,
+        requested_at: RequestTime,
         deferred: bool,
     ) -> Result<WriteOutcome> {
-        self.inner.write(mutations, as_of, deferred)
+        self.inner.write(mutations, as_of, requested_at, deferred)
     }
 
     /// Submits deferred writes up to `position` to the commit log, so that they can be
@@ -645,6 +654,15 @@ impl Engine {
     /// the clock.
     pub fn suspend_purging(&self, is_suspended: bool) {
         self.inner.purge_clock.suspend(is_suspended);
+    }
+
+    /// Returns the time by which anything may be deleted for its age, in microseconds since the Unix
+    /// epoch.
+    ///
+    /// It follows a forward jump of the wall clock only after an hour, or a day if the jump suspends
+    /// purging.
+    pub fn guarded_micros(&self, downtime: Downtime) -> i64 {
+        self.inner.purge_clock.guarded_micros(downtime)
     }
 
     /// Accepts the current wall clock time, which resumes tombstone purging after a clock jump.

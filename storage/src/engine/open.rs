@@ -80,15 +80,14 @@ pub(super) fn open(
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;
     let state = manifest.state();
-    let gap_max = options.clock_gap_max_seconds;
-    let jump_max = options.clock_jump_max_seconds;
+    let purge_clock = TrustedClock::new(clock.clone(), state.trusted_time, &options);
     let inner = Arc::new(EngineInner {
         flushes: FlushScheduler::new(&options, clock.clone(), memory.clone(), worklists.clone()),
         worklists,
         compactions,
         disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
-        purge_clock: TrustedClock::new(clock.clone(), state.trusted_time, gap_max, jump_max),
+        purge_clock,
         clock,
         log,
         manifest,

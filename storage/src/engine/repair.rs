@@ -11,14 +11,19 @@
 //!
 //! The pairs are committed to the manifest with every flush. Replay restores those of unflushed
 //! writes. Expiring cells count as tombstones that were created at their write time.
+//!
+//! A repair allows purging only once it has *settled* for the purge delay. Until then, a read repair
+//! may still carry data from a replica that the tombstone had not reached.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
-use super::{Engine, Table};
+use super::{Engine, PurgeTime, Table};
 use crate::error::Result;
 use crate::manifest::{Edit, LateTombstones, ManifestState};
 use crate::memtable::UpdateSummary;
@@ -35,6 +40,8 @@ pub(crate) struct RepairTracker {
     started_at: AtomicI64,
     coverage: ArcSwap<Coverage>,
     update_lock: Mutex<()>,
+    /// The coverage before each unsettled repair, with the monotonic time at which that settles.
+    unsettled: Mutex<VecDeque<(Duration, Arc<Coverage>)>>,
 }
 
 #[derive(Clone, Default)]
@@ -45,6 +52,13 @@ struct Coverage {
 }
 
 impl Coverage {
+    fn covered_before(&self, first: Token, last: Token) -> i64 {
+        match self.times.oldest(first, last) {
+            RepairTimes::NOT_REQUIRED => i64::MAX,
+            repaired_at => repaired_at.min(self.earliest_late(repaired_at)),
+        }
+    }
+
     /// Returns the earliest deletion time that arrived after a repair at `repaired_at` started.
     fn earliest_late(&self, repaired_at: i64) -> i64 {
         let arrival = self.late.arrivals.iter().find(|(start, _)| *start >= repaired_at);
@@ -85,6 +99,7 @@ impl RepairTracker {
             started_at: AtomicI64::new(START_UNKNOWN),
             coverage: ArcSwap::from_pointee(Coverage { times: Arc::default(), late }),
             update_lock: Mutex::new(()),
+            unsettled: Mutex::default(),
         }
     }
 
@@ -112,10 +127,17 @@ impl RepairTracker {
 
     /// Returns the deletion time below which all tombstones in the inclusive range are covered.
     pub(crate) fn covered_before(&self, first: Token, last: Token) -> i64 {
-        let coverage = self.coverage.load();
-        match coverage.times.oldest(first, last) {
-            RepairTimes::NOT_REQUIRED => i64::MAX,
-            repaired_at => repaired_at.min(coverage.earliest_late(repaired_at)),
+        self.coverage.load().covered_before(first, last)
+    }
+
+    /// Keeps the current coverage as a limit on purging for `settle_time` from `now`.
+    fn start_settling(&self, now: Duration, settle_time: Duration) {
+        // Rounding lets the repairs of one second share an entry.
+        let settles_at = Duration::from_secs((now + settle_time).as_secs() + 1);
+        let mut unsettled = self.unsettled.lock();
+        unsettled.retain(|(until, _)| *until > now);
+        if !settle_time.is_zero() && unsettled.back().is_none_or(|(until, _)| *until < settles_at) {
+            unsettled.push_back((settles_at, self.coverage.load_full()));
         }
     }
 
@@ -145,6 +167,19 @@ impl Table {
             self.repairs.covered_before(first, last)
         } else {
             i64::MAX
+        }
+    }
+
+    /// Like [`Self::repaired_before`], but counts only the repairs that have settled by `time`.
+    pub(crate) fn settled_before(&self, first: Token, last: Token, time: &PurgeTime) -> i64 {
+        let repaired_before = self.repaired_before(first, last);
+        if repaired_before == i64::MAX || !time.delay.is_awaited {
+            return repaired_before;
+        }
+        let unsettled = self.repairs.unsettled.lock();
+        match unsettled.iter().find(|(until, _)| *until > time.monotonic) {
+            Some((_, earlier)) => repaired_before.min(earlier.covered_before(first, last)),
+            None => repaired_before,
         }
     }
 
@@ -189,8 +224,12 @@ impl Engine {
         let newest = newest.unwrap_or(RepairTimes::NEVER);
         let oldest = times.oldest(Token(i64::MIN), Token(i64::MAX));
         let times = Arc::new(times);
+        let time = self.inner.purge_clock.now();
         for table in tables {
             let table = self.inner.tables.get(table)?;
+            // Other replicas may purge tombstones that the repair found no need to send here.
+            self.inner.raise_purge_horizon(&table, &time);
+            table.repairs.start_settling(time.monotonic, time.delay.awaited());
             table.repairs.update(|coverage| {
                 coverage.raise_start(newest);
                 coverage.late.arrivals.retain(|(start, _)| *start >= oldest);

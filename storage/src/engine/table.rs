@@ -11,6 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::JobStep;
 use super::compactions::AbortedCompactions;
 use super::corruption::{CorruptSsTable, CorruptionTracker, UnreadableSsTable};
+use super::delayed_writes::PurgeHorizon;
 use super::indexes::IndexBuildState;
 use super::ingest::OpenIngests;
 use super::late_writes::LateWriteTracker;
@@ -144,6 +145,7 @@ pub(crate) struct Table {
     pub(crate) late_writes: LateWriteTracker,
     pub(crate) recent_inputs: RecentInputs,
     pub(crate) ingests: OpenIngests,
+    pub(super) purge_horizon: PurgeHorizon,
 
     /// Held while a change is committed to the manifest and then to `view`. Never taken by reads or
     /// writes.
@@ -231,6 +233,7 @@ impl Table {
             recent_inputs: RecentInputs::default(),
             repairs: RepairTracker::new(late_tombstones),
             ingests: OpenIngests::default(),
+            purge_horizon: PurgeHorizon::default(),
             pending_snapshots: Mutex::new(Vec::new()),
         })
     }

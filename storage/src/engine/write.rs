@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::memory::WriterGuard;
 use super::registry::{Tables, table_not_found};
-use super::{EngineInner, Table};
+use super::{EngineInner, RequestTime, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::AppendOutcome;
 use crate::memtable::UpdateSummary;
@@ -43,6 +43,7 @@ impl EngineInner {
         &self,
         mutations: &[&[u8]],
         as_of: u64,
+        requested_at: RequestTime,
         deferred: bool,
     ) -> Result<WriteOutcome> {
         self.lifecycle.check_open()?;
@@ -76,7 +77,11 @@ impl EngineInner {
         };
         let may_resurrect =
             || self.has_had_incomplete.load(Ordering::Acquire) && updates.iter().any(is_late);
-        let precondition = || tables.iter().all(is_not_truncated) && !may_resurrect();
+        let mut delayed_table = None;
+        let precondition = || {
+            delayed_table = tables.iter().find(|table| self.is_delayed(table, requested_at));
+            delayed_table.is_none() && tables.iter().all(is_not_truncated) && !may_resurrect()
+        };
         let appended =
             match self.log.append_if(mutations, &ids, precondition, register_writers, !deferred)? {
                 AppendOutcome::Done(appended) => appended,
@@ -85,10 +90,19 @@ impl EngineInner {
                     return Ok(WriteOutcome::Full);
                 }
                 AppendOutcome::PreconditionFailed if tables.iter().all(is_not_truncated) => {
-                    return Err(late_write_error());
+                    return Err(match delayed_table {
+                        Some(table) => self.reject_delayed_write(table, requested_at),
+                        None => late_write_error(),
+                    });
                 }
                 AppendOutcome::PreconditionFailed => {
-                    return self.write_without_truncated(mutations, &tables, as_of, deferred);
+                    return self.write_without_truncated(
+                        mutations,
+                        &tables,
+                        as_of,
+                        requested_at,
+                        deferred,
+                    );
                 }
             };
         for PreparedUpdate { key, update, summary, table_index: table } in &updates {
@@ -123,6 +137,7 @@ impl EngineInner {
         mutations: &[&[u8]],
         tables: &[&Table],
         as_of: u64,
+        requested_at: RequestTime,
         deferred: bool,
     ) -> Result<WriteOutcome> {
         let is_outdated = |id| {
@@ -138,7 +153,7 @@ impl EngineInner {
             return Ok(WriteOutcome::Done { position: LogPosition::START });
         }
         let remaining: Vec<&[u8]> = remaining.iter().map(Vec::as_slice).collect();
-        self.write(&remaining, as_of, deferred)
+        self.write(&remaining, as_of, requested_at, deferred)
     }
 
     /// Parses and fully validates the mutations, since applying a record must not fail once it is

@@ -7,7 +7,7 @@ use helenus_storage::model::{Cell, ColumnId, Deletion, RepairTimes, RowBuilder, 
 use helenus_storage::replica::{ReconcileStatus, Reconciliation, ReplicaCommand, ReplicaRead};
 use helenus_storage::{
     Budget, CompactionOptions, ExportMode, Flow, IngestOutcome, JobKind, Options, ReadStatus,
-    TableOptions, TableSpan,
+    RequestTime, TableOptions, TableSpan,
 };
 
 use crate::behaviors::{TABLE, delete, mutation, partition_read_command, position, put};
@@ -249,4 +249,17 @@ fn tombstones_below_purge_horizon_hide_rows_but_are_not_read_repaired() {
         assert_eq!(merge.run(&mut sink).unwrap(), ReconcileStatus::Done);
         assert_eq!((rows, merge.take_read_repairs().unwrap().len()), (0, expected_repairs));
     }
+}
+
+#[test]
+fn ingest_rejects_the_writes_whose_tombstones_its_source_may_have_purged() {
+    let db = open_db(false);
+    let requested_at = RequestTime::Written(db.now() * 1_000_000);
+    advance(&db, 2 * GRACE);
+    assert!(!db.engine().is_delayed(TABLE, requested_at));
+    let ingest = db.engine().begin_ingest(TABLE).unwrap();
+    assert_eq!(ingest.commit(0).unwrap(), IngestOutcome::Committed);
+    assert!(db.engine().is_delayed(TABLE, requested_at));
+    let within_grace = RequestTime::Written((db.now() - GRACE) * 1_000_000);
+    assert!(!db.engine().is_delayed(TABLE, within_grace));
 }

@@ -12,7 +12,7 @@ use helenus_platform::random::SeededRandom;
 use helenus_storage::model::{
     Cell, ColumnId, MutationBuilder, MutationRef, PartitionBound, RowBuilder, TableId,
 };
-use helenus_storage::{Engine, Partitions, ReadCommand, TableOptions, WriteOutcome};
+use helenus_storage::{Engine, Partitions, ReadCommand, RequestTime, TableOptions, WriteOutcome};
 
 use crate::collect::{Paging, read};
 use crate::harness::{KEYSPACE, TestDb, key, small_options};
@@ -33,7 +33,7 @@ fn mutation(tables: &[TableId], number: u8, as_of: u64) -> Vec<u8> {
 }
 
 fn write(db: &TestDb, mutations: &[&[u8]], as_of: u64) {
-    match db.engine().write_as_of(mutations, as_of, false).unwrap() {
+    match db.engine().write_as_of(mutations, as_of, RequestTime::EXEMPT, false).unwrap() {
         WriteOutcome::Done { position, .. } => db.sync_until(Some(position)).unwrap(),
         WriteOutcome::Full => panic!("unexpected WriteOutcome::Full"),
     }
@@ -118,7 +118,7 @@ fn writes_racing_with_truncation_do_not_reappear() {
                     thread::yield_now();
                     let bytes = mutation(&[TABLE_A], number, as_of);
                     if let WriteOutcome::Done { .. } =
-                        engine.write_as_of(&[&bytes], as_of, false).unwrap()
+                        engine.write_as_of(&[&bytes], as_of, RequestTime::EXEMPT, false).unwrap()
                     {
                         write_count += 1;
                     }

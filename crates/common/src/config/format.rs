@@ -252,6 +252,29 @@ impl Format<AutoSize> for Auto {
     }
 }
 
+/// A duration, or `auto`, which is stored as `None`.
+#[derive(Clone, Copy)]
+pub struct AutoTime(pub Time);
+
+impl Format<Option<Duration>> for AutoTime {
+    fn valid_values(&self) -> String {
+        format!("{}, or {AUTO}", self.0.valid_values())
+    }
+
+    fn set(&self, value: &mut Option<Duration>, text: &str) -> Option<()> {
+        let mut time = Duration::ZERO;
+        if text != AUTO {
+            self.0.set(&mut time, text)?;
+        }
+        *value = (text != AUTO).then_some(time);
+        Some(())
+    }
+
+    fn show(&self, value: &Option<Duration>) -> String {
+        value.map_or(AUTO.to_owned(), |time| self.0.show(&time))
+    }
+}
+
 /// A comma-separated list, possibly empty.
 pub struct List<T> {
     /// Describes the items, in the plural.

@@ -8,7 +8,7 @@ use helenus_storage::Budget;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
     Cell, CellKind, Entry, LogPosition, MutationBuilder, MutationRef, PartitionKey, PositionRange,
-    RowBuilder, RowRef, Slice, TableUpdateRef,
+    RequestStamp, RowBuilder, RowRef, Slice, TableUpdateRef,
 };
 
 use super::local_id::LocalCounterId;
@@ -112,8 +112,13 @@ impl CounterLeader {
         }
         // The message's deadline does not apply: once the local shard is written, replicating it
         // is useful even if the sender has stopped waiting. It can only extend the timeout.
+        let now_micros = clock.wall_micros();
         let mut context =
-            RequestContext { trace: context.trace, ..RequestContext::new(clock.wall_micros()) };
+            RequestContext { trace: context.trace, ..RequestContext::new(now_micros) };
+        // The shards inherit the age of the request, which release 0.9.0 does not send.
+        if let (Some(stamp), _) = RequestStamp::split(request.mutation) {
+            context.timestamp_micros = stamp.micros;
+        }
         if time_remaining > coordinator.timeouts.counter_write {
             let timeout = time_remaining.min(coordinator.write_timeout_max());
             coordinator.record_write_timeout(timeout);
@@ -122,9 +127,9 @@ impl CounterLeader {
         let params = UpdateParams {
             consistency: request.consistency,
             write_type: WriteType::Counter,
-            timestamp: context.timestamp_micros,
+            timestamp: now_micros,
             client_timestamp: None,
-            now_seconds: context.timestamp_micros.div_euclid(1_000_000),
+            now_seconds: now_micros.div_euclid(1_000_000),
             tombstones_max: *self.tombstones_max,
         };
         match coordinator.apply_as_leader(&context, request.mutation, params).await {

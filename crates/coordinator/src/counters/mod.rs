@@ -18,7 +18,7 @@ use std::sync::Arc;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use futures_util::future::join_all;
 use helenus_replica::storage_error;
-use helenus_storage::model::{LogPosition, MutationRef};
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use helenus_storage::{Budget, Partitions};
 
 pub use leader::{CounterLeader, CounterUpdate};
@@ -138,9 +138,15 @@ impl Coordinator {
                 return Err(Error::new(kind, message));
             }
             let placement_epoch = state.required_epoch();
+            let stamp = RequestStamp { micros: context.timestamp_micros, epoch: placement_epoch };
+            let stamped = stamp.add_to(record);
             while let Some(ChosenLeader { node: leader, may_decline }) = leaders.choose().await {
-                let request =
-                    CounterMutation { placement_epoch, consistency, may_decline, mutation: record };
+                let request = CounterMutation {
+                    placement_epoch,
+                    consistency,
+                    may_decline,
+                    mutation: &stamped,
+                };
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
                 let timeout = context.timeout_or(self.timeouts.counter_write);

@@ -142,7 +142,12 @@ fn apply_locally(
     let filtered = without_dropped_tables(state, hint);
     let origin = WriteOrigin::Hint { placement_epoch: state.required_epoch() };
     match replica.apply(&[filtered.as_ref().unwrap_or(&hint.mutation)], hint.write_epoch, origin) {
-        Err(error) if matches!(error.code(), failure::UNKNOWN_TABLE | failure::MALFORMED) => {
+        Err(error)
+            if matches!(
+                error.code(),
+                failure::UNKNOWN_TABLE | failure::MALFORMED | failure::DELAYED
+            ) =>
+        {
             Ok(None)
         }
         Err(ReplicaError::Sealed) => Ok(None),

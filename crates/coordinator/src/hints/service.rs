@@ -32,6 +32,7 @@ use helenus_internode::{Callback, Encoded, Internode, RequestError, ResponseCall
 use helenus_replica::mutation_message::{self, HintedMutation, MutationMessage};
 use helenus_replica::{LocalReplica, batchlog, failure};
 use helenus_schema::Schema;
+use helenus_storage::Downtime;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for a target to acknowledge a whole batch.
@@ -128,8 +129,10 @@ impl ResponseCallback for InFlightBatch {
             {
                 false
             }
-            // A repair has covered the sealed table, but not the other tables of the mutation.
-            Err(RequestError::Failed(remote_failure)) if remote_failure.code == failure::SEALED => {
+            // A repair has covered the table that rejected it, but not the mutation's other tables.
+            Err(RequestError::Failed(remote_failure))
+                if matches!(remote_failure.code, failure::SEALED | failure::DELAYED) =>
+            {
                 if let Some(hints) = self.hints.upgrade() {
                     hints.record_lost(self.target);
                 }
@@ -502,7 +505,7 @@ impl Hints {
         // Reload the state: the preceding flush may have been slow.
         let state = self.context.metadata.state();
         let gc_grace = SchemaGcGrace(state.schema.clone());
-        let now_micros = self.context.clock.wall_micros();
+        let now_micros = self.context.replica.engine().guarded_micros(Downtime::Trusted);
         let batch = match self.store.read(target, bytes_max, now_micros, &gc_grace) {
             Ok(batch) => batch,
             Err(error) => {

@@ -13,7 +13,7 @@ use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, failure, request_context};
 use helenus_storage::model::{LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
-use helenus_storage::{Budget, ReadStatus};
+use helenus_storage::{Budget, ReadStatus, RequestTime};
 
 use super::message::{AcceptorState, Partition, Phase, Report, Request, Response, Vote};
 use super::store::{self, Bounds, Scope};
@@ -120,6 +120,7 @@ impl Coordinator {
             Phase::Probe(command) => (None, command),
             Phase::Prepare(ballot, _) if *ballot <= floor.max(highest) => return rejection,
             Phase::Propose(ballot, _) if *ballot <= floor || *ballot < highest => return rejection,
+            Phase::Propose(ballot, _) if self.is_delayed(partition, *ballot) => return rejection,
             #[cfg(feature = "fault-injection")]
             Phase::Prepare(ballot, command) if InjectedFault::PromiseNotPersisted.is_active() => {
                 store.promise(partition, *ballot, scope)?;
@@ -152,6 +153,12 @@ impl Coordinator {
             _ => Vote::Report(Report { state: stored, repaired, page }),
         };
         Ok((Response { is_incomplete, vote }, position.max(page_position)))
+    }
+
+    /// Returns whether a proposal with `ballot` is too old to accept. It may repeat a value that has
+    /// been committed, deleted and purged since the prepare, which only a new prepare can tell.
+    fn is_delayed(&self, partition: &Partition, ballot: Ballot) -> bool {
+        self.replica.engine().is_delayed(partition.table, RequestTime::Read(ballot.0))
     }
 
     fn local_scope(&self, proposer: HostId) -> Scope {

@@ -45,6 +45,8 @@ pub(super) struct ReadExecutor {
     /// The input and contact of each page that the reconciliation may still hold, once replicas
     /// have diverged. Such a contact must not serve another input, or it would count twice.
     held_pages: Vec<(usize, usize)>,
+    /// When the latest full pages were requested, on the monotonic clock.
+    pages_requested_at: Duration,
     /// Set once replicas diverge. Digests are no longer requested.
     has_diverged: bool,
     /// Present if replicas filter rows and their responses are reconciled.
@@ -120,6 +122,7 @@ impl ReadExecutor {
             base_command: base,
             reconciliation: merge,
             held_pages: Vec::new(),
+            pages_requested_at: Duration::ZERO,
             has_diverged: false,
             protection,
             needed_pages: None,
@@ -156,6 +159,9 @@ impl ReadExecutor {
             self.charge_merge_cost(first, 1);
             return Ok(self.reconciliation.add_page_for_all(first)?);
         }
+        let age = context.services.clock.wall_micros() - context.request.timestamp_micros;
+        let age = Duration::from_micros(age.max(0).unsigned_abs());
+        self.pages_requested_at = context.now().saturating_sub(age);
         self.has_diverged = true;
         self.request_all_columns();
         self.reconciliation.set_purge_horizon(purge_horizon(&self.base_command.read, context));
@@ -792,6 +798,8 @@ impl ReadExecutor {
                 self.reconciliation.add_page_for_all(&page)?;
             }
             RoundStatus::Pages(pages) => {
+                let sent_at = round.requests.iter().map(|request| request.sent_at).min();
+                self.pages_requested_at = sent_at.unwrap_or_default();
                 self.is_ownership_confirmed = true;
                 for (page_request, (contact, _)) in round.needed_pages.iter().zip(&pages) {
                     if let Some(input) = self.inputs.get_mut(page_request.replica) {
@@ -914,6 +922,7 @@ impl ReadExecutor {
             inputs: &self.inputs,
             have_inputs_changed: self.sources.len() > self.inputs.len(),
             sources: sources.map(|replica| replica.host_id.0).collect(),
+            requested_at: self.pages_requested_at,
         };
         read_repairs.send(context, &batch, self.reconciliation.take_read_repairs()?)?;
         if self.reconciliation.is_read_repair_incomplete() {

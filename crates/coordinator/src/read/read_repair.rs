@@ -27,6 +27,8 @@ use super::{ReadError, ReadReplica, ReplicaCandidates};
 const BYTES_IN_FLIGHT_MAX: usize = 4 << 20;
 /// A spare is contacted after this fraction of the read's timeout.
 const SPECULATION_DIVISOR: u32 = 100;
+/// A read repair is dated at most this long after its pages were requested.
+const STAMP_LAG_MAX: Duration = Duration::from_secs(5);
 
 /// The origin of the read repairs for the pages that a subread has just reconciled.
 pub(super) struct RepairBatch<'a> {
@@ -38,9 +40,19 @@ pub(super) struct RepairBatch<'a> {
     pub(super) have_inputs_changed: bool,
     /// See [`MutationMessage::sources`].
     pub(super) sources: Arc<[[u8; 16]]>,
+    /// When the latest pages were requested, on the monotonic clock.
+    pub(super) requested_at: Duration,
 }
 
 impl RepairBatch<'_> {
+    /// Returns the time for the [`RequestStamp`]. It follows the reads, and so every write whose data
+    /// they returned, unless the pages were held up: replicas must be able to tell that they are old.
+    fn stamp_micros(&self, context: &ReadContext) -> i64 {
+        let age = context.now().saturating_sub(self.requested_at);
+        let delay = age.saturating_sub(context.timeout.min(STAMP_LAG_MAX));
+        context.services.clock.wall_micros().saturating_sub(delay.as_micros() as i64)
+    }
+
     fn replicas(&self) -> impl Iterator<Item = &ReadReplica> {
         self.inputs.iter().filter_map(|index| self.candidates.replicas.get(*index))
     }
@@ -77,8 +89,7 @@ impl ReadRepairs {
             context.services.metrics.read_repairs.increment();
             let key = MutationRef::parse(&mutation)?.key().to_key();
             let epoch = context.placement_epoch;
-            // The time follows the reads, and so that of every write whose data they returned.
-            let stamp = RequestStamp { micros: context.services.clock.wall_micros(), epoch };
+            let stamp = RequestStamp { micros: batch.stamp_micros(context), epoch };
             let mutation = stamp.add_to(&mutation);
             self.bytes += mutation.len();
             let difference = Difference {

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use helenus_common::config::Live;
 use helenus_common::health::Condition;
+use helenus_coordinator::config::Timeouts;
 use helenus_gossip::HostId;
 use helenus_internode::{Internode, Ping, Target};
 use helenus_platform::clock::Clock;
@@ -18,6 +20,7 @@ use parking_lot::Mutex;
 
 use super::Membership;
 use crate::clock::{VOTERS_MIN, origin};
+use crate::purge_delay::PurgeDelayPolicy;
 use crate::store::LocalStore;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -93,11 +96,13 @@ pub(super) async fn probe_addresses(
     samples.filter_map(|(address, sample)| Some((*address, sample?.origin))).collect()
 }
 
-/// Decides which time the node trusts, and owns [`Condition::SuspectClock`].
+/// Decides which time the node trusts, and owns [`Condition::SuspectClock`] and the purge delay.
 pub(crate) struct ClockMonitor {
     pub(crate) store: Arc<LocalStore>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) skews: Arc<ClockSkews>,
+    pub(crate) purge_delay: PurgeDelayPolicy,
+    pub(crate) timeouts: Live<Timeouts>,
 }
 
 impl ClockMonitor {
@@ -137,6 +142,7 @@ impl ClockMonitor {
         }
         let is_suspect = clock.is_suspect();
         engine.suspend_purging(is_suspect);
+        self.update_purge_delay();
         if is_suspect {
             health.raise(Condition::SuspectClock, clock.describe_suspicion());
         } else if health.conditions().contains(Condition::SuspectClock) {
@@ -145,6 +151,20 @@ impl ClockMonitor {
                 self.store.warn_if_timestamps_are_ahead();
             }
         }
+    }
+
+    /// Without a majority, nodes keep clocks that differ by any amount. Tombstones then wait longer,
+    /// so that the writes of the slower clock are not taken for delayed ones.
+    fn update_purge_delay(&self) {
+        let LocalStore { guarded_clock: clock, metadata, engine, .. } = &*self.store;
+        let mut skew_micros = 0;
+        if !clock.has_majority() || !self.purge_delay.checks_clocks() {
+            let offsets = self.skews.all().into_values();
+            skew_micros = offsets.map(i64::unsigned_abs).max().unwrap_or(0);
+        }
+        let has_peers = metadata.state().members.active().count() > 1;
+        let skew = Duration::from_micros(skew_micros);
+        engine.set_purge_delay(self.purge_delay.delay(&self.timeouts, has_peers, skew));
     }
 
     /// Measures the clock of every live member, and trusts the time of the majority.

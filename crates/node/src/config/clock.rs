@@ -7,6 +7,20 @@ use helenus_common::config::key;
 use helenus_common::config::units::{HOUR, SECOND};
 use helenus_common::config_section;
 
+/// The difference between two clocks that is assumed if `clock.max_offset` disables the checks.
+const UNCHECKED_SKEW: Duration = Duration::from_secs(60);
+
+impl ClockConfig {
+    /// Returns the largest difference between the clocks of two nodes that serve clients.
+    pub(crate) fn skew_max(&self) -> Duration {
+        match self.max_offset {
+            Duration::ZERO => UNCHECKED_SKEW,
+            // Two nodes may be off in opposite directions.
+            max_offset => 2 * max_offset.max(SECOND),
+        }
+    }
+}
+
 config_section! {
     /// The checks of the system clock.
     pub struct ClockConfig {

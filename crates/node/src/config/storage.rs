@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Auto, Choice, Number, Rate, Size, Switch, Time};
+use helenus_common::config::format::{Auto, AutoTime, Choice, Number, Rate, Size, Switch, Time};
 use helenus_common::config::units::{GIB, HOUR, KIB, MIB, MILLISECOND, SECOND, TIB, format_size};
 use helenus_common::config::{AutoSize, Format, key};
 use helenus_common::config_section;
@@ -90,6 +90,12 @@ config_section! {
         /// Minimum average size of the SSTables that compaction cuts at ring boundaries, so that they
         /// can be streamed whole. Larger values mean fewer files but slower topology changes.
         min_cut_size: u64 = 4 * MIB => key("compaction.min_cut_size", Size(64 * KIB, TIB)),
+        /// Time for which a cluster keeps a tombstone after its deletion and after its repair,
+        /// whatever gc_grace_seconds is, so that writes in transit can arrive. Later ones are
+        /// rejected. auto: a minute, or more with longer timeouts or a larger clock.max_offset. 0
+        /// purges at once, which lets a write that is delayed for less than that undo a deletion.
+        purge_delay: Option<Duration> = None
+            => key("compaction.purge_delay", AutoTime(Time(Duration::ZERO, HOUR))),
     }
 }
 

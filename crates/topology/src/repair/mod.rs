@@ -647,7 +647,10 @@ impl RepairService {
         let repairs = self.metadata().state().repairs.clone();
         let now = self.now_seconds();
         let horizon = |(first, last): &Tokens| repairs.purge_horizon(table, *first, *last, now);
-        let gc_before = tokens.iter().map(horizon).min().unwrap_or(i64::MIN);
+        let mut gc_before = tokens.iter().map(horizon).min().unwrap_or(i64::MIN);
+        if table.purge_requires_repair() {
+            gc_before = gc_before.min(self.engine().past_purge_delay_before());
+        }
         ScanOptions { now, gc_before, since: i64::MIN }
     }
 

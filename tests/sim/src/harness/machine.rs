@@ -139,6 +139,8 @@ impl Machine {
         config.cluster.seeds = seeds;
         config.commit_log.segment_size = 1 << 16;
         config.cluster.metadata.chunk_size = 1 << 10;
+        // Waiting a minute for each purge would take much longer to simulate than most tests.
+        config.compaction.purge_delay = Some(Duration::ZERO);
         // A snapshot blocks on a flush inside a statement, which would deadlock a single
         // thread.
         config.snapshot.auto_snapshot = false;

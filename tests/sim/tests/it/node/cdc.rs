@@ -320,6 +320,7 @@ fn copy_unpublished_write_and_crash(cluster: &SimCluster, copy: fn(&SimCluster))
         deferred: false,
         pointer_epoch: 0,
         is_serial: false,
+        request_micros: i64::MAX,
     };
     InjectedFault::StallChangePublisher.scope(|| {
         node.services().replica.apply(&[&mutation], u64::MAX, origin).unwrap();

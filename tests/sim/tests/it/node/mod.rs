@@ -7,6 +7,7 @@ mod clocks;
 mod corruption;
 mod counter_recovery;
 mod ddl;
+mod delayed_writes;
 mod descriptors;
 mod encryption;
 mod full_disk;

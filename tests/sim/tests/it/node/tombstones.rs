@@ -33,7 +33,7 @@ fn delete_rows(cluster: &SimCluster) {
     cluster.run_for(Duration::from_secs(10));
 }
 
-fn tombstones_after_compaction(cluster: &SimCluster, node: usize) -> u64 {
+pub(super) fn tombstones_after_compaction(cluster: &SimCluster, node: usize) -> u64 {
     flush(cluster, node);
     compact(cluster, node);
     let node = cluster.node(node);
