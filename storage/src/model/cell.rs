@@ -158,7 +158,8 @@ impl<'a> Cell<'a> {
     /// Returns `Greater` if this cell supersedes `other`, a cell with the same column and path.
     ///
     /// Compares, in order: higher timestamp; tombstone over expiring over live; later expiry or
-    /// deletion time; shorter TTL; larger value as unsigned bytes; larger original path. The order
+    /// deletion time; shorter TTL; a value over one that was dropped on expiry, perhaps by a clock
+    /// that was ahead; larger value as unsigned bytes; larger original path. The order
     /// is total, so the result does not depend on argument order. Two counter cells do not compete:
     /// [`crate::model::merge`] merges their shards.
     #[inline]
@@ -175,15 +176,16 @@ impl<'a> Cell<'a> {
         matches!(self.kind, CellKind::CounterTombstone { .. })
     }
 
-    /// Returns the kind's rank, expiry or deletion time, TTL, and whether the value was dropped.
+    /// Returns the kind's rank, expiry or deletion time, TTL, and whether it has kept an
+    /// expiring value.
     fn precedence(&self) -> (u8, i64, Reverse<u32>, bool) {
         match self.kind {
             CellKind::Live | CellKind::Counter => (0, 0, Reverse(0), false),
-            CellKind::Expiring { ttl, expiry } => (1, expiry, Reverse(ttl), false),
-            CellKind::Expired { ttl, expiry } => (1, expiry, Reverse(ttl), true),
+            CellKind::Expiring { ttl, expiry } => (1, expiry, Reverse(ttl), true),
+            CellKind::Expired { ttl, expiry } => (1, expiry, Reverse(ttl), false),
             CellKind::Tombstone { local_deletion_time }
             | CellKind::CounterTombstone { local_deletion_time } => {
-                (2, local_deletion_time, Reverse(0), true)
+                (2, local_deletion_time, Reverse(0), false)
             }
         }
     }
@@ -259,7 +261,7 @@ mod tests {
     fn expired_cell_reconciles_like_expiring_cell() {
         let kind = CellKind::Expired { ttl: 5, expiry: 9 };
         let expired = Cell { kind, ..Cell::live(C, 2, b"") };
-        assert_wins(expired, Cell::expiring(C, 2, 5, 9, b"z"));
+        assert_wins(Cell::expiring(C, 2, 5, 9, b""), expired);
         assert_wins(expired, Cell::expiring(C, 2, 5, 8, b"z"));
         assert_wins(Cell::expiring(C, 2, 5, 10, b"z"), expired);
         assert_wins(Cell::tombstone(C, 2, 0), expired);

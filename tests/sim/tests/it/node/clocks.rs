@@ -317,3 +317,44 @@ fn guide_recovers_from_timestamps_in_the_future() {
         assert!(timestamp_error(&cluster, 0) < SECOND_MICROS);
     }
 }
+
+#[test]
+fn read_repair_during_a_jump_drops_no_values() {
+    let cluster = SimCluster::new(5, 3).configure(|_, config| {
+        config.repair.enabled = false;
+        config.cluster.hints.window = Duration::ZERO;
+    });
+    let cluster = cluster.start_all();
+    create_schema(&cluster);
+    cluster.stop(2);
+    let insert = "INSERT INTO k.t (a, v) VALUES (1, 1) USING TTL 86400";
+    cluster.execute(0, insert, Consistency::Quorum).unwrap();
+    cluster.start(2);
+    cluster.await_all_up();
+    let select = "SELECT v FROM k.t WHERE a = 1 AND v = 1 ALLOW FILTERING";
+    step_all(&cluster, 48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    assert_eq!(cluster.count_rows(0, "SELECT v FROM k.t WHERE a = 1", Consistency::All), 0);
+    step_all(&cluster, -48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    assert_eq!(cluster.count_rows(0, select, Consistency::All), 1);
+}
+
+#[test]
+fn hints_survive_a_jump() {
+    let cluster = start(3);
+    cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 3600");
+    cluster.stop(2);
+    cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::Quorum).unwrap();
+    cluster.partition_one_way(0, 2);
+    cluster.start(2);
+    cluster.await_serving([2]);
+    step_all(&cluster, 48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    cluster.run_for(15 * SECOND);
+    cluster.heal();
+    cluster.run_until("no hints remain", || cluster.node(0).hints().unwrap().backlog().is_empty());
+    step_all(&cluster, -48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 1);
+}
