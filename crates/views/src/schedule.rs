@@ -162,7 +162,8 @@ impl Tracker {
     fn needs_sweep(&self, build: &ViewBuild, config: &ViewConfig, now: Now) -> bool {
         let sweep = build.scan(ScanKind::Sweep);
         let last = sweep.unwrap_or(build.fill());
-        let age = time_since(last.updated_at_micros, now.wall_micros);
+        // A scan that is dated in the future must not postpone the next one.
+        let age = Duration::from_micros(now.wall_micros.abs_diff(last.updated_at_micros));
         if !self.sweep.is(sweep) || !build.is_built() || !last.is_complete() {
             return false;
         }

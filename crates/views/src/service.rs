@@ -61,7 +61,7 @@ pub struct ViewService {
     pub(crate) build_turn: Semaphore,
     /// Held during any other step.
     pub(crate) upkeep_turn: Semaphore,
-    /// Set until a fill of every view has started after a loss of writes.
+    /// Set until a fill of every view has started after a loss of writes or a wrong clock.
     must_refill: AtomicBool,
     log_limiter: LogRateLimiter,
 }
@@ -133,6 +133,7 @@ impl ViewService {
         let interval = SAMPLE_INTERVAL.min(context.config.sweep_delay);
         let mut jobs = Jobs::default();
         let mut sample_at = Duration::ZERO;
+        let mut clock_origin = i64::MAX;
         loop {
             let changed = signal.changed_since(signal.version());
             let state = context.metadata.state();
@@ -145,9 +146,38 @@ impl ViewService {
             if now >= sample_at {
                 sample_at = now + interval;
                 self.schedule.lock().observe(context.replica.engine(), &state, now);
+                self.refill_if_clock_went_back(&state, &mut clock_origin);
                 self.start_due_jobs(&state, &mut jobs);
             }
             jobs.run_until(context.runtime.timeout(sample_at - now, changed)).await;
+        }
+    }
+
+    /// Requests a fill if the clock has gone back to before a scan, or has started there.
+    ///
+    /// The guarded time cannot detect every wrong clock: a new node has nothing to compare it with.
+    /// Such a scan may have dropped the pointers of rows that had not expired. `last_origin` is the
+    /// difference between the wall and monotonic times at the previous call.
+    fn refill_if_clock_went_back(&self, state: &ClusterState, last_origin: &mut i64) {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::SweepByUnguardedClock.is_active() {
+            return;
+        }
+        let ViewContext { clock, clock_skew_max, .. } = &self.context;
+        let skew_micros = clock_skew_max.as_micros() as i64;
+        let now_micros = clock.wall_micros();
+        let origin = now_micros - clock.monotonic().as_micros() as i64;
+        if origin + skew_micros >= std::mem::replace(last_origin, origin) {
+            return;
+        }
+        for view in state.schema.views() {
+            let build = state.view_build(view.id);
+            let scans = [build.fill()].into_iter().chain(build.scan(ScanKind::Sweep));
+            let fenced_at = state.view_state(view.id).map(|fence| fence.fence_micros);
+            let mut times = scans.map(|scan| scan.updated_at_micros).chain(fenced_at);
+            if times.any(|micros| micros > now_micros + skew_micros) {
+                self.must_refill.store(true, Ordering::Relaxed);
+            }
         }
     }
 

@@ -9,11 +9,13 @@ use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
 use helenus_common::context::RequestContext;
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::WriteOptions;
 use helenus_coordinator::views::ViewPosition;
 use helenus_schema::ViewMapping;
-use helenus_storage::Partitions;
 use helenus_storage::model::{KeyspaceId, LogPosition, TableId};
+use helenus_storage::{Downtime, Partitions};
 
 use crate::error::{Result, ViewError};
 use crate::service::ViewService;
@@ -139,10 +141,16 @@ impl ViewService {
 
 impl Step<'_> {
     /// Returns the time at which TTLs are evaluated, in seconds since the Unix epoch. A reader with
-    /// a slower clock must find the pointer of every row that it considers live.
+    /// a slower clock must find the pointer of every row that it considers live, also once a jump of
+    /// this node's clock has been corrected.
     pub(crate) fn ttl_now(&self) -> i64 {
-        let margin = self.service.context.clock_skew_max.as_secs().cast_signed() + 1;
-        self.request.timestamp_micros.div_euclid(1_000_000) - margin
+        let context = &self.service.context;
+        let margin = context.clock_skew_max.as_secs().cast_signed() + 1;
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::SweepByUnguardedClock.is_active() {
+            return self.request.timestamp_micros.div_euclid(1_000_000) - margin;
+        }
+        context.replica.engine().guarded_micros(Downtime::Doubted).div_euclid(1_000_000) - margin
     }
 
     /// Fails if the replicas have changed since the step was planned, so that its reads may have

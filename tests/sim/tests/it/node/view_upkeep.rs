@@ -12,6 +12,7 @@ use helenus_admin::{
 };
 use helenus_backup::RestoreSummary;
 use helenus_cluster::view_build::ScanKind;
+use helenus_common::fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
@@ -241,6 +242,88 @@ fn sweep_deletes_the_pointers_of_changed_deleted_and_expired_rows() {
     cluster.run_for(Duration::from_secs(170));
     assert_eq!(status(&cluster, 0).sweep.unwrap().live_pointers, ROWS as u64);
     assert_eq!(count(&cluster, "k.v"), ROWS);
+}
+
+const MINUTE_MICROS: i64 = 60_000_000;
+const DAY_MICROS: i64 = 24 * 60 * MINUTE_MICROS;
+
+fn step_clocks(cluster: &SimCluster, micros: i64) {
+    for machine in &cluster.machines {
+        machine.group.step_wall_clock(micros);
+    }
+    cluster.run_for(Duration::from_secs(5));
+}
+
+fn restart_all(cluster: &SimCluster) {
+    for node in cluster.nodes() {
+        cluster.stop(node);
+    }
+    for node in cluster.nodes() {
+        cluster.start(node);
+    }
+    cluster.await_serving(cluster.nodes());
+    cluster.await_all_up();
+}
+
+/// Starts a cluster whose rows expire after ten minutes.
+fn start_with_ttl(nodes: usize) -> SimCluster {
+    let cluster = start(nodes, nodes);
+    cluster.ddl("ALTER TABLE k.t WITH default_time_to_live = 600");
+    write(&cluster, 0..ROWS, |_| "expiring".to_owned());
+    cluster
+}
+
+/// Builds and sweeps the view while all clocks are ahead, and returns the pointers that remain.
+fn pointers_during_clock_jump(nodes: usize, jump_micros: i64, restarts: bool) -> u64 {
+    let cluster = start_with_ttl(nodes);
+    step_clocks(&cluster, jump_micros);
+    if restarts {
+        restart_all(&cluster);
+    }
+    create_view(&cluster);
+    sweep(&cluster).live_pointers
+}
+
+#[test]
+fn clock_jump_expires_no_pointers() {
+    for (nodes, jump_micros, restarts) in [
+        (3, 2 * DAY_MICROS, false),
+        (3, 2 * DAY_MICROS, true),
+        (1, 2 * DAY_MICROS, false),
+        (1, 2 * DAY_MICROS, true),
+        (1, 30 * MINUTE_MICROS, false),
+    ] {
+        let run = || pointers_during_clock_jump(nodes, jump_micros, restarts);
+        assert_eq!(run(), ROWS as u64, "{nodes} nodes, {jump_micros} us, restarts: {restarts}");
+        assert_eq!(InjectedFault::SweepByUnguardedClock.scope(run), 0);
+    }
+}
+
+/// After two restarts, a node has no record of the time before the jump.
+fn rows_after_undetected_clock_jump(restarts_after_correction: bool) -> usize {
+    let cluster = start_with_ttl(1);
+    create_view(&cluster);
+    step_clocks(&cluster, 2 * DAY_MICROS);
+    restart_all(&cluster);
+    cluster.execute(0, "DELETE FROM k.t WHERE a = -1", One).unwrap();
+    restart_all(&cluster);
+    assert_eq!(sweep(&cluster).live_pointers, 0);
+    cluster.machines[0].group.step_wall_clock(-2 * DAY_MICROS);
+    if restarts_after_correction {
+        restart_all(&cluster);
+    }
+    cluster.run_for(Duration::from_secs(10));
+    assert_eq!(cluster.count_rows(0, "SELECT * FROM k.t", One), ROWS);
+    cluster.count_rows(0, "SELECT * FROM k.v", One)
+}
+
+#[test]
+fn view_is_filled_again_when_the_clock_goes_back() {
+    for restarts in [false, true] {
+        let run = || rows_after_undetected_clock_jump(restarts);
+        assert_eq!(run(), ROWS);
+        assert_eq!(InjectedFault::SweepByUnguardedClock.scope(run), 0);
+    }
 }
 
 #[test]
