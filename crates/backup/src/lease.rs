@@ -89,8 +89,9 @@ impl<'a> Lease<'a> {
         Ok(())
     }
 
-    /// Returns the holders of the other unexpired leases. A prune also deletes the expired ones.
-    pub(crate) async fn others(&self) -> Result<Vec<Holder>> {
+    /// Returns the holders of the other leases that have not expired by `now_micros`. A prune also
+    /// deletes the expired ones.
+    pub(crate) async fn others(&self, now_micros: i64) -> Result<Vec<Holder>> {
         let mut holders = Vec::new();
         for key in self.store.list(DIR).await?.into_keys() {
             if key == self.key || !key.ends_with(".json") {
@@ -104,7 +105,7 @@ impl<'a> Lease<'a> {
                 let detail = format!("{error}; delete it once no backup or restore is running");
                 BackupError::corrupt(self.store.location(&key), detail)
             })?;
-            if record.expires_at_micros > self.clock.wall_micros() {
+            if record.expires_at_micros > now_micros {
                 holders.push(record.holder);
             } else if self.holder == Holder::Prune {
                 self.store.delete(&key).await?;
@@ -120,7 +121,7 @@ impl<'a> Lease<'a> {
         task: &Task,
     ) -> Result<()> {
         let mut backoff = Backoff::default();
-        while self.others().await?.contains(&Holder::Prune) {
+        while self.others(self.clock.wall_micros()).await?.contains(&Holder::Prune) {
             task.set_waiting(Some(
                 "a prune of the repository to finish; a crashed one expires after 10 minutes"
                     .into(),

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cql_lite::types::text::{hex, print_timestamp_iso};
 use helenus_common::task::Task;
 use helenus_gossip::ClusterId;
+use helenus_storage::Downtime;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::timeline::{self, Timeline};
@@ -26,6 +27,8 @@ pub(crate) const SSTABLES: &str = "sstables";
 
 /// Marks the name of a [`BackupKind::Extra`].
 const EXTRA_INFIX: &str = "-extra-";
+/// A backup that is dated further ahead than this was taken under a wrong clock.
+const CLOCK_SKEW_MICROS: i64 = 60_000_000;
 
 /// Whether a backup counts toward `backup.keep`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +131,12 @@ pub(crate) fn backup_name(now_micros: i64, kind: BackupKind, cluster: ClusterId)
     format!("{time}{infix}{}", cluster_tag(cluster))
 }
 
+/// Returns whether the backup `name` is dated after `now_micros`, so that a clock must be wrong.
+pub(crate) fn is_in_future(name: &str, now_micros: i64, cluster: ClusterId) -> bool {
+    let latest_micros = now_micros.saturating_add(CLOCK_SKEW_MICROS);
+    *name > *backup_name(latest_micros, BackupKind::Regular, cluster)
+}
+
 pub(crate) fn cluster_of(name: &str) -> &str {
     name.rsplit('-').next().unwrap_or_default()
 }
@@ -201,7 +210,8 @@ pub(crate) async fn prune_cluster(
         let clock = context.clock.clone();
         let id = context.random.next_u64();
         let mut lease = Lease::create(&*store, clock, id, Holder::Prune).await?;
-        let result = prune(&*store, &mut lease, keep, cluster, task).await;
+        let now_micros = context.engine.guarded_micros(Downtime::Trusted);
+        let result = prune(&*store, &mut lease, keep, cluster, now_micros, task).await;
         lease.release().await;
         result
     };
@@ -216,10 +226,11 @@ async fn prune(
     lease: &mut Lease<'_>,
     keep: usize,
     cluster: Option<&str>,
+    now_micros: i64,
     task: &Task,
 ) -> Result<PruneSummary> {
     // Leases are listed first, so that a backup that commits meanwhile is in one of the two lists.
-    let holders = lease.others().await?;
+    let holders = lease.others(now_micros).await?;
     let mut summary =
         PruneSummary { files_deferred: holders.contains(&Holder::Backup), ..Default::default() };
     let mut proceed = async || {
@@ -232,9 +243,6 @@ async fn prune(
         let newer_count = newer_counts.entry(cluster_of(&name).to_owned()).or_default();
         let is_selected = cluster.is_none_or(|tag| tag == cluster_of(&name));
         let is_expired = is_selected && *newer_count >= keep;
-        if BackupKind::of(&name) == BackupKind::Regular {
-            *newer_count += 1;
-        }
         if is_expired && !holders.contains(&Holder::Reader(name.clone())) {
             summary.deleted_backups.insert(0, name);
             continue;
@@ -245,6 +253,11 @@ async fn prune(
                 "nothing was pruned, because the files of backup {name} are unknown: {error}"
             ))
         })?;
+        // A backup from a clock that was ahead must not displace those that were taken after it.
+        let is_future = manifest.created_at_micros > now_micros.saturating_add(CLOCK_SKEW_MICROS);
+        if BackupKind::of(&name) == BackupKind::Regular && !is_future {
+            *newer_count += 1;
+        }
         for file in manifest.files() {
             unused.remove(&file.path);
         }
@@ -334,7 +347,9 @@ mod tests {
         fn prune(&self) -> Result<PruneSummary> {
             let mut lease = self.lease(0, Holder::Prune);
             let task = Task::detached();
-            prune(&*self.store, &mut lease, 1, None, &task).now_or_never().unwrap()
+            prune(&*self.store, &mut lease, 1, None, self.clock.wall_micros(), &task)
+                .now_or_never()
+                .unwrap()
         }
 
         fn files(&self) -> String {
@@ -374,6 +389,14 @@ mod tests {
         fixture.clock.advance(Duration::from_micros(DURATION_MICROS as u64));
         assert_eq!(fixture.prune().unwrap().deleted_files, 3);
         assert!(matches!(lease.renew().now_or_never(), Some(Err(BackupError::LeaseExpired(_)))));
+    }
+
+    #[test]
+    fn backup_from_the_future_displaces_no_other() {
+        let fixture = Fixture::new();
+        let future = Manifest { created_at_micros: i64::MAX / 2, ..manifest("4-a", 1, &[]) };
+        now(fixture.store.put_all(&manifest_key("4-a"), future.encode().unwrap()));
+        assert_eq!(fixture.prune().unwrap().deleted_backups, ["1-a", "2-a"]);
     }
 
     #[test]

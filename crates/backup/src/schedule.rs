@@ -179,8 +179,12 @@ async fn refresh_latest(
 ) -> Result<Option<Duration>> {
     let store = store::open(context, &context.config.url)?;
     let names = repository::names(&*store).await?;
-    let is_counted =
-        |name: &String| cluster_of(name) == cluster && BackupKind::of(name) == BackupKind::Regular;
+    let now_micros = context.clock.wall_micros();
+    let is_counted = |name: &String| {
+        cluster_of(name) == cluster
+            && BackupKind::of(name) == BackupKind::Regular
+            && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
+    };
     let Some(name) = names.into_iter().rfind(is_counted) else { return Ok(None) };
     let started_at = match latest {
         Some((cached, started_at)) if *cached == name => *started_at,
