@@ -3,8 +3,10 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 import time
+import urllib.request
 
 import launcher
 import pytest
@@ -48,10 +50,10 @@ def wait_until_all_up(nodes):
         launcher.wait_for(lambda: node.command("status").count("\nUN ") == len(nodes), interval=0.5)
 
 
-def start_cluster(new_machine, count, factor=3):
+def start_cluster(new_machine, count, factor=3, settings=()):
     nodes = [new_machine() for _ in range(count)]
     for node in nodes:
-        node.settings.append(launcher.seeds(*nodes))
+        node.settings += [launcher.seeds(*nodes), *settings]
         if os.environ.get("CI"):
             # Other suites run at the same time.
             node.settings.append("timeouts.write_request_timeout=20s")
@@ -182,6 +184,69 @@ def test_clock_jump_leaves_no_trace(new_machine):
     nodes[1].execute("INSERT INTO k.t (a) VALUES (4) IF NOT EXISTS")
     nodes[2].execute("DELETE FROM k.t WHERE a IN (1, 2, 3, 4)")
     assert sick.execute("SELECT a FROM k.t", "ALL") == [0]
+
+
+def test_jump_of_all_clocks_leaves_views_whole(new_machine):
+    nodes = start_cluster(new_machine, 3)
+    for node in nodes:
+        node.set_clock("+0")
+        node.restart()
+    wait_until_all_up(nodes)
+    nodes[0].execute(
+        "CREATE MATERIALIZED VIEW k.v AS SELECT a, v FROM k.t "
+        "WHERE v IS NOT NULL AND a IS NOT NULL PRIMARY KEY (v, a)"
+    )
+    launcher.wait_for(lambda: succeeds(nodes[0], "SELECT a FROM k.v"), interval=0.2)
+    for key in KEYS:
+        nodes[0].execute(f"INSERT INTO k.t (a, v) VALUES ({key}, 1) USING TTL 86400", "ALL")
+    for offset, rows in [("+2d", []), ("+0", KEYS)]:
+        for node in nodes:
+            node.set_clock(offset)
+        launcher.wait_for(lambda: succeeds(nodes[0], "SELECT a FROM k.t"), interval=0.2)
+        assert nodes[0].execute("SELECT a FROM k.t") == rows
+        assert nodes[0].execute("SELECT a FROM k.v") == rows
+        time.sleep(1)
+        nodes[0].command("sweepview", "k.v")
+
+
+def test_delayed_writes_undo_no_delete(new_machine):
+    settings = ["cluster.max_hint_window=0", "repair.enabled=false", "compaction.purge_delay=4s"]
+    settings += ["http.address=0.0.0.0", "http.port=9180"]
+    sender, deleter, receiver = start_cluster(new_machine, 3, settings=settings)
+    tables = {"plain": "off", "transactional": "full"}
+    for table, mode in tables.items():
+        sender.execute(
+            f"CREATE TABLE k.{table} (a int PRIMARY KEY, v int) "
+            f"WITH gc_grace_seconds = 1 AND transactional_mode = '{mode}'"
+        )
+        insert(sender, "ALL", table)
+    receiver.cut_link(sender)
+    for table in tables:
+        for key in KEYS[:20]:
+            sender.execute(f"INSERT INTO k.{table} (a) VALUES ({key})")
+        for key in KEYS:
+            deleter.execute(f"DELETE FROM k.{table} WHERE a = {key}", "ALL")
+
+    def is_purged():
+        deleter.command("repair", "k")
+        time.sleep(6)
+        receiver.command("flush")
+        receiver.command("compact", "k")
+        stats = receiver.command("tablestats", "--json", "k")
+        return set(re.findall(r'"number_of_tombstones_estimate": *(\d+)', stats)) == {"0"}
+
+    launcher.wait_for(is_purged)
+    receiver.heal_links()
+
+    def has_rejected_writes():
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        metrics = opener.open(f"http://{receiver.address}:9180/metrics").read().decode()
+        return re.search(r"^helenus_engine_writes_too_old_total [1-9]", metrics, re.MULTILINE)
+
+    launcher.wait_for(has_rejected_writes, interval=0.5)
+    time.sleep(2)
+    for table in tables:
+        assert deleter.execute(f"SELECT a FROM k.{table}", "ALL") == []
 
 
 def test_truncate_discards_no_later_write(new_machine):
