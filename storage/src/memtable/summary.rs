@@ -86,6 +86,11 @@ impl<'a> UpdateSummary<'a> {
         })
     }
 
+    /// Returns the highest timestamp in the update.
+    pub(crate) fn timestamp_max(&self) -> i64 {
+        self.timestamps.max
+    }
+
     /// Returns the lowest timestamp in the update.
     pub(crate) fn timestamp_min(&self) -> i64 {
         self.timestamps.min

@@ -79,6 +79,31 @@ pub struct RequestStamp {
 }
 
 impl RequestStamp {
+    /// The least time by which the stamp of a read repair follows its data, in microseconds. The
+    /// timestamps of a Paxos value are all closer to its ballot, which is the stamp of its commits.
+    pub const READ_REPAIR_LEAD_MICROS: i64 = 256;
+
+    /// Returns the stamp of the read repair `mutation`, whose reads ended before `now_micros`.
+    ///
+    /// The stamp follows the copied writes even if this node's clock is behind their coordinator's.
+    /// Otherwise a restore could replay a part of a transaction that is later than its moment.
+    pub fn for_read_repair(
+        mutation: &MutationRef<'_>,
+        now_micros: i64,
+        epoch: u64,
+    ) -> Result<RequestStamp> {
+        /// A timestamp that is further ahead was chosen by a client.
+        const CLOCK_SKEW_MICROS_MAX: i64 = 60_000_000;
+        let mut micros = now_micros;
+        for update in mutation.tables() {
+            let timestamp = crate::memtable::UpdateSummary::new(&update?)?.timestamp_max();
+            if timestamp.saturating_sub(now_micros) <= CLOCK_SKEW_MICROS_MAX {
+                micros = micros.max(timestamp.saturating_add(Self::READ_REPAIR_LEAD_MICROS));
+            }
+        }
+        Ok(RequestStamp { micros, epoch })
+    }
+
     /// Returns the stamp of an encoded mutation, if it has a valid one, and the rest of it.
     #[inline]
     pub fn split(mutation: &[u8]) -> (Option<RequestStamp>, &[u8]) {

@@ -8,16 +8,19 @@
 //! | Archived | Not archived | Ignores the decision, which may never have been chosen |
 //! | Not archived | Archived | Omits the commits: the decision was chosen after the window |
 //!
+//! A read repair that may have copied from an ignored or omitted transaction is omitted too.
+//!
 //! [`Search`] does no I/O. It takes the ballots in ascending *batches* that fit in memory, and
 //! reads for each batch the chunks that may mention one of its ballots.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use helenus_coordinator::paxos::message::Partition;
 use helenus_platform::checksum::crc32;
 use helenus_storage::model::{
-    Entry, MutationRef, PartitionKeyRef, RequestStamp, RowRef, TableId, TableUpdateRef,
+    CellKind, Deletion, Entry, MutationRef, PartitionKeyRef, RequestStamp, RowRef, TableId,
+    TableUpdateRef,
 };
 use helenus_storage::{Error, Result};
 
@@ -27,6 +30,8 @@ use super::timeline::Chunk;
 
 /// Limit on the parts in a batch, and on the size of the result. A part takes about 100 bytes.
 pub(super) const PARTS_MAX: usize = 300_000;
+
+const LEAD_MICROS: i64 = RequestStamp::READ_REPAIR_LEAD_MICROS;
 
 /// A partition that a transaction writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +50,15 @@ impl Part {
     fn first_of(ballot: i64) -> Part {
         Part { ballot, table: 0, token: i64::MIN, key_checksum: 0 }
     }
+
+    /// Returns the parts whose values may have written `timestamp`, in any partition.
+    fn near(timestamp: i64) -> Range<Part> {
+        Part::first_of(timestamp)..Part::first_of(timestamp.saturating_add(LEAD_MICROS))
+    }
+
+    fn has_partition_of(&self, other: &Part) -> bool {
+        *self == Part { ballot: self.ballot, ..*other }
+    }
 }
 
 /// The index of a chunk, and that of a record in it.
@@ -59,9 +73,20 @@ struct PartState {
     has_commit: bool,
     /// A read repair can copy a commit from a node whose archive lacks it.
     has_data: bool,
+    /// Whether a read repair has one of its timestamps, which another value may also have used.
+    may_be_copied: bool,
+    /// How far its lowest timestamp is below the ballot, if the mutation is known.
+    timestamp_span: Option<u8>,
 }
 
 impl PartState {
+    /// Returns whether the value at `ballot` may have written `timestamp`. It deletes one
+    /// microsecond below the timestamp of what it writes.
+    fn may_have_written(&self, ballot: i64, timestamp: i64) -> bool {
+        let span = i64::from(self.timestamp_span.unwrap_or(1));
+        (ballot.saturating_sub(span)..=ballot).contains(&timestamp)
+    }
+
     /// Tells a commit from another mutation of the partition with the same request time.
     fn is_commit(&self, unstamped: &[u8]) -> bool {
         self.checksum.is_none_or(|checksum| checksum == crc32(unstamped))
@@ -86,16 +111,34 @@ impl Unfinished {
         self.completed.contains(&(chunk, record))
     }
 
-    /// Returns whether a mutation is the commit of a transaction that is left out.
+    /// Returns whether a mutation is the commit of a transaction that is left out, or may be a read
+    /// repair of one. Every acknowledged write that a read repair copies is also archived by itself.
     pub(super) fn omits(&self, stamp: RequestStamp, unstamped: &[u8]) -> Result<bool> {
         if self.omitted.is_empty() {
             return Ok(false);
         }
         let mutation = MutationRef::parse(unstamped)?;
         let Some(update) = mutation.tables().next() else { return Ok(false) };
-        let part = Part::new(stamp.micros, update?.table(), mutation.key());
-        Ok(self.omitted.get(&part).is_some_and(|state| state.is_commit(unstamped)))
+        let update = update?;
+        let part = Part::new(stamp.micros, update.table(), mutation.key());
+        if self.omitted.get(&part).is_some_and(|state| state.is_commit(unstamped)) {
+            return Ok(true);
+        }
+        let mut is_copy = false;
+        for_each_timestamp(&update, |timestamp, _| {
+            let is_source = |(other, state): (&Part, &PartState)| {
+                other.has_partition_of(&part) && state.may_have_written(other.ballot, timestamp)
+            };
+            is_copy |= may_be_read_repair(stamp, timestamp)
+                && self.omitted.range(Part::near(timestamp)).any(is_source);
+        })?;
+        Ok(is_copy)
     }
+}
+
+/// Tells a read repair from the commit of a value with an adjacent ballot.
+fn may_be_read_repair(stamp: RequestStamp, timestamp: i64) -> bool {
+    stamp.micros.saturating_sub(timestamp) >= LEAD_MICROS
 }
 
 struct QueuedChunk {
@@ -214,6 +257,12 @@ impl Search {
             let part = Part::new(ballot, partition.table, partition.key.as_ref());
             let state = self.parts.entry(part).or_default();
             state.checksum = Some(crc32(bytes));
+            let mut lowest = ballot;
+            for update in MutationRef::parse(bytes)?.tables() {
+                for_each_timestamp(&update?, |timestamp, _| lowest = lowest.min(timestamp))?;
+            }
+            let span = u8::try_from(ballot.saturating_sub(lowest)).unwrap_or(u8::MAX);
+            state.timestamp_span = Some(span);
             if proposal.primary.is_none() {
                 state.decision = Some(id);
             }
@@ -251,16 +300,36 @@ impl Search {
                 state.has_commit = true;
                 state.has_data = true;
             }
-            for_each_timestamp(&update, |ballot| {
-                if ballot != stamp.micros
-                    && self.mention(ballot)
-                    && let Some(state) = self.parts.get_mut(&Part { ballot, ..part })
+            for_each_timestamp(&update, |timestamp, is_live| {
+                if is_live
+                    && timestamp != stamp.micros
+                    && self.mention(timestamp)
+                    && let Some(state) = self.parts.get_mut(&Part { ballot: timestamp, ..part })
                 {
                     state.has_data = true;
+                }
+                if may_be_read_repair(stamp, timestamp) {
+                    self.add_possible_copy(&part, timestamp);
                 }
             })?;
         }
         Ok(())
+    }
+
+    /// Notes that a read repair of the partition of `part` has `timestamp`.
+    fn add_possible_copy(&mut self, part: &Part, timestamp: i64) {
+        let near = Part::near(timestamp);
+        let first = near.start.ballot.max(*self.ballots.start());
+        let last = near.end.ballot.min(*self.ballots.end());
+        if first > last {
+            return;
+        }
+        self.mention(first);
+        self.mention(last);
+        for (other, state) in self.parts.range_mut(near) {
+            state.may_be_copied |=
+                other.has_partition_of(part) && state.may_have_written(other.ballot, timestamp);
+        }
     }
 
     fn finish_batch(&mut self) -> Result<()> {
@@ -272,15 +341,16 @@ impl Search {
             }
         }
         let Unfinished { completed, omitted } = &mut self.unfinished;
+        for state in parts.values().filter(|state| state.has_data) {
+            completed.extend(state.decision.filter(|id| incomplete.contains(id)));
+        }
         for (part, state) in parts {
-            match state.decision {
-                Some(id) if state.has_data && incomplete.contains(&id) => {
-                    completed.insert(id);
-                }
-                None if state.has_commit => {
-                    omitted.insert(part, state);
-                }
-                _ => {}
+            let is_left_out = match state.decision {
+                Some(id) => incomplete.contains(&id) && !completed.contains(&id),
+                None => true,
+            };
+            if is_left_out && (state.has_commit || state.may_be_copied) {
+                omitted.insert(part, state);
             }
         }
         if completed.len() + omitted.len() > self.parts_max {
@@ -290,27 +360,41 @@ impl Search {
     }
 }
 
-/// Visits the write timestamps in `update` that can be the ballot of the value that wrote them.
+/// Visits the write timestamps in `update`, each with whether it belongs to live data.
 ///
-/// That excludes the deletion of a collection: an overwrite deletes it one microsecond below its
-/// ballot, which may be the ballot of a preempted transaction.
-fn for_each_timestamp(update: &TableUpdateRef<'_>, mut visit: impl FnMut(i64)) -> Result<()> {
-    visit(update.partition_deletion().timestamp);
+/// Only live data identifies the value that wrote it. An overwrite, and a transaction with several
+/// statements on a partition, delete one microsecond below their ballot, which may be the ballot
+/// of a preempted transaction.
+fn for_each_timestamp(update: &TableUpdateRef<'_>, mut visit: impl FnMut(i64, bool)) -> Result<()> {
+    // Most updates have a single timestamp.
+    let mut previous = None;
+    let mut visit = |timestamp, is_live| {
+        let item = Some((timestamp, is_live));
+        if timestamp != Deletion::NONE.timestamp && item != previous {
+            visit(timestamp, is_live);
+            previous = item;
+        }
+    };
+    visit(update.partition_deletion().timestamp, false);
     for tombstone in update.range_tombstones() {
         let (_, _, deletion) = tombstone?;
-        visit(deletion.timestamp);
+        visit(deletion.timestamp, false);
     }
     let static_row = update.static_row().map(RowRef::parse);
     let rows = update.rows().map(|row| row.map(|(_, row)| row));
     for row in static_row.into_iter().chain(rows) {
         let row = row?;
-        visit(row.deletion().timestamp);
+        visit(row.deletion().timestamp, false);
         if let Some(liveness) = row.liveness() {
-            visit(liveness.timestamp);
+            visit(liveness.timestamp, true);
         }
         for entry in row.entries() {
-            if let Entry::Cell(cell) = entry? {
-                visit(cell.timestamp);
+            match entry? {
+                Entry::Cell(cell) => {
+                    let is_live = matches!(cell.kind, CellKind::Live | CellKind::Expiring { .. });
+                    visit(cell.timestamp, is_live);
+                }
+                Entry::ColumnDeletion(_, deletion) => visit(deletion.timestamp, false),
             }
         }
     }

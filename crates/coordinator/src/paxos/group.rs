@@ -27,6 +27,9 @@ use crate::update::{Update, UpdateOutcome, UpdateParams};
 use crate::write::WriteStart;
 
 pub(super) const MEMBERS_MAX: usize = 128;
+// Each member has a timestamp of its own below the ballot.
+const _: () =
+    assert!((MEMBERS_MAX as i64) < helenus_storage::model::RequestStamp::READ_REPAIR_LEAD_MICROS);
 /// Bounds the mutations of a group, together with its members' copies of the rows.
 const GROUP_BYTES_MAX: usize = 1 << 20;
 

@@ -87,9 +87,10 @@ impl ReadRepairs {
         let speculate_at = speculation_time(context);
         for ReadRepair { replica: input, mutation } in repairs {
             context.services.metrics.read_repairs.increment();
-            let key = MutationRef::parse(&mutation)?.key().to_key();
+            let parsed = MutationRef::parse(&mutation)?;
+            let key = parsed.key().to_key();
             let epoch = context.placement_epoch;
-            let stamp = RequestStamp { micros: batch.stamp_micros(context), epoch };
+            let stamp = RequestStamp::for_read_repair(&parsed, batch.stamp_micros(context), epoch)?;
             let mutation = stamp.add_to(&mutation);
             self.bytes += mutation.len();
             let difference = Difference {

@@ -114,6 +114,50 @@ fn result_does_not_depend_on_the_size_of_a_batch() {
     assert!(archive.search(200, 1).is_err());
 }
 
+fn deletion(partition: &[u8], timestamp: i64) -> Vec<u8> {
+    let mut mutation = MutationBuilder::new(KeyspaceId(1), key(partition));
+    mutation.table(TABLE).partition_deletion(Deletion::new(timestamp, 1));
+    mutation.finish().unwrap()
+}
+
+/// The transaction at 1001 deletes at 1000, the ballot of the one that it has preempted.
+#[test]
+fn copied_deletion_is_omitted_and_revives_no_preempted_transaction() {
+    let mut archive = Archive::default();
+    archive.decide(1000);
+    let write_set = [deletion(SECONDARY, 1000), mutation(PRIMARY, 1001)];
+    let mutations = write_set.iter().map(Vec::as_slice).collect();
+    let decision = ArchivedProposal { stamp: stamp(1001), primary: None, mutations };
+    archive.add(ChunkKind::Proposals, 1001, &decision.encode());
+    archive.add(ChunkKind::Mutations, 2000, &stamp(2000).add_to(&write_set[0]));
+
+    for parts_max in [2, PARTS_MAX] {
+        let (unfinished, _) = archive.search(3000, parts_max).unwrap();
+        assert!(unfinished.completed.is_empty());
+        let omits = |mutation: Vec<u8>, micros| unfinished.omits(stamp(micros), &mutation).unwrap();
+        assert!(omits(deletion(SECONDARY, 1000), 2000));
+        assert!(!omits(deletion(SECONDARY, 999), 2000));
+        assert!(!omits(deletion(b"other", 1000), 2000));
+        // The commit of a value that preempted both.
+        assert!(!omits(deletion(SECONDARY, 1001), 1002));
+    }
+
+    archive.write(PRIMARY, 1001, 1001);
+    let (unfinished, _) = archive.search(3000, PARTS_MAX).unwrap();
+    assert_eq!(unfinished.completed.len(), 1);
+}
+
+#[test]
+fn read_repair_follows_its_data_on_a_slow_clock() {
+    let stamp_at = |timestamp, now_micros| {
+        let bytes = mutation(PRIMARY, timestamp);
+        RequestStamp::for_read_repair(&MutationRef::parse(&bytes).unwrap(), now_micros, 1).unwrap()
+    };
+    assert_eq!(stamp_at(5000, 9000), stamp(9000));
+    assert_eq!(stamp_at(5000, 1000), stamp(5000 + LEAD_MICROS));
+    assert_eq!(stamp_at(i64::MAX - 1, 1000), stamp(1000));
+}
+
 #[test]
 fn archive_without_transactions_is_not_read() {
     let mut archive = Archive::default();

@@ -290,6 +290,36 @@ fn transaction_that_a_read_repair_copied_in_part_is_completed() {
 }
 
 #[test]
+fn read_repair_of_a_deletion_is_not_replayed_without_its_transaction() {
+    for deletion in [
+        "UPDATE k.tags SET names = {} WHERE id = {id};",
+        "DELETE FROM k.tags WHERE id = {id}; DELETE names FROM k.tags WHERE id = {id};",
+    ] {
+        let mut bank = Bank::start(1, 3);
+        bank.cluster.ddl(
+            "CREATE TABLE k.tags (id int PRIMARY KEY, names set<int>) \
+             WITH transactional_mode = 'mixed_reads'",
+        );
+        let for_ids = |cql: &str| [0, 1].map(|id| cql.replace("{id}", &id.to_string()));
+        for insert in for_ids("UPDATE k.tags SET names = {1} WHERE id = {id}") {
+            bank.cluster.execute(0, &insert, Consistency::All).unwrap();
+        }
+        bank.end_archive(0);
+        bank.drop_messages(&[1, 2], &[bank.writes("tags")]);
+        let cql = format!("BEGIN TRANSACTION {} COMMIT TRANSACTION", for_ids(deletion).join(" "));
+        bank.cluster.execute(0, &cql, Consistency::Quorum).unwrap_err();
+        bank.drop_messages(&[], &[]);
+        // Only node 0 has the commit, and only of the secondary partition.
+        assert_eq!(select(&bank.cluster, "SELECT id FROM k.tags WHERE id IN (0, 1)").len(), 1);
+        let after = now(&bank.cluster);
+        await_window(&bank.cluster, 1);
+        let survivor = bank.lose();
+        restore_copy(&survivor.cluster, after, "copy").unwrap();
+        assert_eq!(select(&survivor.cluster, "SELECT id FROM copy.tags").len(), 2, "{deletion}");
+    }
+}
+
+#[test]
 fn transaction_that_was_decided_after_the_window_is_omitted() {
     // One of the tables has the primary partition, which has no lock.
     for table in ["accounts", "transfers"] {
