@@ -137,6 +137,12 @@ impl Restore {
         self.options.replace = true;
         self
     }
+
+    /// Accepts that deleted rows return if a table has purged their tombstones.
+    pub fn allow_resurrection(mut self) -> Self {
+        self.options.allow_resurrection = true;
+        self
+    }
 }
 
 /// The options of [`Session::undrop`]. A string converts to it: a dropped keyspace, or the
@@ -174,6 +180,12 @@ impl Undrop {
     /// Discards the rows that were written since, after the usual automatic snapshot.
     pub fn replace(mut self) -> Self {
         self.0.replace = true;
+        self
+    }
+
+    /// Accepts that deleted rows return if a table has purged their tombstones.
+    pub fn allow_resurrection(mut self) -> Self {
+        self.0.allow_resurrection = true;
         self
     }
 }
@@ -224,7 +236,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Invalid`] if there is no such backup, or a table is incompatible or not empty.
+    /// [`ErrorKind::Invalid`] if there is no such backup, or a table is incompatible, is not empty
+    /// or [may have purged deletes](Restore::allow_resurrection).
     /// After [`ErrorKind::Failed`], the tables may hold part of the data.
     pub async fn restore(&self, restore: Restore) -> Result<RestoreSummary> {
         let urls = vec![directory_url(&restore.repository)?];

@@ -131,6 +131,9 @@ pub(crate) struct RestoreArgs {
     /// Replace the rows and definitions of existing tables, after the usual automatic snapshot
     #[arg(long, conflicts_with = "force")]
     replace: bool,
+    /// Accept that deleted rows return if a table has purged their tombstones
+    #[arg(long)]
+    allow_resurrection: bool,
     /// Accept too few intact replicas, such as one node's snapshot; writes may be missing
     #[arg(long)]
     partial: bool,
@@ -210,6 +213,7 @@ fn restore(args: RestoreArgs) -> Result<(), String> {
         roles: args.roles,
         at_micros: args.at,
         replace: args.replace,
+        allow_resurrection: args.allow_resurrection,
     };
     args.node.execute_and_print(Restore(options), write_restore)
 }

@@ -34,6 +34,9 @@ pub(crate) struct ImportArgs {
     /// Create missing keyspaces with this many replicas in each data center
     #[arg(long, value_name = "COUNT")]
     replication_factor: Option<NonZeroUsize>,
+    /// Accept that deleted rows return if a table has purged their tombstones
+    #[arg(long)]
+    allow_resurrection: bool,
 }
 
 pub(super) fn run(args: ImportArgs) -> Result<(), String> {
@@ -43,6 +46,7 @@ pub(super) fn run(args: ImportArgs) -> Result<(), String> {
         snapshot: args.snapshot,
         rename: args.rename,
         replication_factor: args.replication_factor,
+        allow_resurrection: args.allow_resurrection,
     };
     args.node.execute_and_print(Import(options), write_import)
 }

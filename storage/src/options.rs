@@ -69,6 +69,8 @@ pub struct Options {
     /// authoritative. Otherwise such tables are retained but not served, and their commit log
     /// records are kept.
     pub drop_unlisted_tables: bool,
+    /// The listed tables that are skipped, instead of failing the open, if they have been dropped.
+    pub possibly_dropped_tables: Vec<crate::model::TableId>,
     /// Starts even if the commit log is corrupt below its durable position, skipping the corrupt
     /// records. A last resort that loses acknowledged writes.
     pub skip_corrupt_log: bool,
@@ -104,6 +106,7 @@ impl Options {
             expiry_margin_seconds: 3600,
             purge_delay: PurgeDelay { seconds: 60, is_awaited: false },
             drop_unlisted_tables: false,
+            possibly_dropped_tables: Vec::new(),
             skip_corrupt_log: false,
             executor: Arc::new(SequentialExecutor),
             #[cfg(any(test, feature = "fault-injection"))]

@@ -394,3 +394,29 @@ fn forced_restore_says_that_it_merges_and_how_to_get_the_exact_backup() {
     assert!(!output.contains("Warning"), "{output}");
     assert_eq!(row_count(), 2);
 }
+
+#[test]
+fn merge_that_could_undo_purged_deletes_needs_its_own_flag() {
+    let fixture = Fixture::new("(k int PRIMARY KEY) WITH gc_grace_seconds = 0");
+    let dir = fixture.dir.path();
+    let url = dir.join("backups").display().to_string();
+    let sstables = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/import/fixtures/counters");
+    let import = ["import", sstables, "--as", "k.imported"];
+    // Repeating an import is safe until a client has written.
+    for _ in 0..2 {
+        helenus_ok(dir, &import);
+    }
+    fixture.run("ALTER TABLE k.imported WITH gc_grace_seconds = 0");
+    fixture.run("DELETE FROM k.imported WHERE k = 1; INSERT INTO k.t (k) VALUES (1)");
+    helenus_ok(dir, &["backup", &url]);
+    fixture.run("TRUNCATE k.t; DELETE FROM k.t WHERE k = 1");
+    helenus_ok(dir, &["flush"]);
+
+    for command in [&["restore", &url, "--force"][..], &["undrop", "k.t"], &import] {
+        let (code, _, error) = helenus(dir, command);
+        assert_eq!(code, 1, "{command:?}");
+        assert!(error.contains("deleted rows could return to k."), "{error}");
+        let output = helenus_ok(dir, &[command, &["--allow-resurrection"]].concat());
+        assert!(output.contains("deleted rows have returned if"), "{output}");
+    }
+}

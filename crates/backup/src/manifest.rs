@@ -374,9 +374,17 @@ impl Manifest {
     ///
     /// Fails if the file is missing, is corrupt or has another format version.
     pub fn load_snapshot(disk: &dyn Disk, dir: &Path) -> Result<Manifest> {
-        let path = dir.join(SNAPSHOT_FILE_NAME);
+        Manifest::load(disk, &dir.join(SNAPSHOT_FILE_NAME))
+    }
+
+    /// Reads the manifest at `path`. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Manifest::load_snapshot`].
+    pub fn load(disk: &dyn Disk, path: &Path) -> Result<Manifest> {
         let read = || {
-            let file = disk.open(&path)?;
+            let file = disk.open(path)?;
             let mut bytes = vec![0; file.len()?.min(BYTES_MAX) as usize];
             file.read_exact_at(0, &mut bytes).map(|()| bytes)
         };
@@ -489,7 +497,8 @@ impl NodeEntry {
         }
     }
 
-    pub(crate) fn mark_incomplete(&mut self, id: TableId, tokens: &[(Token, Token)]) {
+    /// Records that the node lacks data in the inclusive ranges `tokens` of a table.
+    pub fn mark_incomplete(&mut self, id: TableId, tokens: &[(Token, Token)]) {
         for table in self.tables.iter_mut().filter(|table| table.id == id.0) {
             table.incomplete.extend(tokens.iter().map(|(first, last)| (first.0, last.0)));
         }

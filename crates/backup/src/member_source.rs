@@ -49,6 +49,8 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
     for part in parts {
         manifests.push(load(&*store, part).await?);
     }
+    let times = manifests.iter().map(|manifest| manifest.created_at_micros);
+    let taken_at_micros = times.min().unwrap_or(i64::MIN);
     let manifest = merge(manifests)?;
     let fingerprint = crc32(&manifest.encode()?);
     let id = SourceId {
@@ -58,7 +60,7 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
         members: Some(parts.to_vec()),
         point: None,
     };
-    Ok(Source { id, disk: context.disk.clone(), store, manifest, log: None })
+    Ok(Source { id, disk: context.disk.clone(), store, manifest, taken_at_micros, log: None })
 }
 
 /// Opens the source that the coordinator has opened.

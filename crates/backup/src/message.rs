@@ -7,6 +7,7 @@ use minicbor::{Decode, Encode};
 use crate::archive::restore_point::RestorePoint;
 use crate::manifest::NodeEntry;
 use crate::member_source::SnapshotPart;
+use crate::purge_check::PurgeCheck;
 use crate::restore_plan::TableMapping;
 
 /// Starts, polls or ends the step with this id.
@@ -167,6 +168,9 @@ pub(crate) struct VerifyStep {
     /// Whether missing and corrupt files are returned instead of failing the step.
     #[n(5)]
     pub(crate) tolerates_corruption: bool,
+    /// The tombstones that the tables of a merge must still have. From feature level 3.
+    #[n(6)]
+    pub(crate) purge_checks: Option<Vec<PurgeCheck>>,
 }
 
 /// One node's copy of a table, of which a file is missing or corrupt.
@@ -193,4 +197,7 @@ pub(crate) struct LoadStep {
     /// The metadata epoch at which the mappings and the nodes were chosen.
     #[n(3)]
     pub(crate) epoch: u64,
+    /// As in [`VerifyStep`].
+    #[n(4)]
+    pub(crate) purge_checks: Option<Vec<PurgeCheck>>,
 }

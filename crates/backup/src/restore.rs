@@ -9,8 +9,9 @@ use std::time::Duration;
 use cql_lite::types::text::hex;
 use helenus_auth::{Resource, RoleChange};
 use helenus_cluster::change::Change;
-use helenus_cluster::members::Member;
+use helenus_cluster::members::{Member, PROVENANCE_LEVEL};
 use helenus_cluster::placement::Placement;
+use helenus_cluster::provenance::TableCopy;
 use helenus_cluster::state::ClusterState;
 use helenus_common::task::Task;
 use helenus_schema::{Schema, Table};
@@ -29,6 +30,7 @@ use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::FileEntry;
 use crate::message::{CorruptCopy, LoadStep, Step, StepOutput, VerifyStep};
+use crate::purge_check::{self, MergedCopy, PurgeCheck};
 use crate::ranges::{self, Ranges, WHOLE_RING};
 use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
 use crate::restore_roles::BackedUpRoles;
@@ -164,7 +166,8 @@ pub(crate) async fn restore_source(
     source.manifest.check_level(&runner.context.metadata.state())?;
     let schema = source.manifest.schema()?;
     let lease = source.lease(&runner.context).await;
-    let mut restore = Restore { runner, options, source, schema, lease, task };
+    let mut restore =
+        Restore { runner, options, source, schema, lease, purge_checks: Vec::new(), task };
     let result = restore.run().await;
     if let Some(lease) = restore.lease {
         lease.release().await;
@@ -179,22 +182,9 @@ struct Restore<'a> {
     /// The source's schema.
     schema: Schema,
     lease: Option<Lease<'a>>,
+    /// One for each table that the source is merged into.
+    purge_checks: Vec<PurgeCheck>,
     task: &'a Task,
-}
-
-/// Describes the outcome of `--force` for the tables that exist before the restore, if any.
-fn merge_warning(state: &ClusterState, plan: &RestorePlan) -> Option<String> {
-    let existing = plan.targets.iter().filter(|table| state.schema.table_by_id(table.id).is_some());
-    let names: Vec<_> = existing.map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
-    if names.is_empty() {
-        return None;
-    }
-    Some(format!(
-        "--force merged the backup into the existing data of {}. Newer writes and deletes remain, \
-         so rows that were deleted after the backup are still deleted. To get exactly the backup, \
-         restore again with --replace, or under another name with --only and --as",
-        names.join(", ")
-    ))
 }
 
 impl Restore<'_> {
@@ -206,19 +196,19 @@ impl Restore<'_> {
         let state = context.metadata.state();
         let plan = self.plan(&state)?;
         let roles = self.selected_roles(&state)?;
+        self.purge_checks = self.plan_purge_checks(&state, &plan);
+        self.check_purges_locally()?;
         let skipped = self.verify(&state, &plan).await?;
+        self.check_purges_locally()?;
         let mut warnings = self.check_remaining_copies(&plan, &skipped)?;
-        // The commands that read from members explain the merge in their own terms.
-        if self.options.force && !self.options.replace && self.source.id.members.is_none() {
-            warnings.extend(merge_warning(&state, &plan));
-        }
 
         self.task.set_activity("creating the schema");
         check_cancelled(self.task)?;
         let changes = |state: &ClusterState| -> Result<Vec<Change>> {
-            let schema_changes = self.plan(state)?.changes;
-            let grants = retained_grants(state, &schema_changes);
-            Ok(schema_changes.into_iter().map(Change::from).chain(grants).collect())
+            let plan = self.plan(state)?;
+            let grants = retained_grants(state, &plan.changes);
+            let loads = self.loaded_copies(state, &plan);
+            Ok(plan.changes.into_iter().map(Change::from).chain(grants).chain(loads).collect())
         };
         context.metadata.change_with_drops(changes).await?;
 
@@ -230,6 +220,7 @@ impl Restore<'_> {
         let interrupted =
             |error| BackupError::Interrupted { cause: Box::new(error), flags: flags.clone() };
         let bytes = self.load(&skipped).await.map_err(interrupted)?;
+        warnings.extend(self.merge_warning(&state, &plan));
         // The roles come last, so that applications cannot log in to a partially restored cluster.
         warnings.extend(roles.warnings(&context.metadata.roles()));
         let changes = |state: &ClusterState| -> Result<Vec<Change>> {
@@ -255,6 +246,82 @@ impl Restore<'_> {
             roles: role_count,
             bytes,
             warnings,
+        })
+    }
+
+    fn copy_of(&self, table: &Table) -> TableCopy {
+        TableCopy { origin: table.uuid, taken_at_micros: self.source.taken_at_micros }
+    }
+
+    /// Returns the changes that add this restore to the provenance of its tables.
+    fn loaded_copies(&self, state: &ClusterState, plan: &RestorePlan) -> Vec<Change> {
+        if state.feature_level < PROVENANCE_LEVEL {
+            return Vec::new();
+        }
+        let load = |(source, target): (&Arc<Table>, &Arc<Table>)| Change::LoadCopy {
+            table: target.id,
+            copy: self.copy_of(source),
+        };
+        plan.sources.iter().zip(&plan.targets).map(load).collect()
+    }
+
+    fn plan_purge_checks(&self, state: &ClusterState, plan: &RestorePlan) -> Vec<PurgeCheck> {
+        let mut checks = Vec::new();
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::MergeOverPurgedTombstones.is_active() {
+            return checks;
+        }
+        if self.options.replace {
+            return checks;
+        }
+        let is_import = self.source.id.members.is_some() && self.source.manifest.removal.is_none();
+        for (table, target) in plan.sources.iter().zip(&plan.targets) {
+            if state.schema.table_by_id(target.id).is_some() {
+                let is_complete = !self.options.partial;
+                let source = MergedCopy { table, copy: self.copy_of(table), is_complete };
+                checks.push(PurgeCheck::new(state, &source, target, !is_import));
+            }
+        }
+        checks
+    }
+
+    fn check_purges_locally(&self) -> Result<()> {
+        if self.options.allow_resurrection {
+            return Ok(());
+        }
+        purge_check::run(&self.runner.context, &self.purge_checks)
+    }
+
+    /// Returns the checks that every node must pass. Below their feature level, they depend only on
+    /// the time, so the coordinator's result stands for all.
+    fn purge_checks_for_nodes(&self, state: &ClusterState) -> Option<Vec<PurgeCheck>> {
+        let is_checked = !self.options.allow_resurrection && !self.purge_checks.is_empty();
+        (is_checked && state.feature_level >= PROVENANCE_LEVEL).then(|| self.purge_checks.clone())
+    }
+
+    /// Describes what a finished load did to the tables that existed in `state`, if any.
+    fn merge_warning(&self, state: &ClusterState, plan: &RestorePlan) -> Option<String> {
+        let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
+        let names: Vec<_> = existing.map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
+        if names.is_empty() || self.options.replace {
+            return None;
+        }
+        let names = names.join(", ");
+        let has_kept_deletes = !self.options.allow_resurrection
+            && (state.feature_level >= PROVENANCE_LEVEL || self.check_purges_locally().is_ok());
+        if !has_kept_deletes {
+            return Some(format!(
+                "merged into the existing data of {names}. Newer writes remain, but deleted rows \
+                 have returned if their tombstones had been purged"
+            ));
+        }
+        // The commands that read from members explain the merge in their own terms.
+        (self.options.force && self.source.id.members.is_none()).then(|| {
+            format!(
+                "--force merged the backup into the existing data of {names}. Newer writes and \
+                 deletes remain. To get exactly the backup, restore again with --replace, or under \
+                 another name with --only and --as"
+            )
         })
     }
 
@@ -390,6 +457,7 @@ impl Restore<'_> {
             empty_tables,
             epoch: state.required_epoch(),
             tolerates_corruption: true,
+            purge_checks: self.purge_checks_for_nodes(state),
         };
         let step =
             |index| Step::Verify(VerifyStep { share: (index, members.len()), ..step.clone() });
@@ -429,7 +497,9 @@ impl Restore<'_> {
             let source = self.source.id.clone();
             let epoch = state.required_epoch();
             let skipped = skipped.to_vec();
-            let step = Step::Load(LoadStep { source, tables: plan.mappings, skipped, epoch });
+            let purge_checks = self.purge_checks_for_nodes(&state);
+            let tables = plan.mappings;
+            let step = Step::Load(LoadStep { source, tables, skipped, epoch, purge_checks });
             let lease = self.lease.as_mut();
             let results =
                 steps::run(self.runner, &members, |_| step.clone(), lease, self.task).await;
@@ -502,6 +572,8 @@ pub(crate) async fn load(
         let ranges = local_ranges(context, &state, target);
         loads.push(TableLoad { mapping, original, target, ranges, ingest });
     }
+    // The open ingests prevent any further purge.
+    purge_check::run(context, step.purge_checks.as_deref().unwrap_or_default())?;
     let files: Vec<_> =
         loads.iter().map(|l| needed_files(&source, l.original, &l.ranges)).collect();
     let file_sizes = files.iter().flatten().map(|(file, _)| file.bytes);

@@ -47,6 +47,9 @@ pub struct RestoreOptions {
     /// Truncates the tables that exist, or recreates those whose definition differs.
     #[serde(default)]
     pub replace: bool,
+    /// Accepts that rows may return whose tombstones a table has purged.
+    #[serde(default)]
+    pub allow_resurrection: bool,
 }
 
 /// The ids of a table and of its non-key columns, in the source and in the cluster.

@@ -19,6 +19,7 @@ use crate::lease::{Holder, Lease};
 use crate::manifest::{FileEntry, Manifest, SNAPSHOT_FILE_NAME};
 use crate::member_source;
 use crate::message::{CorruptCopy, SourceId, Step, StepOutput, VerifyStep};
+use crate::purge_check;
 use crate::repository::{self, ListedBackup};
 use crate::steps::{self, StepRunner};
 use crate::store::{self, DirectoryStore, Store};
@@ -31,6 +32,8 @@ pub(crate) struct Source {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) store: Box<dyn Store>,
     pub(crate) manifest: Manifest,
+    /// The source has the writes before this time, in microseconds since the Unix epoch.
+    pub(crate) taken_at_micros: i64,
     /// Set for a restore to a moment.
     pub(crate) log: Option<ArchivedLog>,
 }
@@ -47,7 +50,7 @@ impl Source {
                 context.disk.exists(&dir.join(SNAPSHOT_FILE_NAME)).unwrap_or(false)
             })
         };
-        let (store, manifest, name) = match urls {
+        let (store, taken_at_micros, manifest, name) = match urls {
             [url] if name.is_some() || !is_snapshot(url) => {
                 let store = store::open(context, url)?;
                 let mut names = repository::names(&*store).await?;
@@ -60,7 +63,7 @@ impl Source {
                 })?;
                 let manifest = repository::load(&*store, &name).await?;
                 keys::import(&*context.disk, &*store).await?;
-                (store, manifest, Some(name))
+                (store, manifest.created_at_micros, manifest, Some(name))
             }
             _ if name.is_some() => {
                 return Err(BackupError::Rejected("--backup needs exactly one URL".to_owned()));
@@ -70,12 +73,13 @@ impl Source {
                 let random = context.random.clone();
                 let store: Box<dyn Store> =
                     Box::new(DirectoryStore { disk, random, root: "/".into() });
-                (store, merge_snapshots(context, urls)?, None)
+                let (manifest, taken_at_micros) = merge_snapshots(context, urls)?;
+                (store, taken_at_micros, manifest, None)
             }
         };
         let fingerprint = crc32(&manifest.encode()?);
         let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None, point: None };
-        Ok(Source { id, disk: context.disk.clone(), store, manifest, log: None })
+        Ok(Source { id, disk: context.disk.clone(), store, manifest, taken_at_micros, log: None })
     }
 
     /// Opens the source that the coordinator has opened.
@@ -162,12 +166,15 @@ fn snapshot_dir(url: &str) -> Result<PathBuf> {
     }
 }
 
-/// Combines the snapshots of several nodes into one manifest with absolute paths.
-fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<Manifest> {
+/// Combines the snapshots of several nodes into one manifest with absolute paths. Also returns the
+/// time of the earliest.
+fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<(Manifest, i64)> {
+    let mut earliest_micros = i64::MAX;
     let mut merged: Option<Manifest> = None;
     for url in urls {
         let dir = snapshot_dir(url)?;
         let mut manifest = Manifest::load_snapshot(&*context.disk, &dir)?;
+        earliest_micros = earliest_micros.min(manifest.created_at_micros);
         DirectoryKeys::new(context.disk.clone(), context.random.clone(), &dir).import()?;
         let tables = manifest.nodes.iter_mut().flat_map(|node| &mut node.tables);
         for file in tables.flat_map(|table| &mut table.files) {
@@ -194,7 +201,7 @@ fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<Manifest>
             entry.required_replicas = keyspace.required_replicas;
         }
     }
-    merged.ok_or(BackupError::InvalidUrl("none was given"))
+    Ok((merged.ok_or(BackupError::InvalidUrl("none was given"))?, earliest_micros))
 }
 
 pub(crate) async fn verify(
@@ -213,11 +220,13 @@ pub(crate) async fn verify(
                 if step.source.members.is_none() { "pass --replace" } else { "truncate it" };
             return Err(BackupError::Rejected(format!(
                 "{}.{} is not empty: {clear}, restore under another name with --as, or merge into \
-                 its rows with --force, which keeps newer writes and deletes",
+                 its rows with --force",
                 table.keyspace, table.name
             )));
         }
     }
+    let purge_checks = step.purge_checks.as_deref().unwrap_or_default();
+    purge_check::run(context, purge_checks)?;
     let source = Source::reopen(context, &step.source).await?;
     let mut files: Vec<(&str, u32, &FileEntry)> = Vec::new();
     for node in &source.manifest.nodes {
@@ -252,6 +261,8 @@ pub(crate) async fn verify(
         }
         task.advance(file.bytes);
     }
+    // The verification may have taken hours.
+    purge_check::run(context, purge_checks)?;
     Ok(StepOutput::Verified { corrupt, lost_chunks })
 }
 
@@ -273,6 +284,7 @@ pub(crate) async fn verify_backup(
         empty_tables: Vec::new(),
         epoch: 0,
         tolerates_corruption: false,
+        purge_checks: None,
     });
     let state = context.metadata.state();
     let host = context.metadata.host_id();

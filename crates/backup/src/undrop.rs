@@ -38,6 +38,9 @@ pub struct UndropOptions {
     pub replace: bool,
     /// Accepts snapshots that do not intersect every write quorum.
     pub partial: bool,
+    /// Accepts that rows may return whose tombstones a table has purged.
+    #[serde(default)]
+    pub allow_resurrection: bool,
 }
 
 /// A DROP or TRUNCATE of which members have automatic snapshots.
@@ -176,6 +179,7 @@ pub(crate) async fn run(
         force: options.force || is_same_table,
         replace: options.replace,
         partial: options.partial,
+        allow_resurrection: options.allow_resurrection,
         ..RestoreOptions::default()
     };
     let mut restored = restore::restore_source(runner, &source, &restore_options, task).await?;
@@ -249,7 +253,9 @@ fn coverage_remedy(
     let lacking = members.iter().filter(|member| !hosts.contains(&member.host_id));
     let lacking: Vec<String> = lacking.map(|member| steps::address(member)).collect();
     let mut remedy =
-        "A snapshot is lost when it is cleared, or its node is replaced or removed. ".to_owned();
+        "A snapshot is lost when it is cleared, or its node is replaced or removed, and is late \
+         if its node logs that it has failed. "
+            .to_owned();
     if !lacking.is_empty() {
         remedy.push_str(&format!("There is none on {}. ", lacking.join(", ")));
     }

@@ -17,6 +17,7 @@ use super::error::StateError;
 use super::feature_level::RELEASE_BYTES_MAX;
 use super::members::Member;
 use super::operation::TopologyOperation;
+use super::provenance::TableCopy;
 use super::repair_history::FullRepair;
 use super::suspension::SkippedRanges;
 use super::table_set::TableSet;
@@ -206,6 +207,16 @@ pub enum Change {
     /// A change to the [state](crate::transactions) of a transactional table.
     #[n(80)]
     Transactions(#[n(0)] TransactionChange),
+    /// Adds to the [provenance](crate::provenance) of a table that a restore is about to load.
+    #[n(90)]
+    LoadCopy {
+        /// The table. It is ignored if it has no provenance.
+        #[n(0)]
+        table: TableId,
+        /// What is loaded.
+        #[n(1)]
+        copy: TableCopy,
+    },
 }
 
 impl From<helenus_schema::Change> for Change {

@@ -26,6 +26,7 @@ pub mod operation_plan;
 pub mod ownership_transition;
 pub mod pending_join;
 pub mod placement;
+pub mod provenance;
 pub mod quorums;
 pub mod raft;
 pub mod repair_history;

@@ -25,6 +25,8 @@ pub const VIEWS_LEVEL: u32 = 3;
 pub const TRANSACTIONS_LEVEL: u32 = 3;
 /// The feature level of compact tables, composite types, and the CQL of Cassandra 6 and ScyllaDB.
 pub const EXTENDED_CQL_LEVEL: u32 = 3;
+/// The feature level that records the [provenance](crate::provenance) of tables.
+pub const PROVENANCE_LEVEL: u32 = 3;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.
 pub const VOTERS_MAX: usize = 5;
 

@@ -62,13 +62,13 @@ use super::members::{ENCRYPTION_LEVEL, Member, MemberState, Members};
 use super::metadata_log::MetadataLog;
 use super::operation_plan::transition_member;
 use super::raft::{Entry, HardState, Message, Role, Snapshot, VoteFloor};
-use super::state::ClusterState;
+use super::state::{ClusterState, schema_changes};
 use super::transport::{Request, RequestBody, Response};
 
 pub use self::finalize::Finalization;
 pub use self::join::{JoinResponse, join};
 pub use self::propose::ChangeOutcome;
-pub use self::shared::{Applier, MetadataContext, RaftStatus};
+pub use self::shared::{Applier, MetadataContext, RaftStatus, UnappliedChanges};
 pub use self::write_gate::WritePermit;
 pub use super::transport::JoinRequest;
 
@@ -178,6 +178,7 @@ impl Metadata {
             recovered.commit_index = recovered.log.last_index();
         }
         let history = History::default();
+        let mut unapplied_changes = Vec::new();
         for entry in recovered.log.entries_from(state.epoch + 1) {
             if entry.index > recovered.commit_index {
                 break;
@@ -185,7 +186,11 @@ impl Metadata {
             let (new_state, changes) =
                 state.apply_entry(entry).map_err(|error| with_path(&log_path, error))?;
             history.record(&state, entry, &changes);
-            state = new_state;
+            let old_state = std::mem::replace(&mut state, new_state);
+            let schema_delta = schema_changes(&changes);
+            if entry.index > committed_epoch && !schema_delta.is_empty() {
+                unapplied_changes.push((old_state, schema_delta));
+            }
         }
         let raft_status = RaftStatus { role: Role::Follower, term: 0, leader: None };
         let state = Arc::new(state);
@@ -214,6 +219,7 @@ impl Metadata {
                 relayed_peers: Mutex::default(),
                 unconfirmed_proposal: Mutex::default(),
                 recovered_log: Mutex::new(Some((log, recovered))),
+                unapplied_changes: Mutex::new(unapplied_changes),
                 apply_queue: Mutex::default(),
                 apply_signal: Signal::new(),
                 apply_lock: Mutex::new(()),
@@ -245,6 +251,12 @@ impl Metadata {
         let vote = HardState { term: 1, voted_for: Some(host_id) };
         MetadataLog::create(disk.as_ref(), dir, cluster_id, Some(&snapshot), &vote, &[])?;
         Ok(())
+    }
+
+    /// Returns, once, the schema changes that [`Metadata::open`] has replayed beyond its
+    /// `committed_epoch`, oldest first. No [`Applier`] sees them.
+    pub fn take_unapplied_changes(&self) -> Vec<UnappliedChanges> {
+        std::mem::take(&mut *self.inner.unapplied_changes.lock())
     }
 
     /// Returns the recent changes, for the archive of a backup repository.

@@ -22,6 +22,7 @@ use super::history::{HistoryEvent, is_historic};
 use super::members::{CDC_LEVEL, Member, Members};
 use super::operation::Operations;
 use super::ownership_transition::{OPTION_BYTES_MAX, OwnershipTransition, Replication};
+use super::provenance::Provenance;
 use super::raft::Entry;
 use super::repair_history::RepairHistory;
 use super::replica_repairs::ReplicaRepairs;
@@ -99,6 +100,8 @@ pub struct ClusterState {
     pub(crate) view_builds: Arc<ViewBuilds>,
     /// The state of each table that is or was transactional.
     pub(crate) transactions: TransactionStates,
+    /// Where the data of each table came from.
+    pub(crate) provenances: Arc<PersistentMap<TableId, Provenance>>,
     /// The bound of each keyspace's last Paxos repair.
     paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
     /// The epoch of each table's last truncation.
@@ -143,6 +146,7 @@ impl ClusterState {
             views: ViewStates::default(),
             view_builds: Arc::default(),
             transactions: TransactionStates::default(),
+            provenances: Arc::default(),
             paxos_repairs: Arc::default(),
             truncation_epochs: Arc::default(),
             recent_proposals: Arc::default(),
@@ -303,7 +307,9 @@ impl ClusterState {
             return Ok((ClusterState { epoch, ..self.clone() }, Vec::new()));
         }
         let (id, changes) = decode_payload(&entry.payload)?;
-        Ok((self.with_changes(epoch, id, &changes)?, changes))
+        let mut new_state = self.with_changes(epoch, id, &changes)?;
+        new_state.advance_provenances(self, &changes, entry.wall_micros);
+        Ok((new_state, changes))
     }
 
     /// Applies the next event. Only the schema, the truncations, the roles, the members and the
@@ -469,7 +475,7 @@ impl ClusterState {
                     Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
                 }
                 Change::MasterKey { .. } | Change::DataKeys(_) => {}
-                Change::ViewBuild(_) | Change::Transactions(_) => {}
+                Change::ViewBuild(_) | Change::Transactions(_) | Change::LoadCopy { .. } => {}
                 Change::Schema(_) | Change::Role(_) | Change::FenceViews { .. } => {}
             }
         }
@@ -495,6 +501,7 @@ impl ClusterState {
         for entry in self.schema.tables().changes_since(old_schema.tables()) {
             if entry.new.is_none() {
                 Arc::make_mut(&mut self.truncation_epochs).remove(entry.key);
+                Arc::make_mut(&mut self.provenances).remove(entry.key);
             }
         }
         for entry in self.schema.keyspaces().changes_since(old_schema.keyspaces()) {
@@ -692,6 +699,8 @@ impl ClusterState {
         );
         changes.extend(self.lost_members.iter().map(|host| Change::MemberLost { host: *host }));
         changes.push(self.required_level().into());
+        let provenances: BTreeMap<TableId, Provenance> =
+            self.provenances.iter().map(|(table, entry)| (*table, entry.clone())).collect();
         let encoded = EncodedState {
             schema_version: self.schema.epoch,
             next_keyspace_id: self.schema.next_keyspace_id().0,
@@ -708,6 +717,7 @@ impl ClusterState {
             views: self.views.encoded(),
             view_builds: self.view_builds.encoded(),
             transactions: self.transactions.encoded(),
+            provenances: (!provenances.is_empty()).then_some(provenances),
         };
         let mut bytes = vec![STATE_VERSION];
         encoding::encode_into(&encoded, &mut bytes);
@@ -741,6 +751,7 @@ impl ClusterState {
         state.views = ViewStates::new(encoded.views.unwrap_or_default());
         state.view_builds = Arc::new(encoded.view_builds.unwrap_or_default());
         state.transactions = TransactionStates::new(encoded.transactions.unwrap_or_default());
+        state.provenances = Arc::new(encoded.provenances.into_iter().flatten().collect());
         Ok(state)
     }
 }
@@ -805,6 +816,8 @@ struct EncodedState {
     view_builds: Option<ViewBuilds>,
     #[n(14)]
     transactions: Option<BTreeMap<TableId, TransactionState>>,
+    #[n(15)]
+    provenances: Option<BTreeMap<TableId, Provenance>>,
 }
 
 impl EncodedState {

@@ -50,6 +50,9 @@ pub struct ImportOptions {
     pub rename: Option<String>,
     /// The replication factor, in every data center, of the keyspaces that are created.
     pub replication_factor: Option<NonZeroUsize>,
+    /// Accepts that rows may return whose tombstones a table has purged.
+    #[serde(default)]
+    pub allow_resurrection: bool,
 }
 
 /// The outcome of an import.
@@ -107,6 +110,7 @@ pub async fn run(
         force: true,
         // The snapshot stands for one replica, whatever the number of Cassandra nodes.
         partial: true,
+        allow_resurrection: options.allow_resurrection,
         ..RestoreOptions::default()
     };
     let restored = match backups.restore_from_members(&snapshots, &restore_options, task).await {

@@ -12,6 +12,7 @@ use helenus_schema::{
     FIRST_USER_KEYSPACE_ID, FIRST_USER_TABLE_ID, Keyspace, KeyspaceKind, Schema, Table,
 };
 use helenus_storage::model::{KeyspaceId, TableId};
+use twox_hash::XxHash3_128;
 
 use crate::ImportOptions;
 use crate::definition::{Script, placeholder_options};
@@ -88,7 +89,8 @@ impl ImportPlan {
             if let Some(existing) = existing {
                 check_target(&table, existing)?;
             }
-            let table = Arc::new(Table { id: TableId(id), keyspace, name, ..table });
+            let uuid = identify(disk, &group.sstables);
+            let table = Arc::new(Table { id: TableId(id), uuid, keyspace, name, ..table });
             plan.tables.push(TablePlan { table, sstables: group.sstables });
         }
         Ok(plan)
@@ -231,6 +233,15 @@ impl ImportPlan {
             manifest.add_keyspace(state, &keyspace, &tables);
         }
     }
+}
+
+/// Returns a UUID that changes with the contents of `sstables`. By it, the restore recognizes a
+/// repeated import, which brings every tombstone that the earlier one did.
+fn identify(disk: &dyn Disk, sstables: &[Descriptor]) -> [u8; 16] {
+    let describe = |input: &Descriptor| format!("{:?}", (input.data_bytes, input.checksums(disk)));
+    let mut inputs: Vec<String> = sstables.iter().map(describe).collect();
+    inputs.sort();
+    XxHash3_128::oneshot(inputs.concat().as_bytes()).to_be_bytes()
 }
 
 /// Rejects a table that the restore would reject, before any time is spent on the conversion.

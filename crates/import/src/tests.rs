@@ -39,6 +39,7 @@ impl Setup {
             snapshot: Some("export".to_owned()),
             rename: None,
             replication_factor: NonZeroUsize::new(1),
+            allow_resurrection: false,
         };
         let random = Arc::new(SeededRandom::new(1));
         let setup = Setup { disk: Arc::new(MemoryDisk::new()), random, options };

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use cql_lite::wire::Event;
-use helenus_backup::RemovalKind;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{Keyring, active_key};
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_storage::compaction::RingBoundaries;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, TableOptions};
@@ -38,8 +38,11 @@ pub(super) struct EngineApplier {
     /// Carries the keyring.
     pub(super) disk: Arc<dyn Disk>,
     pub(super) failure_state: Arc<FailureState>,
-    /// Snapshots data before it is truncated or dropped, if `snapshot.auto_snapshot` is set.
-    pub(super) auto_snapshots: Option<Arc<Snapshots>>,
+    pub(super) snapshots: Arc<Snapshots>,
+    /// Whether data is snapshotted before it is truncated or dropped.
+    pub(super) auto_snapshot: bool,
+    /// Runs the retries of deferred snapshots.
+    pub(super) tasks: Supervisor,
     pub(super) identity: Arc<IdentityFile>,
     pub(super) runs: Arc<RunHistory>,
     /// Publishes schema change events to clients, whichever node coordinated the change.
@@ -55,46 +58,21 @@ pub(super) struct EngineApplier {
 }
 
 impl Applier for EngineApplier {
-    fn prepare(&self, state: &ClusterState, changes: &[Change]) -> Result<()> {
-        let Some(snapshots) = &self.auto_snapshots else { return Ok(()) };
-        let old_schema = &state.schema;
-        for change in changes {
-            let (kind, name, tables) = match change {
-                Change::Truncate { table } => match old_schema.table_by_id(*table) {
-                    Some(table) => {
-                        (RemovalKind::Truncate, table.name.as_str(), vec![table.clone()])
-                    }
-                    None => continue,
-                },
-                Change::DropTable { name, id, .. } => {
-                    let table = old_schema.table_by_id(*id).cloned();
-                    (RemovalKind::DropTable, name.as_str(), table.into_iter().collect())
-                }
-                Change::DropKeyspace { name } => {
-                    let tables =
-                        old_schema.keyspace(name).into_iter().flat_map(|k| k.tables.values());
-                    (RemovalKind::DropKeyspace, name.as_str(), tables.cloned().collect())
-                }
-                _ => continue,
-            };
-            let mut stored_tables: Vec<Arc<Table>> =
-                tables.into_iter().filter(|table| table.source == TableSource::Stored).collect();
-            // Another node's DROP may have been applied since this change was planned. That one has
-            // taken the snapshot, and this one is planned again.
-            let planned_count = stored_tables.len();
-            stored_tables.retain(|table| self.engine.table_stats(table.id).is_some());
-            if stored_tables.is_empty() && planned_count > 0 {
-                continue;
-            }
-            snapshots.auto_snapshot(kind, state, name, &stored_tables).map_err(|error| {
-                Error::server(format!(
-                    "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \
-                     fix the cause (on a full disk, run `helenus clearsnapshot --all`) or \
-                     restart the node with --set snapshot.auto_snapshot=false"
-                ))
-            })?;
+    fn prepare<'a>(
+        &'a self,
+        state: &'a ClusterState,
+        changes: &'a [Change],
+    ) -> BoxFuture<'a, Result<()>> {
+        let changes = if self.auto_snapshot { changes } else { &[] };
+        Box::pin(self.snapshots.take_automatic(state, changes))
+    }
+
+    fn defer_preparation(&self, state: &ClusterState, changes: &[Change]) -> Result<()> {
+        if !self.auto_snapshot {
+            return Ok(());
         }
-        Ok(())
+        let result = self.snapshots.defer(state, changes);
+        result.map_err(|error| apply_error("deferring an automatic snapshot", &error))
     }
 
     fn apply(
@@ -140,6 +118,9 @@ impl Applier for EngineApplier {
         }
         let mut other_changes = changes.iter().filter(|change| !truncates_existing(change));
         other_changes.try_for_each(|change| self.apply_change(old_state, new_state, change))?;
+        if !changes.is_empty() {
+            self.snapshots.retry_deferred(&self.tasks);
+        }
         if self.runs.is_catching_up() {
             // The lost writes include those that followed a table's creation or truncation.
             withdraw_tables(&self.engine, &new_state.schema)
@@ -264,20 +245,20 @@ impl EngineApplier {
                 })
             }
             Change::DropTable { name, id, .. } => self
-                .engine
-                .drop_table(*id)
+                .snapshots
+                .remove_data(*id, None)
                 .map_err(|e| self.engine_error(&format!("removing table {name}"), &e)),
             Change::DropKeyspace { name } => {
                 let tables = old_schema.keyspace(name).into_iter().flat_map(|k| k.tables.values());
                 for table in tables {
-                    self.engine.drop_table(table.id).map_err(|e| {
+                    self.snapshots.remove_data(table.id, None).map_err(|e| {
                         self.engine_error(&format!("removing table {}", table.name), &e)
                     })?;
                 }
                 Ok(())
             }
             Change::Truncate { table } => {
-                let result = self.engine.truncate(*table, truncated_at(*table));
+                let result = self.snapshots.remove_data(*table, Some(truncated_at(*table)));
                 result.map_err(|e| self.engine_error("truncating a table", &e))
             }
             _ => Ok(()),

@@ -216,6 +216,11 @@ impl NodeMetrics {
                 skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
             },
         );
+        let snapshots = self.managed.store.snapshots.clone();
+        let help = "1 while the automatic snapshot of a committed TRUNCATE or DROP keeps failing.";
+        registry.callback("helenus_snapshot_deferred", help, MetricKind::Gauge, move || {
+            unlabeled(f64::from(snapshots.has_deferred()))
+        });
         let health = self.managed.store.health.clone();
         let help = "1 while the node has diagnosed this fault in itself.";
         registry.callback("helenus_condition", help, MetricKind::Gauge, move || {

@@ -612,7 +612,9 @@ impl Node {
             engine: store.engine.clone(),
             disk: platform.disk.clone(),
             failure_state: self.shared.failure_state.clone(),
-            auto_snapshots: config.snapshot.auto_snapshot.then(|| store.snapshots.clone()),
+            snapshots: store.snapshots.clone(),
+            auto_snapshot: config.snapshot.auto_snapshot,
+            tasks: self.shared.tasks.clone(),
             identity: store.identity.clone(),
             events: self.events().clone(),
             latencies: self.shared.managed.latencies.clone(),
@@ -644,6 +646,7 @@ impl Node {
         }
         self.clock_monitor().start(&self.shared.tasks);
         self.shared.maintenance.start(config.commit_log.sync);
+        store.snapshots.retry_deferred(&self.shared.tasks);
         self.shared.managed.backups.start();
         self.shared.managed.encryption.start();
         let tasks = &self.shared.tasks;

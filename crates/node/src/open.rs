@@ -94,6 +94,12 @@ pub enum OpenError {
     /// The metadata log is corrupt, unreadable or has a newer format.
     #[error("{0}")]
     Metadata(helenus_cluster::error::MetadataError),
+    /// An automatic snapshot cannot be deferred, or the record of a deferred one is unreadable.
+    #[error(
+        "cannot keep the data of a TRUNCATE or DROP for its automatic snapshot: {0}; see \
+         \"Recover from a startup failure\" in docs/operations.md"
+    )]
+    Snapshot(crate::snapshots::SnapshotError),
     /// The commit log is corrupt or incomplete.
     #[error(
         "{0}; restore the file from a backup, or start once with --set \

@@ -210,7 +210,8 @@ impl Reserve {
     fn purpose(&self, path: &Path) -> Option<Purpose> {
         let parent = path.strip_prefix(&self.dir).ok()?.parent()?.to_str()?;
         // The hidden snapshots belong to backups and restores.
-        let is_snapshot = parent.starts_with("snapshots/") && !parent.starts_with("snapshots/.");
+        let is_snapshot = parent.starts_with("snapshots/") && !parent.starts_with("snapshots/.")
+            || parent == crate::snapshots::deferred::DIR_NAME;
         if is_snapshot || matches!(parent, "" | "metadata" | "engine" | "engine/log") {
             return Some(Purpose::Metadata);
         }

@@ -33,7 +33,8 @@ use crate::open::{DirectoryState, LockedDirectory, OpenError};
 use crate::purge_delay::PurgeDelayPolicy;
 use crate::repair_times::RepairTimesApplier;
 use crate::run_history::RunHistory;
-use crate::snapshots::Snapshots;
+use crate::snapshots::deferred::DeferredSnapshots;
+use crate::snapshots::{SnapshotError, Snapshots};
 
 /// Maximum number of tasks queued per worker pool before new ones are rejected.
 pub(super) const POOL_QUEUE_CAPACITY: usize = 4096;
@@ -102,6 +103,8 @@ impl LocalStore {
             keyring.install(&state.encryption.data_keys.0).map_err(OpenError::DataKeys)?;
         }
         let runs = Arc::new(RunHistory::load(disk.clone(), config, &identity, &metadata)?);
+        let deferred = defer_unapplied_snapshots(platform, config, &identity, &metadata)
+            .map_err(OpenError::Snapshot)?;
         let stopped_cleanly = identity.stopped_cleanly;
         let has_unapplied_ring_change = metadata.ring_epoch() > identity.metadata_epoch;
         // Renew the counter id if local shards may have been lost (after a crash or skipped log
@@ -132,7 +135,7 @@ impl LocalStore {
         let previous_ceiling = identity.timestamp_ceiling;
         identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
 
-        let engine = open_engine(platform, config, &identity, &metadata, applied_epoch)?;
+        let engine = open_engine(platform, config, &identity, &metadata, applied_epoch, &deferred)?;
         runs.begin_run(config, identity.gossip_generation, &engine, &metadata)?;
         if has_pending_cleanup {
             identity.metadata_epoch = metadata.epoch();
@@ -174,8 +177,12 @@ impl LocalStore {
             cluster_id: metadata.cluster_id(),
             host_id: metadata.host_id(),
             dir,
+            recent: Mutex::default(),
+            deferred: Mutex::new(deferred),
+            is_retrying: AtomicBool::new(false),
         });
         snapshots.remove_incomplete();
+        snapshots.take_deferred_at_start().map_err(OpenError::Snapshot)?;
         let may_have_lost_writes = !engine.log_corruption().is_empty()
             || !stopped_cleanly && config.commit_log.sync == DurabilityMode::Periodic;
         Ok(Arc::new(LocalStore {
@@ -304,26 +311,41 @@ fn engine_error(error: helenus_storage::Error) -> OpenError {
     OpenError::Engine(error)
 }
 
+/// Returns the deferred snapshots, with those of the statements that the node has yet to apply.
+fn defer_unapplied_snapshots(
+    platform: &Platform,
+    config: &Config,
+    identity: &Identity,
+    metadata: &Metadata,
+) -> Result<DeferredSnapshots, SnapshotError> {
+    let owner = (identity.cluster_id, identity.host_id);
+    let mut deferred =
+        DeferredSnapshots::load(platform, &config.data_dir, owner, &metadata.state())?;
+    let unapplied = metadata.take_unapplied_changes();
+    // A node that has applied nothing has no data.
+    if config.snapshot.auto_snapshot && identity.metadata_epoch > 0 {
+        for (old_state, changes) in &unapplied {
+            deferred.record(old_state, changes)?;
+        }
+    }
+    Ok(deferred)
+}
+
 /// Opens the engine for the current schema and redoes the truncations and cleanups after
-/// `applied_epoch`.
+/// `applied_epoch`. The tables of `deferred` snapshots keep their data, and are withheld.
 fn open_engine(
     platform: &Platform,
     config: &Config,
     identity: &Identity,
     metadata: &Metadata,
     applied_epoch: u64,
+    deferred: &DeferredSnapshots,
 ) -> Result<Engine, OpenError> {
     let state = metadata.state();
-    let has_unapplied_ddl = state.schema.epoch > applied_epoch
-        || state.truncations().any(|(_, epoch)| epoch > applied_epoch);
-    if config.snapshot.auto_snapshot && has_unapplied_ddl && applied_epoch > 0 {
-        tracing::warn!(
-            "completing interrupted schema changes; a table that they drop or truncate may have no \
-             automatic snapshot on this node"
-        );
-    }
-    let options = engine_options(platform, config, identity);
-    let mut tables = engine_tables(&metadata.schema());
+    let mut options = engine_options(platform, config, identity);
+    let mut tables = deferred.dropped_tables(&state).map_err(OpenError::Snapshot)?;
+    options.possibly_dropped_tables = tables.iter().map(|(id, ..)| *id).collect();
+    tables.extend(engine_tables(&state.schema));
     let feature_level = metadata.state().feature_level;
     tables.extend(local_tables::at_level(feature_level).map(LocalTable::engine_table));
     let disk = platform.disk.clone();
@@ -332,10 +354,11 @@ fn open_engine(
     // Replay flushes if the memtables fill up.
     let open = || Engine::open(options, disk, clock, random, &tables);
     let engine = crate::reserve::for_flush(open).map_err(engine_error)?;
+    deferred.withhold_all(&engine, &state).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
         if engine.table_stats(table).is_some() {
-            if epoch > applied_epoch {
+            if epoch > applied_epoch && !deferred.retains(table) {
                 // The node stopped, or ran out of disk space, before applying the truncation.
                 engine.truncate(table, epoch).map_err(engine_error)?
             } else {

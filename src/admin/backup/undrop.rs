@@ -38,18 +38,23 @@ pub(crate) struct UndropArgs {
     /// Discard the rows written since, after the usual automatic snapshot
     #[arg(long, conflicts_with = "force")]
     replace: bool,
+    /// Accept that deleted rows return if a table has purged their tombstones
+    #[arg(long, conflicts_with = "list")]
+    allow_resurrection: bool,
     /// Accept the snapshots of too few replicas; writes may be missing
     #[arg(long)]
     partial: bool,
 }
 
 pub(super) fn run(args: UndropArgs) -> Result<(), String> {
-    let UndropArgs { node, name, list, snapshot, rename, force, replace, partial } = args;
+    let UndropArgs { node, name, list, snapshot, rename, force, replace, partial, .. } = args;
     if list {
         return node.execute_and_print(ListRemovals { name }, write_list);
     }
     let name = name.unwrap_or_default();
-    let options = UndropOptions { name, snapshot, rename, force, replace, partial };
+    let allow_resurrection = args.allow_resurrection;
+    let options =
+        UndropOptions { name, snapshot, rename, force, replace, partial, allow_resurrection };
     node.execute_and_print(Undrop(options), write_summary)
 }
 

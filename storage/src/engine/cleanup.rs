@@ -29,6 +29,10 @@ impl EngineInner {
         self.lifecycle.check_open()?;
         let table = self.tables.get(id)?;
         let change_guard = table.lock_view();
+        if table.view.load().is_withheld {
+            // Its snapshot claims the ranges that this node had then, and all data goes afterwards.
+            return Ok(());
+        }
         table.ingests.record_cleanup(tokens);
         table.recent_inputs.clear();
         let view = table.view.load_full();

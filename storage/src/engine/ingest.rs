@@ -103,6 +103,7 @@ impl Engine {
     pub fn begin_ingest(&self, table: TableId) -> Result<Ingest> {
         self.inner.lifecycle.check_open()?;
         let table = self.inner.tables.get(table)?;
+        table.check_not_withheld()?;
         let cleaned_up = Arc::default();
         table.ingests.0.lock().push(Arc::clone(&cleaned_up));
         let inner = self.inner.clone();

@@ -55,6 +55,7 @@ mod sstable_set;
 mod stats;
 mod table;
 mod verify;
+mod withhold;
 mod write;
 
 use std::collections::BTreeSet;
@@ -144,7 +145,7 @@ pub(crate) struct EngineInner {
     pub(crate) compactions: CompactionScheduler,
     pub(crate) disk_space: DiskSpace,
     space_shortage: disk_status::ShortageCell,
-    /// Set once any table has an incomplete range, so that healthy nodes skip the lookup.
+    /// Set once any table is incomplete or withheld, so that healthy nodes skip the lookup.
     has_had_incomplete: AtomicBool,
     worklists: Arc<Worklists>,
     flushes: Arc<FlushScheduler>,
@@ -605,7 +606,7 @@ impl Engine {
     /// Each table's SSTables are hard-linked into the directory paired with it, which must exist
     /// and be empty. Blocks on disk I/O.
     pub fn begin_snapshot(&self, targets: &[(TableId, PathBuf)]) -> Result<Snapshot> {
-        self.inner.begin_snapshot(targets)
+        self.inner.begin_snapshot(targets, false)
     }
 
     /// Rejects writes and table changes until the engine is reopened. Reads and background work
@@ -663,6 +664,20 @@ impl Engine {
     /// purging.
     pub fn guarded_micros(&self, downtime: Downtime) -> i64 {
         self.inner.purge_clock.guarded_micros(downtime)
+    }
+
+    /// Returns an upper bound for the clock by which any run has purged tombstones, in seconds since
+    /// the Unix epoch.
+    pub fn latest_purge_time(&self) -> i64 {
+        self.inner.purge_clock.now().seconds.max(self.inner.manifest.state().trusted_time)
+    }
+
+    /// Returns whether a table has flushed a write since it was created or last truncated.
+    pub fn has_flushed(&self, table: TableId) -> bool {
+        let state = self.inner.manifest.state();
+        state.tables.get(&table).is_some_and(|table| {
+            table.flushed_intervals.iter().any(|(_, end)| end > table.truncated_at)
+        })
     }
 
     /// Accepts the current wall clock time, which resumes tombstone purging after a clock jump.

@@ -49,6 +49,12 @@ pub(super) fn open(
     listed_tables: &[(TableId, KeyspaceId, TableOptions)],
 ) -> Result<Arc<EngineInner>> {
     let manifest = Arc::new(Manifest::open(disk.clone(), &options.dir, random.clone())?);
+    let state = manifest.state();
+    let mut listed_tables = listed_tables.to_vec();
+    listed_tables.retain(|(id, ..)| {
+        !options.possibly_dropped_tables.contains(id) || !state.dropped.contains_key(id)
+    });
+    let listed_tables = listed_tables.as_slice();
     create_new_tables(&manifest, listed_tables)?;
     if options.drop_unlisted_tables {
         drop_unlisted_tables(&manifest, listed_tables)?;

@@ -414,10 +414,13 @@ impl Table {
 }
 
 impl TableView {
-    /// Fails if one of `partitions` is in an incomplete range.
+    /// Fails if one of `partitions` is in an incomplete range, or the table is withheld.
     #[inline]
     pub(crate) fn check_complete(&self, partitions: &Partitions) -> Result<()> {
-        if self.incomplete.is_empty() { Ok(()) } else { self.find_incomplete(partitions) }
+        if self.incomplete.is_empty() && !self.is_withheld {
+            return Ok(());
+        }
+        self.find_incomplete(partitions)
     }
 
     /// Returns the first incomplete range that overlaps an inclusive range.
@@ -428,6 +431,9 @@ impl TableView {
 
     #[cold]
     fn find_incomplete(&self, partitions: &Partitions) -> Result<()> {
+        if self.is_withheld {
+            return Err(super::withhold::withheld_error());
+        }
         let range = match partitions {
             Partitions::Range { .. } => self.incomplete_range(partitions.token_bounds()),
             _ => partitions

@@ -168,6 +168,9 @@ impl EngineInner {
     /// cleanup, those may hold data that only a lost tombstone shadowed (see `quarantine`).
     pub(super) fn view_for_repair(&self, table: &Table) -> (Arc<TableView>, bool) {
         let view = table.view.load_full();
+        if view.is_withheld {
+            return (view, false);
+        }
         if view.incomplete.is_empty() {
             return (view, true);
         }
@@ -177,7 +180,8 @@ impl EngineInner {
         let state = self.manifest.state();
         let mut ids = view.sstables().iter().map(|file| file.id());
         let is_clean = ids.all(|id| state.cleanup_ranges_in_sstable(table.id, id).is_empty());
-        (view, is_clean)
+        let may_read = is_clean && !view.is_withheld;
+        (view, may_read)
     }
 }
 

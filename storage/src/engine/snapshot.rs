@@ -35,7 +35,8 @@ pub struct SnapshotFile {
     pub tokens: (Token, Token),
     /// Path of the table's own link.
     source: PathBuf,
-    is_missing: bool,
+    /// Whether the SSTable is missing from the disk, so that the link does not exist.
+    pub is_missing: bool,
 }
 
 /// A snapshot in progress. Call [`Snapshot::poll`] until it completes.
@@ -79,6 +80,7 @@ impl EngineInner {
     pub(super) fn begin_snapshot(
         self: &Arc<EngineInner>,
         targets: &[(TableId, PathBuf)],
+        accepts_withheld: bool,
     ) -> Result<Snapshot> {
         self.lifecycle.check_not_closed()?;
         let mut tables = Vec::with_capacity(targets.len());
@@ -89,6 +91,9 @@ impl EngineInner {
         tables.dedup_by_key(|(table, _)| table.id);
         // Lock in id order, so that concurrent snapshots cannot deadlock.
         let change_guards: Vec<_> = tables.iter().map(|(table, _)| table.lock_view()).collect();
+        if !accepts_withheld {
+            tables.iter().try_for_each(|(table, _)| table.check_not_withheld())?;
+        }
         let position = self.log.with_lock(|tail| {
             for ((table, _), change_guard) in tables.iter().zip(&change_guards) {
                 let view = table.view.load();

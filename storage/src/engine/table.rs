@@ -46,6 +46,8 @@ pub(crate) struct TableView {
     pub(crate) unreadable: Arc<[Arc<UnreadableSsTable>]>,
     /// Inclusive token ranges that lost data to corruption. Ascending and disjoint.
     pub(crate) incomplete: Arc<[(Token, Token)]>,
+    /// Whether the data has been truncated or dropped, but is kept for a snapshot (see `withhold`).
+    pub(crate) is_withheld: bool,
     /// Copied from the table options, so that a read loads only one snapshot.
     pub(crate) dropped_columns: DroppedColumns,
     /// Likewise. Sorted by id, without duplicates.
@@ -209,6 +211,7 @@ impl Table {
             sstables,
             unreadable,
             incomplete,
+            is_withheld: false,
             dropped_columns,
             indexes,
         };
@@ -376,6 +379,7 @@ impl Table {
             sstables,
             unreadable,
             incomplete: Arc::default(),
+            is_withheld: view.is_withheld,
             dropped_columns: view.dropped_columns.clone(),
             indexes: view.indexes.clone(),
         }));

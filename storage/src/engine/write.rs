@@ -71,16 +71,17 @@ impl EngineInner {
                 .for_each(|table| guards.push(table.view.load().active.register_writer(end)));
         };
         let is_not_truncated = |table: &&Table| table.truncated_at.load(Ordering::SeqCst) <= as_of;
-        let is_late = |update: &PreparedUpdate<'_>| {
+        let is_rejected = |update: &PreparedUpdate<'_>| {
             let timestamp = update.summary.timestamp_min();
-            tables[update.table_index].may_lack_tombstone(update.key.token, timestamp)
+            let table = tables[update.table_index];
+            table.view.load().is_withheld || table.may_lack_tombstone(update.key.token, timestamp)
         };
-        let may_resurrect =
-            || self.has_had_incomplete.load(Ordering::Acquire) && updates.iter().any(is_late);
+        let has_rejected =
+            || self.has_had_incomplete.load(Ordering::Acquire) && updates.iter().any(is_rejected);
         let mut delayed_table = None;
         let precondition = || {
             delayed_table = tables.iter().find(|table| self.is_delayed(table, requested_at));
-            delayed_table.is_none() && tables.iter().all(is_not_truncated) && !may_resurrect()
+            delayed_table.is_none() && tables.iter().all(is_not_truncated) && !has_rejected()
         };
         let appended =
             match self.log.append_if(mutations, &ids, precondition, register_writers, !deferred)? {
@@ -92,7 +93,7 @@ impl EngineInner {
                 AppendOutcome::PreconditionFailed if tables.iter().all(is_not_truncated) => {
                     return Err(match delayed_table {
                         Some(table) => self.reject_delayed_write(table, requested_at),
-                        None => late_write_error(),
+                        None => rejected_write_error(&tables),
                     });
                 }
                 AppendOutcome::PreconditionFailed => {
@@ -211,7 +212,11 @@ impl EngineInner {
     }
 }
 
-fn late_write_error() -> Error {
+#[cold]
+fn rejected_write_error(tables: &[&Table]) -> Error {
+    if let Some(error) = tables.iter().find_map(|table| table.check_not_withheld().err()) {
+        return error;
+    }
     let message = "the write is older than the last repair, and this replica has lost data that \
                    may have deleted it: retry once `helenus tasks` shows no recovery";
     Error::new(ErrorKind::Incomplete, message)

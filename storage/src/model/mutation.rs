@@ -93,7 +93,7 @@ impl RequestStamp {
         epoch: u64,
     ) -> Result<RequestStamp> {
         /// A timestamp that is further ahead was chosen by a client.
-        const CLOCK_SKEW_MICROS_MAX: i64 = 60_000_000;
+        const CLOCK_SKEW_MICROS_MAX: i64 = 5_000_000;
         let mut micros = now_micros;
         for update in mutation.tables() {
             let timestamp = crate::memtable::UpdateSummary::new(&update?)?.timestamp_max();

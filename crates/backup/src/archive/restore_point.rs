@@ -284,6 +284,7 @@ impl Source {
                 chunks.extend(round.chunks.iter().filter(is_needed).cloned());
             }
         }
+        self.taken_at_micros = point.at_micros;
         self.log = Some(ArchivedLog { at_micros: point.at_micros, state, base, chunks });
         Ok(())
     }

@@ -116,6 +116,11 @@ impl Removal {
             tables: tables.iter().filter(|table| !table.is_derived()).map(generation).collect(),
         })
     }
+
+    /// Returns whether the tables have been dropped or truncated in `state`.
+    pub fn has_happened(&self, state: &ClusterState) -> bool {
+        self.tables.iter().all(|table| !table.is_current(state))
+    }
 }
 
 /// An automatic snapshot, as its holder reports it.

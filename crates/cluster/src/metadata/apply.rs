@@ -10,7 +10,7 @@ use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::wait_for;
 
 use super::shared::{Applier, ApplyTask, Inner, Input, Result};
-use crate::change::{ProposalId, decode_payload};
+use crate::change::decode_payload;
 use crate::error::{MetadataError, StateError};
 use crate::raft::{Entry, Message, Snapshot};
 use crate::state::{ClusterState, schema_changes};
@@ -38,26 +38,21 @@ pub(super) fn is_decodable(snapshot: &Snapshot) -> bool {
 pub(super) struct ApplyWorker {
     inner: Arc<Inner>,
     applier: Arc<dyn Applier>,
-    /// The proposal already prepared on this node. Only the latest local proposal matters.
-    prepared_proposal: ProposalId,
 }
 
 impl ApplyWorker {
     pub(super) fn new(inner: Arc<Inner>, applier: Arc<dyn Applier>) -> ApplyWorker {
-        ApplyWorker { inner, applier, prepared_proposal: ProposalId::default() }
+        ApplyWorker { inner, applier }
     }
 
-    pub(super) async fn run(mut self, tasks: Supervisor) {
+    pub(super) async fn run(self, tasks: Supervisor) {
         loop {
             let next =
                 wait_for([&self.inner.apply_signal], || self.inner.apply_queue.lock().pop_front());
             let Ok(next) = tasks.unless_stopped(next).await else { return };
             let result = match next {
-                ApplyTask::Prepare { old_state, changes, id, reply } => {
-                    let result = self.applier.prepare(&old_state, &changes);
-                    if result.is_ok() {
-                        self.prepared_proposal = id;
-                    }
+                ApplyTask::Prepare { old_state, changes, reply } => {
+                    let result = self.applier.prepare(&old_state, &changes).await;
                     let result = result.map_err(|error| {
                         let message = format!("nothing was changed: {}", error.message);
                         MetadataError::Applier(ClientError::new(*error.kind, message))
@@ -76,18 +71,13 @@ impl ApplyWorker {
                     }
                     continue;
                 }
-                ApplyTask::Entry(entry) => {
-                    self.retry_while_disk_full(&tasks, |is_retry| {
-                        self.apply_entry(&entry, is_retry)
-                    })
-                    .await
+                ApplyTask::Entry(entry) => self.apply_entry(&tasks, &entry).await,
+                ApplyTask::BeforeSnapshot { snapshot, is_deferred } => {
+                    let result = self.defer_snapshot(&tasks, &snapshot).await;
+                    is_deferred.store(result.is_ok(), Ordering::SeqCst);
+                    result
                 }
-                ApplyTask::Snapshot(snapshot) => {
-                    self.retry_while_disk_full(&tasks, |is_retry| {
-                        self.apply_snapshot(&snapshot, is_retry)
-                    })
-                    .await
-                }
+                ApplyTask::Snapshot(snapshot) => self.apply_snapshot(&tasks, &snapshot).await,
             };
             if let Err(error) = result {
                 // The entry is committed but not applied, so further changes would be planned
@@ -103,23 +93,23 @@ impl ApplyWorker {
         }
     }
 
-    /// Calls `apply`, with `true` on every attempt after the first.
-    async fn retry_while_disk_full(
+    /// Calls `attempt` until it succeeds, the node stops or `is_temporary` returns `false`.
+    async fn retry(
         &self,
         tasks: &Supervisor,
-        apply: impl Fn(bool) -> Result<()>,
+        is_temporary: impl Fn() -> bool,
+        attempt: impl Fn() -> Result<()>,
     ) -> Result<()> {
         let mut backoff = Backoff::default();
         loop {
-            let is_retry = backoff.failures() > 0;
-            let result = apply(is_retry);
-            let disk_full = result.is_err() && self.applier.is_disk_full();
-            self.inner.apply_disk_full.store(disk_full, Ordering::Relaxed);
+            let result = attempt();
+            let is_waiting = result.is_err() && is_temporary();
+            self.inner.apply_disk_full.store(is_waiting, Ordering::Relaxed);
             let Err(error) = &result else { return result };
-            if !disk_full {
+            if !is_waiting {
                 return result;
             }
-            if !is_retry {
+            if backoff.failures() == 0 {
                 tracing::warn!(%error, "a schema change is waiting for disk space or descriptors");
             }
             if tasks.sleep(backoff.next_delay()).await.is_err() {
@@ -129,8 +119,7 @@ impl ApplyWorker {
         }
     }
 
-    fn apply_entry(&self, entry: &Entry, is_retry: bool) -> Result<()> {
-        let _apply_guard = self.inner.apply_lock.lock();
+    async fn apply_entry(&self, tasks: &Supervisor, entry: &Entry) -> Result<()> {
         let old_state = self.inner.state.load_full();
         if entry.index != old_state.epoch + 1 {
             return Err(
@@ -140,40 +129,65 @@ impl ApplyWorker {
         let (new_state, changes) = old_state.apply_entry(entry)?;
         self.inner.check_level(&new_state.required_level())?;
         let schema_delta = schema_changes(&changes);
-        if !schema_delta.is_empty()
-            && !is_retry
-            && new_state.commit_epoch_of(&self.prepared_proposal) != Some(entry.index)
-        {
-            self.prepare_committed(&old_state, &schema_delta);
-        }
-        if !changes.is_empty() {
-            self.applier
-                .apply(&old_state, &new_state, &schema_delta)
-                .map_err(MetadataError::Applier)?;
-        }
-        self.inner.history.record(&old_state, entry, &changes);
-        self.publish(&old_state, new_state);
-        Ok(())
+        self.prepare_committed(tasks, &old_state, &schema_delta).await?;
+        let apply = || {
+            let _apply_guard = self.inner.apply_lock.lock();
+            if !changes.is_empty() {
+                self.applier
+                    .apply(&old_state, &new_state, &schema_delta)
+                    .map_err(MetadataError::Applier)?;
+            }
+            self.inner.history.record(&old_state, entry, &changes);
+            self.publish(&old_state, new_state.clone());
+            Ok(())
+        };
+        self.retry(tasks, || self.applier.is_disk_full(), apply).await
     }
 
-    fn prepare_committed(&self, old_state: &ClusterState, changes: &[helenus_schema::Change]) {
-        if let Err(error) = self.applier.prepare(old_state, changes) {
-            tracing::error!(%error, "applying a committed change although its preparation failed");
+    async fn prepare_committed(
+        &self,
+        tasks: &Supervisor,
+        old_state: &ClusterState,
+        changes: &[helenus_schema::Change],
+    ) -> Result<()> {
+        if changes.is_empty() {
+            return Ok(());
         }
+        let Err(error) = self.applier.prepare(old_state, changes).await else { return Ok(()) };
+        tracing::warn!(%error, "deferring the preparation of a committed change");
+        self.defer(tasks, old_state, changes).await
     }
 
-    fn apply_snapshot(&self, snapshot: &Snapshot, is_retry: bool) -> Result<()> {
-        let _apply_guard = self.inner.apply_lock.lock();
+    async fn defer(
+        &self,
+        tasks: &Supervisor,
+        old_state: &ClusterState,
+        changes: &[helenus_schema::Change],
+    ) -> Result<()> {
+        let defer =
+            || self.applier.defer_preparation(old_state, changes).map_err(MetadataError::Applier);
+        self.retry(tasks, || true, defer).await
+    }
+
+    async fn defer_snapshot(&self, tasks: &Supervisor, snapshot: &Snapshot) -> Result<()> {
+        let old_state = self.inner.state.load_full();
+        let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
+        self.defer(tasks, &old_state, &new_state.schema_changes_since(&old_state)).await
+    }
+
+    async fn apply_snapshot(&self, tasks: &Supervisor, snapshot: &Snapshot) -> Result<()> {
         let old_state = self.inner.state.load_full();
         let new_state = ClusterState::decode(&snapshot.state, snapshot.index)?;
         self.inner.check_level(&new_state.required_level())?;
         let changes = new_state.schema_changes_since(&old_state);
-        if !is_retry {
-            self.prepare_committed(&old_state, &changes);
-        }
-        self.applier.apply(&old_state, &new_state, &changes).map_err(MetadataError::Applier)?;
-        self.publish(&old_state, new_state);
-        Ok(())
+        self.prepare_committed(tasks, &old_state, &changes).await?;
+        let apply = || {
+            let _apply_guard = self.inner.apply_lock.lock();
+            self.applier.apply(&old_state, &new_state, &changes).map_err(MetadataError::Applier)?;
+            self.publish(&old_state, new_state.clone());
+            Ok(())
+        };
+        self.retry(tasks, || self.applier.is_disk_full(), apply).await
     }
 
     fn publish(&self, old_state: &ClusterState, new_state: ClusterState) {

@@ -234,7 +234,7 @@ impl<'a> Proposer<'a> {
             };
             let base = old_state.epoch;
             if prepared_changes.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
-                let prepare = self.prepare(old_state.clone(), schema_delta.clone(), id);
+                let prepare = self.prepare(old_state.clone(), schema_delta.clone());
                 match runtime.timeout(remaining, prepare).await {
                     Some(result) => result?,
                     None => return Err(self.commit_timeout_error(proposed, timeout).into()),
@@ -267,10 +267,9 @@ impl<'a> Proposer<'a> {
         &self,
         old_state: Arc<ClusterState>,
         changes: Vec<helenus_schema::Change>,
-        id: ProposalId,
     ) -> Result<()> {
         let (reply, mut receiver) = helenus_platform::channel::bounded(1);
-        self.inner.enqueue_apply(ApplyTask::Prepare { old_state, changes, id, reply });
+        self.inner.enqueue_apply(ApplyTask::Prepare { old_state, changes, reply });
         match receiver.recv().await {
             Some(result) => result,
             None => self.inner.check_failure().and(Err(MetadataError::Stopping)),

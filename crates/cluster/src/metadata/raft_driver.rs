@@ -4,10 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use helenus_gossip::HostId;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::runtime::Supervisor;
 
@@ -16,7 +17,9 @@ use super::{apply, recovery, relay};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
 use crate::metadata_log::{MetadataLog, MetadataLogError, Recovered, StagedSnapshot};
-use crate::raft::{Config, Message, ProposeError, Raft, Role, SnapshotOptions, Unpersisted};
+use crate::raft::{
+    Config, Message, ProposeError, Raft, Role, Snapshot, SnapshotOptions, Unpersisted,
+};
 use crate::transport::{MemberReport, Proposal, RequestBody, Response};
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,7 +118,15 @@ impl RaftDriver {
                 Some(None | Some(Input::Stop)) => return,
                 Some(Some(input)) => self.handle_input(input),
             };
-            if let Err(error) = self.persist().await.and_then(|()| self.advance_compaction()) {
+            let unpersisted = self.raft.take_unpersisted();
+            if let Some(snapshot) = &unpersisted.snapshot
+                && !self.announce_snapshot(snapshot).await
+            {
+                self.publish_no_leader();
+                return;
+            }
+            let result = self.persist(&unpersisted).await;
+            if let Err(error) = result.and_then(|()| self.advance_compaction()) {
                 self.publish_no_leader();
                 self.inner.fail(error.into());
                 return;
@@ -234,20 +245,37 @@ impl RaftDriver {
         ))
     }
 
+    /// Waits until the applier no longer needs the log that `snapshot` replaces. Returns `false` if
+    /// it has failed or the node is stopping.
+    async fn announce_snapshot(&mut self, snapshot: &Snapshot) -> bool {
+        let is_deferred = Arc::new(AtomicBool::new(false));
+        self.inner.enqueue_apply(ApplyTask::BeforeSnapshot {
+            snapshot: snapshot.clone(),
+            is_deferred: is_deferred.clone(),
+        });
+        let mut backoff = Backoff::new(Duration::from_millis(1), DISK_FULL_RETRY_INTERVAL);
+        while !is_deferred.load(Ordering::SeqCst) {
+            if self.inner.is_stopping() || self.inner.check_failure().is_err() {
+                return false;
+            }
+            self.pause(backoff.next_delay()).await;
+        }
+        true
+    }
+
     /// Persists Raft state before any message that depends on it is sent. During a shortage,
     /// this member sends nothing and appears down to its peers.
-    async fn persist(&mut self) -> Result<(), MetadataLogError> {
-        let unpersisted = self.raft.take_unpersisted();
+    async fn persist(&mut self, unpersisted: &Unpersisted) -> Result<(), MetadataLogError> {
         let mut logged = false;
         loop {
-            match self.try_persist(&unpersisted) {
+            match self.try_persist(unpersisted) {
                 Err(error @ MetadataLogError::Shortage { .. }) if !self.inner.is_stopping() => {
                     if !std::mem::replace(&mut logged, true) {
                         tracing::warn!(%error, "the metadata log is waiting for disk space or descriptors");
                         self.publish_no_leader();
                         self.inner.log_disk_full.store(true, Ordering::Relaxed);
                     }
-                    self.wait_for_disk_space().await;
+                    self.pause(DISK_FULL_RETRY_INTERVAL).await;
                 }
                 result => {
                     self.inner.log_disk_full.store(false, Ordering::Relaxed);
@@ -259,8 +287,8 @@ impl RaftDriver {
 
     /// Waits for the next retry. Requests that expect a response are dropped meanwhile: otherwise
     /// they would occupy their connection's capacity for as long as the disk is full.
-    async fn wait_for_disk_space(&mut self) {
-        let deadline = self.inner.clock.monotonic() + DISK_FULL_RETRY_INTERVAL;
+    async fn pause(&mut self, duration: Duration) {
+        let deadline = self.inner.clock.monotonic() + duration;
         loop {
             let remaining = deadline.saturating_sub(self.inner.clock.monotonic());
             match self.context.runtime.timeout(remaining, self.inbox.recv()).await {

@@ -16,12 +16,11 @@ use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
-use helenus_platform::runtime::{Runtime, Supervisor};
+use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor};
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
 use super::write_gate::WriteGate;
-use crate::change::ProposalId;
 use crate::config::MetadataConfig;
 use crate::error::MetadataError;
 use crate::feature_level::RequiredLevel;
@@ -41,13 +40,28 @@ pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
 /// Applies the side effects of a change after it commits and before it becomes visible.
 pub trait Applier: Send + Sync {
     /// Prepares for `changes`, which were planned against `_old_state`. Runs before the proposal on
-    /// the proposing node, and before [`Applier::apply`] on other nodes. Blocks on disk I/O.
+    /// the proposing node, and before [`Applier::apply`] on every node. Blocks on disk I/O.
     ///
     /// # Errors
     ///
-    /// An error aborts the proposal on the proposing node. Other nodes apply the changes
-    /// regardless.
-    fn prepare(
+    /// An error aborts the proposal. Once the changes have committed, they are
+    /// [deferred](Applier::defer_preparation) and applied regardless.
+    fn prepare<'a>(
+        &'a self,
+        _old_state: &'a ClusterState,
+        _changes: &'a [helenus_schema::Change],
+    ) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Durably records what is needed to prepare for committed `changes` after they are applied, or
+    /// after a restart. Runs if [`Applier::prepare`] has failed, and before a snapshot of the leader
+    /// replaces the log that `_old_state` came from. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// The call is repeated until it succeeds.
+    fn defer_preparation(
         &self,
         _old_state: &ClusterState,
         _changes: &[helenus_schema::Change],
@@ -80,6 +94,10 @@ pub trait Applier: Send + Sync {
     /// Called after the new state is published and before its waiters are woken. Must not block.
     fn on_published(&self, _old_state: &ClusterState, _new_state: &ClusterState) {}
 }
+
+/// The schema changes of an entry that was committed but not applied before a restart, after the
+/// state that preceded them.
+pub type UnappliedChanges = (ClusterState, Vec<helenus_schema::Change>);
 
 /// The node services and settings that the metadata service needs to join the Raft group.
 #[derive(Clone)]
@@ -145,13 +163,14 @@ pub(super) enum ApplyTask {
     Entry(Entry),
     /// A snapshot that replaces entries the leader has compacted.
     Snapshot(Snapshot),
+    /// Such a snapshot, which the driver persists once `is_deferred` is set.
+    BeforeSnapshot { snapshot: Snapshot, is_deferred: Arc<AtomicBool> },
     /// A request to write a snapshot of the preceding entry, which has this term and configuration.
     StageSnapshot { term: u64, config: Arc<Config>, writer: SnapshotWriter },
     /// Preparation for a local proposal.
     Prepare {
         old_state: Arc<ClusterState>,
         changes: Vec<helenus_schema::Change>,
-        id: ProposalId,
         reply: Sender<Result<()>>,
     },
 }
@@ -201,6 +220,8 @@ pub(super) struct Inner {
     pub(super) unconfirmed_proposal: Mutex<Option<Proposal>>,
     /// Taken by `start`.
     pub(super) recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
+    /// Taken by `take_unapplied_changes`.
+    pub(super) unapplied_changes: Mutex<Vec<UnappliedChanges>>,
     pub(super) apply_queue: Mutex<VecDeque<ApplyTask>>,
     pub(super) apply_signal: Signal,
     /// Held while an entry is applied.

@@ -10,6 +10,8 @@
 //! A directory without a manifest is partly created or partly deleted, and is removed on the next
 //! start.
 
+mod automatic;
+pub(crate) mod deferred;
 mod error;
 #[cfg(test)]
 mod tests;
@@ -17,22 +19,24 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cql_lite::types::text::hex;
 use helenus_backup::keys::DirectoryKeys;
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME, with_views};
-use helenus_backup::{Removal, RemovalKind};
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
-use helenus_platform::runtime::block_on;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
-use helenus_storage::model::{LogPosition, TableId};
+use helenus_storage::model::TableId;
 use helenus_storage::{Engine, JobKind, SnapshotFile};
+use parking_lot::Mutex;
 
+use automatic::RecentSnapshot;
+use deferred::DeferredSnapshots;
 pub use error::SnapshotError;
 use error::{Result, io_error};
 
@@ -65,6 +69,7 @@ pub fn inspect_snapshot(
     Ok(())
 }
 
+const DIR_NAME: &str = "snapshots";
 const SCHEMA_FILE_NAME: &str = "schema.cql";
 /// Maximum tag length, which is the file name length limit. Automatic tags contain a table name of
 /// up to 222 characters.
@@ -80,7 +85,15 @@ pub struct Snapshots {
     pub(super) host_id: HostId,
     /// The data directory.
     pub(super) dir: PathBuf,
+    pub(super) recent: Mutex<Vec<RecentSnapshot>>,
+    /// Held while a table is truncated or dropped.
+    pub(super) deferred: Mutex<DeferredSnapshots>,
+    /// Whether a worker retries them. Changed only under their lock.
+    pub(super) is_retrying: AtomicBool,
 }
+
+type BeginSnapshot =
+    fn(&Engine, &[(TableId, PathBuf)]) -> helenus_storage::Result<helenus_storage::Snapshot>;
 
 /// A snapshot that is waiting for its flushes.
 pub struct PendingSnapshot {
@@ -127,9 +140,39 @@ fn check_tag(tag: &str) -> Result<()> {
     Ok(())
 }
 
+/// Adds to `manifest` the definitions of `tables` and their views, and a node without files.
+fn describe(
+    mut manifest: Manifest,
+    state: &ClusterState,
+    host_id: HostId,
+    tables: &[Arc<Table>],
+) -> Manifest {
+    let mut by_keyspace = BTreeMap::<&str, Vec<Arc<Table>>>::new();
+    let definitions = with_views(state, tables);
+    for table in &definitions {
+        by_keyspace.entry(&table.keyspace).or_default().push(table.clone());
+    }
+    for (name, tables) in by_keyspace {
+        if let Some(keyspace) = state.schema.keyspace(name) {
+            manifest.add_keyspace(state, keyspace, &tables);
+        }
+    }
+    manifest.nodes.push(NodeEntry::new(state, host_id, tables));
+    manifest
+}
+
+fn write_file(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> Result<()> {
+    let write = || {
+        let file = disk.create(path)?;
+        file.write_all_at(0, bytes)?;
+        file.sync_data()
+    };
+    write().map_err(|error| io_error("cannot write", path, error))
+}
+
 impl Snapshots {
     fn root(&self) -> PathBuf {
-        self.dir.join("snapshots")
+        self.dir.join(DIR_NAME)
     }
 
     /// Starts a snapshot of `tables`, which must be in the schema of `state`, by switching their
@@ -156,7 +199,17 @@ impl Snapshots {
         if let Some(view) = views.iter().find(|view| !is_included(view)) {
             return Err(SnapshotError::View(format!("{}.{}", view.keyspace, view.name)));
         }
-        let result = self.begin_in_dir(state, tag, &tables, &dir);
+        self.begin_described(self.describe(state, tag, &tables), Engine::begin_snapshot)
+    }
+
+    fn describe(&self, state: &ClusterState, tag: &str, tables: &[Arc<Table>]) -> Manifest {
+        let manifest = Manifest::new(tag, self.clock.wall_micros(), self.cluster_id, state);
+        describe(manifest, state, self.host_id, tables)
+    }
+
+    fn begin_described(&self, manifest: Manifest, begin: BeginSnapshot) -> Result<PendingSnapshot> {
+        let dir = self.root().join(&manifest.name);
+        let result = self.begin_in_dir(manifest, begin, &dir);
         if result.is_err() {
             self.remove_incomplete_dir(&dir);
         }
@@ -165,9 +218,8 @@ impl Snapshots {
 
     fn begin_in_dir(
         &self,
-        state: &ClusterState,
-        tag: &str,
-        tables: &[Arc<Table>],
+        mut manifest: Manifest,
+        begin: BeginSnapshot,
         dir: &Path,
     ) -> Result<PendingSnapshot> {
         let disk = self.disk.as_ref();
@@ -175,38 +227,20 @@ impl Snapshots {
             disk.create_dir_all(path).map_err(|error| io_error("cannot create", path, error))
         };
         create_dir(dir)?;
-        let mut manifest = Manifest::new(tag, self.clock.wall_micros(), self.cluster_id, state);
-        let mut by_keyspace = BTreeMap::<&str, Vec<Arc<Table>>>::new();
-        let definitions = with_views(state, tables);
-        for table in &definitions {
-            by_keyspace.entry(&table.keyspace).or_default().push(table.clone());
-        }
-        for (name, tables) in by_keyspace {
-            if let Some(keyspace) = state.schema.keyspace(name) {
-                manifest.add_keyspace(state, keyspace, &tables);
-            }
-        }
-        let mut node = NodeEntry::new(state, self.host_id, tables);
+        let mut node = manifest.nodes.remove(0);
         node.record_incomplete_ranges(&self.engine);
-        let script = helenus_query::schema_script(&manifest.schema()?);
-        self.write_file(&dir.join(SCHEMA_FILE_NAME), script.as_bytes())?;
+        let schema = manifest.schema()?;
+        let script = helenus_query::schema_script(&schema);
+        write_file(disk, &dir.join(SCHEMA_FILE_NAME), script.as_bytes())?;
         let mut targets = Vec::new();
-        for table in tables {
+        for table in node.tables.iter().filter_map(|entry| schema.table_by_id(TableId(entry.id))) {
             let path = dir.join(format!("{}/{}-{}", table.keyspace, table.name, hex(&table.uuid)));
             create_dir(&path)?;
             targets.push((table.id, path));
         }
-        let snapshot = self.engine.begin_snapshot(&targets)?;
+        assert_eq!(targets.len(), node.tables.len(), "a manifest defines all of its tables");
+        let snapshot = begin(&self.engine, &targets)?;
         Ok(PendingSnapshot { snapshot, manifest, node, dir: dir.to_path_buf() })
-    }
-
-    fn write_file(&self, path: &Path, bytes: &[u8]) -> Result<()> {
-        let write = || {
-            let file = self.disk.create(path)?;
-            file.write_all_at(0, bytes)?;
-            file.sync_data()
-        };
-        write().map_err(|error| io_error("cannot write", path, error))
     }
 
     /// Waits for the flushes that a snapshot needs.
@@ -247,7 +281,7 @@ impl Snapshots {
         manifest.nodes.push(node);
         let path = dir.join(SNAPSHOT_FILE_NAME);
         let temp_path = path.with_added_extension("tmp");
-        self.write_file(&temp_path, &manifest.encode()?)?;
+        write_file(&*self.disk, &temp_path, &manifest.encode()?)?;
         let commit = self.disk.rename(&temp_path, &path).and_then(|()| self.disk.sync_dir(&dir));
         commit.map_err(|error| io_error("cannot write", &path, error))?;
         // A rotation in the meantime has skipped the incomplete snapshot.
@@ -268,47 +302,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Snapshots `tables` before a TRUNCATE or DROP. Blocks on disk I/O and flushes.
-    ///
-    /// A snapshot without data proves that this node's part was empty, so that it counts as a replica
-    /// for `helenus undrop`. It is omitted only if no other node can need that proof.
-    pub(crate) fn auto_snapshot(
-        &self,
-        kind: RemovalKind,
-        state: &ClusterState,
-        name: &str,
-        tables: &[Arc<Table>],
-    ) -> Result<()> {
-        let has_data = |table: &Arc<Table>| {
-            if table.is_view() {
-                return false;
-            }
-            let is_flushed = self.engine.is_flushed(Some(table.id), LogPosition(u64::MAX));
-            !is_flushed || self.engine.table_stats(table.id).is_some_and(|s| s.sstables > 0)
-        };
-        let removal = Removal::new(kind, state, tables);
-        let is_one_of_several =
-            state.ring.members().len() > 1 && state.ring.index_of(&self.host_id).is_some();
-        let is_proof_needed = removal.is_some() && is_one_of_several;
-        if !is_proof_needed && !tables.iter().any(has_data) {
-            return Ok(());
-        }
-        let tag_at = |millis: i64| format!("{}{millis}-{name}", kind.tag_prefix());
-        let mut millis = self.clock.wall_micros() / 1000;
-        while self.disk.exists(&self.root().join(tag_at(millis))).unwrap_or(false) {
-            millis += 1;
-        }
-        let tag = tag_at(millis);
-        let mut pending = self.begin(state, &tag, tables)?;
-        pending.manifest.removal = removal;
-        let files = block_on(self.await_flushes(&pending));
-        self.finish(pending, files)?;
-        tracing::info!(
-            snapshot = tag,
-            "automatic snapshot created; `helenus undrop` restores it, and \
-             `helenus clearsnapshot --tag` frees its space"
-        );
-        Ok(())
+    fn is_complete(&self, dir: &Path) -> std::io::Result<bool> {
+        self.disk.exists(&dir.join(SNAPSHOT_FILE_NAME))
     }
 
     /// Removes an incomplete snapshot. On failure, the next start removes it.
@@ -343,7 +338,7 @@ impl Snapshots {
         for entry in disk.list(&root).map_err(list_error)? {
             let dir = root.join(&entry.name);
             if entry.is_dir {
-                let is_complete = disk.exists(&dir.join(SNAPSHOT_FILE_NAME)).map_err(list_error)?;
+                let is_complete = self.is_complete(&dir).map_err(list_error)?;
                 dirs.push((dir, is_complete));
             }
         }
@@ -352,7 +347,7 @@ impl Snapshots {
 
     /// Lists every table of every snapshot. Blocks on disk I/O.
     pub fn list(&self) -> Result<Vec<ListedSnapshot>> {
-        let mut entries = Vec::new();
+        let mut entries = self.list_deferred();
         for (dir, is_complete) in self.snapshot_dirs()? {
             if !is_complete {
                 continue;
@@ -382,25 +377,33 @@ impl Snapshots {
     /// Deletes the snapshot `tag`, or all snapshots, and returns the deleted tags. Blocks on disk
     /// I/O.
     pub fn clear(&self, tag: Option<&str>) -> Result<Vec<String>> {
-        let disk = self.disk.as_ref();
-        let mut cleared_tags = Vec::new();
+        let mut cleared_tags = self.clear_deferred(tag)?;
+        // The directory of the other snapshots may be the reason that this one was deferred.
+        if tag.is_some() && !cleared_tags.is_empty() {
+            return Ok(cleared_tags);
+        }
         for (dir, is_complete) in self.snapshot_dirs()? {
             let name = dir.file_name().map(|name| name.to_string_lossy().into_owned());
             let Some(name) = name.filter(|name| is_complete && tag.is_none_or(|tag| tag == name))
             else {
                 continue;
             };
-            // Delete the manifest first, so that a partly deleted snapshot never looks complete.
-            let manifest = dir.join(SNAPSHOT_FILE_NAME);
-            let manifest_removal = disk.remove(&manifest).and_then(|()| disk.sync_dir(&dir));
-            manifest_removal
-                .and_then(|()| disk.remove_dir_all(&dir))
-                .map_err(|error| io_error("cannot remove", &dir, error))?;
+            self.remove(&dir)?;
             cleared_tags.push(name);
         }
         match tag {
             Some(tag) if cleared_tags.is_empty() => Err(SnapshotError::NotFound(tag.to_owned())),
             _ => Ok(cleared_tags),
         }
+    }
+
+    fn remove(&self, dir: &Path) -> Result<()> {
+        let disk = self.disk.as_ref();
+        // Delete the manifest first, so that a partly deleted snapshot never looks complete.
+        let manifest = dir.join(SNAPSHOT_FILE_NAME);
+        let manifest_removal = disk.remove(&manifest).and_then(|()| disk.sync_dir(dir));
+        manifest_removal
+            .and_then(|()| disk.remove_dir_all(dir))
+            .map_err(|error| io_error("cannot remove", dir, error))
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
 use helenus_admin::{Backup, BackupAction, DisableHandoff, Restore, RestoreOptions, Snapshot};
+use helenus_common::fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
@@ -570,4 +571,138 @@ fn corrupt_object_is_replaced_instead_of_reused() {
         let name = listed["name"].as_str().map(str::to_owned);
         cluster.admin(0, command(BackupAction::Verify { name })).unwrap();
     }
+}
+
+const REFUSAL: &str = "deleted rows could return to k.t";
+
+fn forced() -> RestoreOptions {
+    RestoreOptions { force: true, ..options() }
+}
+
+/// Deletes the rows `keys` from `k.t`, whose grace period must be short, and purges the tombstones.
+fn delete_and_purge(cluster: &SimCluster, keys: std::ops::Range<i32>) {
+    keys.for_each(|key| run(cluster, &format!("DELETE FROM k.t WHERE a = {key}")));
+    cluster.run_for(Duration::from_secs(600));
+    for node in cluster.nodes() {
+        flush(cluster, node);
+        compact(cluster, node);
+    }
+}
+
+/// Starts a cluster that has a backup of 100 rows in a table with a grace period of 60 seconds.
+fn start_with_short_grace(nodes: usize) -> SimCluster {
+    let cluster = start(40, nodes, &shared_disk());
+    populate(&cluster, 1);
+    cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 60");
+    backup(&cluster).unwrap();
+    cluster
+}
+
+/// Returns the number of rows after an attempt to merge a backup over ten purged deletes.
+fn rows_after_merging_over_purged_deletes() -> usize {
+    let cluster = start_with_short_grace(1);
+    delete_and_purge(&cluster, 0..10);
+    drop(restore(&cluster, forced()));
+    count(&cluster, "k.t")
+}
+
+#[test]
+fn merging_restore_undoes_no_purged_delete() {
+    assert_eq!(rows_after_merging_over_purged_deletes(), 90);
+}
+
+#[test]
+fn merge_over_purged_tombstones_is_detected() {
+    let fault = InjectedFault::MergeOverPurgedTombstones;
+    assert_eq!(fault.scope(rows_after_merging_over_purged_deletes), 100);
+}
+
+#[test]
+fn only_a_merge_that_may_undo_purged_deletes_needs_the_flag() {
+    let cluster = start_with_short_grace(1);
+    run(&cluster, "DELETE FROM k.t WHERE a = 0");
+    flush(&cluster, 0);
+    restore(&cluster, forced()).unwrap();
+    assert_eq!(count(&cluster, "k.t"), 99);
+
+    // Nothing is left of the table, and its grace period no longer tells what it has purged.
+    delete_and_purge(&cluster, 0..100);
+    cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 864000");
+    let epoch = cluster.node(0).metadata().epoch();
+    assert_fails(restore(&cluster, options()), REFUSAL);
+    assert_fails(restore(&cluster, forced()), REFUSAL);
+    assert_eq!(cluster.node(0).metadata().epoch(), epoch);
+
+    restore(&cluster, renamed("k.t", "k.copy")).unwrap();
+    let accepted = restore(&cluster, RestoreOptions { allow_resurrection: true, ..options() });
+    assert!(accepted.unwrap()["warnings"].to_string().contains("deleted rows have returned"));
+    assert_eq!(count(&cluster, "k.t"), 100);
+    restore(&cluster, RestoreOptions { replace: true, ..options() }).unwrap();
+    run(&cluster, "TRUNCATE k.t");
+    restore(&cluster, options()).unwrap();
+}
+
+#[test]
+fn table_without_purged_writes_takes_an_old_backup_repeatedly_but_no_older_one() {
+    let cluster = start_with_short_grace(1);
+    let older = list(&cluster, 0)[0]["name"].as_str().map(str::to_owned);
+    delete_and_purge(&cluster, 0..10);
+    backup(&cluster).unwrap();
+    run(&cluster, "DROP TABLE k.t");
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int) WITH gc_grace_seconds = 0");
+    cluster.run_for(Duration::from_secs(120));
+    restore(&cluster, options()).unwrap();
+    restore(&cluster, forced()).unwrap();
+    assert_fails(restore(&cluster, RestoreOptions { backup: older, ..forced() }), REFUSAL);
+    assert_eq!(count(&cluster, "k.t"), 90);
+}
+
+/// Returns a key of `k.t` whose only replica is node 1.
+fn key_on_second_node(cluster: &SimCluster) -> i32 {
+    let node = cluster.node(1);
+    let table = node.metadata().schema().table("k", "t").unwrap().id;
+    let writes = || node.engine().table_stats(table).unwrap().writes;
+    let is_replica = |key: &i32| {
+        let before = writes();
+        insert(cluster, *key..key + 1);
+        writes() > before
+    };
+    (0..100).find(is_replica).unwrap()
+}
+
+#[test]
+fn purge_on_another_node_refuses_the_merge_also_after_that_node_has_left() {
+    let cluster = start_with_short_grace(2);
+    let key = key_on_second_node(&cluster);
+    run(&cluster, "TRUNCATE k.t");
+    delete_and_purge(&cluster, key..key + 1);
+    let epoch = cluster.node(0).metadata().state().schema.epoch;
+    assert_fails(restore(&cluster, options()), REFUSAL);
+    assert_eq!(cluster.node(0).metadata().state().schema.epoch, epoch);
+    super::decommission(&cluster, 1, false).unwrap();
+    assert_fails(restore(&cluster, options()), REFUSAL);
+    assert_eq!(count(&cluster, "k.t"), 0);
+}
+
+#[test]
+fn purge_between_the_verification_and_the_load_fails_the_restore() {
+    let cluster = start_with_short_grace(2);
+    let key = key_on_second_node(&cluster);
+    run(&cluster, "TRUNCATE k.t");
+    // The tombstone is past its grace period, but still in a memtable.
+    run(&cluster, &format!("DELETE FROM k.t WHERE a = {key}"));
+    cluster.run_for(Duration::from_secs(600));
+    let delay = Duration::from_millis(200);
+    cluster.set_latency(0, 1, Latency { min: delay, max: delay, ..Latency::default() });
+    let result = cluster.spawn(cluster.admin_request(0, Restore(forced()).into()));
+    let coordinator = cluster.node(0);
+    let metadata = coordinator.metadata();
+    let table = metadata.schema().table("k", "t").unwrap().id;
+    let is_verified = || !metadata.state().provenance(table).unwrap().loads.is_empty();
+    cluster.run_until("the verification", is_verified);
+    flush(&cluster, 1);
+    compact(&cluster, 1);
+    cluster.run_until("the restore ends", || result.get().is_some());
+    assert_fails(result.get().unwrap().clone(), REFUSAL);
+    assert_eq!(count(&cluster, &format!("k.t WHERE a = {key}")), 0);
 }

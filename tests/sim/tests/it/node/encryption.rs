@@ -209,17 +209,14 @@ fn run_workload(keys: &[&str]) -> BTreeSet<String> {
     assert!(cluster.count_rows(0, "SELECT * FROM k.t_cdc_log", Quorum) >= 60);
     search();
 
-    // An automatic snapshot that waited for a flush would block the simulator's thread.
-    cluster.run_for(Duration::from_secs(5));
-    for node in cluster.nodes() {
-        flush(&cluster, node);
-    }
     cluster.ddl("DROP TABLE k.t");
     cluster.admin(0, Undrop(UndropOptions { name: "k.t".into(), ..Default::default() })).unwrap();
     assert_eq!(count(&cluster, 0), 60);
     search();
     if !keys.is_empty() {
+        cluster.run_for(Duration::from_secs(5));
         for node in cluster.nodes() {
+            flush(&cluster, node);
             assert_eq!(status(&cluster, node).unencrypted_files, [].into(), "node {node}");
         }
     }

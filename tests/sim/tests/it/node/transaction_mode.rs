@@ -17,7 +17,7 @@ use helenus_replica::{ReplicaError, WriteOrigin, failure};
 use helenus_sim::{Client, SimCluster};
 
 use super::streaming::local_rows;
-use super::{decommission, flush, insert_mutation};
+use super::{decommission, insert_mutation};
 
 const READ: &str = "BEGIN TRANSACTION SELECT v FROM k.t WHERE a = 0; COMMIT TRANSACTION";
 const ROWS: usize = 12;
@@ -254,10 +254,6 @@ fn undropped_table_is_repaired_and_enabled() {
     let cluster = start(3, 3, |config| config.snapshot.auto_snapshot = true);
     set_mode(&cluster, "t", "full");
     cluster.execute(0, "INSERT INTO k.t (a, v) VALUES (0, 1)", All).unwrap();
-    // A snapshot that waited for a flush would block the simulator's thread.
-    for node in cluster.nodes() {
-        flush(&cluster, node);
-    }
     cluster.ddl("DROP TABLE k.t");
     cluster.run_for(Duration::from_secs(1));
     let options = UndropOptions { name: "k.t".into(), ..UndropOptions::default() };

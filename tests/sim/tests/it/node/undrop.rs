@@ -1,14 +1,16 @@
 //! Undoing a DROP or TRUNCATE from the automatic snapshots.
 
 use std::ops::Range;
+use std::path::Path;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, NodeLocal, Quorum};
-use helenus_admin::{ClearSnapshot, DisableHandoff, ListRemovals, Undrop, UndropOptions};
+use helenus_admin::{ClearSnapshot, DisableHandoff, ListRemovals, Repair, Undrop, UndropOptions};
 use helenus_backup::{ListedRemoval, RemovalKind, RemovalList, UndropSummary};
+use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_sim::SimCluster;
 
-use super::{decommission, flush};
+use super::{commit_truncation, compact, decommission, flush, sstable};
 
 fn start(seed: u64, nodes: usize, replication_factor: usize) -> SimCluster {
     let cluster = SimCluster::new(seed, nodes)
@@ -26,12 +28,9 @@ fn insert(cluster: &SimCluster, keys: Range<i32>, value: i32) {
     }
 }
 
-/// Runs a DROP or TRUNCATE. A snapshot that waited for a flush would block the simulator's thread.
+/// Runs a DROP or TRUNCATE.
 fn remove(cluster: &SimCluster, statement: &str) {
     cluster.run_for(Duration::from_secs(2));
-    for node in cluster.nodes().filter(|node| cluster.is_serving(*node)) {
-        flush(cluster, node);
-    }
     cluster.execute(0, statement, Quorum).unwrap();
     cluster.run_for(Duration::from_secs(1));
 }
@@ -160,7 +159,6 @@ fn recreated_table_is_merged_only_on_request() {
     assert_eq!(count(&cluster, "k.t"), 10);
     undrop(&cluster, UndropOptions { force: true, ..named("k.t") }).unwrap();
     assert_eq!(count(&cluster, "k.t"), 15);
-    flush(&cluster, 0);
     undrop(&cluster, UndropOptions { replace: true, ..named("k.t") }).unwrap();
     assert_eq!(count(&cluster, "k.t WHERE v = 1 ALLOW FILTERING"), 10);
     assert_eq!(count(&cluster, "k.t"), 10);
@@ -172,7 +170,6 @@ fn node_that_was_down_takes_its_snapshot_later() {
     insert(&cluster, 0..10, 1);
     cluster.admin(0, DisableHandoff).unwrap();
     cluster.run_for(Duration::from_secs(1));
-    flush(&cluster, 2);
     cluster.crash(2);
     cluster.run_for(Duration::from_secs(30));
     cluster.execute(0, "DELETE FROM k.t WHERE a = 0", Quorum).unwrap();
@@ -242,4 +239,211 @@ fn earlier_statement_is_not_undone_in_place_of_one_without_snapshots() {
     let snapshot = list(&cluster, None).pop().map(|removal| removal.snapshot);
     undrop(&cluster, UndropOptions { snapshot, ..named("k.t") }).unwrap();
     assert_eq!(count(&cluster, "k.t"), 5);
+}
+
+const REMOVALS: [(&str, &str); 3] =
+    [("DROP TABLE k.t", "k.t"), ("TRUNCATE k.t", "k.t"), ("DROP KEYSPACE k", "k")];
+/// A file at this path fails every snapshot, and nothing else.
+const SNAPSHOTS: &str = "/data/snapshots";
+
+fn break_snapshots(cluster: &SimCluster, node: usize) {
+    let disk = cluster.disk(node);
+    disk.create(Path::new(SNAPSHOTS)).unwrap().sync_data().unwrap();
+    disk.sync_dir(Path::new("/data")).unwrap();
+}
+
+fn has_deferred(cluster: &SimCluster, node: usize) -> bool {
+    cluster.node(node).managed().store.snapshots.has_deferred()
+}
+
+fn mend_snapshots(cluster: &SimCluster, node: usize) {
+    assert!(has_deferred(cluster, node));
+    cluster.disk(node).remove(Path::new(SNAPSHOTS)).unwrap();
+    cluster.run_until("the deferred snapshot", || !has_deferred(cluster, node));
+}
+
+fn is_removed(cluster: &SimCluster, node: usize) -> bool {
+    let state = cluster.node(node).metadata().state();
+    state.schema.table("k", "t").is_none_or(|table| state.truncated_at(table.id) > 0)
+}
+
+/// Half of the rows are only in the commit log.
+fn populate(cluster: &SimCluster) {
+    insert(cluster, 0..10, 1);
+    cluster.nodes().for_each(|node| flush(cluster, node));
+    insert(cluster, 10..20, 1);
+}
+
+/// Lets node 2 miss a removal, and crashes it at its `sync`th sync afterwards. Returns `false` if it
+/// has applied the removal by then.
+fn crash_while_catching_up(log_size: u64, (statement, name): (&str, &str), sync: u64) -> bool {
+    let cluster = SimCluster::new(10 + sync, 3)
+        .configure(|_, config| {
+            config.snapshot.auto_snapshot = true;
+            config.cluster.metadata.log_size = log_size;
+        })
+        .start_all();
+    cluster.create_keyspace("k", 1);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int)");
+    populate(&cluster);
+    cluster.partition(&[2]);
+    cluster.run_for(Duration::from_secs(3));
+    if statement.starts_with("TRUNCATE") {
+        commit_truncation(&cluster, 0);
+    } else {
+        remove(&cluster, statement);
+    }
+    let comment = "c".repeat(2 << 10);
+    remove(
+        &cluster,
+        "CREATE KEYSPACE other WITH replication = {'class': 'SimpleStrategy', 'replication_factor': 1}",
+    );
+    remove(
+        &cluster,
+        &format!("CREATE TABLE other.u (a int PRIMARY KEY) WITH comment = '{comment}'"),
+    );
+    cluster.run_for(Duration::from_secs(2));
+
+    let disk = cluster.disk(2);
+    disk.crash_at_sync(disk.syncs() + sync);
+    cluster.heal();
+    cluster
+        .run_until("the crash or the removal", || disk.is_powered_off() || is_removed(&cluster, 2));
+    if !disk.is_powered_off() {
+        return false;
+    }
+    // The record of the commit index is not synced, so it survives only sometimes.
+    cluster.crash_with(2, PowerLossOptions { torn: true, reorder: false });
+    cluster.start(2);
+    cluster.await_all_up();
+    cluster.run_until("the removal", || is_removed(&cluster, 2));
+    let result = undrop(&cluster, named(name));
+    assert!(result.is_ok(), "{statement}, sync {sync}: {result:?}");
+    assert_eq!(count(&cluster, "k.t"), 20, "{statement}, sync {sync}");
+    true
+}
+
+/// Crashes at each sync in turn, during each kind of removal in turn.
+fn crash_at_each_sync(log_size: u64) {
+    let mut sync = 1;
+    while crash_while_catching_up(log_size, REMOVALS[sync as usize % REMOVALS.len()], sync) {
+        sync += 1;
+    }
+    assert!(sync > 6, "a snapshot has more syncs");
+}
+
+#[test]
+fn crash_at_any_sync_of_a_removal_keeps_the_rows_or_their_snapshot() {
+    crash_at_each_sync(1 << 20);
+}
+
+#[test]
+fn crash_while_catching_up_from_a_metadata_snapshot_keeps_the_rows() {
+    crash_at_each_sync(1 << 10);
+}
+
+#[test]
+fn failed_snapshot_keeps_the_data_without_stalling_the_metadata_log() {
+    for (statement, name) in REMOVALS {
+        let cluster = start(11, 2, 1);
+        populate(&cluster);
+        break_snapshots(&cluster, 1);
+        let error = cluster.execute(1, statement, Quorum).unwrap_err();
+        assert!(error.message.contains("nothing was changed"), "{error:?}");
+        remove(&cluster, statement);
+        cluster.create_keyspace("other", 2);
+        cluster.ddl("CREATE TABLE other.u (a int PRIMARY KEY)");
+        cluster.execute(1, "INSERT INTO other.u (a) VALUES (1)", All).unwrap();
+        for _ in 0..2 {
+            assert!(cluster.execute(0, "SELECT * FROM k.t", All).is_err());
+            cluster.restart(1);
+            cluster.await_all_up();
+        }
+        mend_snapshots(&cluster, 1);
+        assert_eq!(undrop(&cluster, named(name)).unwrap().removal.nodes, 2);
+        assert_eq!(count(&cluster, "k.t"), 20, "{statement}");
+        cluster.restart(1);
+        cluster.await_all_up();
+        assert_eq!(count(&cluster, "k.t"), 20, "{statement}");
+    }
+}
+
+#[test]
+fn replica_with_a_deferred_snapshot_neither_serves_nor_spreads_truncated_rows() {
+    let cluster = start(12, 3, 3);
+    populate(&cluster);
+    break_snapshots(&cluster, 2);
+    remove(&cluster, "TRUNCATE k.t");
+    insert(&cluster, 50..55, 2);
+    let error = cluster.execute(2, "SELECT * FROM k.t", NodeLocal).unwrap_err();
+    assert!(error.message.contains("automatic snapshot"), "{error:?}");
+    assert!(cluster.admin(0, Repair::default()).is_err());
+    for node in cluster.nodes() {
+        assert_eq!(cluster.count_rows(node, "SELECT * FROM k.t", Quorum), 5);
+    }
+    mend_snapshots(&cluster, 2);
+    cluster.run_until("the hints", || cluster.count_rows(2, "SELECT * FROM k.t", NodeLocal) == 5);
+    assert_eq!(count(&cluster, "k.t"), 5);
+}
+
+#[test]
+fn clearing_a_deferred_snapshot_frees_its_space() {
+    let cluster = start(13, 2, 2);
+    populate(&cluster);
+    let file = sstable(&cluster, 1, "t").0;
+    break_snapshots(&cluster, 1);
+    remove(&cluster, "DROP TABLE k.t");
+    assert!(cluster.disk(1).exists(&file).unwrap());
+    cluster.disk(1).set_full(true);
+    let record = cluster.disk(1).list(Path::new("/data/deferred-snapshots")).unwrap().remove(0);
+    cluster.admin(1, ClearSnapshot { tag: Some(record.name) }).unwrap();
+    assert!(!cluster.disk(1).exists(&file).unwrap());
+    cluster.run_until("the retries end", || !has_deferred(&cluster, 1));
+}
+
+#[test]
+fn missing_sstable_does_not_defer_a_snapshot_forever() {
+    let cluster = start(14, 3, 3);
+    populate(&cluster);
+    cluster.disk(2).remove(&sstable(&cluster, 2, "t").0).unwrap();
+    remove(&cluster, "TRUNCATE k.t");
+    assert_eq!(count(&cluster, "k.t"), 0);
+    assert_eq!(undrop(&cluster, named("k.t")).unwrap().removal.nodes, 3);
+    assert_eq!(count(&cluster, "k.t"), 20);
+}
+
+#[test]
+fn statement_that_commits_after_its_timeout_has_the_writes_since_in_its_snapshot() {
+    let cluster = start(16, 2, 1);
+    let leader = cluster.node(0).metadata().raft_status().leader;
+    assert_eq!(leader, Some(cluster.node(0).identity().host_id));
+    cluster.partition(&[1]);
+    cluster.execute(0, "DROP TABLE k.t", Quorum).unwrap_err();
+    let write = |key: &i32| {
+        cluster.execute(0, &format!("INSERT INTO k.t (a) VALUES ({key})"), Quorum).is_ok()
+    };
+    let written = (0..10).filter(write).count();
+    assert!(written > 0);
+    cluster.heal();
+    cluster.await_all_up();
+    cluster.create_keyspace("barrier", 1);
+    assert!(is_removed(&cluster, 0));
+    undrop(&cluster, named("k.t")).unwrap();
+    assert_eq!(count(&cluster, "k.t"), written);
+}
+
+#[test]
+fn rows_that_were_deleted_and_purged_after_a_truncation_return_only_on_request() {
+    let cluster = start(17, 1, 1);
+    cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 5");
+    insert(&cluster, 0..10, 1);
+    remove(&cluster, "TRUNCATE k.t");
+    cluster.execute(0, "DELETE FROM k.t WHERE a = 0", All).unwrap();
+    cluster.run_for(Duration::from_secs(600));
+    flush(&cluster, 0);
+    compact(&cluster, 0);
+    assert_fails(&cluster, named("k.t"), "--allow-resurrection");
+    assert_eq!(count(&cluster, "k.t"), 0);
+    undrop(&cluster, UndropOptions { allow_resurrection: true, ..named("k.t") }).unwrap();
+    assert_eq!(count(&cluster, "k.t"), 10);
 }

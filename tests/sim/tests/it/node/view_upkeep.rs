@@ -460,9 +460,6 @@ fn undrop_brings_back_views_and_their_rows() {
     let cluster = start_with(3, 3, |config| config.snapshot.auto_snapshot = true);
     create_view(&cluster);
     for (statement, name) in [("TRUNCATE k.t", "k.t"), ("DROP KEYSPACE k", "k")] {
-        // A snapshot that waited for a flush would block the simulator's thread.
-        cluster.run_for(Duration::from_secs(2));
-        cluster.nodes().for_each(|node| flush(&cluster, node));
         cluster.ddl(statement);
         cluster.run_for(Duration::from_secs(1));
         let options = UndropOptions { name: name.into(), ..UndropOptions::default() };
