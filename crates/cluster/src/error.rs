@@ -134,8 +134,8 @@ pub enum MembershipError {
     )]
     HostIdInUse(SocketAddr),
     #[error(
-        "a node with this host id is a member but has lost its data directory: restore that, or move \
-         what is left of it aside to replace the member"
+        "a node with this host id is a member but has lost its data directory: restore that, or \
+         move what is left of it aside to replace the member"
     )]
     DataDirectoryLost,
 }

@@ -32,9 +32,9 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 const RUNS_MAX: usize = 256;
 /// Why a node in [`RollbackPhase::SoleVoter`] does not run.
 pub(crate) const SOLE_VOTER: &str = "the data directory is a copy from before other nodes joined the \
-    cluster, and would split it in two: restore a newer copy, or move the directory aside, keep it, \
-    and start the node, which then replaces its former self. Only if nothing was restored, start once with \
-    --set repair.allow_stale_directory=true";
+    cluster, and would split it in two: restore a newer copy, or move the directory aside, keep \
+    it, and start the node, which then replaces its former self. Only if nothing was restored, \
+    start once with --set repair.allow_stale_directory=true";
 
 /// The progress of a node's recovery from a rollback.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]

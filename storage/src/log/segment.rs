@@ -106,7 +106,7 @@ pub(crate) struct SegmentStore {
     spares_max: usize,
     /// File names of the spares available for reuse.
     spares: Mutex<BTreeSet<String>>,
-    /// The segments that have lost their name, but not yet durably, and the spares that they became.
+    /// The segments whose removal is not durable yet, and the spares that they became.
     unsynced_retirements: Mutex<BTreeMap<u64, Option<String>>>,
 }
 

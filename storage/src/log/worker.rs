@@ -244,7 +244,7 @@ impl CommitLog {
     ///
     /// # Errors
     ///
-    /// A [shortage](ErrorKind::is_shortage) if no segment can be created. Other errors fail the log.
+    /// A [shortage](ErrorKind::is_shortage) if no segment can be created. Others fail the log.
     pub fn switch_data_key(&self) -> Result<()> {
         let mut worker = self.worker.lock();
         let result = self

@@ -83,7 +83,7 @@ pub trait Applier: Send + Sync {
         changes: &[helenus_schema::Change],
     ) -> Result<(), ClientError>;
 
-    /// Returns whether `apply` failed because the disk is full, in which case it is retried.
+    /// Returns whether `apply` lacked disk space or descriptors, in which case it is retried.
     fn is_disk_full(&self) -> bool {
         false
     }
