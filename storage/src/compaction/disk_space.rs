@@ -45,7 +45,8 @@ impl DiskSpace {
         plan: &mut Plan,
         candidates: &[&Arc<SsTable>],
     ) -> Result<()> {
-        if plan.reason.drops_inputs() {
+        // The inputs of `ExpiredRows` were chosen by the size of what remains of them.
+        if plan.reason.drops_inputs() || plan.reason == Reason::ExpiredRows {
             return Ok(());
         }
         let inputs = candidates.iter().filter(|file| plan.inputs.contains(&file.id()));

@@ -1,11 +1,24 @@
-//! Detection of fully expired SSTables that can be dropped without rewriting.
+//! Selection of expired SSTables, to drop them or to rewrite them without their expired data.
 //!
-//! Expired cells act as tombstones and may still shadow older data elsewhere. An SSTable is
-//! therefore dropped only if all its data is older than everything in the overlapping SSTables and
-//! memtables. SSTables that are dropped together do not block each other.
+//! Expired cells act as tombstones and may still shadow older data elsewhere. A fully expired
+//! SSTable is therefore dropped only if all its data is older than everything in the overlapping
+//! memtables and SSTables that hold live data. Uncovering an expired cell resurrects nothing.
+//!
+//! Any other SSTable is rewritten once much of it has expired. That compaction looks up what each
+//! tombstone shadows (see `shadowed`), so its output is only the data that has not expired and the
+//! tombstones that hide a live value. It also takes in the remains of earlier rewrites, so that
+//! they do not accumulate.
 
 use crate::model::{SsTableId, Token};
 use crate::sstable::SsTable;
+
+/// Expired fraction from which an SSTable is rewritten. At most two bytes are then written for each
+/// one that is freed.
+const EXPIRED_RATIO_MIN: f64 = 1.0 / 3.0;
+/// Rewriting this much costs no more than keeping another file.
+const NEGLIGIBLE_BYTES: u64 = 64 << 10;
+/// Maximum number of inputs of a rewrite.
+const INPUTS_MAX: usize = 32;
 
 /// Token range and minimum timestamp of data that a tombstone could shadow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,6 +34,34 @@ pub(crate) struct ExpiredSsTable {
     pub(crate) id: SsTableId,
     pub(crate) bounds: DataBounds,
     pub(crate) timestamp_max: i64,
+}
+
+/// How much of an SSTable has expired.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Expiry {
+    pub(super) id: SsTableId,
+    pub(super) file_bytes: u64,
+    pub(super) timestamp_max: i64,
+    /// Estimated fraction that is old enough to be purged, from 0 to 1.
+    pub(super) purgeable_ratio: f64,
+}
+
+impl Expiry {
+    pub(super) fn expired_bytes(&self) -> u64 {
+        (self.file_bytes as f64 * self.purgeable_ratio) as u64
+    }
+
+    pub(super) fn remaining_bytes(&self) -> u64 {
+        self.file_bytes.saturating_sub(self.expired_bytes())
+    }
+
+    /// Returns whether to rewrite the file now, rather than wait `remaining_seconds` for the rest
+    /// of it to expire. Keeping a whole file for `patience_seconds` is worth saving a rewrite.
+    pub(super) fn is_worth_rewriting(&self, remaining_seconds: i64, patience_seconds: f64) -> bool {
+        let waiting_cost = self.purgeable_ratio * remaining_seconds as f64;
+        self.purgeable_ratio >= EXPIRED_RATIO_MIN
+            && (remaining_seconds <= 0 || waiting_cost > patience_seconds)
+    }
 }
 
 impl DataBounds {
@@ -41,27 +82,60 @@ impl DataBounds {
     }
 }
 
-/// Returns the expired SSTables that can be dropped together without resurrecting data in `others`.
-pub(crate) fn droppable_sstables(
-    mut expired: Vec<ExpiredSsTable>,
-    others: &[DataBounds],
+/// Returns whether anything in `sstable` is neither deleted nor expired before `now`.
+pub(super) fn has_live_data(sstable: &SsTable, now: i64) -> bool {
+    sstable.stats().max_local_deletion_time >= now
+}
+
+/// Returns the highest timestamp that a tombstone in `sstable` can shadow.
+pub(super) fn shadowed_timestamp_max(sstable: &SsTable) -> i64 {
+    let stats = sstable.stats();
+    if stats.may_have_counter_tombstones() { i64::MAX } else { stats.max_timestamp }
+}
+
+/// Returns the expired SSTables that can be dropped without resurrecting data in `live`.
+pub(super) fn droppable_sstables(
+    expired: &[ExpiredSsTable],
+    live: &[DataBounds],
 ) -> Vec<SsTableId> {
-    let mut others = others.to_vec();
-    loop {
-        let can_drop = |file: &ExpiredSsTable| {
-            others.iter().all(|other| {
-                !other.overlaps(&file.bounds) || file.timestamp_max < other.timestamp_min
-            })
-        };
-        let (unblocked, blocked): (Vec<ExpiredSsTable>, Vec<ExpiredSsTable>) =
-            expired.iter().partition(|file| can_drop(file));
-        if blocked.is_empty() {
-            return unblocked.iter().map(|file| file.id).collect();
+    let can_drop = |file: &&ExpiredSsTable| {
+        live.iter()
+            .all(|other| !other.overlaps(&file.bounds) || file.timestamp_max < other.timestamp_min)
+    };
+    expired.iter().filter(can_drop).map(|file| file.id).collect()
+}
+
+/// Returns `due` and the older files to merge with it, for an output of at most `available_bytes`.
+///
+/// A file joins only if it is no larger than the other inputs together, so that tombstones which
+/// must stay are rewritten a logarithmic number of times. The inputs must also remain mostly
+/// expired, so that large windows of live data stay apart.
+pub(super) fn rewrite_inputs(
+    due: &Expiry,
+    files: &[Expiry],
+    available_bytes: u64,
+) -> Vec<SsTableId> {
+    let is_older = |file: &&Expiry| file.id != due.id && file.timestamp_max <= due.timestamp_max;
+    let mut older: Vec<&Expiry> = files.iter().filter(is_older).collect();
+    older.sort_by_key(|file| (file.file_bytes, file.id));
+    let mut inputs = vec![due.id];
+    let mut input_bytes = due.file_bytes;
+    let mut expired_bytes = due.expired_bytes();
+    let mut output_bytes_max = due.remaining_bytes();
+    for file in older {
+        let merged_bytes = input_bytes + file.file_bytes;
+        let is_mostly_expired = 2 * (expired_bytes + file.expired_bytes()) >= merged_bytes;
+        let is_cheap = output_bytes_max + file.file_bytes <= NEGLIGIBLE_BYTES
+            || file.file_bytes <= input_bytes && is_mostly_expired;
+        let fits = output_bytes_max + file.file_bytes <= available_bytes;
+        if is_cheap && fits && inputs.len() < INPUTS_MAX {
+            inputs.push(file.id);
+            input_bytes = merged_bytes;
+            expired_bytes += file.expired_bytes();
+            output_bytes_max += file.file_bytes;
         }
-        // A blocked SSTable may hold data that the remaining candidates shadow, so check again.
-        others.extend(blocked.iter().map(|file| file.bounds));
-        expired = unblocked;
     }
+    inputs
 }
 
 #[cfg(test)]
@@ -78,7 +152,7 @@ mod tests {
     }
 
     fn dropped_ids(expired: &[ExpiredSsTable], others: &[DataBounds]) -> Vec<u8> {
-        droppable_sstables(expired.to_vec(), others).iter().map(|id| id.0[0]).collect()
+        droppable_sstables(expired, others).iter().map(|id| id.0[0]).collect()
     }
 
     #[test]
@@ -91,14 +165,37 @@ mod tests {
     }
 
     #[test]
-    fn sstables_dropped_together_do_not_block_each_other() {
+    fn blocked_sstable_does_not_block_others() {
         let old = expired(1, 0, 10, (100, 200));
         let new = expired(2, 0, 10, (150, 300));
         assert_eq!(dropped_ids(&[old, new], &[]), [1, 2]);
-        // The newer SSTable is blocked, and in turn blocks the older one if their timestamps
-        // overlap.
-        assert_eq!(dropped_ids(&[old, new], &[data_bounds(0, 10, 250)]), [0; 0]);
-        let newer = expired(2, 0, 10, (201, 300));
-        assert_eq!(dropped_ids(&[old, newer], &[data_bounds(0, 10, 250)]), [1]);
+        assert_eq!(dropped_ids(&[old, new], &[data_bounds(0, 10, 250)]), [1]);
+    }
+
+    fn file(n: u8, mib: u64, purgeable_ratio: f64) -> Expiry {
+        let id = SsTableId([n; 16]);
+        Expiry { id, file_bytes: mib << 20, timestamp_max: n.into(), purgeable_ratio }
+    }
+
+    #[test]
+    fn rewrite_waits_for_a_file_that_is_about_to_expire() {
+        assert!(!file(1, 1, 0.3).is_worth_rewriting(0, 1800.0));
+        assert!(file(1, 1, 0.5).is_worth_rewriting(0, 1800.0));
+        assert!(!file(1, 1, 0.5).is_worth_rewriting(1800, 1800.0));
+        assert!(file(1, 1, 0.5).is_worth_rewriting(7200, 1800.0));
+    }
+
+    #[test]
+    fn rewrite_takes_in_older_files_while_it_frees_more_than_it_writes() {
+        let due = file(8, 100, 1.0);
+        let inputs = |others: &[Expiry], available_bytes| -> Vec<u8> {
+            rewrite_inputs(&due, others, available_bytes).iter().map(|id| id.0[0]).collect()
+        };
+        let live = [file(1, 1, 0.0), file(2, 60, 0.0), file(3, 70, 0.0), file(9, 1, 0.0)];
+        assert_eq!(inputs(&live, u64::MAX), [8, 1, 2]);
+        assert_eq!(inputs(&live, 50 << 20), [8, 1]);
+        // Tombstones that have had to stay pay for a merge with the data that they may shadow.
+        let blocked = [file(1, 250, 0.0), file(2, 80, 1.0), file(3, 150, 1.0), file(4, 900, 1.0)];
+        assert_eq!(inputs(&blocked, u64::MAX), [8, 2, 3, 1]);
     }
 }

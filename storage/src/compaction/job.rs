@@ -5,11 +5,13 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::expiry::shadowed_timestamp_max;
 use super::output::ShardedWriter;
 use super::planner::{CompactionPlanner, PlannedCompaction};
 use super::progress::CompactionProgress;
 use super::purge::{PurgePolicy, min_overlap_timestamp};
 use super::rewrite::Rewriter;
+use super::shadowed::ShadowedData;
 use super::strategy::{Plan, Reason};
 use crate::engine::{
     CompactionState, EngineInner, JobStep, Table, TableView, UnindexedOutput, sstable_added_edits,
@@ -145,7 +147,12 @@ impl CompactionJob {
         let blocks = BlockingAccess::new(Some(&shared.cache));
         let is_finished = {
             let purge_for = purge_policy_fn(shared, &self.table, &self.plan.inputs);
-            let result = rewriter.step(&blocks, &purge_for, budget);
+            let shadowed = (self.plan.reason == Reason::ExpiredRows).then(|| {
+                let timestamps = self.inputs.iter().map(|file| shadowed_timestamp_max(file));
+                let timestamp_max = timestamps.max().unwrap_or(i64::MAX);
+                ShadowedData::new(&self.table, &self.plan.inputs, timestamp_max, &blocks)
+            });
+            let result = rewriter.step(&blocks, &purge_for, shadowed, budget);
             result.map_err(|error| explain_oversized_row(error, rewriter.current_key()))?
         };
         if let Some(token) = rewriter.last_token() {
@@ -263,6 +270,7 @@ impl CompactionJob {
         drop(sstables_guard);
         if is_expiry {
             shared.metrics.sstables_expired.add(self.inputs.len() as u64);
+            table.compactions().last_expired_check = None;
         }
         shared.remove_files(&self.inputs)
     }
@@ -286,7 +294,11 @@ impl CompactionJob {
         drop(sstables_guard);
         shared.remove_files(&self.inputs)?;
         let mut compactions = table.compactions();
-        if self.plan.reason == Reason::Tombstones || self.plan.reason == Reason::Manual {
+        if self.plan.reason == Reason::ExpiredRows {
+            // Further SSTables may have expired.
+            compactions.last_expired_check = None;
+        }
+        if matches!(self.plan.reason, Reason::Tombstones | Reason::ExpiredRows | Reason::Manual) {
             for file in &files {
                 let ratio = CompactionPlanner::new(shared, table).purgeable_ratio(file);
                 compactions.last_purgeable_ratios.insert(file.id(), ratio);
@@ -363,8 +375,7 @@ fn purge_policy_fn<'a>(
     let past_grace = if time.is_suspended { i64::MIN } else { time.past_grace_before(&options) };
     shared.raise_purge_horizon(table, &time);
     let has_applied_writes = Cell::new(false);
-    let margin = shared.options.expiry_margin_seconds;
-    let now = if time.is_suspended { i64::MIN } else { time.seconds.saturating_sub(margin) };
+    let now = time.before(shared.options.expiry_margin_seconds);
     move |key| {
         let gc_before = past_grace.min(table.settled_before(key.token, key.token, &time));
         has_applied_writes.set(has_applied_writes.get() || table.has_applied_admitted_writes());
@@ -374,7 +385,7 @@ fn purge_policy_fn<'a>(
             // A tombstone may shadow data that is about to be ingested or applied.
             Some(i64::MIN)
         } else {
-            min_overlap_timestamp(&table.view.load(), inputs, key)
+            min_overlap_timestamp(&table.view.load(), inputs, key, now)
         };
         PurgePolicy { now, gc_before, min_overlap_timestamp }
     }

@@ -22,6 +22,7 @@ mod rate_limiter;
 mod reclaim;
 mod request;
 mod rewrite;
+mod shadowed;
 mod shards;
 mod strategy;
 mod unified;

@@ -7,7 +7,10 @@ use std::time::Duration;
 use helenus_platform::clock::Clock;
 
 use super::disk_space::{DiskSpace, select_fitting};
-use super::expiry::{DataBounds, ExpiredSsTable, droppable_sstables};
+use super::expiry::{
+    DataBounds, ExpiredSsTable, Expiry, droppable_sstables, has_live_data, rewrite_inputs,
+    shadowed_timestamp_max,
+};
 use super::request::CompactionRequest;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
@@ -21,6 +24,9 @@ use crate::sstable::SsTable;
 
 /// Increase in the purgeable ratio required before a tombstone compaction of a file is retried.
 const TOMBSTONE_RETRY_DELTA: f64 = 0.25;
+/// Age from which a file whose expired data had to stay is rewritten again, since the data that it
+/// shadowed may be gone.
+const EXPIRED_RETRY_SECONDS: i64 = 24 * 3600;
 /// Number of pending compactions above which regular compactions preempt the next step of a
 /// requested or space-reclaiming compaction. With a lower value, the preempted compaction would
 /// never finish under full load.
@@ -277,7 +283,7 @@ impl<'a> CompactionPlanner<'a> {
         })
     }
 
-    /// Periodically checks for fully expired SSTables.
+    /// Periodically checks for SSTables that have fully or largely expired.
     fn plan_expired(
         &self,
         view: &TableView,
@@ -291,10 +297,80 @@ impl<'a> CompactionPlanner<'a> {
         if last_check.is_some_and(|last_check| now < last_check + Duration::from_secs(interval)) {
             return None;
         }
+        if !self.table.ingests.is_empty() {
+            // Nothing can be purged, so this must not count as a check.
+            return None;
+        }
         compactions.last_expired_check = Some(now);
         let inputs =
             self.droppable_sstables(view, &|id| available.iter().any(|file| file.id() == id));
-        (!inputs.is_empty()).then_some(Plan { inputs, shards: 1, reason: Reason::Expired })
+        if inputs.is_empty() {
+            return self.plan_expired_rows(available, compactions);
+        }
+        Some(Plan { inputs, shards: 1, reason: Reason::Expired })
+    }
+
+    /// Plans a rewrite of the SSTable with the most expired data, if any is due.
+    fn plan_expired_rows(
+        &self,
+        available: &[&Arc<SsTable>],
+        compactions: &CompactionState,
+    ) -> Option<Plan> {
+        let expiry = |file: &&Arc<SsTable>| Expiry {
+            id: file.id(),
+            file_bytes: file.file_bytes(),
+            timestamp_max: file.stats().max_timestamp,
+            purgeable_ratio: self.purgeable_ratio(file),
+        };
+        let files: Vec<Expiry> = available.iter().map(expiry).collect();
+        let mut due = Vec::new();
+        for (file, expiry) in available.iter().zip(&files) {
+            if self.is_rewrite_due(file, expiry, compactions) {
+                due.push(expiry);
+            }
+        }
+        if due.is_empty() {
+            return None;
+        }
+        let available_bytes = self.disk_space.available_bytes();
+        due.retain(|file| file.remaining_bytes() <= available_bytes);
+        let due = due.into_iter().max_by_key(|file| file.expired_bytes())?;
+        let ids = rewrite_inputs(due, &files, available_bytes);
+        let inputs = available.iter().filter(|file| ids.contains(&file.id()));
+        let inputs: Vec<Candidate> = inputs.map(|file| candidate(file)).collect();
+        let inputs: Vec<&Candidate> = inputs.iter().collect();
+        Some(Plan::new(&inputs, self.strategy().shard_count(&inputs), Reason::ExpiredRows))
+    }
+
+    fn is_rewrite_due(
+        &self,
+        file: &SsTable,
+        expiry: &Expiry,
+        compactions: &CompactionState,
+    ) -> bool {
+        let options = self.table.options.load();
+        let stats = file.stats();
+        let window_seconds = match &options.compaction.strategy {
+            StrategyOptions::TimeWindow(windows) => windows.window_seconds,
+            // Levels merge deletions with the data that they shadow.
+            StrategyOptions::Unified(_) if stats.expiring == 0 => return false,
+            StrategyOptions::Unified(_) => 0,
+        };
+        let age = self.purge_clock.now().seconds.saturating_sub(file.header().written_at.into());
+        if let Some(retained_ratio) = compactions.last_purgeable_ratios.get(&file.id())
+            && expiry.purgeable_ratio < retained_ratio + TOMBSTONE_RETRY_DELTA
+            && age < EXPIRED_RETRY_SECONDS
+        {
+            return false;
+        }
+        let last_drop_time = stats.drop_times.bins().last().map_or(i64::MIN, |(time, _)| time);
+        let last_drop_time = last_drop_time.min(stats.max_local_deletion_time);
+        let remaining_seconds =
+            last_drop_time.saturating_add(1).saturating_sub(self.gc_before(file));
+        // A file that spans up to two windows is left to expire as a whole.
+        let check_seconds = options.compaction.expired_check_seconds;
+        let patience_seconds = (window_seconds as f64 / 2.0).max(check_seconds as f64);
+        expiry.is_worth_rewriting(remaining_seconds, patience_seconds)
     }
 
     /// Returns the eligible SSTables that are fully expired and can be dropped without a rewrite.
@@ -304,16 +380,15 @@ impl<'a> CompactionPlanner<'a> {
         is_eligible: &dyn Fn(SsTableId) -> bool,
     ) -> Vec<SsTableId> {
         let mut expired = Vec::new();
-        let mut retained_bounds = Vec::new();
+        let mut live = Vec::new();
+        let now = self.purge_clock.now().before(self.options.expiry_margin_seconds);
         for file in view.sstables() {
             let bounds = DataBounds::from_sstable(file);
-            let stats = file.stats();
-            if stats.max_local_deletion_time < self.gc_before(file) && is_eligible(file.id()) {
-                let may_shadow_all = stats.may_have_counter_tombstones();
-                let timestamp_max = if may_shadow_all { i64::MAX } else { stats.max_timestamp };
+            if has_live_data(file, now) {
+                live.push(bounds);
+            } else if !has_live_data(file, self.gc_before(file)) && is_eligible(file.id()) {
+                let timestamp_max = shadowed_timestamp_max(file);
                 expired.push(ExpiredSsTable { id: file.id(), bounds, timestamp_max });
-            } else {
-                retained_bounds.push(bounds);
             }
         }
         if expired.is_empty() || self.table.options.load().compaction.unsafe_aggressive_expiration {
@@ -324,14 +399,14 @@ impl<'a> CompactionPlanner<'a> {
         }
         // Be conservative: the contents of unreadable files are unknown, and finding a memtable's
         // token range would require a scan.
-        retained_bounds.extend(view.unreadable.iter().map(|file| file.bounds()));
+        live.extend(view.unreadable.iter().map(|file| file.bounds()));
         let non_empty = view.memtables().filter(|memtable| !memtable.is_empty());
-        retained_bounds.extend(non_empty.map(|memtable| DataBounds {
+        live.extend(non_empty.map(|memtable| DataBounds {
             token_min: Token(i64::MIN),
             token_max: Token(i64::MAX),
             timestamp_min: memtable.min_timestamp(),
         }));
-        droppable_sstables(expired, &retained_bounds)
+        droppable_sstables(&expired, &live)
     }
 
     /// Returns the time in seconds before which the file's tombstones and expired cells may be
@@ -351,8 +426,7 @@ impl<'a> CompactionPlanner<'a> {
     fn past_grace_before(&self) -> i64 {
         let time = self.purge_clock.now();
         let past_grace = time.past_grace_before(&self.table.options.load());
-        let past_margin = time.seconds.saturating_sub(self.options.expiry_margin_seconds);
-        if time.is_suspended { i64::MIN } else { past_grace.min(past_margin) }
+        past_grace.min(time.before(self.options.expiry_margin_seconds))
     }
 
     /// Estimates the file's tombstones that are past their grace period but wait for a repair.
@@ -431,9 +505,16 @@ impl<'a> CompactionPlanner<'a> {
     /// Returns the fraction of a file's contents that are purgeable tombstones.
     pub(crate) fn purgeable_ratio(&self, sstable: &SsTable) -> f64 {
         let stats = sstable.stats();
-        let purgeable = stats.drop_times.count_before(self.gc_before(sstable)) as f64;
-        let total = (stats.cells + stats.rows + stats.markers + stats.partitions).max(1) as f64;
-        (purgeable / total).min(1.0)
+        let gc_before = self.gc_before(sstable);
+        if !has_live_data(sstable, gc_before) {
+            return 1.0;
+        }
+        let total = if stats.max_local_deletion_time == i64::MAX {
+            stats.cells + stats.rows + stats.markers + stats.partition_deletions
+        } else {
+            stats.drop_times.total()
+        };
+        (stats.drop_times.count_before(gc_before) as f64 / total.max(1) as f64).min(1.0)
     }
 }
 
@@ -462,7 +543,9 @@ pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
 /// remain. A requested compaction then takes several stages, so it gets the higher limit of a read.
 fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], readable_row_bytes: u64) {
     let mut bytes_max = match plan.reason {
-        Reason::Overlap | Reason::Duplicates | Reason::Window => ROW_VERSION_BYTES_MAX,
+        Reason::Overlap | Reason::Duplicates | Reason::Window | Reason::ExpiredRows => {
+            ROW_VERSION_BYTES_MAX
+        }
         Reason::Manual | Reason::Split => readable_row_bytes,
         _ => return,
     };

@@ -6,9 +6,10 @@
 //!   purging is suspended after a clock jump.
 //! - Older writes that are still in transit will be rejected (see `engine::delayed_writes`).
 //! - A repair has covered it, if the table requires that (see `engine::repair`).
-//! - It cannot shadow data elsewhere on this node: in a memtable, or in an SSTable outside the
+//! - It cannot shadow live data elsewhere on this node: in a memtable, or in an SSTable outside the
 //!   compaction that may contain the partition, including unreadable ones.
 
+use super::expiry::has_live_data;
 use crate::engine::TableView;
 use crate::error::Result;
 use crate::model::{Deletion, DroppedColumns, PartitionKey, RowRef, SsTableId, purge_row};
@@ -62,17 +63,20 @@ impl PurgePolicy {
     }
 }
 
-/// Returns the minimum timestamp that the partition may have outside the sorted `inputs`.
+/// Returns the minimum timestamp that the partition's live data may have outside the sorted
+/// `inputs`. Cells that expired before `now` are not live.
 pub(crate) fn min_overlap_timestamp(
     view: &TableView,
     inputs: &[SsTableId],
     key: &PartitionKey,
+    now: i64,
 ) -> Option<i64> {
     let tables = view
         .sstables
         .near(key.token)
         .iter()
         .filter(|table| inputs.binary_search(&table.id()).is_err() && table.may_contain(key))
+        .filter(|table| has_live_data(table, now))
         .map(|table| table.stats().min_timestamp);
     // An unreadable SSTable may contain any timestamp.
     let unreadable = view.unreadable.iter().filter(|file| file.may_contain(key.token));

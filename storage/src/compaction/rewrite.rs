@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::output::ShardedWriter;
 use super::purge::PurgePolicy;
+use super::shadowed::ShadowedData;
 use crate::error::{Error, Result};
 use crate::manifest::TokenRanges;
 use crate::memtable::{MemPartition, Memtable};
@@ -52,6 +53,12 @@ impl MemtableDrain {
         }
         self.batch.pop()
     }
+}
+
+/// The source of purge policies during one step.
+struct Purger<'a> {
+    policy_for: &'a dyn Fn(&PartitionKey) -> PurgePolicy,
+    shadowed: Option<ShadowedData<'a>>,
 }
 
 /// The partition being written.
@@ -110,12 +117,16 @@ impl Rewriter {
     }
 
     /// Writes until `budget` is spent. Returns `true` once all input has been written.
-    pub(crate) fn step(
+    ///
+    /// With `shadowed`, a tombstone that its partition's policy keeps is checked individually.
+    pub(crate) fn step<'a>(
         &mut self,
         blocks: &dyn BlockAccess,
-        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
+        policy_for: &'a dyn Fn(&PartitionKey) -> PurgePolicy,
+        shadowed: Option<ShadowedData<'a>>,
         budget: &mut Budget,
     ) -> Result<bool> {
+        let purger = &mut Purger { policy_for, shadowed };
         // The unfinished block is copied when it is compressed.
         blocks.reserve(self.output.pending_bytes())?;
         while !budget.is_exhausted() {
@@ -124,7 +135,7 @@ impl Rewriter {
             let mut access = SourceAccess { blocks, missing: &mut missing };
             if self.current.is_some() {
                 let step = self.merger.step(&mut self.scanner.sources, &mut access)?;
-                self.handle_step(step, &access, purge_policy_for, budget)?;
+                self.handle_step(step, &access, purger, budget)?;
                 continue;
             }
             budget.spend_row(0);
@@ -143,14 +154,14 @@ impl Rewriter {
                 let mut source = Source::from_memtable_partition(drain.memtable.clone(), partition);
                 source.seek(&key, &mut access)?;
                 self.scanner.begin_single_source_lookup(source);
-                self.start_partition(purge_policy_for)?;
+                self.start_partition(purger, budget)?;
                 continue;
             }
             match self.scanner.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
                 ScanStatus::Found
                     if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up(&access)? => {}
                 ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
-                ScanStatus::Found => self.start_partition(purge_policy_for)?,
+                ScanStatus::Found => self.start_partition(purger, budget)?,
                 ScanStatus::End => return Ok(true),
                 ScanStatus::NeedsBlocks => return Err(block_missing()),
             }
@@ -216,10 +227,7 @@ impl Rewriter {
         Ok(is_written)
     }
 
-    fn start_partition(
-        &mut self,
-        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
-    ) -> Result<()> {
+    fn start_partition(&mut self, purger: &mut Purger<'_>, budget: &mut Budget) -> Result<()> {
         let header = self.scanner.take_header()?;
         self.merger.set_partition_deletion(header.deletion);
         self.scanner.start_slice(&PositionRange::full(), false);
@@ -231,10 +239,10 @@ impl Rewriter {
             open_deletion: Deletion::NONE,
         };
         if current.header.static_row.is_some() || !current.header.deletion.is_none() {
-            let purge = current.purge_policy(purge_policy_for);
             let deletion = current.header.deletion;
             if let Some(encoded) = current.header.static_row.take() {
                 let row = RowRef::parse(&encoded)?;
+                let purge = current.row_policy(purger, None, row, budget)?;
                 let surviving_row =
                     purge.apply_to_row(row, deletion, &self.dropped_columns, &mut self.scratch)?;
                 // A large row must not exist a third time.
@@ -242,7 +250,7 @@ impl Rewriter {
                 current.header.static_row = surviving_row.map(Slice::copy);
                 memory::recycle(&mut self.scratch);
             }
-            current.header.deletion = purge.apply(deletion);
+            current.header.deletion = current.purge_deletion(purger, deletion, budget)?;
             if current.header.static_row.is_some() || !current.header.deletion.is_none() {
                 let result = current.ensure_started(&mut self.output);
                 current.header.static_row = None;
@@ -259,7 +267,7 @@ impl Rewriter {
         &mut self,
         step: MergeStep,
         access: &SourceAccess<'_>,
-        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
+        purger: &mut Purger<'_>,
         budget: &mut Budget,
     ) -> Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
@@ -280,7 +288,7 @@ impl Rewriter {
                 {
                     Some(encoded)
                 } else {
-                    let purge = current.purge_policy(purge_policy_for);
+                    let purge = current.row_policy(purger, Some(position), row, budget)?;
                     purge.apply_to_row(row, covering, &self.dropped_columns, &mut self.scratch)?
                 };
                 if let Some(row) = surviving_row {
@@ -295,7 +303,7 @@ impl Rewriter {
             Some(UnfilteredRef::Marker { position, after, .. }) => {
                 budget.spend_row(0);
                 let before = current.open_deletion;
-                let after = current.purge_policy(purge_policy_for).apply(after);
+                let after = current.purge_deletion(purger, after, budget)?;
                 if before != after {
                     current.ensure_started(&mut self.output)?;
                     current.open_deletion = after;
@@ -322,17 +330,45 @@ fn in_cleanup_range(cleanup_ranges: &[TokenRanges], source: usize, token: Token)
 
 /// Should be unreachable. Reported as an error so that it cannot be mistaken for the end of the
 /// data.
-fn block_missing() -> Error {
+pub(super) fn block_missing() -> Error {
     Error::invalid("unexpected missing block during flush or compaction")
 }
 
 impl CurrentPartition {
-    fn purge_policy(
-        &mut self,
-        purge_policy_for: &dyn Fn(&PartitionKey) -> PurgePolicy,
-    ) -> PurgePolicy {
+    fn purge_policy(&mut self, purger: &Purger<'_>) -> PurgePolicy {
         let key = &self.header.key;
-        *self.purge_policy.get_or_insert_with(|| purge_policy_for(key))
+        *self.purge_policy.get_or_insert_with(|| (purger.policy_for)(key))
+    }
+
+    /// Returns the policy for a row. The static row has no `position`.
+    #[inline]
+    fn row_policy(
+        &mut self,
+        purger: &mut Purger<'_>,
+        position: Option<&[u8]>,
+        row: RowRef<'_>,
+        budget: &mut Budget,
+    ) -> Result<PurgePolicy> {
+        let policy = self.purge_policy(purger);
+        let Some(shadowed) = &mut purger.shadowed else { return Ok(policy) };
+        shadowed.policy_for_row(policy, &self.header.key, position, row, budget)
+    }
+
+    /// Returns a partition or range deletion, or `Deletion::NONE` if it can be purged.
+    fn purge_deletion(
+        &mut self,
+        purger: &mut Purger<'_>,
+        deletion: Deletion,
+        budget: &mut Budget,
+    ) -> Result<Deletion> {
+        let policy = self.purge_policy(purger);
+        let deletion = policy.apply(deletion);
+        match &mut purger.shadowed {
+            Some(shadowed) if !deletion.is_none() => {
+                Ok(shadowed.policy_for_partition(policy, &self.header.key, budget)?.apply(deletion))
+            }
+            _ => Ok(deletion),
+        }
     }
 
     fn ensure_started(&mut self, output: &mut ShardedWriter) -> Result<()> {

@@ -70,6 +70,8 @@ pub enum Reason {
     Window,
     /// The SSTables are fully expired and are dropped without rewriting.
     Expired,
+    /// Much of an SSTable has expired, but it also holds or may shadow live data.
+    ExpiredRows,
     /// An SSTable has many purgeable tombstones.
     Tombstones,
     /// An SSTable has partitions in token ranges marked for cleanup.

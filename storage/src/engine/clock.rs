@@ -90,6 +90,13 @@ pub(crate) struct PurgeTime {
     pub(crate) delay: PurgeDelay,
 }
 
+impl PurgeTime {
+    /// Returns the time `seconds` earlier, or the earliest time while purging is suspended.
+    pub(crate) fn before(&self, seconds: i64) -> i64 {
+        if self.is_suspended { i64::MIN } else { self.seconds.saturating_sub(seconds) }
+    }
+}
+
 impl ClockReading {
     fn now(clock: &dyn Clock) -> ClockReading {
         ClockReading {

@@ -119,7 +119,7 @@ impl FlushJob {
             }
             FlushStage::Write(target, rewriter, cleanup_count) => {
                 let blocks = BlockingAccess::new(Some(&inner.cache));
-                if !rewriter.step(&blocks, &|_| PurgePolicy::NEVER_PURGE, budget)? {
+                if !rewriter.step(&blocks, &|_| PurgePolicy::NEVER_PURGE, None, budget)? {
                     return Ok(JobStep::Again);
                 }
                 let files = rewriter.output.finish()?;

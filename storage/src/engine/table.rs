@@ -170,7 +170,7 @@ pub(crate) struct CompactionState {
     /// The errors that the last verification found in index files.
     pub(crate) index_errors: Vec<String>,
     pub(crate) index_build: IndexBuildState,
-    /// Monotonic time of the last check for fully expired SSTables.
+    /// Monotonic time of the last check for expired SSTables.
     pub(crate) last_expired_check: Option<Duration>,
     /// Outputs of tombstone compactions, with the purgeable ratio they retained because of
     /// overlapping files.

@@ -21,7 +21,7 @@ pub struct CompactionOptions {
     /// Purges a tombstone only after a repair has covered it; see
     /// [`Engine::set_repair_times`](crate::Engine::set_repair_times).
     pub only_purge_repaired: bool,
-    /// Interval between checks for fully expired SSTables.
+    /// Interval between checks for SSTables that have fully or largely expired.
     pub expired_check_seconds: i64,
     /// Drops fully expired SSTables even if they shadow data in other SSTables, which is then
     /// resurrected.

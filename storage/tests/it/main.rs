@@ -14,6 +14,7 @@ mod disk_space;
 mod dropped_columns;
 mod encode;
 mod encryption;
+mod expiry;
 mod filter;
 mod format_docs;
 mod harness;

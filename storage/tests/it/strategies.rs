@@ -128,19 +128,19 @@ fn window_is_merged_then_dropped_when_expired() {
 }
 
 #[test]
-fn expired_sstable_is_kept_while_shadowing_older_data() {
-    let db = open_db(time_window_options());
-    // Rows without a TTL, overwritten an hour later by expiring rows.
-    flush_rows(&db, 1, 0, 0);
-    advance(&db, HOUR);
-    flush_rows(&db, 1, 60, 0);
-    advance(&db, HOUR);
-    assert_eq!((compact_and_count(&db), rows(&db), compaction_counts(&db).1), (2, 0, 0));
-    // With overlap checks disabled, the SSTable is dropped and the old rows are resurrected.
-    let aggressive =
-        CompactionOptions { unsafe_aggressive_expiration: true, ..time_window_options() };
-    db.engine().alter_table(TABLE, table_options(aggressive)).unwrap();
-    assert_eq!((compact_and_count(&db), rows(&db), compaction_counts(&db).1), (1, 10, 1));
+fn expired_sstable_is_not_dropped_while_shadowing_older_data() {
+    for unsafe_aggressive_expiration in [false, true] {
+        let db =
+            open_db(CompactionOptions { unsafe_aggressive_expiration, ..time_window_options() });
+        // Rows without a TTL, overwritten an hour later by expiring rows.
+        flush_rows(&db, 1, 0, 0);
+        advance(&db, HOUR);
+        flush_rows(&db, 1, 60, 0);
+        advance(&db, HOUR);
+        // The files are merged. Without overlap checks, one is dropped and the old rows return.
+        let expected = if unsafe_aggressive_expiration { (1, 10, 1) } else { (0, 0, 0) };
+        assert_eq!((compact_and_count(&db), rows(&db), compaction_counts(&db).1), expected);
+    }
 }
 
 #[test]

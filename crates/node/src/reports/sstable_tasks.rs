@@ -34,7 +34,7 @@ pub struct ActiveCompaction {
 /// Returns Cassandra's compaction type name for `reason`.
 fn compaction_type(reason: Reason) -> &'static str {
     match reason {
-        Reason::Tombstones => "tombstone compaction",
+        Reason::Tombstones | Reason::ExpiredRows => "tombstone compaction",
         Reason::Manual => "major compaction",
         Reason::Cleanup | Reason::Unowned => "cleanup",
         _ => "compaction",
