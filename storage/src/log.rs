@@ -343,6 +343,20 @@ impl CommitLog {
         self.tail.lock().next_segment_error()
     }
 
+    /// Asks for a small segment with space for `bytes` of mutations, if a whole one could not be
+    /// created. Returns `false` if none is needed, or if the last such request has failed too.
+    pub fn request_small_segment(&self, bytes: u64) -> bool {
+        let mut tail = self.tail.lock();
+        if tail.next_segment_error().is_none() {
+            return false;
+        }
+        tail.small_segment.wanted_bytes = tail.small_segment.wanted_bytes.max(bytes);
+        let has_failed = tail.small_segment.has_failed;
+        drop(tail);
+        self.work_signal.notify_all();
+        !has_failed
+    }
+
     /// Returns the maximum total mutation size of one record.
     #[must_use]
     pub fn record_bytes_max(&self) -> usize {

@@ -355,6 +355,42 @@ impl Placement {
         self.factors.total() == 1 || self.factors_before_transition().total() == 1
     }
 
+    /// Returns whether two keyspaces have the same number of replicas in the same data centers.
+    ///
+    /// While the replication of one changes, both its old and its new factors count, so that they can
+    /// be altered one after the other.
+    pub fn is_replicated_like(&self, other: &Placement) -> bool {
+        for own in std::iter::once(&self.factors).chain(&self.next_factors) {
+            for theirs in std::iter::once(&other.factors).chain(&other.next_factors) {
+                if own == theirs
+                    || self.factors_by_location(own) == self.factors_by_location(theirs)
+                {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the number of replicas in each data center that has any. `None` stands for replicas
+    /// that may be in any of several.
+    fn factors_by_location<'a>(
+        &'a self,
+        factors: &'a ReplicationFactors,
+    ) -> Vec<(Option<&'a String>, usize)> {
+        match factors {
+            ReplicationFactors::Global(factor) => {
+                let first = self.nodes.first().map(|node| &node.data_center);
+                let is_only = self.nodes.iter().all(|node| Some(&node.data_center) == first);
+                vec![(first.filter(|_| is_only), *factor)]
+            }
+            ReplicationFactors::PerDataCenter(factors) => {
+                let used = factors.iter().filter(|(_, factor)| **factor > 0);
+                used.map(|(name, factor)| (Some(name), *factor)).collect()
+            }
+        }
+    }
+
     /// Returns whether this node is the only replica of every partition.
     #[inline]
     pub fn is_local_only(&self) -> bool {

@@ -89,6 +89,10 @@ pub enum InjectedFault {
     GroupSharesDeadline,
     /// A transaction locks partitions that it cannot release while another keyspace lacks a quorum.
     LockAcrossReplicationFactors,
+    /// A proposer that learns the bound of a Paxos repair from one response applies it to the others.
+    KeepRoundAfterNewBound,
+    /// A read trusts the bound of a Paxos repair that only some of its responders know.
+    TrustPartlyKnownBound,
 }
 
 thread_local! {

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::paxos_table::Ballot;
-use helenus_replica::{ReplicaError, WriteOrigin, outbox, storage_error};
+use helenus_replica::{ReplicaError, WriteOrigin, WriteSpace, outbox, storage_error};
 use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use parking_lot::Mutex;
 
@@ -94,6 +94,8 @@ pub struct WriteOptions {
     pub is_capped_to_replicas: bool,
     /// Whether the mutations are those of an abandoned logged batch.
     pub is_replay: bool,
+    /// The space that the mutations and their view pointers may use on the replicas.
+    pub space: WriteSpace,
 }
 
 impl WriteOptions {
@@ -121,6 +123,7 @@ impl WriteOptions {
             pointer_quorum: None,
             is_capped_to_replicas: false,
             is_replay: false,
+            space: WriteSpace::Free,
         }
     }
 
@@ -692,6 +695,7 @@ impl Coordinator {
                     write_epoch,
                     paxos_ballot: options.paxos_ballot,
                     sources: &[],
+                    space: options.space,
                     mutation: record,
                 }),
                 block_for,
@@ -789,11 +793,11 @@ impl Coordinator {
             format!("Appending to commitlog: {} mutations, {bytes} bytes", records.len())
         });
         let _span = context.span("storage.write");
-        let WriteOptions { deferred, pointer_epoch, .. } = options;
+        let WriteOptions { deferred, pointer_epoch, space, .. } = options;
         let is_serial = options.write_type == WriteType::Cas;
         let request_micros = context.timestamp_micros;
         let origin =
-            WriteOrigin::Coordinator { deferred, pointer_epoch, is_serial, request_micros };
+            WriteOrigin::Coordinator { deferred, pointer_epoch, is_serial, request_micros, space };
         let position =
             self.replica.apply_with_ballot(records, options.paxos_ballot, write_epoch, origin)?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));

@@ -272,7 +272,11 @@ impl Node {
         let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
             .with_outbox(store.outbox.clone());
         let internode = membership.messaging().map(|messaging| messaging.internode.clone());
-        let paxos = Arc::new(Paxos::open(replica.clone(), platform.clock.wall_micros(), &registry));
+        let paxos = Arc::new(Paxos::open(replica.clone(), platform.clock.clone(), &registry));
+        // A standalone node writes without votes, and runs no Paxos repair that would end a hold.
+        if internode.is_some() {
+            paxos.store.hold_tombstones_of_earlier_votes();
+        }
         let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
         let write_queue = WriteWaitQueue::for_clients(
             replica.clone(),

@@ -7,7 +7,7 @@
 //! | Writes | May use |
 //! | --- | --- |
 //! | Identity, metadata log, manifest, directories, snapshots, a minimal commit log segment | All of it |
-//! | Flushes | All but half of [`Reserve::base_bytes`] |
+//! | Flushes, and small commit log segments for the recovery of transactions | All but half of [`Reserve::base_bytes`] |
 //! | Compactions, streaming, hints, full commit log segments, the audit log | None |
 
 use std::cell::Cell;
@@ -65,6 +65,7 @@ pub(crate) struct Reserve {
     dir: PathBuf,
     path: PathBuf,
     configured_bytes: u64,
+    segment_bytes: u64,
     /// The size to grow back to. Held while released space is used, so that it is not taken back.
     target_bytes: Mutex<u64>,
     is_below_target: AtomicBool,
@@ -78,6 +79,7 @@ impl Reserve {
             dir: config.data_dir.clone(),
             path: config.data_dir.join(FILE_NAME),
             configured_bytes: config.disk.reserved_space,
+            segment_bytes: config.commit_log.segment_size,
             target_bytes: Mutex::new(0),
             is_below_target: AtomicBool::new(false),
         });
@@ -332,11 +334,12 @@ impl File for ReservedFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        // A larger commit log segment is needed only for new writes.
-        if len > SEGMENT_BYTES_MIN {
+        // A whole commit log segment is needed only for new writes.
+        if len >= self.reserve.segment_bytes {
             return self.file.allocate(len);
         }
-        self.reserve.run(self.purpose, len, || self.file.allocate(len))
+        let purpose = if len > SEGMENT_BYTES_MIN { Purpose::Flush } else { self.purpose };
+        self.reserve.run(purpose, len, || self.file.allocate(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -22,7 +22,7 @@ use helenus_storage::model::{
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use crate::error::ReplicaError;
-use crate::local::{LocalReplica, WriteOrigin};
+use crate::local::{LocalReplica, WriteOrigin, WriteSpace};
 use crate::local_tables::{BATCHLOG, KEYSPACE};
 
 /// Id of the batchlog table.
@@ -133,7 +133,8 @@ pub fn store(replica: &LocalReplica, payload: &[u8]) -> Result<LogPosition, Repl
         mutation.finish()
     };
     let mutation = build().map_err(ReplicaError::Write)?;
-    replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: true })
+    let origin = WriteOrigin::Local { deferred: true, space: WriteSpace::Free };
+    replica.apply(&[&mutation], WRITE_EPOCH, origin)
 }
 
 /// Returns the batch that a mutation of the batchlog table stores, or `None` if it removes one.
@@ -169,7 +170,8 @@ pub fn remove(
     let deletion = Deletion::new(i64::MAX - 1, now_micros.div_euclid(1_000_000).max(0));
     mutation.table(TABLE).partition_deletion(deletion);
     let mutation = mutation.finish().map_err(ReplicaError::Write)?;
-    replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: false })
+    let origin = WriteOrigin::Local { deferred: false, space: WriteSpace::Reserve };
+    replica.apply(&[&mutation], WRITE_EPOCH, origin)
 }
 
 /// The id and encoded entry of a batch.

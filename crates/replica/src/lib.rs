@@ -23,7 +23,7 @@ mod workers;
 
 pub use backpressure::WriteWaitQueue;
 pub use error::{ReplicaError, is_sealed, storage_error};
-pub use local::{LocalReplica, WriteOrigin};
+pub use local::{LocalReplica, WriteOrigin, WriteSpace};
 pub use trace::trace_resume;
 pub use verb_handler::{ReplicaVerbHandler, request_context};
 pub use workers::Workers;

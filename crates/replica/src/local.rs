@@ -23,6 +23,16 @@ use crate::outbox::{self, Outbox};
 use crate::paxos_table::{self, Ballot};
 use crate::workers::Workers;
 
+/// The disk space that a write may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteSpace {
+    /// Only what is left within the limits. The write is rejected while the disk counts as full.
+    Free,
+    /// Also the reserve. For work that frees space, or without which an earlier request cannot be
+    /// finished. New data must never get here, since only the reserve's end limits these writes.
+    Reserve,
+}
+
 /// The source of a mutation, which determines how it is checked and submitted.
 ///
 /// | Origin        | Outdated ring | Dropped table | Truncated table | Commit log write |
@@ -54,11 +64,15 @@ pub enum WriteOrigin {
         /// When this node received the request, in microseconds since the Unix epoch. It replaces
         /// the [`RequestStamp`], which a node without peers omits.
         request_micros: i64,
+        /// The space that it may use.
+        space: WriteSpace,
     },
     /// A write or read repair that a remote coordinator is waiting for.
     Peer {
         /// Metadata epoch whose ring selected this replica.
         placement_epoch: u64,
+        /// The space that it may use.
+        space: WriteSpace,
     },
     /// A hint, delivered by a peer or redirected by this node.
     Hint {
@@ -71,6 +85,8 @@ pub enum WriteOrigin {
     Local {
         /// Whether to defer the commit log write.
         deferred: bool,
+        /// The space that it may use.
+        space: WriteSpace,
     },
 }
 
@@ -78,7 +94,7 @@ impl WriteOrigin {
     /// Returns the epoch of the ring that selected this replica, if the replica must validate it.
     fn placement_epoch(self) -> Option<u64> {
         match self {
-            Self::Peer { placement_epoch } | Self::Hint { placement_epoch } => {
+            Self::Peer { placement_epoch, .. } | Self::Hint { placement_epoch } => {
                 Some(placement_epoch)
             }
             _ => None,
@@ -113,9 +129,23 @@ impl WriteOrigin {
         }
     }
 
+    fn uses_reserve(self) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::FullDiskRejectsPaxosRecovery.is_active()
+        {
+            return false;
+        }
+        match self {
+            Self::Coordinator { space, .. }
+            | Self::Peer { space, .. }
+            | Self::Local { space, .. } => space == WriteSpace::Reserve,
+            Self::Hint { .. } | Self::ReadRepair => false,
+        }
+    }
+
     fn is_deferred(self) -> bool {
         match self {
-            Self::Coordinator { deferred, .. } | Self::Local { deferred } => deferred,
+            Self::Coordinator { deferred, .. } | Self::Local { deferred, .. } => deferred,
             Self::Peer { .. } | Self::Hint { .. } => true,
             Self::ReadRepair => false,
         }
@@ -245,7 +275,11 @@ impl LocalReplica {
         origin: WriteOrigin,
         sources: Option<&[[u8; 16]]>,
     ) -> Result<LogPosition, ReplicaError> {
-        self.engine.check_disk_space(sources.is_some()).map_err(ReplicaError::Write)?;
+        if let Err(error) = self.engine.check_disk_space(sources.is_some())
+            && !origin.uses_reserve()
+        {
+            return Err(ReplicaError::Write(error));
+        }
         // The permit is held until the mutations are readable.
         let permit = self.metadata.write_permit();
         if permit.view_fence_epoch() > 0 && sources.is_none() {
@@ -290,6 +324,12 @@ impl LocalReplica {
             self.engine.write_as_of(mutations, write_epoch, requested_at, origin.is_deferred())
         };
         let result = write(mutations).or_else(|error| {
+            if error.kind() == ErrorKind::DiskFull
+                && origin.uses_reserve()
+                && self.engine.request_small_segment(mutations)
+            {
+                return Ok(WriteOutcome::Full);
+            }
             if error.kind() != ErrorKind::NotFound || !origin.skips_dropped_tables() {
                 return Err(error);
             }

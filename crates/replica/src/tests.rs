@@ -17,7 +17,7 @@ use helenus_storage::model::{
 };
 use helenus_storage::{Budget, Engine, JobKind, JobStep, Options, TableOptions};
 
-use crate::{LocalReplica, ReplicaError, WriteOrigin, WriteWaitQueue, failure};
+use crate::{LocalReplica, ReplicaError, WriteOrigin, WriteSpace, WriteWaitQueue, failure};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(3);
 const TABLE: TableId = TableId(4);
@@ -67,7 +67,10 @@ fn origin_decides_ring_and_dropped_table_checks() {
         replica.apply(&[&mutation(1, tables)], epoch, origin).err().map(|error| error.code())
     };
     let remote_origins = |placement_epoch| {
-        [WriteOrigin::Peer { placement_epoch }, WriteOrigin::Hint { placement_epoch }]
+        [
+            WriteOrigin::Peer { placement_epoch, space: WriteSpace::Free },
+            WriteOrigin::Hint { placement_epoch },
+        ]
     };
     for origin in remote_origins(epoch - 1) {
         assert_eq!(apply(&[TABLE], origin), Some(failure::STALE_RING));
@@ -81,6 +84,7 @@ fn origin_decides_ring_and_dropped_table_checks() {
         pointer_epoch: epoch,
         is_serial: false,
         request_micros: 0,
+        space: WriteSpace::Free,
     };
     for origin in [coordinator, WriteOrigin::ReadRepair] {
         assert_eq!(apply(&[TABLE], origin), None);

@@ -190,8 +190,14 @@ impl ReplicaVerbHandler {
         }
         let decoded = mutation_message::decode(&message.payload)
             .map_err(|error| ReplicaError::malformed("mutation message", error))?;
-        let MutationMessage { placement_epoch, write_epoch, paxos_ballot, sources, mutation } =
-            decoded;
+        let MutationMessage {
+            placement_epoch,
+            write_epoch,
+            paxos_ballot,
+            sources,
+            space,
+            mutation,
+        } = decoded;
         let current_epoch = metadata.epoch();
         if current_epoch < placement_epoch {
             // The table may have been created in an epoch that this node has not applied yet.
@@ -202,7 +208,7 @@ impl ReplicaVerbHandler {
         }
         let origin = match message.verb {
             Verb::HintedMutation => WriteOrigin::Hint { placement_epoch },
-            _ => WriteOrigin::Peer { placement_epoch },
+            _ => WriteOrigin::Peer { placement_epoch, space },
         };
         context.trace_event(|| "Appending to commitlog".to_owned());
         let _span = context.span("storage.write");

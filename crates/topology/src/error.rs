@@ -46,6 +46,11 @@ pub enum TopologyError {
          nodes: {unavailable:?}): start or remove them"
     )]
     PaxosRepair { keyspace: String, unavailable: Vec<SocketAddr> },
+    #[error(
+        "the Paxos repair of keyspace {keyspace} did not finish on {nodes:?}, which are up: try \
+         again, and look for a fault of their disks or links in `helenus status` and their logs"
+    )]
+    PaxosRepairFailed { keyspace: String, nodes: Vec<SocketAddr> },
     #[error("streaming source has lost data to corruption: {source}")]
     IncompleteSource { host: HostId, source: StreamError },
     #[error(transparent)]
@@ -77,6 +82,7 @@ impl TopologyError {
             | Self::SourceDown(_)
             | Self::GiverDown(_)
             | Self::PaxosRepair { .. }
+            | Self::PaxosRepairFailed { .. }
             | Self::IncompleteSource { .. } => true,
             Self::Repair(error) => error.is_retryable(),
             Self::Metadata(error) => error.is_retryable(),

@@ -198,6 +198,8 @@ struct Session<'a> {
     state: &'a Arc<ClusterState>,
     /// The Status responses of the members that take part.
     participants: BTreeMap<HostId, Response>,
+    /// The participants on which a round has failed.
+    failed_hosts: BTreeSet<HostId>,
     /// Whether the operator accepts losing the state of members that are down.
     is_forced: bool,
 }
@@ -206,7 +208,13 @@ impl<'a> Session<'a> {
     async fn begin(context: &'a PaxosRepairContext, state: &'a Arc<ClusterState>) -> Session<'a> {
         let is_forced =
             state.transition.is_some() && state.operations.active().any(|op| op.is_forced);
-        let mut session = Session { context, state, participants: BTreeMap::new(), is_forced };
+        let mut session = Session {
+            context,
+            state,
+            participants: BTreeMap::new(),
+            failed_hosts: BTreeSet::new(),
+            is_forced,
+        };
         let hosts = state.members.active().map(|member| member.host_id);
         let hosts: Vec<HostId> = hosts.filter(|host| context.topology.is_up(host)).collect();
         let request = Request { epoch: state.required_epoch(), ..Request::default() };
@@ -368,9 +376,12 @@ impl<'a> Session<'a> {
             let results =
                 join_all(hosts.iter().map(|host| self.resolve_on(*host, request.clone()))).await;
             if results.iter().all(Option::is_some) {
-                let failed: BTreeSet<KeyspaceId> =
-                    results.into_iter().flatten().flatten().collect();
-                bounds.retain(|keyspace, _| !failed.contains(keyspace));
+                for (host, failed) in hosts.iter().zip(results.into_iter().flatten()) {
+                    bounds.retain(|keyspace, _| !failed.contains(keyspace));
+                    if !failed.is_empty() {
+                        self.failed_hosts.insert(*host);
+                    }
+                }
                 break;
             }
             // The others have relied on the failed members, so they must start over without them.
@@ -396,10 +407,21 @@ impl<'a> Session<'a> {
         else {
             return Ok(());
         };
-        let absent =
-            self.state.members.active().filter(|m| !self.participants.contains_key(&m.host_id));
-        let unavailable = absent.map(|member| member.internode_address).collect();
-        Err(TopologyError::PaxosRepair { keyspace: keyspace.name.clone(), unavailable })
+        let mut unavailable = Vec::new();
+        let mut nodes = Vec::new();
+        for member in self.state.members.active() {
+            let host = &member.host_id;
+            if !self.context.topology.is_up(host) {
+                unavailable.push(member.internode_address);
+            } else if !self.participants.contains_key(host) || self.failed_hosts.contains(host) {
+                nodes.push(member.internode_address);
+            }
+        }
+        let keyspace = keyspace.name.clone();
+        if unavailable.is_empty() {
+            return Err(TopologyError::PaxosRepairFailed { keyspace, nodes });
+        }
+        Err(TopologyError::PaxosRepair { keyspace, unavailable })
     }
 }
 

@@ -46,7 +46,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>, Coordin
     let replica = helenus_replica::LocalReplica::new(engine, Arc::new(metadata));
     let services = CoordinatorServices {
         locator: locator.clone(),
-        paxos: Arc::new(Paxos::open(replica.clone(), 0, &Default::default())),
+        paxos: Arc::new(Paxos::open(replica.clone(), clock.clone(), &Default::default())),
         write_queue: WriteWaitQueue::for_clients(
             replica.clone(),
             clock.clone(),

@@ -67,6 +67,15 @@ impl Engine {
         self.inner.shortage(ErrorKind::TooManyOpenFiles)
     }
 
+    /// Asks for a commit log segment that holds `mutations`, after their write has failed because
+    /// the disk has no space for a whole one. Returns whether to wait for it, as after
+    /// [`WriteOutcome::Full`](super::WriteOutcome::Full).
+    #[cold]
+    pub fn request_small_segment(&self, mutations: &[&[u8]]) -> bool {
+        let bytes = mutations.iter().map(|mutation| mutation.len() as u64).sum();
+        self.inner.log.request_small_segment(bytes)
+    }
+
     /// Returns the memory of all memtables in bytes, which estimates the space to flush them.
     pub fn memtable_bytes(&self) -> u64 {
         self.inner.memory.bytes() as u64

@@ -27,7 +27,7 @@ use super::{Engine, PurgeTime, Table};
 use crate::error::Result;
 use crate::manifest::{Edit, LateTombstones, ManifestState};
 use crate::memtable::UpdateSummary;
-use crate::model::{RepairTimes, TableId, Token};
+use crate::model::{KeyspaceId, RepairTimes, TableId, Token};
 
 /// Maximum number of late arrivals tracked separately.
 const LATE_ARRIVALS_MAX: usize = 32;
@@ -39,6 +39,8 @@ pub(crate) struct RepairTracker {
     /// Upper bound for the time of every repair that has started. Modified under `update_lock`.
     started_at: AtomicI64,
     coverage: ArcSwap<Coverage>,
+    /// Set by [`Engine::hold_tombstones`].
+    held_from: AtomicI64,
     update_lock: Mutex<()>,
     /// The coverage before each unsettled repair, with the monotonic time at which that settles.
     unsettled: Mutex<VecDeque<(Duration, Arc<Coverage>)>>,
@@ -98,6 +100,7 @@ impl RepairTracker {
         RepairTracker {
             started_at: AtomicI64::new(START_UNKNOWN),
             coverage: ArcSwap::from_pointee(Coverage { times: Arc::default(), late }),
+            held_from: AtomicI64::new(i64::MAX),
             update_lock: Mutex::new(()),
             unsettled: Mutex::default(),
         }
@@ -164,7 +167,8 @@ impl Table {
     /// Returns the deletion time below which the range's tombstones need no further repair.
     pub(crate) fn repaired_before(&self, first: Token, last: Token) -> i64 {
         if self.options.load().compaction.only_purge_repaired {
-            self.repairs.covered_before(first, last)
+            let held_from = self.repairs.held_from.load(Ordering::SeqCst);
+            self.repairs.covered_before(first, last).min(held_from)
         } else {
             i64::MAX
         }
@@ -244,6 +248,21 @@ impl Engine {
             }
         }
         Ok(())
+    }
+
+    /// Keeps the table's tombstones whose deletion time is `seconds` or later, because data that
+    /// they shadow may be written again. `None` ends the hold. Ignores a dropped table.
+    ///
+    /// It applies like a repair time, but also to ranges that need no repair, and is not persisted.
+    pub fn hold_tombstones(&self, table: TableId, seconds: Option<i64>) {
+        if let Ok(table) = self.inner.tables.get(table) {
+            table.repairs.held_from.store(seconds.unwrap_or(i64::MAX), Ordering::SeqCst);
+        }
+    }
+
+    /// Returns the open tables, each with its keyspace.
+    pub fn table_keyspaces(&self) -> Vec<(TableId, KeyspaceId)> {
+        self.inner.tables.load().values().map(|table| (table.id, table.keyspace)).collect()
     }
 
     /// Marks the start of a repair of `tables` on this replica, and returns its trusted time in

@@ -117,6 +117,15 @@ pub(crate) struct TailStatus {
     pub(crate) needs_next_segment: bool,
 }
 
+/// The demand for a small segment on a disk that has no space for a whole one.
+#[derive(Default)]
+pub(crate) struct SmallSegmentRequest {
+    /// The mutation bytes of the largest waiting record, or 0.
+    pub(crate) wanted_bytes: u64,
+    /// Whether the last request could not be met.
+    pub(crate) has_failed: bool,
+}
+
 /// State protected by the append lock.
 pub(crate) struct Tail {
     pub(crate) state: LogState,
@@ -127,6 +136,7 @@ pub(crate) struct Tail {
     next_segment: Option<Arc<Segment>>,
     /// Error from the last attempt to create the next segment.
     next_segment_error: Option<Arc<Error>>,
+    pub(crate) small_segment: SmallSegmentRequest,
     /// Log position of the next byte.
     position: u64,
     open_group: Group,
@@ -153,6 +163,7 @@ impl Tail {
             active,
             next_segment: None,
             next_segment_error: None,
+            small_segment: SmallSegmentRequest::default(),
             position,
             closed_groups: Vec::new(),
             waiting_records: 0,
@@ -349,6 +360,16 @@ impl Tail {
         self.next_segment_error.clone().filter(|_| self.next_segment.is_none())
     }
 
+    /// Seals the active segment and continues in a `small` one. The disk still counts as full.
+    pub(crate) fn switch_to_small(&mut self, small: Arc<Segment>, sealed: &SealedSegments) {
+        debug_assert!(self.next_segment.is_none() && small.base() == self.active.limit());
+        self.next_segment = Some(small);
+        if matches!(self.state, LogState::Open) {
+            let result = self.switch_segment(sealed);
+            debug_assert!(result.is_ok(), "the next segment exists");
+        }
+    }
+
     /// Stores the next segment, or the error from creating it.
     pub(crate) fn set_next_segment(&mut self, next: Result<Arc<Segment>, Arc<Error>>) {
         match next {
@@ -356,6 +377,7 @@ impl Tail {
                 debug_assert_eq!(segment.base(), self.active.limit());
                 self.next_segment = Some(segment);
                 self.next_segment_error = None;
+                self.small_segment = SmallSegmentRequest::default();
             }
             Err(error) => self.next_segment_error = Some(error),
         }

@@ -15,11 +15,14 @@ use std::time::Duration;
 use helenus_platform::encryption::active_key;
 use parking_lot::MutexGuard;
 
-use super::options::Durability;
+use super::options::{Durability, SEGMENT_BYTES_MIN};
 use super::segment::Segment;
-use super::tail::Group;
+use super::tail::{Group, SmallSegmentRequest};
 use super::{CommitLog, LogState, map_rejection};
 use crate::error::{Error, ErrorKind, Result};
+
+/// The size of a small segment, unless a record needs more.
+const SMALL_SEGMENT_BYTES: u64 = 256 << 10;
 
 /// The next action after [`CommitLog::sync_step`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -211,6 +214,7 @@ impl CommitLog {
             wake_at = Some(wake_at.map_or(due_at, |deadline| deadline.min(due_at)));
         }
         self.prepare_next_segment(worker, now)?;
+        self.create_small_segment()?;
         let status = self.tail.lock().status();
         if status.has_data {
             return Ok(WorkerAction::Next(SyncStep::Again));
@@ -418,6 +422,32 @@ impl CommitLog {
             Err(error) => return Err(error),
         }
         // Wake writers that were rejected for lack of a segment.
+        self.watermark_signal.notify_all();
+        Ok(())
+    }
+
+    /// Meets a [request](CommitLog::request_small_segment) for a small segment, if there is one.
+    fn create_small_segment(&self) -> Result<()> {
+        let (wanted_bytes, base, previous) = {
+            let tail = self.tail.lock();
+            (tail.small_segment.wanted_bytes, tail.active().limit(), tail.active().base())
+        };
+        if wanted_bytes == 0 {
+            return Ok(());
+        }
+        let usual_bytes = SMALL_SEGMENT_BYTES.min(self.segment_bytes / 4);
+        let capacity = (wanted_bytes + SEGMENT_BYTES_MIN).max(usual_bytes).min(self.segment_bytes);
+        let segment = match self.store.create(base, capacity, Some(previous)) {
+            Ok(segment) => Some(segment),
+            Err(error) if error.kind().is_shortage() => None,
+            Err(error) => return Err(error),
+        };
+        let mut tail = self.tail.lock();
+        tail.small_segment = SmallSegmentRequest { wanted_bytes: 0, has_failed: segment.is_none() };
+        if let Some(segment) = segment {
+            tail.switch_to_small(segment, &self.sealed_segments);
+        }
+        drop(tail);
         self.watermark_signal.notify_all();
         Ok(())
     }

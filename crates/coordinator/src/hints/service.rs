@@ -30,7 +30,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_internode::{Callback, Encoded, Internode, RequestError, ResponseCallback, Target};
 use helenus_replica::mutation_message::{self, HintedMutation, MutationMessage};
-use helenus_replica::{LocalReplica, batchlog, failure};
+use helenus_replica::{LocalReplica, WriteSpace, batchlog, failure};
 use helenus_schema::Schema;
 use helenus_storage::Downtime;
 
@@ -633,6 +633,7 @@ fn encode_delivery(state: &ClusterState, hint: &Hint) -> Encoded<HintedMutation>
     mutation_message::encode_hint(&MutationMessage {
         paxos_ballot: None,
         sources: &[],
+        space: WriteSpace::Free,
         placement_epoch: state.required_epoch(),
         write_epoch: hint.write_epoch,
         mutation: filtered.as_ref().unwrap_or(&hint.mutation),

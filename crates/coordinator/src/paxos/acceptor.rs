@@ -84,7 +84,7 @@ impl Coordinator {
         request: &Request,
         proposer: HostId,
     ) -> Result<(Response, LogPosition)> {
-        let Request { placement_epoch, is_local, priority, partition, phase } = request;
+        let Request { placement_epoch, is_local, priority, space, partition, phase } = request;
         if self.metadata.epoch() < *placement_epoch {
             let timeout = context.deadline.saturating_sub(self.clock.monotonic());
             Box::pin(self.replica.catch_up(*placement_epoch, timeout)).await?;
@@ -123,7 +123,7 @@ impl Coordinator {
             Phase::Propose(ballot, _) if self.is_delayed(partition, *ballot) => return rejection,
             #[cfg(feature = "fault-injection")]
             Phase::Prepare(ballot, command) if InjectedFault::PromiseNotPersisted.is_active() => {
-                store.promise(partition, *ballot, scope)?;
+                store.promise(partition, *ballot, scope, *space)?;
                 let (page, _) = self.read_page(context, command.as_ref()).await?;
                 let report = Report { state: stored, repaired, page };
                 return Ok((
@@ -132,12 +132,12 @@ impl Coordinator {
                 ));
             }
             Phase::Prepare(ballot, command) => {
-                let write = || store.promise(partition, *ballot, scope);
+                let write = || store.promise(partition, *ballot, scope, *space);
                 position = self.write_vote(context, 0, write).await?;
                 (Some(*ballot), command)
             }
             Phase::Propose(ballot, proposal) => {
-                let write = || store.accept(partition, *ballot, proposal, scope);
+                let write = || store.accept(partition, *ballot, proposal, scope, *space);
                 position = self.write_vote(context, proposal.mutation_bytes(), write).await?;
                 (Some(*ballot), &None)
             }

@@ -23,9 +23,9 @@ use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_internode::{Call, Encoded, Failure, RequestError};
-use helenus_replica::ReplicaError;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
+use helenus_replica::{ReplicaError, WriteSpace};
 use helenus_storage::model::TableId;
 
 use super::message::{Partition, Phase, Report, Request, Response, Vote};
@@ -262,10 +262,16 @@ impl Electorate {
         }
     }
 
-    pub(super) fn request(&self, partition: &Partition, phase: Phase) -> Request {
+    pub(super) fn request(
+        &self,
+        partition: &Partition,
+        phase: Phase,
+        space: WriteSpace,
+    ) -> Request {
         let placement_epoch = self.state.required_epoch();
         let is_local = matches!(self.placement.block_for(self.consistency), BlockFor::LocalDc(_));
-        Request { placement_epoch, is_local, priority: None, partition: partition.clone(), phase }
+        let partition = partition.clone();
+        Request { placement_epoch, is_local, priority: None, space, partition, phase }
     }
 
     /// Sends `request` to the remote ones of `voters`.
@@ -338,8 +344,10 @@ impl Electorate {
         let mut timer = None;
         let time_remaining = || context.deadline.saturating_sub(coordinator.clock.monotonic());
         let speculation_delay = coordinator.paxos.round_time() * SPECULATION_ROUNDS;
-        let speculation_delay =
-            speculation_delay.max(SPECULATION_DELAY_MIN).min(time_remaining() / 4);
+        let usual_delay = speculation_delay.max(SPECULATION_DELAY_MIN);
+        let speculation_delay = usual_delay.min(time_remaining() / 4);
+        // A short `USING TIMEOUT` says nothing about the voters, which other requests need too.
+        let is_hurried = context.timeout.is_some() && speculation_delay < usual_delay;
         loop {
             let response = poll_fn(|task| {
                 if let Some(index) = local
@@ -370,7 +378,7 @@ impl Electorate {
                 !spares.is_empty()
             };
             let Some((index, result)) = response else {
-                for (index, _) in remote.iter() {
+                for (index, _) in remote.iter().filter(|_| !is_hurried) {
                     self.deprioritize(coordinator, *index);
                 }
                 if contact_spares(&mut remote) {
@@ -379,7 +387,7 @@ impl Electorate {
                     return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
                 }
             };
-            if result.is_err() {
+            if result.is_err() && !is_hurried {
                 self.deprioritize(coordinator, index);
             }
             let is_proposal = matches!(request.phase, Phase::Propose(..));

@@ -197,7 +197,10 @@ impl Coordinator {
             None => self.grant_lease(node.host_id, request, now + wait).ok()?.await.ok(),
         };
         let Some(grant) = grant else {
-            *leases.slot(request.key()).lock() = None;
+            // A request that gave up early for its own timeout must not end the others' turns.
+            if context.timeout.is_none() || wait == duration * WAIT_FACTOR {
+                *leases.slot(request.key()).lock() = None;
+            }
             return None;
         };
         if grant.has_waited {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
+use helenus_replica::WriteSpace;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_storage::model::{
@@ -17,6 +18,8 @@ use helenus_storage::{Error, Partitions, Result};
 use crate::locks::LockKey;
 
 const VERSION: u8 = 1;
+/// Like [`VERSION`], for a vote that may use the disk reserve.
+const VERSION_FOR_RESERVE: u8 = 2;
 
 const PROBE: u8 = 1;
 const PREPARE: u8 = 2;
@@ -300,6 +303,8 @@ pub struct Request {
     pub is_local: bool,
     /// Set for a prepare that follows a preemption.
     pub priority: Option<Priority>,
+    /// The space that the vote may use.
+    pub space: WriteSpace,
     /// The Paxos instance.
     pub partition: Partition,
     /// The step to perform.
@@ -316,7 +321,7 @@ impl Request {
     /// Encodes the request.
     pub fn encode(&self) -> Encoded<Request> {
         let mut out = Vec::with_capacity(256);
-        out.put_u8(VERSION);
+        out.put_u8(if self.space == WriteSpace::Free { VERSION } else { VERSION_FOR_RESERVE });
         out.put_u64_le(self.placement_epoch);
         out.put_u8(u8::from(self.is_local));
         out.put_u8(u8::from(self.priority.is_some()));
@@ -355,9 +360,11 @@ impl Request {
     /// Fails if the payload is malformed, or its read or mutation is for another partition.
     pub fn decode(payload: &[u8]) -> Result<Request> {
         let mut reader = Reader::new(payload);
-        if reader.u8()? != VERSION {
-            return Err(reader.error("Paxos request version 1").into());
-        }
+        let space = match reader.u8()? {
+            VERSION => WriteSpace::Free,
+            VERSION_FOR_RESERVE => WriteSpace::Reserve,
+            _ => return Err(reader.error("Paxos request version 1 or 2").into()),
+        };
         let placement_epoch = reader.u64_le()?;
         let is_local = reader.u8()? != 0;
         let mut priority = None;
@@ -379,7 +386,7 @@ impl Request {
             }
             _ => return Err(reader.error("Paxos phase").into()),
         };
-        Ok(Request { placement_epoch, is_local, priority, partition, phase })
+        Ok(Request { placement_epoch, is_local, priority, space, partition, phase })
     }
 }
 
@@ -537,6 +544,7 @@ mod tests {
         let request = Request {
             placement_epoch: 7,
             is_local: true,
+            space: WriteSpace::Reserve,
             priority: Some(Priority {
                 age: Duration::from_millis(3),
                 duration: Duration::from_millis(9),
@@ -564,7 +572,14 @@ mod tests {
         let request = |role| {
             let phase = Phase::Propose(Ballot(11), Proposal { role, ..proposal() });
             let partition = partition();
-            Request { placement_epoch: 7, is_local: false, priority: None, partition, phase }
+            Request {
+                placement_epoch: 7,
+                is_local: false,
+                priority: None,
+                space: WriteSpace::Free,
+                partition,
+                phase,
+            }
         };
         let lock = Role::Lock { primary: partition() };
         let decision = Role::Decision { secondaries: vec![proposal().mutation; 2] };
@@ -594,8 +609,14 @@ mod tests {
     fn proposal_for_another_partition_is_rejected() {
         let partition = Partition { table: TableId(4), ..partition() };
         let phase = Phase::Propose(Ballot(11), proposal());
-        let request =
-            Request { placement_epoch: 7, is_local: false, priority: None, partition, phase };
+        let request = Request {
+            placement_epoch: 7,
+            is_local: false,
+            priority: None,
+            space: WriteSpace::Free,
+            partition,
+            phase,
+        };
         let error = Request::decode(&request.encode()).unwrap_err();
         assert!(error.to_string().contains("another partition"), "{error}");
     }

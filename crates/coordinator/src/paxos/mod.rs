@@ -16,6 +16,7 @@
 //! acceptor.rs          a replica's votes
 //! reservations.rs      gives the next round to the oldest preempted transaction
 //! store.rs             a replica's durable state, and its purging after a Paxos repair
+//! tombstone_holds.rs   keeps the tombstones that shadow unrepaired values
 //! message.rs           wire and storage formats
 //! ```
 //!
@@ -33,12 +34,15 @@ mod proposer;
 mod recovery;
 mod reservations;
 mod store;
+mod tombstone_holds;
 mod transaction;
 mod transaction_group;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use helenus_platform::clock::Clock;
 use helenus_replica::LocalReplica;
 use helenus_telemetry::Registry;
 
@@ -73,10 +77,10 @@ pub struct Paxos {
 
 impl Paxos {
     /// Loads the bounds of all keyspaces and registers the metrics. Blocks on disk I/O.
-    pub fn open(replica: LocalReplica, now_micros: i64, registry: &Registry) -> Paxos {
+    pub fn open(replica: LocalReplica, clock: Arc<dyn Clock>, registry: &Registry) -> Paxos {
         Paxos {
             metrics: PaxosMetrics::new(registry, replica.engine()),
-            store: PaxosStore::open(replica, now_micros),
+            store: PaxosStore::open(replica, clock),
             queue: PartitionLocks::new(),
             open_groups: group::OpenGroups::default(),
             open_transaction_groups: transaction_group::OpenGroups::default(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
+use helenus_cluster::members::DISK_RESERVE_LEVEL;
 use helenus_cluster::placement::NodeIndex;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_common::context::RequestContext;
@@ -17,7 +18,7 @@ use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::failure::{ReplicaFailure, describe_failures};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
-use helenus_replica::storage_error;
+use helenus_replica::{WriteSpace, storage_error};
 use helenus_storage::model::{ColumnSet, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, ReadCommand, ReadStatus};
@@ -54,7 +55,7 @@ const IMMEDIATE_RETRIES_MAX: u32 = 2;
 const RESERVATION_ROUNDS: u32 = 4;
 const RESERVATION_MIN: Duration = Duration::from_millis(10);
 /// A lease covers a transaction that must first complete its predecessor.
-const LEASE_ROUNDS: u32 = 8;
+pub(super) const LEASE_ROUNDS: u32 = 8;
 /// The longest backoff is this fraction of the request's timeout.
 const BACKOFFS_PER_TIMEOUT: u32 = 8;
 /// Maximum distance by which a ballot is put ahead of the clock to outrun concurrent plain writes.
@@ -105,6 +106,8 @@ pub(super) enum Interruption {
     Repaired(Ballot),
     /// The partition's latest proposal is a lock whose outcome is not known.
     Locked(Box<Lock>),
+    /// Replicas have rejected the commit of an earlier value.
+    RecoveryRejected(Error),
     Failed(Error),
 }
 
@@ -123,10 +126,10 @@ impl From<Error> for Interruption {
 pub(super) type Attempt<T> = std::result::Result<T, Interruption>;
 
 /// A value that this transaction proposed, with the result to return if it is chosen.
-struct Candidate<U: Update> {
-    proposal: Proposal,
+pub(super) struct Candidate<U: Update> {
+    pub(super) proposal: Proposal,
     rows: SelectedRows,
-    output: U::Output,
+    pub(super) output: U::Output,
 }
 
 /// The final result of a conditional update.
@@ -158,6 +161,12 @@ pub(crate) struct Proposer {
     consistency: Consistency,
     kind: TransactionKind,
     started_at: Duration,
+    /// Whether its rounds may propose a new value, which must not use a disk's reserve.
+    pub(super) has_new_value: bool,
+    /// The space for all other rounds, and for the commits of earlier values.
+    recovery_space: WriteSpace,
+    /// Whether the partition is one of several that the request involves.
+    is_one_of_several: bool,
     /// The highest ballot that was used or observed.
     pub(super) highest: Ballot,
     /// The highest bound of a Paxos repair that an acceptor has reported.
@@ -208,6 +217,9 @@ impl Proposer {
             consistency,
             kind,
             started_at,
+            has_new_value: kind == TransactionKind::Write,
+            recovery_space: WriteSpace::Free,
+            is_one_of_several: false,
             highest: Ballot::NONE,
             repaired: Ballot::NONE,
             resolved_locks: Ballot::NONE,
@@ -227,7 +239,13 @@ impl Proposer {
     pub(super) fn for_partition(&self, partition: Partition) -> Proposer {
         let Proposer { coordinator, context, kind, started_at, .. } = self;
         let proposer = Proposer::new(coordinator, context, partition, Consistency::Serial, *kind);
-        Proposer { context: context.clone(), started_at: *started_at, ..proposer }
+        Proposer {
+            context: context.clone(),
+            started_at: *started_at,
+            recovery_space: self.recovery_space,
+            is_one_of_several: true,
+            ..proposer
+        }
     }
 
     /// Linearizes a read, and returns its first pages.
@@ -288,12 +306,22 @@ impl Proposer {
         &mut self,
         request: &mut ConditionalUpdate<U>,
     ) -> Result<Decision<U>> {
+        let (ballot, Candidate { proposal, rows, output }) = self.choose(request).await?;
+        let position = self.finish(ballot, &proposal, request.params).await?;
+        Ok(Decision { rows, output, is_applied: !proposal.mutation.is_empty(), position })
+    }
+
+    /// Like [`Self::write`], but leaves the commit to [`Self::finish`].
+    pub(super) async fn choose<U: Update>(
+        &mut self,
+        request: &mut ConditionalUpdate<U>,
+    ) -> Result<(Ballot, Candidate<U>)> {
         self.coordinator.check_open()?;
         self.extra_timestamps = request.update.timestamp_count() - 1;
         let mut candidates = Vec::new();
-        let (ballot, Candidate { proposal, rows, output }) = loop {
+        loop {
             let interruption = match self.try_write(request, &mut candidates).await {
-                Ok(chosen) => break chosen,
+                Ok(chosen) => return Ok(chosen),
                 Err(interruption) => interruption,
             };
             match Box::pin(self.recover(interruption)).await {
@@ -301,9 +329,7 @@ impl Proposer {
                 Err(error) if candidates.is_empty() => return Err(error),
                 Err(error) => return Err(self.unknown_outcome(error)),
             }
-        };
-        let position = self.finish(ballot, &proposal, request.params).await?;
-        Ok(Decision { rows, output, is_applied: !proposal.mutation.is_empty(), position })
+        }
     }
 
     /// Returns the chosen value and its ballot. The value is empty if the condition failed.
@@ -454,10 +480,40 @@ impl Proposer {
         Ok(position)
     }
 
+    /// Makes a `mutation` of an earlier proposer's value durable on a quorum.
+    pub(super) async fn commit_earlier(
+        &self,
+        ballot: Ballot,
+        proposal: &Proposal,
+        mutation: &[u8],
+    ) -> Attempt<()> {
+        let quorum = write_quorum(self.consistency);
+        let commit = self.commit_in(self.recovery_space, ballot, proposal, mutation, quorum);
+        let position = commit.await.map_err(|error| match *error.kind {
+            ErrorKind::WriteFailure { .. } | ErrorKind::Server => {
+                Interruption::RecoveryRejected(error)
+            }
+            _ => Interruption::Failed(error),
+        })?;
+        self.coordinator.replica.wait_until_durable(position).await.map_err(Error::from)?;
+        Ok(())
+    }
+
     /// Commits a `mutation` of `proposal`, and returns a future for its acknowledgement.
     /// It is sent at once, unless a view has been fenced since the value was first proposed.
     pub(super) fn commit(
         &self,
+        ballot: Ballot,
+        proposal: &Proposal,
+        mutation: &[u8],
+        consistency: Consistency,
+    ) -> impl Future<Output = Result<LogPosition>> + use<> {
+        self.commit_in(WriteSpace::Free, ballot, proposal, mutation, consistency)
+    }
+
+    fn commit_in(
+        &self,
+        space: WriteSpace,
         ballot: Ballot,
         proposal: &Proposal,
         mutation: &[u8],
@@ -471,6 +527,7 @@ impl Proposer {
             request_micros: Some(proposal.origin.0),
             skips_previous_replicas: self.kind == TransactionKind::Repair,
             pointer_epoch: proposal.write_epoch,
+            space,
             pointer_quorum: Some(write_quorum(self.consistency)),
             ..options
         };
@@ -519,11 +576,20 @@ impl Proposer {
         let quorum = self.run_round(&electorate, phase).await?;
         let reports = || quorum.reports.iter().map(|(_, report)| report);
         let bounds = || reports().map(|report| report.repaired);
+        #[cfg(feature = "fault-injection")]
+        let repaired = if InjectedFault::KeepRoundAfterNewBound.is_active() {
+            bounds().fold(repaired, Ballot::max)
+        } else {
+            repaired
+        };
         // A Paxos repair that ended during the round may cover a value that the pages lack.
         if let Some(bound) = bounds().max().filter(|bound| *bound > repaired) {
             return Err(Interruption::Repaired(bound));
         }
         let lowest_bound = bounds().min().unwrap_or_default();
+        #[cfg(feature = "fault-injection")]
+        let lowest_bound =
+            if InjectedFault::TrustPartlyKnownBound.is_active() { repaired } else { lowest_bound };
         let highest = reports().map(|report| report.state.highest()).max();
         let (decided, history) =
             self.complete_latest(&electorate, ballot, repaired, &quorum).await?;
@@ -623,10 +689,7 @@ impl Proposer {
         let was_applied = is_chosen && electorate.is_write_quorum(&witnesses);
         if !was_applied || !electorate.replicas.pending.is_empty() {
             self.coordinator.paxos.metrics.unfinished_commits.increment();
-            let quorum = write_quorum(self.consistency);
-            let commit = self.commit(ballot, proposal, &proposal.mutation, quorum);
-            let position = Box::pin(commit).await?;
-            self.coordinator.replica.wait_until_durable(position).await.map_err(Error::from)?;
+            Box::pin(self.commit_earlier(ballot, proposal, &proposal.mutation)).await?;
         }
         // A quorum must have applied the value *before* it promised this ballot. Otherwise a higher
         // ballot may already have read the data without it, and would not notice behind this round's
@@ -762,7 +825,8 @@ impl Proposer {
         let Some(ballot) = ballot else { return };
         self.context.trace_event(|| "Releasing the Paxos promise without waiting".to_owned());
         let proposal = self.proposal(electorate, ballot, history, Bytes::new());
-        let request = electorate.request(&self.partition, Phase::Propose(ballot, proposal));
+        let phase = Phase::Propose(ballot, proposal);
+        let request = electorate.request(&self.partition, phase, self.vote_space());
         electorate.notify(&self.coordinator, &self.context, &request);
     }
 
@@ -777,7 +841,7 @@ impl Proposer {
             Phase::Propose(ballot, _) => format!("Paxos propose with ballot {}", ballot.0),
         });
         let coordinator = &self.coordinator;
-        let mut request = electorate.request(&self.partition, phase);
+        let mut request = electorate.request(&self.partition, phase, self.vote_space());
         let start = coordinator.clock.monotonic();
         request.priority = (self.contentions > 0).then(|| Priority {
             age: start.saturating_sub(self.started_at),
@@ -792,7 +856,41 @@ impl Proposer {
 
     pub(super) fn electorate(&self) -> Result<Electorate> {
         let is_repair = self.kind == TransactionKind::Repair;
-        Electorate::new(&self.coordinator, &self.partition, self.consistency, is_repair)
+        let electorate =
+            Electorate::new(&self.coordinator, &self.partition, self.consistency, is_repair);
+        electorate.map_err(|error| self.name_keyspace(error))
+    }
+
+    /// Adds the keyspace to an Unavailable error. That of a lightweight transaction on its own
+    /// partition stays Cassandra's.
+    #[cold]
+    pub(super) fn name_keyspace(&self, mut error: Error) -> Error {
+        let state = self.coordinator.metadata.state();
+        if matches!(*error.kind, ErrorKind::Unavailable { .. })
+            && (self.is_one_of_several || state.transaction_state(self.partition.table).is_some())
+            && let Some(keyspace) = state.schema.keyspace_by_id(self.partition.keyspace)
+        {
+            error.message = format!(
+                "{}: keyspace {} has too few live replicas; see `helenus status`",
+                error.message, keyspace.name
+            );
+        }
+        error
+    }
+
+    fn vote_space(&self) -> WriteSpace {
+        if self.has_new_value { WriteSpace::Free } else { self.recovery_space }
+    }
+
+    /// Lets the next attempt use the replicas' disk reserves. Returns `false` if it cannot, or if the
+    /// last one did.
+    ///
+    /// The reserves are the second choice, because a full replica would otherwise keep receiving the
+    /// new values that the others choose.
+    fn fall_back_on_reserve(&mut self) -> bool {
+        let is_supported = self.coordinator.metadata.state().feature_level >= DISK_RESERVE_LEVEL;
+        is_supported
+            && std::mem::replace(&mut self.recovery_space, WriteSpace::Reserve) == WriteSpace::Free
     }
 
     fn is_write(&self) -> bool {
@@ -847,17 +945,18 @@ impl Proposer {
                 self.wait_for_turn().await?;
                 self.pass_lock(&lock).await?;
             }
-            // The commit of an earlier value may fail with the error of a write.
-            Interruption::Failed(error) => {
-                return Err(match *error.kind {
-                    ErrorKind::WriteTimeout { counts, .. }
-                    | ErrorKind::WriteFailure { counts, .. }
-                    | ErrorKind::ReadTimeout { counts, .. } => self.timeout(counts, error.message),
-                    _ => error,
-                });
+            Interruption::Failed(error) => return Err(self.own_error(error)),
+            Interruption::RecoveryRejected(error) => {
+                if !self.fall_back_on_reserve() {
+                    return Err(self.own_error(error));
+                }
             }
             Interruption::Round(RoundError::NoQuorum(counts, failures)) => {
-                return Err(self.no_quorum(counts, &failures));
+                let may_be_full =
+                    failures.iter().any(|(_, reason)| *reason == failure_reason::UNKNOWN);
+                if self.has_new_value || !may_be_full || !self.fall_back_on_reserve() {
+                    return Err(self.no_quorum(counts, &failures));
+                }
             }
             Interruption::Round(RoundError::StaleMetadata(epoch)) => {
                 let timeout = self.time_remaining().min(CATCH_UP_TIMEOUT);
@@ -869,6 +968,16 @@ impl Proposer {
             Interruption::Shadowed(timestamp) => self.pass_timestamp(timestamp).await?,
         }
         if self.time_remaining().is_zero() { Err(self.contention_timeout()) } else { Ok(()) }
+    }
+
+    /// Converts the error of a step, such as the commit of an earlier value, to that of the request.
+    fn own_error(&self, error: Error) -> Error {
+        match *error.kind {
+            ErrorKind::WriteTimeout { counts, .. }
+            | ErrorKind::WriteFailure { counts, .. }
+            | ErrorKind::ReadTimeout { counts, .. } => self.timeout(counts, error.message),
+            _ => error,
+        }
     }
 
     /// Makes the next ballot exceed `timestamp`, once the clock has.
@@ -944,6 +1053,13 @@ impl Proposer {
         self.timeout(self.no_responses(), message)
     }
 
+    /// Returns the error for a request whose group has not finished within the request's timeout.
+    pub(super) fn group_timeout(&self) -> Error {
+        let message = "CAS operation timed out while it shared the rounds of other requests for the \
+                       partition, and may have been applied";
+        self.timeout(self.no_responses(), message.to_owned())
+    }
+
     /// Returns the error for a transaction that ran out of time between its reads.
     pub(super) fn reads_timeout(&self) -> Error {
         let message = "The transaction timed out while reading, and wrote nothing: use fewer or \
@@ -986,12 +1102,12 @@ impl Proposer {
         Error::new(ErrorKind::CasWriteUnknown { counts: self.no_responses() }, message)
     }
 
-    /// Counts a conditional update in the metrics.
-    pub(super) fn record_write<U: Update>(&self, result: &Result<Decision<U>>) {
-        if result.as_ref().is_ok_and(|decision| !decision.is_applied) {
+    /// Counts a conditional update in the metrics, given whether it was applied.
+    pub(super) fn record_write(&self, result: std::result::Result<bool, &Error>) {
+        if matches!(result, Ok(false)) {
             self.coordinator.paxos.metrics.conditions_not_met.increment();
         }
-        self.record(result.as_ref().err());
+        self.record(result.err());
     }
 
     fn record(&self, error: Option<&Error>) {

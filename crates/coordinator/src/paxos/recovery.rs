@@ -4,10 +4,9 @@
 
 use std::sync::Arc;
 
-use cql_lite::wire::Consistency;
 use futures_util::future::try_join_all;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
+use helenus_common::error::Result;
 #[cfg(feature = "fault-injection")]
 use helenus_common::fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
@@ -102,6 +101,7 @@ impl Proposer {
 
     fn resolver(&self, lock: &Lock) -> Proposer {
         let mut resolver = self.for_partition(lock.primary.clone());
+        resolver.has_new_value = false;
         resolver.highest = lock.ballot;
         // The lock's owner got past every earlier lock on the primary.
         resolver.resolved_locks = lock.ballot;
@@ -156,14 +156,14 @@ impl Proposer {
         }
         // Each keyspace has its own repairs. One that has passed the lock has committed it, and its
         // replicas may since have purged the tombstones that shadow the mutation.
+        if Ballot(state.paxos_repaired(partition.keyspace)) >= decision.origin {
+            return Ok(());
+        }
         let proposer = self.for_partition(partition);
         let quorum = proposer.run_round(&proposer.electorate()?, Phase::Probe(None)).await?;
         if quorum.reports.iter().any(|(_, report)| report.repaired >= decision.origin) {
             return Ok(());
         }
-        let position =
-            proposer.commit(decision.origin, decision, mutation, Consistency::Quorum).await?;
-        self.coordinator.replica.wait_until_durable(position).await.map_err(Error::from)?;
-        Ok(())
+        proposer.commit_earlier(decision.origin, decision, mutation).await
     }
 }

@@ -5,12 +5,14 @@
 //! metadata log. Only then are the rows up to that bound purged.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use helenus_cluster::state::ClusterState;
+use helenus_platform::clock::Clock;
 use helenus_platform::codec::Reader;
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
-use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, local_tables};
+use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, WriteSpace, local_tables};
 use helenus_storage::model::{
     ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, MutationRef, PartitionBound,
     PartitionKey, PositionRange, RowRef, Slice, TableId, Token,
@@ -21,10 +23,11 @@ use helenus_storage::{
 use parking_lot::RwLock;
 
 use super::message::{AcceptorState, Partition, Proposal};
+use super::tombstone_holds::TombstoneHolds;
 
 /// Distance by which the ceiling is stored ahead of the highest ballot, so that few votes write it.
 const CEILING_AHEAD_MICROS: i64 = 10_000;
-/// Clock skew that is assumed when the highest ballot has been lost.
+/// Clock skew that is assumed where a ballot is compared with the clock of another node.
 const CLOCK_SKEW_MAX_MICROS: i64 = 10_000_000;
 const LOCAL_TIMESTAMP_STRIPES: usize = 1024;
 /// The table is never truncated.
@@ -63,6 +66,11 @@ impl Bounds {
         (self.ceiling > self.repaired).then_some(self.oldest)
     }
 
+    /// Returns the deletion time, in seconds, from which a tombstone may shadow such a value.
+    pub fn earliest_needed_tombstone(&self) -> Option<i64> {
+        self.oldest_unrepaired().map(earliest_shadowing_seconds)
+    }
+
     fn raise(&mut self, column: Column, ballot: Ballot) {
         let bound = match column {
             Column::Ceiling => &mut self.ceiling,
@@ -75,6 +83,11 @@ impl Bounds {
         self.floor = self.floor.max(self.repaired);
         self.ceiling = self.ceiling.max(self.lost);
     }
+}
+
+/// Returns the earliest deletion time of a tombstone that was written after a value with `timestamp`.
+pub(super) fn earliest_shadowing_seconds(timestamp: Ballot) -> i64 {
+    timestamp.0.saturating_sub(CLOCK_SKEW_MAX_MICROS) / 1_000_000
 }
 
 /// The replicas among which a vote counts.
@@ -222,6 +235,7 @@ pub struct PaxosStore {
     local_timestamps: Vec<AtomicI64>,
     /// A `lost` bound for all keyspaces, including those that this node does not know yet.
     distrusted: AtomicI64,
+    holds: TombstoneHolds,
 }
 
 /// Reads a partition's state and the newest commit log position that it depends on. Returns `None`
@@ -254,9 +268,11 @@ fn bounds_key() -> PartitionKey {
 }
 
 impl PaxosStore {
-    pub(super) fn open(replica: LocalReplica, now_micros: i64) -> PaxosStore {
+    pub(super) fn open(replica: LocalReplica, clock: Arc<dyn Clock>) -> PaxosStore {
+        let now_micros = clock.wall_micros();
         let local_timestamps = (0..LOCAL_TIMESTAMP_STRIPES).map(|_| AtomicI64::new(0)).collect();
         let store = PaxosStore {
+            holds: TombstoneHolds::new(replica.engine().clone(), clock),
             replica,
             bounds: RwLock::default(),
             local_timestamps,
@@ -286,6 +302,21 @@ impl PaxosStore {
         store
     }
 
+    /// Keeps the tombstones that may shadow a value from before the start, until a Paxos repair.
+    /// Call it before compactions start.
+    pub fn hold_tombstones_of_earlier_votes(&self) {
+        for (table, keyspace) in self.replica.engine().table_keyspaces() {
+            let bounds = self.stored_bounds(keyspace);
+            if let Some(oldest) = bounds.oldest_unrepaired() {
+                self.holds.add(keyspace, table, oldest, bounds.ceiling);
+            }
+        }
+    }
+
+    fn stored_bounds(&self, keyspace: KeyspaceId) -> Bounds {
+        self.bounds.read().get(&keyspace).copied().unwrap_or_default()
+    }
+
     fn replicated_keyspaces(&self) -> Vec<KeyspaceId> {
         let schema = self.replica.metadata().schema();
         let keyspaces = schema.keyspaces().values();
@@ -295,31 +326,52 @@ impl PaxosStore {
 
     /// Returns the bounds of a keyspace, including the repair that `state` records.
     pub fn bounds(&self, state: &ClusterState, keyspace: KeyspaceId) -> Bounds {
-        let mut bounds = self.bounds.read().get(&keyspace).copied().unwrap_or_default();
+        let mut bounds = self.stored_bounds(keyspace);
         bounds.raise(Column::Repaired, Ballot(state.paxos_repaired(keyspace)));
         bounds.raise(Column::Lost, Ballot(self.distrusted.load(Ordering::SeqCst)));
         bounds
     }
 
-    fn write(&self, mutation: helenus_storage::Result<Vec<u8>>) -> Result<LogPosition> {
+    fn write(
+        &self,
+        mutation: helenus_storage::Result<Vec<u8>>,
+        space: WriteSpace,
+    ) -> Result<LogPosition> {
         let mutation = mutation.map_err(ReplicaError::Write)?;
-        self.replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: true })
+        self.replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: true, space })
     }
 
-    /// Raises a bound. The caller must submit the returned position.
+    /// Raises a bound of a Paxos repair, also on a full disk. The caller must submit the returned
+    /// position.
     fn raise(&self, keyspace: KeyspaceId, column: Column, ballot: Ballot) -> Result<LogPosition> {
+        self.raise_in(WriteSpace::Reserve, keyspace, column, ballot)
+    }
+
+    fn raise_in(
+        &self,
+        space: WriteSpace,
+        keyspace: KeyspaceId,
+        column: Column,
+        ballot: Ballot,
+    ) -> Result<LogPosition> {
         let key = bounds_key();
         let id = column.id(keyspace);
-        let position =
-            self.write(paxos_table::mutation(key.as_ref(), BOUNDS_TABLE, id, ballot, &[]))?;
+        let mutation = paxos_table::mutation(key.as_ref(), BOUNDS_TABLE, id, ballot, &[]);
+        let position = self.write(mutation, space)?;
         // Publish it only now, so that a write that relies on it follows it in the commit log.
         self.bounds.write().entry(keyspace).or_default().raise(column, ballot);
         Ok(position)
     }
 
     /// Extends the bounds to include `ballot`, and a value with timestamp `origin`.
-    fn extend(&self, keyspace: KeyspaceId, ballot: Ballot, origin: Ballot) -> Result<()> {
-        let bounds = self.bounds.read().get(&keyspace).copied().unwrap_or_default();
+    fn extend(
+        &self,
+        keyspace: KeyspaceId,
+        ballot: Ballot,
+        origin: Ballot,
+        space: WriteSpace,
+    ) -> Result<()> {
+        let bounds = self.stored_bounds(keyspace);
         if bounds.oldest_unrepaired().is_none_or(|oldest| origin < oldest) {
             let mut all = self.bounds.write();
             let bounds = all.entry(keyspace).or_default();
@@ -327,7 +379,7 @@ impl PaxosStore {
         }
         if ballot > bounds.ceiling {
             let ceiling = Ballot(ballot.0.saturating_add(CEILING_AHEAD_MICROS));
-            self.raise(keyspace, Column::Ceiling, ceiling)?;
+            self.raise_in(space, keyspace, Column::Ceiling, ceiling)?;
         }
         Ok(())
     }
@@ -338,12 +390,14 @@ impl PaxosStore {
         partition: &Partition,
         ballot: Ballot,
         scope: Scope,
+        space: WriteSpace,
     ) -> Result<LogPosition> {
-        self.extend(partition.keyspace, ballot, ballot)?;
         let Partition { keyspace, table, key } = partition;
+        self.extend(*keyspace, ballot, ballot, space)?;
+        self.holds.add(*keyspace, *table, ballot, ballot);
         let column = Column::Promised.id(*keyspace);
         let value = [scope as u8];
-        self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value))
+        self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value), space)
     }
 
     /// Stores an accepted proposal, like [`Self::promise`].
@@ -353,12 +407,14 @@ impl PaxosStore {
         ballot: Ballot,
         proposal: &Proposal,
         scope: Scope,
+        space: WriteSpace,
     ) -> Result<LogPosition> {
-        self.extend(partition.keyspace, ballot, proposal.origin)?;
-        let value = encode_accepted(scope, proposal);
         let Partition { keyspace, table, key } = partition;
+        self.extend(*keyspace, ballot, proposal.origin, space)?;
+        self.holds.add(*keyspace, *table, proposal.origin, ballot);
+        let value = encode_accepted(scope, proposal);
         let column = Column::Accepted.id(*keyspace);
-        self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value))
+        self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value), space)
     }
 
     fn local_timestamp(&self, token: Token) -> &AtomicI64 {
@@ -378,7 +434,7 @@ impl PaxosStore {
         timestamp: Ballot,
     ) -> Result<()> {
         self.local_timestamp(partition.key.token).fetch_max(timestamp.0, Ordering::SeqCst);
-        self.extend(partition.keyspace, timestamp, timestamp)
+        self.extend(partition.keyspace, timestamp, timestamp, WriteSpace::Free)
     }
 
     /// Durably rejects all further votes with ballots up to `floor`.
@@ -456,6 +512,7 @@ impl PaxosStore {
                 is_readded: true,
             }));
         }
+        self.holds.release(|keyspace| self.stored_bounds(keyspace));
         let (.., options) = local_tables::PAXOS.engine_table();
         let options = TableOptions { dropped_columns: DroppedColumns::new(drops), ..options };
         self.replica.engine().alter_table(TABLE, options).map_err(ReplicaError::Write)?;

@@ -28,7 +28,7 @@ use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_replica::storage_error;
-use helenus_storage::model::{ColumnSet, LogPosition, MutationRef};
+use helenus_storage::model::{ColumnSet, KeyspaceId, LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaCommand;
 use parking_lot::Mutex;
 
@@ -162,10 +162,10 @@ impl Coordinator {
     ///
     /// Returns InvalidRequest, before anything is locked, for more than
     /// [`TRANSACTION_PARTITIONS_MAX`] partitions, for mutations that together exceed
-    /// [`Self::write_bytes_max`], for rows that together exceed the memory of a request, and for a
-    /// table whose transactions are not enabled. After a write timeout, a write failure or
-    /// `CAS_WRITE_UNKNOWN`, the whole transaction may still take effect. After any other error,
-    /// nothing was written.
+    /// [`Self::write_bytes_max`], for rows that together exceed the memory of a request, for writes
+    /// to keyspaces with different replication, and for a table whose transactions are not enabled.
+    /// After a write timeout, a write failure or `CAS_WRITE_UNKNOWN`, the whole transaction may still
+    /// take effect. After any other error, nothing was written.
     pub async fn transact<U: Update>(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -392,6 +392,12 @@ impl Participants {
             let (_, output) = update.apply(&rows, self.params.timestamp)?;
             let write = WriteStart::Local(rows.newest_position());
             return Ok(Completion { rows, output, write });
+        }
+        if coordinator.peers().is_none() {
+            // No Paxos repair would purge the promises of an attempt that cannot succeed.
+            for member in &self.members {
+                member.proposer.electorate()?;
+            }
         }
         self.wait_for_turns().await?;
         loop {
@@ -650,8 +656,53 @@ impl Participants {
             )));
         }
         self.coordinator.check_capture_size(state, &records, overhead)?;
-        self.coordinator.check_replicas(state, &records, self.params.consistency)?;
+        let mut keyspaces = Vec::new();
+        for (member, mutation) in self.members.iter().zip(&writes) {
+            if mutation.is_empty() {
+                continue;
+            }
+            let Participant { proposer, .. } = member;
+            let replicas =
+                self.coordinator.check_replicas(state, &[mutation], self.params.consistency);
+            replicas.map_err(|error| proposer.name_keyspace(error))?;
+            if !keyspaces.contains(&proposer.partition.keyspace) {
+                keyspaces.push(proposer.partition.keyspace);
+            }
+        }
+        self.check_replication(state, &keyspaces)?;
         Ok(writes)
+    }
+
+    /// Rejects writes to keyspaces that can lose their quorums independently. An unfinished
+    /// transaction blocks all its written partitions until each has a quorum, so the least
+    /// replicated keyspace would make the others unavailable.
+    fn check_replication(&self, state: &Arc<ClusterState>, keyspaces: &[KeyspaceId]) -> Result<()> {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::LockAcrossReplicationFactors.is_active() {
+            return Ok(());
+        }
+        let locator = &self.coordinator.locator;
+        let describe = |id: KeyspaceId| {
+            let keyspace = state.schema.keyspace_by_id(id);
+            keyspace.map_or("", |keyspace| keyspace.name.as_str())
+        };
+        for (index, first) in keyspaces.iter().enumerate() {
+            for second in &keyspaces[index + 1..] {
+                let placement = locator.placement(state, *first)?;
+                if placement.is_replicated_like(&*locator.placement(state, *second)?) {
+                    continue;
+                }
+                return Err(Error::invalid(format!(
+                    "The keyspaces {} and {} differ in their replication, so one transaction cannot \
+                     write both, and nothing was written. Give them the same replication with ALTER \
+                     KEYSPACE, or write them in separate statements. A batch that writes a \
+                     transactional table is a transaction",
+                    describe(*first),
+                    describe(*second)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the participant that gets the decision, or `None` if nothing is written.

@@ -8,34 +8,22 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cql_lite::wire::{Consistency, WriteType};
-use futures_util::future::join_all;
+use cql_lite::wire::{Consistency, ErrorKind, WriteType};
 use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
-use helenus_platform::channel::{Sender, bounded};
-use helenus_storage::model::LogPosition;
+use helenus_common::error::Error;
 use parking_lot::Mutex;
 
-use super::group::{ConditionalUpdate, Decisions, MEMBERS_MAX, apply_in_order};
-use super::proposer::Decision;
+use super::group::{ConditionalUpdate, Group, MEMBERS_MAX, Member, Reply};
+use super::proposer::{Proposer, TransactionKind};
 use super::transaction::{
     CONCURRENT_ROUNDS_MAX, Completion, Failure, TransactionAccess, TransactionResult,
 };
 use crate::locks::LockKey;
 use crate::requests::Coordinator;
-use crate::selection::{ReadSelection, SelectedRows};
 use crate::update::{Update, UpdateOutcome};
-use crate::write::{WriteStart, indeterminate_error};
 
 /// The rounds of all partitions of a group run at once.
 const PARTITIONS_MAX: usize = CONCURRENT_ROUNDS_MAX;
-
-struct Member<U: Update> {
-    request: ConditionalUpdate<U>,
-    /// The request, with the deadline that it got on arrival.
-    context: RequestContext,
-    outcome: Sender<TransactionResult<UpdateOutcome<U>>>,
-}
 
 /// What the members of a group have in common.
 #[derive(Clone, Copy, PartialEq)]
@@ -45,20 +33,20 @@ struct GroupKey {
     epoch: u64,
 }
 
-struct Group<U: Update> {
+struct WaitingGroup<U: Update> {
     key: GroupKey,
     members: Vec<Member<U>>,
     partitions: BTreeSet<LockKey>,
 }
 
 /// A group, until it is closed.
-type OpenGroup<U> = Mutex<Option<Group<U>>>;
+type OpenGroup<U> = Mutex<Option<WaitingGroup<U>>>;
 
 /// The latest [`OpenGroup`] that uses each partition. Uncontended transactions never lock this.
 #[derive(Default)]
 pub(super) struct OpenGroups(Mutex<BTreeMap<LockKey, Arc<dyn Any + Send + Sync>>>);
 
-impl<U: Update> Group<U> {
+impl<U: Update> WaitingGroup<U> {
     fn admits(&self, key: GroupKey, partitions: &[LockKey]) -> bool {
         let added = partitions.iter().filter(|partition| !self.partitions.contains(partition));
         self.key == key
@@ -89,7 +77,7 @@ impl OpenGroups {
         let is_new = existing.is_none();
         let open = existing.unwrap_or_default();
         let mut slot = open.lock();
-        let group = slot.get_or_insert_with(|| Group {
+        let group = slot.get_or_insert_with(|| WaitingGroup {
             key,
             members: Vec::new(),
             partitions: BTreeSet::new(),
@@ -117,26 +105,6 @@ impl OpenGroups {
             }
         }
         group.members
-    }
-}
-
-/// The members of a closed group, in arrival order.
-struct Members<U: Update>(Vec<Member<U>>);
-
-impl<U: Update> Update for Members<U> {
-    type Output = Decisions<U>;
-
-    fn timestamp_count(&self) -> i64 {
-        self.0.len() as i64
-    }
-
-    fn reads_rows(&self) -> bool {
-        self.0.iter().any(|member| member.request.update.reads_rows())
-    }
-
-    fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Self::Output)> {
-        let requests: Vec<_> = self.0.iter().map(|member| &member.request).collect();
-        apply_in_order(&requests, rows, timestamp)
     }
 }
 
@@ -175,8 +143,9 @@ impl Coordinator {
         let consistency = request.params.consistency;
         let now_seconds = request.params.now_seconds;
         let key = GroupKey { consistency, now_seconds, epoch: self.metadata.epoch() };
-        let (outcome, mut receiver) = bounded(1);
-        let member = Member { request, context, outcome };
+        let first = request.selection.first();
+        let first = first.ok_or_else(|| Error::server("a grouped transaction has no partition"))?;
+        let (member, mut receiver) = Member::new(request, context.clone());
         if let Some(open) = self.paxos.open_transaction_groups.join(key, &partitions, member) {
             let coordinator = self.clone();
             // The group outlives the client that opened it.
@@ -190,71 +159,54 @@ impl Coordinator {
             };
             self.runtime.spawn("transaction group", Box::pin(task));
         }
-        if let Some(result) = receiver.recv().await {
-            return result;
+        match self.runtime.timeout(timeout, receiver.recv()).await.flatten() {
+            Some(Reply::Decided(update, decision)) => Ok(decision.into_outcome(update)),
+            Some(Reply::Failed(failure)) => Err(failure),
+            Some(Reply::RunAlone(request, _)) => {
+                self.run_alone(&context, request, TransactionAccess::ReadWrite).await
+            }
+            None => {
+                let kind = TransactionKind::Write;
+                let proposer = Proposer::new(self, &context, first, Consistency::Serial, kind);
+                Err(Failure { error: proposer.group_timeout(), may_be_applied: true })
+            }
         }
-        let counts = self.initial_response_counts(&[], consistency);
-        let error = indeterminate_error("the node is stopping", WriteType::Cas, counts);
-        Err(Failure { error, may_be_applied: true })
     }
 
-    /// Runs the members as one transaction, and sends each its outcome.
+    /// Runs the members as one transaction, and replies to each.
     async fn run_members<U: Update>(self: &Arc<Self>, members: Vec<Member<U>>) {
-        let Some(first) = members.first() else { return };
-        let context = first.context.clone();
-        let params = first.request.params;
-        let mut selection = ReadSelection::default();
-        for member in &members {
-            selection.include(&member.request.selection);
-        }
-        let mut group = Members(members);
-        let access = TransactionAccess::ReadWrite;
-        let result = self.run_transaction(&context, &mut group, selection, params, access).await;
-        let Members(members) = group;
-        let failure = match result {
-            Ok(Completion { output, write, .. }) => match write.outcome().await {
-                Ok(position) => {
-                    self.paxos.metrics.transactions.grouped.add(members.len() as u64 - 1);
-                    for (member, decision) in members.into_iter().zip(output) {
-                        member.finish(decision, position.unwrap_or_default());
-                    }
-                    return;
-                }
-                Err(error) => Failure { error, may_be_applied: true },
-            },
-            Err(failure) => failure,
-        };
-        if failure.may_be_applied {
-            for member in members {
-                respond(&member.outcome, Err(failure.clone()));
-            }
+        if members.is_empty() {
             return;
         }
-        // The cause may concern only some members: a size, or the replicas of one partition.
-        let mut runs = Vec::with_capacity(members.len());
-        for Member { request, context, outcome } in members {
-            runs.push(Box::pin(async move {
-                respond(&outcome, self.run_alone(&context, request, access).await);
-            }));
-        }
-        join_all(runs).await;
-    }
-}
-
-impl<U: Update> Member<U> {
-    fn finish(self, decision: Result<Decision<U>>, position: LogPosition) {
-        let result = match decision {
-            Ok(Decision { rows, output, .. }) => {
-                let write = Ok(WriteStart::Local(position));
-                Ok(UpdateOutcome { update: self.request.update, rows, output, write })
+        let ConditionalUpdate { update: mut group, selection, params } =
+            Group::combine(self, members);
+        let context = group.context(self.timeouts.write);
+        let access = TransactionAccess::ReadWrite;
+        let result = self.run_transaction(&context, &mut group, selection, params, access).await;
+        let mut failure = match result {
+            Ok(Completion { output, write, .. }) => {
+                self.paxos.metrics.transactions.grouped.add(group.members.len() as u64 - 1);
+                let commit = write.outcome().await.map(Option::unwrap_or_default);
+                group.reply(
+                    output,
+                    &commit.map_err(|error| Failure { error, may_be_applied: true }),
+                );
+                return;
             }
-            Err(error) => Err(error.into()),
+            Err(failure) => failure,
         };
-        respond(&self.outcome, result);
+        // The type `SIMPLE` would claim that each member has written, whatever its condition.
+        if let ErrorKind::WriteTimeout { write_type, contentions, .. } = &mut *failure.error.kind {
+            *write_type = WriteType::Cas;
+            contentions.get_or_insert(0);
+        }
+        for member in group.members {
+            if failure.may_be_applied {
+                member.fail(failure.clone());
+            } else {
+                // The cause may concern only some members: a size, or the replicas of one partition.
+                drop(member.hand_back());
+            }
+        }
     }
-}
-
-fn respond<T>(member: &Sender<T>, outcome: T) {
-    // This fails only if the client has disconnected.
-    let _ = member.try_send(outcome);
 }

@@ -664,7 +664,10 @@ impl ReadExecutor {
                 request.state = state;
             }
             Err(error) => {
-                latencies.record_failure(&contact.host_id, latency, now);
+                // A short `USING TIMEOUT` says nothing about a replica that other requests need too.
+                if !(context.request.timeout.is_some() && matches!(error, RequestError::Timeout)) {
+                    latencies.record_failure(&contact.host_id, latency, now);
+                }
                 request.state = RequestState::Failed;
                 let input = request.input;
                 let is_timeout = error == RequestError::Timeout;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use helenus_internode::{Encoded, RequestError};
 use helenus_replica::failure::{STALE_RING, TRUNCATED};
 use helenus_replica::mutation_message::{self, Mutation, MutationMessage};
-use helenus_replica::{ReplicaError, WriteOrigin};
+use helenus_replica::{ReplicaError, WriteOrigin, WriteSpace};
 use helenus_storage::model::{MutationRef, PartitionKey, RequestStamp, TableId};
 use helenus_storage::replica::ReadRepair;
 use helenus_storage::{Partitions, ReadCommand};
@@ -395,6 +395,7 @@ impl Difference {
             write_epoch: self.write_epoch,
             paxos_ballot: None,
             sources: &self.sources,
+            space: WriteSpace::Free,
             mutation: &self.mutation,
         })
     }

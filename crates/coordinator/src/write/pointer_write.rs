@@ -282,6 +282,7 @@ impl Coordinator {
         let options = WriteOptions {
             deferred: base_options.deferred,
             is_blind: true,
+            space: base_options.space,
             skips_previous_replicas: base_options.skips_previous_replicas,
             // Hints and batches of writes at a lower level need a quorum, which may not exist.
             is_capped_to_replicas: consistency == Consistency::Quorum,

@@ -179,7 +179,11 @@ impl TestNode {
         let counter_id = CounterId { host: [9; 16], generation: 1 };
         let replica = helenus_replica::LocalReplica::new(engine, metadata.clone());
         let coordinator_services = CoordinatorServices {
-            paxos: Arc::new(Paxos::open(replica.clone(), 0, &Default::default())),
+            paxos: Arc::new(Paxos::open(
+                replica.clone(),
+                shared_clock.clone(),
+                &Default::default(),
+            )),
             write_queue: WriteWaitQueue::for_clients(
                 replica.clone(),
                 shared_clock.clone(),

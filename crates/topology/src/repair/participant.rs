@@ -173,8 +173,9 @@ impl RepairService {
         // A Paxos value may be committed again until a Paxos repair covers it. The tombstones that
         // shadow it must stay until then.
         for keyspace in keyspaces.into_iter().filter_map(|name| state.schema.keyspace(name)) {
-            if let Some(ballot) = self.paxos.store.bounds(&state, keyspace.id).oldest_unrepaired() {
-                started_at = started_at.min(ballot.0 / 1_000_000);
+            let bounds = self.paxos.store.bounds(&state, keyspace.id);
+            if let Some(seconds) = bounds.earliest_needed_tombstone() {
+                started_at = started_at.min(seconds);
             }
         }
         Ok(Response::Prepared(Prepared { generation: self.generation, started_at, tables }))

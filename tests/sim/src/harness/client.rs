@@ -43,6 +43,10 @@ impl std::fmt::Display for QueryError {
 pub(crate) fn classify_error(error: ErrorBody) -> QueryError {
     match &error.kind {
         ErrorKind::Unavailable { .. } | ErrorKind::Bootstrapping => QueryError::Rejected(error),
+        // The replication of a keyspace may change at any moment of a run.
+        ErrorKind::Invalid if error.message.contains("differ in their replication") => {
+            QueryError::Rejected(error)
+        }
         ErrorKind::WriteTimeout { .. }
         | ErrorKind::ReadTimeout { .. }
         | ErrorKind::WriteFailure { .. }

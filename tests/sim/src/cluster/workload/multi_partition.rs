@@ -275,7 +275,9 @@ impl Simulation {
         self.await_paxos_purge()?;
         let keys: Vec<Key> =
             locked(&self.oracle).multi_partition.expected.keys().copied().collect();
-        for keys in keys.chunks(FINAL_ROWS) {
+        // One transaction cannot write keyspaces whose replication differs.
+        let tables = keys.chunk_by(|left, right| left.table == right.table);
+        for keys in tables.flat_map(|keys| keys.chunks(FINAL_ROWS)) {
             self.retry_until_ok("a final transaction", || {
                 let mut client = self.new_client(Workload::MultiPartition);
                 let request = Request::new(Form::Transaction, keys, keys);

@@ -317,6 +317,7 @@ fn copy_unpublished_write_and_crash(cluster: &SimCluster, copy: fn(&SimCluster))
     let node = cluster.node(0);
     let mutation = super::insert_mutation(&node, 7);
     let origin = helenus_replica::WriteOrigin::Coordinator {
+        space: helenus_replica::WriteSpace::Free,
         deferred: false,
         pointer_epoch: 0,
         is_serial: false,

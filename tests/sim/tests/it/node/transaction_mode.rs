@@ -132,8 +132,10 @@ fn earlier_writes_reach_every_replica_and_later_ones_are_rejected() {
     for mode in ["full", "off"] {
         set_mode(&cluster, "t", mode);
         let placement_epoch = node.metadata().epoch();
-        for origin in [WriteOrigin::Peer { placement_epoch }, WriteOrigin::Hint { placement_epoch }]
-        {
+        for origin in [
+            WriteOrigin::Peer { placement_epoch, space: helenus_replica::WriteSpace::Free },
+            WriteOrigin::Hint { placement_epoch },
+        ] {
             let result = services.replica.apply(&[&mutation], old_epoch, origin);
             assert!(matches!(result, Err(ReplicaError::Sealed)), "{mode}: {result:?}");
         }
