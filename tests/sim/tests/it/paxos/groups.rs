@@ -4,12 +4,18 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
+use cql_lite::wire::{Consistency, ErrorBody, ErrorKind, QueryOptions, Rows};
+use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::config::Timeouts;
+use helenus_internode::Verb;
+use helenus_internode::fault_injection::{Interceptor, VerbFault};
+use helenus_platform::clock::Clock;
 use helenus_platform::net::Latency;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
+use helenus_replica::failure;
 
+use super::Message::Prepare;
 use super::{Script, is_applied};
 
 const DELAY: Duration = Duration::from_millis(20);
@@ -228,4 +234,82 @@ fn group_outlives_the_client_that_started_it() {
         assert!(is_applied(&response.unwrap()));
     }
     assert_eq!(script.grouped_updates(), 4);
+}
+
+/// A hurried request opens a group that cannot finish in its time. Returns which requests succeed.
+fn queue_behind_a_hurried_request() -> Vec<bool> {
+    let script = start();
+    let statements =
+        [(0, ""), (1, "USING TIMEOUT 2ms"), (2, ""), (3, "USING TIMEOUT 30ms"), (4, "")];
+    let statements = statements.map(|(c, using)| {
+        format!("INSERT INTO sim.t (p, c) VALUES (0, {c}) IF NOT EXISTS {using}")
+    });
+    let responses = script.send_all(&statements);
+    script.sleep(Duration::from_millis(35));
+    assert!(responses[1].get().is_some() && responses[3].get().is_some(), "they wait too long");
+    script.sleep(DELAY * 10);
+    let expired = "SELECT c FROM sim.t WHERE p = 0 AND c IN (1, 3)";
+    assert_eq!(script.cluster.count_rows(1, expired, Consistency::Serial), 0);
+    responses.iter().map(|response| response.get().unwrap().is_ok()).collect()
+}
+
+#[test]
+fn grouped_updates_keep_their_own_deadlines() {
+    assert_eq!(queue_behind_a_hurried_request(), [true, false, true, false, true]);
+    let results = InjectedFault::GroupSharesDeadline.scope(queue_behind_a_hurried_request);
+    assert_eq!(results, [true, false, false, false, false]);
+}
+
+/// The first member of a group arrives long before the second, while the replicas do not respond.
+/// It has `time_left` when the group starts. Returns whether the second member succeeds.
+fn join_an_old_transaction_group(time_left: Duration) -> bool {
+    let script = start();
+    script.cluster.ddl(
+        "CREATE TABLE sim.a (p int, c int, PRIMARY KEY (p, c)) WITH transactional_mode = 'full'",
+    );
+    let send = |c| {
+        let transaction = format!(
+            "BEGIN TRANSACTION INSERT INTO sim.a (p, c) VALUES (0, {c}); \
+             INSERT INTO sim.a (p, c) VALUES (1, {c}); COMMIT TRANSACTION"
+        );
+        script.send_all(&[transaction]).remove(0)
+    };
+    script.drop_messages(&[(Prepare, &[1, 2])]);
+    // The members of a group have arrived within the same second.
+    let micros = script.cluster.clock.wall_micros().unsigned_abs();
+    script.sleep(Duration::from_micros(1_000_000 - micros % 1_000_000));
+    send(0);
+    script.sleep(time_left);
+    let early = send(1);
+    script.sleep(Duration::from_millis(500));
+    let late = send(2);
+    script.drop_messages(&[]);
+    script.sleep(Duration::from_secs(2));
+    assert!(early.get().is_some());
+    late.get().unwrap().is_ok()
+}
+
+#[test]
+fn grouped_transactions_keep_their_own_deadlines() {
+    // The time of the first member ends during each round in turn.
+    let all_succeed =
+        || (1..4).all(|round| join_an_old_transaction_group(DELAY * round + DELAY / 2));
+    assert!(all_succeed());
+    assert!(!InjectedFault::GroupSharesDeadline.scope(all_succeed));
+}
+
+/// A failure of type `SIMPLE` tells a client that its update was applied.
+#[test]
+fn failed_commit_concerns_only_the_members_that_wrote() {
+    let script = start();
+    let _no_commits = Interceptor::install(|message| {
+        (message.verb == Verb::Mutation).then_some(VerbFault::Fail(failure::ENGINE))
+    });
+    let no_write = "UPDATE sim.t SET v = 1 WHERE p = 0 AND c = 9 IF EXISTS";
+    let write = "INSERT INTO sim.t (p, c) VALUES (0, 0) IF NOT EXISTS";
+    let responses = script.run_all(&[no_write, no_write, write].map(str::to_owned));
+    assert!(!is_applied(responses[1].as_ref().unwrap()));
+    let kind = &responses[2].as_ref().unwrap_err().kind;
+    assert!(matches!(kind, ErrorKind::WriteFailure { .. }), "{kind:?}");
+    assert_eq!(script.grouped_updates(), 1);
 }

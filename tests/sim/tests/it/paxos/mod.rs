@@ -2,11 +2,14 @@
 //! drops, and its history goes to the same linearizability checker as that of a random scenario.
 
 mod anomalies;
+mod full_disk;
 mod groups;
 mod leases;
 mod multi_partition;
 mod performance;
 mod range_movement;
+mod repair_races;
+mod replication;
 mod state;
 mod statements;
 mod timestamps;
@@ -22,6 +25,7 @@ use helenus_coordinator::paxos::message::{Phase, Request};
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_internode::{IncomingMessage, Verb};
 use helenus_node::config::Config;
+use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::Runtime;
 use helenus_sim::SimCluster;
@@ -48,6 +52,8 @@ enum Message {
     /// Streaming and anti-entropy repair.
     Transfer,
     PaxosRepair,
+    /// Raft traffic, and with it the record of a Paxos repair.
+    Metadata,
 }
 
 impl Message {
@@ -62,6 +68,7 @@ impl Message {
             Verb::Mutation => Message::Commit,
             Verb::StreamRange | Verb::StreamEstimate | Verb::Repair => Message::Transfer,
             Verb::PaxosRepair => Message::PaxosRepair,
+            Verb::Metadata => Message::Metadata,
             _ => return None,
         })
     }
@@ -148,6 +155,16 @@ impl Script {
         self.drop_messages(
             &[Message::Prepare, Message::Propose, Message::Commit].map(|m| (m, nodes)),
         );
+    }
+
+    /// Returns whether `node` is a replica of the serialized partition `key`.
+    fn is_replica(&self, node: usize, keyspace: &str, key: &[u8]) -> bool {
+        let node = self.cluster.node(node);
+        let state = node.metadata().state();
+        let keyspace = state.schema.keyspace(keyspace).unwrap().id;
+        let placement = node.managed().locator.placement(&state, keyspace).unwrap();
+        let replicas = &placement.replicas(murmur3::token(key)).natural;
+        placement.local_index().is_some_and(|local| replicas.contains(&local))
     }
 
     fn set_delay(&self, from: usize, to: usize, delay: Duration) {

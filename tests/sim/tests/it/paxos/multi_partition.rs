@@ -25,7 +25,7 @@ const TABLES: [&str; 2] = ["sim.t", "second.t"];
 const ROUND_TRIP: Duration = Duration::from_millis(10);
 
 /// Starts three nodes with [`TABLES`]. A read at ONE shows what its coordinator has applied.
-fn start(configure: impl Fn(&mut Config)) -> Script {
+pub(super) fn start(configure: impl Fn(&mut Config)) -> Script {
     let script = Script::start(3, 3, configure);
     script.cluster.create_keyspace("second", 3);
     for table in TABLES {
@@ -39,19 +39,19 @@ fn start(configure: impl Fn(&mut Config)) -> Script {
 
 impl Script {
     #[track_caller]
-    fn has_row(&self, node: usize, table: &str, consistency: Consistency) -> bool {
+    pub(super) fn has_row(&self, node: usize, table: &str, consistency: Consistency) -> bool {
         self.cluster.count_rows(node, &format!("SELECT v FROM {table} WHERE k = 0"), consistency)
             > 0
     }
 
-    fn table_id(&self, name: &str) -> TableId {
+    pub(super) fn table_id(&self, name: &str) -> TableId {
         let (keyspace, table) = name.split_once('.').unwrap();
         self.cluster.node(0).metadata().schema().table(keyspace, table).unwrap().id
     }
 
     /// Leaves a transaction decided, with its secondary applied only on node 0 and its primary
     /// nowhere. Returns the tables of the primary and the secondary.
-    fn leave_decision_unfinished(&self) -> [&'static str; 2] {
+    pub(super) fn leave_decision_unfinished(&self) -> [&'static str; 2] {
         self.drop_messages(&[(Commit, &[1, 2]), (PaxosRepair, &[0, 1, 2])]);
         let transaction = "BEGIN TRANSACTION INSERT INTO sim.t (k, v) VALUES (0, 1); \
             INSERT INTO second.t (k, v) VALUES (0, 1); COMMIT TRANSACTION";
@@ -64,7 +64,7 @@ impl Script {
         }
     }
 
-    fn tombstones(&self, table: &str) -> u64 {
+    pub(super) fn tombstones(&self, table: &str) -> u64 {
         let id = self.table_id(table);
         let count = |node| self.cluster.node(node).engine().table_stats(id).unwrap().tombstones;
         self.cluster.nodes().map(count).sum()

@@ -15,7 +15,7 @@ use crate::node::{compact, flush};
 
 impl Script {
     /// Returns the number of partitions for which a node stores Paxos state.
-    fn stored_partitions(&self, node: usize) -> usize {
+    pub(super) fn stored_partitions(&self, node: usize) -> usize {
         let (node, mut count) = (self.cluster.node(node), 0);
         let visit = |_: &_, _, _| {
             count += 1;

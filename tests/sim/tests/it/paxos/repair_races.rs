@@ -1,0 +1,109 @@
+//! Rounds that race with a Paxos repair, whose bound reaches the acceptors at different times.
+
+use std::time::Duration;
+
+use cql_lite::wire::Consistency;
+use helenus_cluster::raft::Role;
+use helenus_common::fault_injection::InjectedFault;
+use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
+
+use super::Message::{Commit, Metadata, PaxosRepair, Prepare, Propose};
+use super::{KEY, MINUTE_MICROS, Script, insert, is_applied, swap};
+
+impl Script {
+    fn leader(&self) -> usize {
+        let is_leader =
+            |node: &usize| self.cluster.node(*node).metadata().raft_status().role == Role::Leader;
+        self.cluster.nodes().find(is_leader).unwrap()
+    }
+
+    fn knows_bound(&self, node: usize) -> bool {
+        let state = self.cluster.node(node).metadata().state();
+        state.paxos_repaired(state.schema.keyspace("sim").unwrap().id) > 0
+    }
+}
+
+/// A proposer reads its own replica before a commit arrives there. A Paxos repair then covers that
+/// value, and the other responder, which has never seen it, reports the bound. Returns whether the
+/// proposer inserts the row a second time.
+fn insert_while_a_repair_ends() -> bool {
+    let script = Script::start(3, 3, |config| config.timeouts.write = Duration::from_secs(10));
+    let cluster = &script.cluster;
+    for node in cluster.nodes() {
+        // Open the connections before they are delayed.
+        cluster.execute(node, &Transaction::Read.cql(KEY), Consistency::All).unwrap();
+    }
+    let writer = script.leader();
+    let [proposer, bystander] = [(writer + 1) % 3, (writer + 2) % 3];
+    script.set_delay(writer, proposer, Duration::from_millis(50));
+    script.set_delay(proposer, bystander, Duration::from_secs(1));
+    script.exclude(bystander);
+    // The ballot is old enough for a repair.
+    script.step_clock(writer, -MINUTE_MICROS);
+    assert_eq!(script.execute(writer, KEY, &insert(1), Consistency::One), Ok(Outcome::Applied));
+    script.step_clock(writer, MINUTE_MICROS);
+
+    script.drop_messages(&[(Prepare, &[writer]), (Commit, &[bystander])]);
+    let second = script.spawn_write(proposer, &insert(2), Consistency::One);
+    script.sleep(Duration::from_millis(60));
+    let driver =
+        cluster.node(writer).managed().replication.clone().unwrap().range_movements.clone();
+    let repair = cluster.spawn(async move { driver.repair_old_ballots().await.unwrap() });
+    script.sleep(Duration::from_millis(700));
+    assert!(repair.get().is_some() && script.knows_bound(bystander) && second.get().is_none());
+
+    script.drop_messages(&[]);
+    cluster.run_until("the second insert completes", || second.get().is_some());
+    is_applied(second.get().unwrap().as_ref().unwrap())
+}
+
+#[test]
+fn round_that_learns_a_repair_bound_is_repeated() {
+    assert!(!insert_while_a_repair_ends());
+    assert!(InjectedFault::KeepRoundAfterNewBound.scope(insert_while_a_repair_ends));
+}
+
+/// A minority holds a value below a bound that only one replica knows. Returns the results of two
+/// serial reads: one with that replica, and a later one without it.
+fn read_while_a_bound_spreads() -> [Option<u64>; 2] {
+    // The two other nodes let the metadata log commit the bound without two of the replicas.
+    let script = Script::start(5, 3, |_| {});
+    let cluster = &script.cluster;
+    cluster.run_until("all members vote", || {
+        cluster.node(0).metadata().state().members.active().all(|member| member.voter)
+    });
+    let is_replica = |node: &usize| script.is_replica(*node, "sim", &KEY.to_be_bytes());
+    let mut replicas: Vec<usize> = cluster.nodes().filter(is_replica).collect();
+    let leader = script.leader();
+    replicas.sort_by_key(|node| *node != leader);
+    let [informed, promiser, minority] = replicas[..] else { panic!("{replicas:?}") };
+    let no_repair = (PaxosRepair, &[0, 1, 2, 3, 4][..]);
+
+    script.drop_messages(&[(Prepare, &[informed]), (Propose, &[informed, promiser]), no_repair]);
+    script.write(minority, &insert(1)).unwrap_err();
+    // A promise above the bound replaces the only trace that the repair could find.
+    script.drop_messages(&[(Prepare, &[informed, minority]), no_repair]);
+    script.step_clock(promiser, MINUTE_MICROS);
+    script.write(promiser, &swap(Cell::B(1), None, 2)).unwrap_err();
+    script.step_clock(promiser, -MINUTE_MICROS);
+    script.sleep(Duration::from_secs(1));
+
+    let no_bound = (Metadata, &[promiser, minority][..]);
+    script.drop_messages(&[(PaxosRepair, &[minority]), no_bound]);
+    cluster.run_until("the bound is recorded", || script.knows_bound(informed));
+    let read_without = |node, excluded| {
+        let excluded: &[usize] = &[excluded];
+        script.drop_messages(&[(Prepare, excluded), (Propose, excluded), no_repair, no_bound]);
+        script.read(node).unwrap()
+    };
+    let results = [read_without(informed, promiser), read_without(promiser, informed)];
+    assert!(!script.knows_bound(promiser) && !script.knows_bound(minority));
+    results
+}
+
+#[test]
+fn read_trusts_only_a_bound_that_all_its_responders_know() {
+    assert_eq!(read_while_a_bound_spreads(), [None, None]);
+    let results = InjectedFault::TrustPartlyKnownBound.scope(read_while_a_bound_spreads);
+    assert_eq!(results, [None, Some(1)]);
+}
