@@ -330,6 +330,13 @@ pub(crate) const EXTENDED: &[Step] = &[
         commands: &["tests/gray/run target/release/helenus"],
     },
     Step {
+        name: "expiry",
+        summary: "The disk use of a time series on three nodes with fast clocks",
+        needs: &["packages", "build"],
+        after: &[],
+        commands: &["tests/expiry/run target/release/helenus"],
+    },
+    Step {
         name: "routing",
         summary: "Token-aware drivers through a join and weight changes",
         needs: &["packages", "build"],
