@@ -21,6 +21,7 @@ mod blocking_io;
 pub mod cluster;
 mod early_ack;
 mod harness;
+pub mod long_run;
 mod oracle;
 mod run;
 mod workload;

@@ -7,6 +7,7 @@ mod availability;
 mod blocking_io;
 mod cluster;
 mod directed;
+mod long_run;
 mod metadata;
 mod mixed;
 mod node;
