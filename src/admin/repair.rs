@@ -99,7 +99,6 @@ fn split_qualified_names(args: TableArgs) -> TableSelection {
 impl From<RepairArgs> for Repair {
     fn from(args: RepairArgs) -> Self {
         let TableSelection { keyspace, tables } = split_qualified_names(args.tables);
-        // No key has the minimum token.
         let start = args.start_token;
         let end = args.end_token;
         Repair {

@@ -284,7 +284,7 @@ fn compact(node: &NodeArgs, args: CompactArgs) -> Result<(), String> {
         let files = keyspace.into_iter().chain(tables).collect();
         return node.execute(CompactFiles { files });
     }
-    // nodetool's range includes its start; the request's does not. No key has the minimum token.
+    // nodetool's range includes its start; the request's includes only the minimum token.
     let tokens = args.start_token.or(args.end_token).map(|_| {
         let start = args.start_token.unwrap_or(i64::MIN).saturating_sub(1);
         (start, args.end_token.unwrap_or(i64::MAX))

@@ -115,6 +115,19 @@ fn failed_rows_are_reported_with_their_file_and_line() {
 }
 
 #[test]
+fn export_of_a_view_includes_its_empty_key() {
+    let fixture = Fixture::new(TABLE);
+    fixture.run(
+        "CREATE MATERIALIZED VIEW k.by_v AS SELECT * FROM k.t \
+         WHERE k IS NOT NULL AND v IS NOT NULL PRIMARY KEY (v, k)",
+    );
+    fixture.write("t.csv", "a,\"\"\nb,\"\"\nc,1\n");
+    fixture.run("COPY k.t FROM 't.csv'; COPY k.by_v (k, v) TO 'view.csv' WITH PAGESIZE = 1");
+    fixture.run("TRUNCATE k.t; COPY k.t FROM 'view.csv'");
+    assert_eq!(fixture.take_rows(), ["a=", "b=", "c=1"]);
+}
+
+#[test]
 fn one_row_is_reported_in_the_singular() {
     let fixture = Fixture::new(TABLE);
     let (_, out, errors) = fixture.shell(&["-e", "COPY k.t FROM STDIN"], b"a,1\nbad\n");

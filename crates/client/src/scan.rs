@@ -8,14 +8,14 @@ use crate::{Call, Pool, PoolError, bind};
 /// A range of Murmur3 tokens that does not wrap around.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenRange {
-    /// The exclusive start.
+    /// The exclusive start. The minimum token means the start of the ring, and excludes nothing.
     pub start: i64,
     /// The inclusive end.
     pub end: i64,
 }
 
 impl TokenRange {
-    /// The whole ring. No key has the minimum token.
+    /// The whole ring.
     pub const RING: TokenRange = TokenRange { start: i64::MIN, end: i64::MAX };
 
     /// Returns part `index` of `count` equal parts, where `index < count`. It may be empty.

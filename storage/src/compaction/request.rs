@@ -21,7 +21,7 @@ const SPLIT_FRACTION_MAX: f64 = 0.34;
 pub(crate) enum CompactionScope {
     All,
     /// SSTables that intersect the token range `(start, end]`, which wraps around the ring if `end
-    /// <= start`.
+    /// <= start`. A range that starts at the minimum token includes it.
     Tokens(Token, Token),
     Files(BTreeSet<SsTableId>),
 }
@@ -31,7 +31,8 @@ impl CompactionScope {
         match self {
             CompactionScope::All => true,
             CompactionScope::Tokens(start_token, end_token) if start_token < end_token => {
-                file.token_max > *start_token && file.token_min <= *end_token
+                let is_after_start = file.token_max > *start_token || start_token.0 == i64::MIN;
+                is_after_start && file.token_min <= *end_token
             }
             CompactionScope::Tokens(start_token, end_token) => {
                 file.token_max > *start_token || file.token_min <= *end_token
@@ -282,6 +283,8 @@ mod tests {
         };
         assert_eq!((in_range(0, 5), in_range(-5, 5), in_range(-1, i64::MIN)), (1, 2, 3));
         assert_eq!((in_range(i64::MIN, i64::MAX), in_range(7, 7)), (4, 4));
+        let only_empty_key = file(0, 8, i64::MIN, i64::MIN);
+        assert!(CompactionScope::Tokens(Token(i64::MIN), Token(0)).includes(&only_empty_key));
         let by_id = CompactionScope::Files([SsTableId([0; 16]), SsTableId([10; 16])].into());
         assert_eq!(run_request(files.clone(), by_id).0, [(2, Reason::Manual)]);
     }

@@ -39,7 +39,8 @@ pub struct Repair {
     pub tables: Vec<String>,
     /// Limits the repair to the ranges whose first replica is this node.
     pub primary_only: bool,
-    /// Limits the repair to the token range `(start, end]`, which may wrap around.
+    /// Limits the repair to the token range `(start, end]`, which may wrap around. A range that
+    /// starts at the minimum token includes it.
     pub tokens: Option<(i64, i64)>,
     /// Limits the repair to the replicas in these data centers, unless empty.
     pub data_centers: Vec<String>,

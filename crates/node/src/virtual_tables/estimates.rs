@@ -8,7 +8,7 @@ use helenus_cluster::ring::TokenRange;
 use helenus_schema::system::values::{bigint, text};
 use helenus_schema::{Schema, TableSource};
 
-/// Cassandra's minimum token. As a range end, it means the end of the ring.
+/// Cassandra's minimum token. As a range start or end, it means that end of the ring.
 const MIN_TOKEN: i64 = i64::MIN;
 
 /// Splits a wraparound range into two non-wrapping ranges.
@@ -51,10 +51,14 @@ impl NodeVirtualTables {
                 for (((start, end), start_totals), end_totals) in
                     ranges.iter().zip(starts).zip(ends)
                 {
+                    // The first range includes the empty key of a view.
+                    let (partitions_before, bytes_before) = match *start {
+                        MIN_TOKEN => (0.0, 0.0),
+                        _ => (start_totals.partitions, start_totals.bytes),
+                    };
                     // Round before subtracting, so that the ranges add up to the total.
-                    let partitions =
-                        end_totals.partitions.round() - start_totals.partitions.round();
-                    let mean_bytes = (end_totals.bytes - start_totals.bytes) / partitions.max(1.0);
+                    let partitions = end_totals.partitions.round() - partitions_before.round();
+                    let mean_bytes = (end_totals.bytes - bytes_before) / partitions.max(1.0);
                     let mut row = vec![text(&table.keyspace), text(&table.name)];
                     row.extend(range_type.map(text));
                     row.extend([text(start.to_string()), text(end.to_string())]);

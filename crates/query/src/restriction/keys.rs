@@ -10,6 +10,8 @@ use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
 
 use crate::term::{Environment, Term, TermValue};
 use helenus_common::error::{Error, Result};
+#[cfg(feature = "fault-injection")]
+use helenus_common::fault_injection::InjectedFault;
 use helenus_schema::Table;
 
 use super::{
@@ -132,7 +134,17 @@ pub(crate) fn token_range(
         None => PartitionBound::Min,
         Some((term, inclusive)) => {
             let token = token_value(term, environment)?;
-            if *inclusive { PartitionBound::Before(token) } else { PartitionBound::After(token) }
+            match (token, *inclusive) {
+                #[cfg(feature = "fault-injection")]
+                (token, false) if InjectedFault::RangeOmitsEmptyKey.is_active() => {
+                    PartitionBound::After(token)
+                }
+                // As a lower bound, the minimum token means the start of the ring, so that ranges
+                // `(start, end]` can cover the empty key of a view, which has that token.
+                (Token(i64::MIN), _) => PartitionBound::Min,
+                (token, true) => PartitionBound::Before(token),
+                (token, false) => PartitionBound::After(token),
+            }
         }
     };
     let end = match &bounds.upper {

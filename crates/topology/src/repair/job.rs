@@ -203,8 +203,11 @@ pub(super) fn intersection(first: Tokens, second: Tokens) -> Option<Tokens> {
 }
 
 /// Converts the ring range `(start, end]`, which wraps around if `start >= end`, to inclusive
-/// ranges.
+/// ranges. As in CQL, a range that starts at the minimum token includes it.
 pub(super) fn unwrap_range(start: i64, end: i64) -> Vec<Tokens> {
+    if start == i64::MIN && start < end {
+        return vec![(Token(start), Token(end))];
+    }
     let first = start.checked_add(1).map(Token);
     if start < end {
         return first.map(|first| (first, Token(end))).into_iter().collect();
@@ -224,6 +227,7 @@ mod tests {
     #[test]
     fn wrapping_range_splits_in_two() {
         assert_eq!(unwrap_range(1, 5), tokens(&[(2, 5)]));
+        assert_eq!(unwrap_range(i64::MIN, 5), tokens(&[(i64::MIN, 5)]));
         assert_eq!(unwrap_range(5, 1), tokens(&[(i64::MIN, 1), (6, i64::MAX)]));
         assert_eq!(unwrap_range(i64::MAX, 1), tokens(&[(i64::MIN, 1)]));
     }

@@ -9,6 +9,7 @@ mod counter_recovery;
 mod ddl;
 mod delayed_writes;
 mod descriptors;
+mod empty_key;
 mod encryption;
 mod full_disk;
 mod member_snapshots;
