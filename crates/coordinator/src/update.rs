@@ -13,7 +13,7 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_platform::meter::{Meter, WorkClass};
-use helenus_schema::Schema;
+use helenus_schema::{ReadRepair, Schema};
 use helenus_storage::model::TableId;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
@@ -438,6 +438,7 @@ fn read_params(
     Ok(ReadParams {
         consistency,
         speculative_retry: &table.options.speculative_retry,
+        read_repair: ReadRepair::Blocking,
         resume_point: None,
         rows_hint: u64::MAX,
         yield_per_page: false,

@@ -11,6 +11,7 @@ mod speculative;
 
 use std::collections::BTreeMap;
 
+use cql_lite::wire::Consistency;
 use helenus_common::encoding;
 use minicbor::{Decode, Encode};
 
@@ -72,6 +73,13 @@ pub enum ReadRepair {
 }
 
 impl ReadRepair {
+    /// Returns the setting for a client's read at `consistency`. A serial read always writes back,
+    /// because a later one must not return older data.
+    #[inline]
+    pub fn at(self, consistency: Consistency) -> ReadRepair {
+        if consistency.is_serial() { ReadRepair::Blocking } else { self }
+    }
+
     /// Returns Cassandra's name for the setting.
     pub fn name(self) -> &'static str {
         match self {

@@ -209,6 +209,6 @@ fn ignored_options_produce_warnings() {
           compression.lz4_compressor_type"]
     );
     let defaults = map(&[("class", "SizeTieredCompactionStrategy"), ("min_threshold", "4")]);
-    assert!(warnings(&[("compaction", defaults), ("read_repair", text("blocking"))]).is_empty());
+    assert!(warnings(&[("compaction", defaults), ("read_repair", text("none"))]).is_empty());
     assert!(warnings(&[("speculative_retry", text("NEVER"))]).is_empty());
 }

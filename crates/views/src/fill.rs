@@ -13,7 +13,7 @@ use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, SMALL_B
 use helenus_coordinator::views::{ViewPosition, pointer_mutation};
 use helenus_platform::clock::Clock;
 use helenus_replica::storage_error;
-use helenus_schema::{RowKey, ViewMapping};
+use helenus_schema::{ReadRepair, RowKey, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, PartitionKey, RowRef, Slice};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
@@ -72,6 +72,7 @@ impl Step<'_> {
         let params = ReadParams {
             consistency: self.consistency,
             speculative_retry: &base.options.speculative_retry,
+            read_repair: ReadRepair::Blocking,
             resume_point,
             rows_hint: PAGE_ROWS_MAX,
             yield_per_page: false,

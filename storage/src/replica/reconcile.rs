@@ -79,8 +79,10 @@ pub struct Reconciliation {
     /// One stream per replica, or a single shared one while all pages have been identical.
     streams: Vec<ReplicaStream>,
     replica_count: usize,
-    /// One per replica. Empty while the replicas share a stream, since none of them lacks data.
+    /// One per replica. Empty while the replicas share a stream, since none of them lacks data, and
+    /// without read repair.
     repair_batchers: Vec<MutationBatcher>,
+    has_read_repair: bool,
     keyspace: KeyspaceId,
     mutation_bytes_max: usize,
     purge_horizon: PurgeHorizon,
@@ -123,6 +125,7 @@ impl Reconciliation {
             streams: (0..replica_count.min(1)).map(|_| ReplicaStream::new(from.clone())).collect(),
             replica_count,
             repair_batchers: Vec::new(),
+            has_read_repair: true,
             keyspace,
             mutation_bytes_max,
             purge_horizon: PurgeHorizon::NONE,
@@ -135,6 +138,12 @@ impl Reconciliation {
             merged: Vec::new(),
             live_row_state: LiveRowState::default(),
         }
+    }
+
+    /// Merges the pages without producing read repairs. Call it before the first page is added.
+    pub fn disable_read_repair(&mut self) {
+        debug_assert!(self.repair_batchers.is_empty(), "pages have already diverged");
+        self.has_read_repair = false;
     }
 
     /// Adds a replica's response to [`PageRequest::command`]. Errors from this method and from
@@ -150,7 +159,9 @@ impl Reconciliation {
             let bytes_max = self.mutation_bytes_max;
             let new_batcher =
                 || MutationBatcher::new(self.keyspace, table, bytes_max, self.purge_horizon);
-            self.repair_batchers.resize_with(self.replica_count, new_batcher);
+            if self.has_read_repair {
+                self.repair_batchers.resize_with(self.replica_count, new_batcher);
+            }
         }
         let current = self
             .current

@@ -19,6 +19,7 @@ use helenus_replica::failure::{ReplicaFailure, describe_failures};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_replica::{WriteSpace, storage_error};
+use helenus_schema::ReadRepair;
 use helenus_storage::model::{ColumnSet, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, ReadCommand, ReadStatus};
@@ -1128,6 +1129,7 @@ fn read_params(consistency: Consistency) -> ReadParams<'static> {
     ReadParams {
         consistency,
         speculative_retry: "99p",
+        read_repair: ReadRepair::Blocking,
         resume_point: None,
         rows_hint: u64::MAX,
         yield_per_page: false,

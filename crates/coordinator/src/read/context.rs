@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
+use helenus_schema::ReadRepair;
 use helenus_storage::ReadTracker;
 use helenus_storage::model::{KeyspaceId, LogPosition};
 use helenus_storage::replica::{PagingPosition, ScanCounts};
@@ -41,6 +42,7 @@ pub(super) struct ReadContext {
     /// The read's full timeout.
     pub(super) timeout: Duration,
     speculation: SpeculativeRetryPolicy,
+    pub(super) read_repair: ReadRepair,
     /// See [`ReadOptions::planner`].
     pub(super) planner: Option<(Arc<dyn Planner>, Consistency)>,
     /// Whether to yield to the caller after each page.
@@ -75,6 +77,7 @@ impl ReadContext {
             request: options.request.clone(),
             timeout,
             speculation: options.speculation,
+            read_repair: options.read_repair,
             planner: options.planner.clone(),
             yield_per_page: options.yield_per_page,
             tracker: options.tracker,

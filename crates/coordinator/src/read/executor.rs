@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use helenus_schema::ReadRepair;
 use helenus_storage::model::{ColumnSet, PartitionBound, PartitionKey, RowRef, Slice, Token};
 use helenus_storage::replica::{
     FilteringProtection, PageRequest, PagingPosition, PartitionProgress, ReconcileStatus,
@@ -96,13 +97,16 @@ impl ReadExecutor {
         let block_for = contacts.block_for.max(1);
         let mutation_bytes_max = READ_REPAIR_MUTATION_BYTES_MAX
             .min(context.services.replica.engine().write_bytes_max() / 2);
-        let merge = Reconciliation::new(
+        let mut merge = Reconciliation::new(
             command.clone(),
             from,
             context.keyspace,
             block_for,
             mutation_bytes_max,
         );
+        if context.read_repair == ReadRepair::None {
+            merge.disable_read_repair();
+        }
         let protection = FilteringProtection::new(&command, block_for);
         if protection.as_ref().is_some_and(FilteringProtection::is_relaxed) {
             // The replicas scan rows and partitions that the query does not concern.

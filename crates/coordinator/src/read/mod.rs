@@ -22,7 +22,8 @@
 //! from as many replicas as the consistency level requires. One returns a page of data and the
 //! others a digest. On a digest mismatch, the page is requested again from all of them with all
 //! columns and reconciled. Stale replicas are updated before the read completes, which keeps quorum
-//! reads monotonic (blocking read repair). The rest of that subread uses full pages.
+//! reads monotonic (blocking read repair). The rest of that subread uses full pages. With
+//! [`ReadRepair::None`], the pages are reconciled in the same way, but no replica is updated.
 //!
 //! Pending replicas may already have streamed the partition, so they receive read repairs too. The
 //! read does not wait for them: as with any write, a hint covers a loss.
@@ -64,6 +65,7 @@ use helenus_cluster::placement::ReplicaNode;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
+use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, Token};
 use helenus_storage::replica::PagingPosition;
 use helenus_storage::{ReadCommand, ReadTracker};
@@ -184,6 +186,8 @@ pub struct ReadOptions {
     pub placement_epoch: u64,
     /// Speculative retry policy.
     pub speculation: SpeculativeRetryPolicy,
+    /// See [`ReadParams::read_repair`].
+    pub read_repair: ReadRepair,
     /// Planner and consistency level for replanning. Without one, a read planned on a stale ring
     /// fails.
     pub planner: Option<(Arc<dyn Planner>, Consistency)>,

@@ -15,6 +15,7 @@ use helenus_common::error::Result;
 use helenus_internode::Callback;
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 use helenus_replica::storage_error;
+use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead, ScanCounts, digest, emit_plain_page};
 use helenus_storage::{Budget, ReadCommand, ReadStatus, ReadTracker, Sink};
@@ -76,6 +77,7 @@ pub(super) struct PointRead {
     plan: PointPlan,
     request: RequestContext,
     rows_hint: u64,
+    read_repair: ReadRepair,
     /// See [`ReadOptions::deferred`].
     deferred: bool,
     is_started: bool,
@@ -105,6 +107,7 @@ impl PointRead {
             request: context
                 .with_deadline(plan.started_at + context.timeout_or(coordinator.timeouts.read)),
             rows_hint: params.rows_hint.max(1),
+            read_repair: params.read_repair,
             deferred: params.deferred,
             is_started: false,
             responses: Arc::default(),
@@ -260,6 +263,7 @@ impl PointRead {
             rows_hint: self.rows_hint,
             placement_epoch: self.plan.epoch,
             speculation: self.plan.speculation,
+            read_repair: self.read_repair,
             planner: Some((self.coordinator.clone(), consistency)),
             yield_per_page: false,
             tracker: ReadTracker::default(),

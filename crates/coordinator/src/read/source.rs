@@ -13,6 +13,7 @@ use helenus_common::fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::failure::describe_failures;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
+use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId};
 use helenus_storage::replica::{PagingPosition, ReplicaCommand, ScanCounts};
 use helenus_storage::{
@@ -44,6 +45,9 @@ pub struct ReadParams<'a> {
     pub consistency: Consistency,
     /// The table's `speculative_retry`.
     pub speculative_retry: &'a str,
+    /// Whether stale replicas are updated. Only a client's non-serial read follows the table's
+    /// option. Every other caller acts on the rows, so later reads must find them too.
+    pub read_repair: ReadRepair,
     /// The end of the previous page.
     pub resume_point: Option<ResumePoint<'a>>,
     /// Live rows requested by the client.
@@ -468,6 +472,7 @@ impl Coordinator {
             let params = ReadParams {
                 consistency,
                 speculative_retry: &speculative_retry,
+                read_repair: ReadRepair::Blocking,
                 resume_point: None,
                 rows_hint,
                 yield_per_page,
@@ -612,6 +617,7 @@ impl Coordinator {
             rows_hint: params.rows_hint,
             placement_epoch: plan.epoch,
             speculation: parse_speculation(params.speculative_retry),
+            read_repair: params.read_repair,
             planner: Some((self.clone(), params.consistency)),
             yield_per_page: params.yield_per_page,
             tracker,

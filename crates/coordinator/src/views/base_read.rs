@@ -130,6 +130,7 @@ fn read_params(reader: &ViewReader, consistency: Consistency, pointers: usize) -
     ReadParams {
         consistency,
         speculative_retry: &reader.mapping.base.options.speculative_retry,
+        read_repair: reader.base_read_repair(),
         resume_point: None,
         // After a page that is exactly full, only another request shows that no row follows.
         rows_hint: pointers as u64 + 1,

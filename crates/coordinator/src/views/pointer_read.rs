@@ -120,6 +120,7 @@ fn read_params(reader: &ViewReader, pointers_max: usize, yield_per_page: bool) -
     ReadParams {
         consistency: reader.plain_consistency(),
         speculative_retry: &reader.mapping.view.options.speculative_retry,
+        read_repair: reader.read_repair,
         resume_point: None,
         rows_hint: pointers_max as u64,
         yield_per_page,

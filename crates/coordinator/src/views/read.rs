@@ -132,6 +132,7 @@ impl Coordinator {
             mapping: Arc::clone(mapping),
             keyspace,
             consistency: params.consistency,
+            read_repair: params.read_repair,
             is_sweep: false,
         };
         let aliases = KeyAliases::translate(mapping, &mut command.partitions)?;

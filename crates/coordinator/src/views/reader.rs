@@ -6,7 +6,7 @@ use std::task::Poll;
 use cql_lite::wire::Consistency;
 use helenus_common::context::RequestContext;
 use helenus_common::error::Result;
-use helenus_schema::ViewMapping;
+use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::KeyspaceId;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::{Counter, Registry};
@@ -47,6 +47,8 @@ pub(super) struct ViewReader {
     pub(super) mapping: Arc<ViewMapping>,
     pub(super) keyspace: KeyspaceId,
     pub(super) consistency: Consistency,
+    /// Whether stale replicas of the pointers are updated.
+    pub(super) read_repair: ReadRepair,
     /// Whether the reads serve a sweep rather than a client.
     pub(super) is_sweep: bool,
 }
@@ -59,6 +61,15 @@ impl ViewReader {
             return coordinator.read_existing_replicas(request, *keyspace, command, params);
         }
         coordinator.read(request, *keyspace, command, params)
+    }
+
+    /// Returns whether stale replicas of the base rows are updated. For a client's non-serial read,
+    /// the option of either the view or its table prevents that.
+    pub(super) fn base_read_repair(&self) -> ReadRepair {
+        if self.is_sweep || self.read_repair == ReadRepair::None {
+            return self.read_repair;
+        }
+        self.mapping.base.options.read_repair.at(self.consistency)
     }
 
     /// Returns the consistency level without Paxos. No pointer is a Paxos value: it is on a quorum

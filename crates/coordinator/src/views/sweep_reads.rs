@@ -8,7 +8,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
-use helenus_schema::ViewMapping;
+use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, RowRef};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
@@ -85,7 +85,7 @@ impl Coordinator {
     /// Returns those `pointers` of one [`PointerPage`] whose base row does not match at `now`, in
     /// seconds since the Unix epoch.
     ///
-    /// As in every read, whatever the table's `read_repair` option, the base rows are on enough
+    /// Whatever the table's `read_repair` option, the base rows are on enough
     /// replicas for `consistency` when this returns. This node's copy is durable.
     ///
     /// # Errors
@@ -147,6 +147,7 @@ impl Coordinator {
             mapping: Arc::clone(mapping),
             keyspace: keyspace.id,
             consistency,
+            read_repair: ReadRepair::Blocking,
             is_sweep: true,
         }))
     }

@@ -794,6 +794,7 @@ pub(super) fn read_params<'a>(
     ReadParams {
         consistency,
         speculative_retry: &plan.table.options.speculative_retry,
+        read_repair: plan.table.options.read_repair.at(consistency),
         resume_point: progress.last_emitted.as_ref().map(|(key, position)| ResumePoint {
             key,
             position: position.as_ref(),

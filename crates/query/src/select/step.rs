@@ -118,6 +118,7 @@ impl Step {
         ReadParams {
             consistency: self.consistency,
             speculative_retry: &self.query.plan.table.options.speculative_retry,
+            read_repair: self.query.plan.table.options.read_repair.at(self.consistency),
             resume_point: self.resume.as_ref().map(|resume| ResumePoint {
                 key: &resume.key,
                 position: resume.position.as_ref(),

@@ -232,7 +232,7 @@ impl TableOptions {
     }
 
     /// Returns the options that have no effect, and whether each equals its value in `defaults`.
-    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 11] {
+    fn ignored_options(&self, defaults: &TableOptions) -> [(&'static str, bool); 10] {
         let same_write_policy = self.additional_write_policy == defaults.additional_write_policy;
         let same_period = self.memtable_flush_period_in_ms == defaults.memtable_flush_period_in_ms;
         [
@@ -246,7 +246,6 @@ impl TableOptions {
             ("memtable", self.memtable == defaults.memtable),
             ("memtable_flush_period_in_ms", same_period),
             ("min_index_interval", self.min_index_interval == defaults.min_index_interval),
-            ("read_repair", self.read_repair == defaults.read_repair),
         ]
     }
 }

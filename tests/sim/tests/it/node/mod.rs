@@ -17,6 +17,7 @@ mod membership;
 mod metadata_recovery;
 mod operations;
 mod range_movement;
+mod read_repair;
 mod repair;
 mod replacement;
 mod replication;

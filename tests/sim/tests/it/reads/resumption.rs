@@ -8,6 +8,7 @@ use futures_util::FutureExt;
 use helenus_admin::Decommission;
 use helenus_common::context::RequestContext;
 use helenus_coordinator::read::{Read, ReadParams};
+use helenus_schema::ReadRepair;
 use helenus_storage::model::{Entry, PartitionBound, PartitionKey, RowRef};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
@@ -55,6 +56,7 @@ fn open_scan(cluster: &ReadCluster, yield_per_page: bool) -> Read {
     let params = ReadParams {
         consistency: Consistency::All,
         speculative_retry: "NEVER",
+        read_repair: ReadRepair::Blocking,
         resume_point: None,
         rows_hint: 5,
         yield_per_page,
