@@ -115,6 +115,43 @@ fn failed_rows_are_reported_with_their_file_and_line() {
 }
 
 #[test]
+fn rows_without_a_value_for_a_not_null_column_are_rejected() {
+    let fixture = Fixture::new("(k text PRIMARY KEY, v text NOT NULL, w int CHECK w > 0)");
+    let message = "Cannot insert null value for NOT NULL column 'v'";
+    fixture.run("INSERT INTO k.t (k, v, w) VALUES ('a', 'old', 7)");
+    fixture.write("t.csv", "a,1,\nb,,2\nc,\"\",3\n");
+    fixture.expect("COPY k.t FROM 't.csv'", false, &format!("t.csv:2: {message}"));
+    assert_eq!(std::fs::read(fixture.dir.path().join("import_k_t.err")).unwrap(), b"b,,2\n");
+    // An empty field of another column still deletes nothing.
+    assert!(fixture.run("SELECT w FROM k.t WHERE k = 'a'").contains('7'));
+    assert_eq!(fixture.take_rows(), ["a=1", "c="]);
+
+    fixture.write("t.jsonl", "{\"k\": \"a\"}\n{\"k\": \"b\", \"v\": null}\n");
+    fixture.expect("COPY k.t FROM 't.jsonl'", false, message);
+    let omitted = "Column 'v' has to be specified";
+    fixture.expect("COPY k.t FROM 't.csv' WITH SKIPCOLS = 'v'", false, omitted);
+    fixture.write("pairs.csv", "a,\n");
+    fixture.expect("COPY k.t (k, w) FROM 'pairs.csv'", false, omitted);
+    if cfg!(feature = "parquet") {
+        fixture.run("CREATE TABLE k.source (k text PRIMARY KEY, v text)");
+        fixture.run("INSERT INTO k.source (k) VALUES ('a'); COPY k.source TO 't.parquet'");
+        fixture.expect("COPY k.t FROM 't.parquet'", false, message);
+    }
+    assert!(fixture.take_rows().is_empty());
+
+    fixture.write("triples.csv", "a,1,\n");
+    for (table, definition) in [
+        ("counts", "(k text PRIMARY KEY, c counter, v counter NOT NULL)"),
+        ("dense", "(k text, c int, v text NOT NULL, PRIMARY KEY (k, c)) WITH COMPACT STORAGE"),
+        ("sparse", "(k text PRIMARY KEY, c int, v text NOT NULL) WITH COMPACT STORAGE"),
+        ("shared", "(k text, c int, v text STATIC CHECK NOT_NULL(), PRIMARY KEY (k, c))"),
+    ] {
+        fixture.run(&format!("CREATE TABLE k.{table} {definition}"));
+        fixture.expect(&format!("COPY k.{table} (k, c, v) FROM 'triples.csv'"), false, message);
+    }
+}
+
+#[test]
 fn export_of_a_view_includes_its_empty_key() {
     let fixture = Fixture::new(TABLE);
     fixture.run(

@@ -164,7 +164,7 @@ impl Schema {
     }
 }
 
-fn value_as_text(value: &Value) -> Option<String> {
+pub(super) fn value_as_text(value: &Value) -> Option<String> {
     match value {
         Value::Text(text) | Value::Ascii(text) => Some(text.clone()),
         Value::Int(number) => Some(number.to_string()),

@@ -134,6 +134,11 @@ pub enum OptionError {
 /// A failure of a running COPY.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
+    #[error(
+        "cannot read the constraints of {0} from DESCRIBE TABLE; use the shell of the server's \
+         release"
+    )]
+    UnknownConstraints(String),
     #[error("page request timed out after {} s; use PAGETIMEOUT to increase the limit", .0.as_secs())]
     PageTimeout(Duration),
     #[error("export made no progress for 24 hours")]
@@ -201,6 +206,8 @@ pub(super) enum RowError {
     TooFewMarkers,
     #[error("Cannot insert null value for primary key column '{0}'")]
     NullKey(String),
+    #[error("Cannot insert null value for NOT NULL column '{0}'")]
+    NullValue(String),
     #[error(transparent)]
     Encode(#[from] WireError),
     #[error("{}", format_server_error(.0))]

@@ -19,6 +19,7 @@ use helenus_common::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
 use helenus_platform::runtime::Runtime;
 
+use super::constraints::not_null_columns;
 use super::csv::{Dialect, ScanState};
 use super::error::{CopyError, CopyUsageError, InputError};
 use super::format::{Format, check_content, is_gzip};
@@ -286,12 +287,14 @@ fn build_plan(
     // them.
     let single_node =
         !is_counter_table && session.query_all("SELECT peer FROM system.peers LIMIT 1")?.is_empty();
+    let not_null = not_null_columns(session, table)?;
     Ok(ImportPlan {
         statement: statement_for(&names),
         prefixes,
         file_columns: table.selected.clone(),
         bind_indexes: table.selected.iter().map(bind_index).collect(),
         is_key: names.iter().map(is_key).collect(),
+        is_not_null: names.iter().map(|name| not_null.contains(name)).collect(),
         names,
         is_counter_table,
         single_node,

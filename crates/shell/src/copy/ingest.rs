@@ -80,6 +80,8 @@ pub(super) struct ImportPlan {
     pub(super) names: Vec<String>,
     /// Whether each bind marker is a primary key column.
     pub(super) is_key: Vec<bool>,
+    /// Whether each bind marker is a `NOT NULL` column.
+    pub(super) is_not_null: Vec<bool>,
     pub(super) is_counter_table: bool,
     /// Whether the cluster has one node, so that rows of different partitions can share a batch.
     pub(super) single_node: bool,
@@ -368,6 +370,10 @@ impl<'a> Worker<'a> {
                 Some(bytes) => BoundValue::Bytes(bytes.as_ref()),
                 None if self.plan.is_key.get(bind_index) == Some(&true) => {
                     return Err(RowError::NullKey(self.column_name(bind_index).to_owned()));
+                }
+                // As in Cassandra, the server does not check an unset value.
+                None if self.plan.is_not_null.get(bind_index) == Some(&true) => {
+                    return Err(RowError::NullValue(self.column_name(bind_index).to_owned()));
                 }
                 // Unlike null, an unset value does not write a tombstone.
                 None if self.connection.version() >= ProtocolVersion::V4 => BoundValue::Unset,

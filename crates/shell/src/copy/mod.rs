@@ -8,6 +8,7 @@
 //!
 //! All queues between the stages are bounded.
 
+mod constraints;
 pub(super) mod csv;
 pub(super) mod error;
 mod export;
