@@ -26,7 +26,9 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use helenus_common::config::format::REDACTED;
 
 use helenus_common::{CQL_VERSION, RELEASE_VERSION};
 use options::ServeOptions;
@@ -130,6 +132,20 @@ enum Command {
     },
 }
 
+/// Hides an unexpected argument that may be a secret: a setting that lacks its `--set`, a URL, or
+/// any word beside a `--set` option, whose value may have been split.
+fn redact_stray_argument(error: &mut clap::Error, has_settings: bool) {
+    for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
+        if matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::InvalidSubcommand)
+            && let Some(ContextValue::String(word)) = error.get(kind)
+            && !word.starts_with('-')
+            && (has_settings || word.contains(['=', '@']))
+        {
+            error.insert(kind, ContextValue::String(REDACTED.to_owned()));
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let arguments =
         aliases::translate(std::env::args_os().collect(), |name| std::env::var(name).ok());
@@ -139,10 +155,12 @@ fn main() -> ExitCode {
     };
     // Parsing takes milliseconds, during which SIGHUP must not end a server.
     let startup = serve::is_requested(&arguments).then(Startup::begin);
+    let has_settings = arguments.iter().any(|word| word.as_encoded_bytes().starts_with(b"--set"));
     let matches = manual::group_commands(Cli::command()).try_get_matches_from(arguments);
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
-        Err(error) => {
+        Err(mut error) => {
+            redact_stray_argument(&mut error, has_settings);
             // `--help` and `--version` exit with 0; anything else is a usage error.
             let code = if error.use_stderr() { 2 } else { 0 };
             return if error.print().is_ok() { ExitCode::from(code) } else { ExitCode::FAILURE };

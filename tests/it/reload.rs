@@ -200,6 +200,18 @@ fn rejected_values_reveal_no_credentials() {
         ("tracing.otlp_endpoint = 'https://user:s3cret@host'", "tracing.otlp_endpoint: "),
         ("backup.interval = 's3://key:s3cret@bucket'", "backup.interval: "),
         ("'cluster.secret=s3cret' = true", "unknown key"),
+        ("'cluster.secret s3cret' = true", "unknown key"),
+        ("tracing.otlp_endpoint = 'https://host/?token=s3cret'", "tracing.otlp_endpoint: "),
+        ("audit.directory = 's3://key:s3cret@bucket'", "audit.directory: "),
+        ("tls.key_file = '-----BEGIN PRIVATE KEY----- s3cret'", "tls.key_file: "),
+        ("cluster.require_secret = 's3cret'", "cluster.require_secret: "),
+        ("auth.authenticator = 's3cret'", "auth.authenticator: "),
+        ("backup.keep = 's3cret0123456789'", "backup.keep: "),
+        ("cluster.secret = ['s3cret']", "cluster.secret: "),
+        ("cluster.secret = s3cret", ""),
+        ("cluster.secret = 's3cret", ""),
+        ("cluster.secret = \"\\s3cret\"", ""),
+        ("cluster.secret: s3cret", ""),
     ];
     for (mistake, expected) in cases {
         write_config(&dir, mistake);
@@ -209,6 +221,29 @@ fn rejected_values_reveal_no_credentials() {
     }
     wait_until("the log", || node.log().matches("reload failed").count() == cases.len());
     assert!(!node.log().contains("s3cret"));
+}
+
+#[test]
+fn failed_starts_reveal_no_credentials() {
+    let passwords = "--set=auth.authenticator=password";
+    let internode = format!("--set=listen.storage_port={}", free_address().port());
+    for (arguments, expected) in [
+        (&["--set=encryption.key_file=s3cret"][..], "cannot load encryption.key_file"),
+        (&["--set=encryption.key_command=s3cret"], "not found"),
+        (
+            &[internode.as_str(), "--set=cluster.secret_file=s3cret"],
+            "cannot read cluster.secret_file",
+        ),
+        (&[passwords, "--set=auth.superuser_password_file=s3cret"], "cannot read auth."),
+        (&["--set=cluster.secret s3cret=="], "unknown key"),
+        (&["--set", "cluster.secret", "s3cret"], "unexpected argument"),
+        (&["cluster.secret=s3cret"], "unexpected argument"),
+    ] {
+        let dir = TempDir::new();
+        let output = command(dir.path(), free_address(), &[]).args(arguments).output();
+        let error = String::from_utf8(output.unwrap().stderr).unwrap();
+        assert!(error.contains(expected) && !error.contains("s3cret"), "{error}");
+    }
 }
 
 #[test]

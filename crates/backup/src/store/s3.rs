@@ -38,6 +38,12 @@ impl S3Store {
         let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
         let endpoint = (builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint))
             .or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Endpoint));
+        // The error of a failed request contains its URL.
+        if endpoint.as_ref().is_some_and(|endpoint| endpoint.contains(['@', '?'])) {
+            let error = "the endpoint in the AWS_* environment variables has credentials or a \
+                         query; remove them, and set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+            return Err(BackupError::store("open", format!("s3://{bucket}"), error));
+        }
         if endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")) {
             // Otherwise the client fails on a system without CA certificates.
             let options = ClientOptions::new().with_no_system_certificates(true);

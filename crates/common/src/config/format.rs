@@ -1,7 +1,7 @@
 //! The syntax and bounds of configuration values. All bounds are inclusive.
 
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::units::{format_duration, format_size, parse_duration, parse_number, parse_size};
@@ -9,7 +9,7 @@ use super::units::{format_duration, format_size, parse_duration, parse_number, p
 const AUTO: &str = "auto";
 const DISABLED: &str = "-1";
 /// Displayed in place of a secret.
-pub(super) const REDACTED: &str = "<redacted>";
+pub const REDACTED: &str = "<redacted>";
 
 /// The text form and the valid values of a key of type `T`.
 pub trait Format<T> {
@@ -358,9 +358,14 @@ pub const ADDRESS: Custom<IpAddr> = Custom {
 };
 
 /// A file or directory path.
+///
+/// Errors and listings show paths, so a URL or the contents of a PEM file is not accepted as one.
 pub const PATH: Custom<PathBuf> = Custom {
     valid_values: "a path",
-    parse: |text| (!text.is_empty()).then(|| text.into()),
+    parse: |text| {
+        let is_path = !text.is_empty() && !text.contains("://") && !text.contains("-----BEGIN");
+        is_path.then(|| text.into())
+    },
     show: |path| path.display().to_string(),
 };
 
@@ -370,6 +375,17 @@ pub const OPTIONAL_PATH: Custom<Option<PathBuf>> = Custom {
     parse: |text| parse_optional(text, PATH.parse),
     show: |path| path.as_ref().map(PATH.show).unwrap_or_default(),
 };
+
+/// Formats the path of a secret's file, for the error that it cannot be read.
+///
+/// The secret itself may have been given in place of its file, so the path is redacted unless it
+/// starts with `/`, `./` or `../`.
+pub fn show_secret_path(path: &Path) -> String {
+    if path.has_root() || path.starts_with(".") || path.starts_with("..") {
+        return path.display().to_string();
+    }
+    format!("{REDACTED} (a relative path)")
+}
 
 /// A password, or empty. Its value is never displayed.
 pub const SECRET: SecretFormat = SecretFormat;

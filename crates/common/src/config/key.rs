@@ -4,6 +4,9 @@ use super::format::REDACTED;
 use super::{ConfigError, Format, Section};
 use crate::suggest::edit_distance;
 
+/// The longest rejected value that an error shows. Generated secrets and keys are longer.
+const QUOTED_VALUE_BYTES_MAX: usize = 15;
+
 /// Declares the key `name`, which is `section.name` or a bare name.
 pub fn key<F>(name: &'static str, format: F) -> Declaration<F> {
     Declaration { name, format, is_mutable: false }
@@ -109,22 +112,33 @@ pub(super) struct Key<'a> {
 impl Key<'_> {
     pub(super) fn set(&mut self, text: &str) -> Result<(), String> {
         if self.value.set(text).is_none() {
-            let value = quote(text);
+            let value = quote_value(self.name, text);
             return Err(format!("{}: {value} is not {}", self.name, self.value.valid_values()));
         }
         Ok(())
     }
 }
 
-/// Quotes rejected input for an error message, unless it may contain credentials.
+/// Quotes the rejected value of `key` for an error message, unless it may be a secret.
 ///
-/// Rejected input has no known structure, so no part of it is shown if it has the punctuation of a
-/// URL or an assignment. The key does not matter, because a URL may be given to the wrong one.
-fn quote(text: &str) -> String {
-    if text.contains([':', '@', '?', '=']) {
+/// Rejected input has no known structure, and a URL or a secret may be given to the wrong key. So
+/// only a short word or number is shown, and not for the keys that are easily confused with those
+/// of secrets.
+fn quote_value(key: &str, text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/ ".contains(&byte);
+    let is_beside_secret = ["auth.", "encryption.", "secret"].iter().any(|part| key.contains(part));
+    if is_beside_secret || text.len() > QUOTED_VALUE_BYTES_MAX || !text.bytes().all(is_plain) {
         return REDACTED.to_owned();
     }
     format!("'{text}'")
+}
+
+/// Quotes an unknown key for an error message, unless a value may have run into it.
+fn quote_name(name: &str) -> String {
+    if !name.bytes().all(|byte| byte.is_ascii_alphabetic() || b"._-".contains(&byte)) {
+        return REDACTED.to_owned();
+    }
+    format!("'{name}'")
 }
 
 /// The keys of a [`Section`], which read and write its fields by name.
@@ -140,7 +154,7 @@ impl<'a> Keys<'a> {
         let Some(index) = self.keys.iter().position(|key| key.name == name) else {
             let nearest = self.keys.iter().min_by_key(|key| edit_distance(key.name, name));
             let nearest = nearest.map_or("", |key| key.name);
-            let name = quote(name);
+            let name = quote_name(name);
             return Err(format!("unknown key {name}; the closest match is '{nearest}'"));
         };
         Ok(&mut self.keys[index])

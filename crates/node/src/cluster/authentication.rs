@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use helenus_auth::config::Authenticator;
+use helenus_common::config::format::show_secret_path;
 use helenus_common::config::{InternodeTlsMode, Secret};
 use helenus_internode::PeerAuthentication;
 use helenus_platform::disk::Disk;
@@ -53,7 +54,7 @@ fn read_secret(
 ) -> Result<Option<String>, OpenError> {
     let Some(file) = file else { return Ok(value.map(|secret| secret.expose().to_owned())) };
     read_password(disk, file).map(Some).map_err(|error| {
-        OpenError::Cluster(format!("cannot read {file_key} {}: {error}", file.display()))
+        OpenError::Cluster(format!("cannot read {file_key} {}: {error}", show_secret_path(file)))
     })
 }
 

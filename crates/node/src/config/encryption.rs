@@ -14,7 +14,8 @@ config_section! {
         /// cannot be read without it, so keep a copy elsewhere.
         key_file: Option<PathBuf> = None => key("encryption.key_file", OPTIONAL_PATH),
         /// Shell command that prints the master key, for example by asking a key service. It runs
-        /// once at each start. An alternative to encryption.key_file.
+        /// once at each start, and is killed after 30 seconds. An alternative to
+        /// encryption.key_file.
         key_command: Option<Secret> = None => key("encryption.key_command", SECRET),
         /// File that contains a second master key, which only decrypts: the old one during a
         /// rotation, or that of another cluster's backup.

@@ -40,10 +40,11 @@ config_section! {
 }
 
 const HTTP_URL: Custom<String> = Custom {
-    valid_values: "an http:// or https:// URL without credentials, or empty",
+    valid_values: "an http:// or https:// URL without credentials or a query, or empty",
     parse: |text| {
         let location = text.strip_prefix("http://").or(text.strip_prefix("https://"));
-        let is_valid = location.is_some_and(|rest| !rest.is_empty() && !rest.contains('@'));
+        let is_valid =
+            location.is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#']));
         (is_valid || text.is_empty()).then(|| text.to_owned())
     },
     show: String::clone,

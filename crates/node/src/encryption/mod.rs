@@ -4,6 +4,7 @@
 //! The keyring travels with the node's [`Disk`], and each format encrypts its own files.
 //! `helenus_cluster::encryption` decides when the data keys change.
 
+mod key_command;
 mod master_key;
 mod status;
 

@@ -9,6 +9,7 @@ use helenus_auth::config::{AuthConfig, Authenticator};
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
+use helenus_common::config::format::show_secret_path;
 use helenus_common::error::Error;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::disk::Disk;
@@ -37,7 +38,7 @@ pub(crate) fn first_password(
     match (&auth.superuser_password, &auth.superuser_password_file) {
         (Some(password), _) => Ok(Some(password.expose().to_owned())),
         (None, Some(path)) => read_password(disk, path).map(Some).map_err(|source| {
-            OpenError::SuperuserPasswordFile { path: path.display().to_string(), cause: source }
+            OpenError::SuperuserPasswordFile { path: show_secret_path(path), cause: source }
         }),
         (None, None) => Err(OpenError::NoSuperuserPassword),
     }
