@@ -28,7 +28,7 @@ pub(super) const CREATE_SCRATCH_TABLE: &str =
 /// The fault phase of most runs.
 const SHORT_RUN: Duration = Duration::from_secs(10);
 /// A fault phase in which a tombstone can be written, repaired and purged during one fault.
-const LONG_RUN: Duration = Duration::from_secs(45);
+const LONG_RUN: Duration = Duration::from_secs(50);
 const TWO_DAYS_MICROS: i64 = 2 * 86_400_000_000;
 
 /// The features and faults that only [`Options::mixed`] draws.
@@ -223,6 +223,12 @@ impl Mix {
         config.cluster.replace_delay = Duration::from_secs(2);
         config.views.sweep_delay = Duration::from_secs(1);
         config.repair.interval = Duration::from_secs(5);
+        // The automatic purge delay is then 16 s.
+        config.compaction.purge_delay = None;
+        config.clock.max_offset = Duration::from_secs(1);
+        config.timeouts.read = config.timeouts.write;
+        config.timeouts.counter_write = config.timeouts.write;
+        config.timeouts.range = 2 * config.timeouts.write;
         config.snapshot.auto_snapshot = self.auto_snapshot;
         if !self.hints {
             config.cluster.hints.window = Duration::ZERO;
@@ -269,7 +275,7 @@ impl Mix {
                 0..4 => FaultKind::Pause(first),
                 _ => FaultKind::Kill(first),
             };
-            add(millis(200, 4_000), millis(25_000, 40_000), kind);
+            add(millis(200, 4_000), millis(30_000, 45_000), kind);
         }
         if self.faults.no_descriptors {
             for _ in 0..=random.below(2) {
@@ -293,7 +299,7 @@ impl Mix {
             add(millis(0, 2_000), Duration::ZERO, FaultKind::Backup(node()));
             for table in 0..self.record_tables.len() {
                 add(
-                    millis(5_000, 42_000),
+                    millis(5_000, 48_000),
                     Duration::ZERO,
                     FaultKind::MergingRestore(node(), table),
                 );
