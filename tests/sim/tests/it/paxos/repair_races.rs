@@ -27,7 +27,11 @@ impl Script {
 /// value, and the other responder, which has never seen it, reports the bound. Returns whether the
 /// proposer inserts the row a second time.
 fn insert_while_a_repair_ends() -> bool {
-    let script = Script::start(3, 3, |config| config.timeouts.write = Duration::from_secs(10));
+    let script = Script::start(3, 3, |config| {
+        config.timeouts.write = Duration::from_secs(10);
+        // Acceptors would otherwise reject the old ballot below as delayed.
+        config.compaction.purge_delay = Some(Duration::from_secs(600));
+    });
     let cluster = &script.cluster;
     for node in cluster.nodes() {
         // Open the connections before they are delayed.
