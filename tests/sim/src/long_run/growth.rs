@@ -35,11 +35,14 @@ impl History {
     }
 
     /// Describes each quantity that stays, throughout the last quarter of the run, above its peak in
-    /// the second. One that has levelled off returns below that peak, however it oscillates.
-    pub(super) fn growing(&self, rounds: u32) -> Vec<String> {
+    /// the first half. One that has levelled off returns below that peak, however it oscillates.
+    pub(super) fn growing(&self) -> Vec<String> {
+        let rounds = self.0.last().map_or(0, |(round, _)| round + 1);
+        // The first rounds still hold the archive of the setup.
+        let first_half = rounds / 6..rounds / 2;
         let mut growing = Vec::new();
         for name in self.names() {
-            let early_peak = self.values(name, rounds / 4..rounds / 2).max().unwrap_or(0);
+            let early_peak = self.values(name, first_half.clone()).max().unwrap_or(0);
             let late_floor = self.values(name, rounds * 3 / 4..rounds).min().unwrap_or(u64::MAX);
             if late_floor > early_peak + early_peak.div_ceil(TOLERANCE_DIVISOR) {
                 let values: Vec<u64> = self.values(name, 0..rounds).step_by(4).collect();

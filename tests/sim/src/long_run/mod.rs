@@ -1,6 +1,6 @@
 //! Long runs, which check that nothing grows without bound.
 //!
-//! Three nodes serve a steady load, whose live data has a constant size, for 80 hours. Each hour is
+//! Three nodes serve a steady load, whose live data has a constant size, for days. Each hour is
 //! one *round*: the clients write, the nodes do their background work for a few seconds, and the
 //! clocks skip the rest of the hour. TTLs, grace periods, repairs and backups are scaled down to a
 //! few rounds. Periods that cannot be configured, such as the expiry margin, keep their real length.
@@ -33,6 +33,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Work that takes longer continues in the next round.
 const TASK_TIME_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A run ends after this many rounds for each planned period, even if it has not covered them.
+const ROUNDS_PER_PERIOD_MAX: u32 = 4;
 const ROUNDS_PER_READ: u32 = 4;
 const FAULT_PROBABILITY: f64 = 0.06;
 const OUTAGE_ROUNDS_MAX: u64 = 4;
@@ -47,7 +49,7 @@ pub struct Report {
     /// The number of quantities that were checked.
     pub quantities: usize,
     /// The length of the run, in TTLs.
-    pub ttls: u32,
+    pub ttls: usize,
     /// The number of times that all ranges of a replicated table were repaired.
     pub repairs: usize,
     /// The number of scheduled backups.
@@ -76,7 +78,12 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
     let mut run = LongRun::start(plan, configure).map_err(|error| error.to_string())?;
     let mut workload = Workload::create(plan, &run.cluster);
     let mut history = History::default();
-    for round in 0..plan.rounds {
+    let mut ttls = 0;
+    for round in 0..ROUNDS_PER_PERIOD_MAX * plan.periods as u32 {
+        if ttls.min(run.repairs.len()).min(run.backups.len()) >= plan.periods {
+            break;
+        }
+        ttls = (round * ROUND.as_secs() as u32 / plan.ttl_seconds) as usize;
         let in_round = |error| format!("round {round}: {error}");
         run.skip_to_next_round();
         run.end_outage(round);
@@ -96,9 +103,9 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
         history.add(round, sample.map_err(|error| in_round(error.to_string()))?);
     }
     Ok(Report {
-        growing: history.growing(plan.rounds),
+        growing: history.growing(),
         quantities: history.quantities(),
-        ttls: plan.rounds * 3600 / plan.ttl_seconds,
+        ttls,
         repairs: run.repairs.len(),
         backups: run.backups.len(),
         rows_checked: workload.rows_checked,

@@ -9,8 +9,8 @@ const HOUR: u32 = 3600;
 pub struct Plan {
     /// The seed, which also determines the schedule of the run.
     pub seed: u64,
-    /// The length of the run in hours.
-    pub rounds: u32,
+    /// The number of TTLs, of repairs and of backups after which the run ends.
+    pub periods: usize,
     /// The replication factors of the keyspaces `a` and `b`. That of `a` needs repairs.
     pub replication_factors: [usize; 2],
     /// The TTL of all expiring data. It ends between two rounds.
@@ -63,7 +63,7 @@ impl Plan {
         let grace = || choose(&[0, 60, HOUR, 4 * HOUR]);
         Plan {
             seed,
-            rounds: 80,
+            periods: 30,
             replication_factors: [choose(&[2, 3, 3]) as usize, choose(&[1, 2, 3]) as usize],
             ttl_seconds: choose(&[1, 2]) * HOUR + HOUR / 2,
             grace_seconds: [grace(), grace()],

@@ -19,7 +19,7 @@ fn nothing_grows_without_bound() {
         match run(&plan, |_| {}) {
             Ok(report) => {
                 println!("seed {seed}: {report:?}");
-                let periods = (report.ttls as usize).min(report.repairs).min(report.backups);
+                let periods = report.ttls.min(report.repairs).min(report.backups);
                 if !report.growing.is_empty() || periods < PERIODS_MIN || report.rows_checked == 0 {
                     failures.push(format!("seed {seed}: {report:#?}"));
                 }
@@ -33,7 +33,7 @@ fn nothing_grows_without_bound() {
 #[test]
 fn growth_without_upkeep_is_detected() {
     let plan = Plan {
-        rounds: 16,
+        periods: 4,
         views: true,
         archive: true,
         indexes: false,
@@ -51,7 +51,7 @@ fn growth_without_upkeep_is_detected() {
     });
     let growing = report.unwrap().growing;
     for quantity in [
-        "rows of a.items:",
+        "rows of b.series:",
         "rows of a.items_by_v:",
         "files of the repository's sstables:",
         "files of the repository's archive:",
