@@ -4,6 +4,8 @@
 //! The `ARCHIVE` file records where it ended. If records are lost before they are uploaded, the next
 //! round does not claim their time, which leaves a gap.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
@@ -16,7 +18,9 @@ use helenus_common::encoding;
 use helenus_coordinator::paxos::accepted_proposal;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::codec::Put;
+use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{KeyId, active_key};
+use helenus_platform::open_files::is_descriptor_shortage;
 use helenus_platform::signal::Signal;
 use helenus_replica::{batchlog, local_tables};
 use helenus_schema::Schema;
@@ -34,6 +38,8 @@ use crate::repository::cluster_tag;
 use crate::store::{self, DirectoryStore, Store};
 
 const FILE_NAME: &str = "ARCHIVE";
+/// No more of the file is read, so a longer one fails its checksum.
+const FILE_BYTES_MAX: u64 = 4096;
 const CHUNK_BYTES: usize = 4 << 20;
 /// The capacity that a buffer keeps between rounds.
 const BUFFER_BYTES_MAX: usize = 2 * CHUNK_BYTES;
@@ -169,12 +175,18 @@ impl Archiver {
     /// Archives until the future is dropped. Blocks on disk I/O.
     pub(crate) async fn run(&self, context: &BackupContext) {
         self.is_running.store(true, Ordering::SeqCst);
-        let point = match load_point(context).await {
-            Ok(point) => point,
-            Err(BackupError::Missing(_)) => self.first_point,
-            Err(error) => {
-                tracing::warn!(%error, "starting a new commit log archive");
-                self.first_point
+        let point = loop {
+            match load_point(&*context.disk, &context.data_dir) {
+                Ok(Some(point)) => break point,
+                Ok(None) => {
+                    self.set_failing(true);
+                    context.tasks.runtime().sleep(POLL_INTERVAL).await;
+                }
+                Err(BackupError::Missing(_)) => break self.first_point,
+                Err(error) => {
+                    tracing::warn!(%error, "starting a new commit log archive");
+                    break self.first_point;
+                }
             }
         };
         context.metadata.history().discard_through(point.epoch);
@@ -481,10 +493,26 @@ fn data_directory(context: &BackupContext) -> Box<dyn Store> {
     Box::new(DirectoryStore { disk, random, root: context.data_dir.clone() })
 }
 
-async fn load_point(context: &BackupContext) -> Result<ArchivedPoint> {
-    let directory = data_directory(context);
-    let body = object::load(&*directory, FILE_NAME).await?;
-    encoding::decode(&body).map_err(|error| BackupError::corrupt(FILE_NAME, error))
+/// Reads the `ARCHIVE` file. Returns `None` if no file descriptor is free, so that a retry is due.
+fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>> {
+    let path = data_dir.join(FILE_NAME);
+    let location = path.display().to_string();
+    let read = || -> io::Result<Bytes> {
+        let file = disk.open(&path)?;
+        let mut bytes = vec![0_u8; file.len()?.min(FILE_BYTES_MAX) as usize];
+        file.read_exact_at(0, &mut bytes)?;
+        Ok(Bytes::from(bytes))
+    };
+    let bytes = match read() {
+        Ok(bytes) => bytes,
+        Err(error) if is_descriptor_shortage(&error) => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Err(BackupError::Missing(location));
+        }
+        Err(error) => return Err(BackupError::store("read", location, error)),
+    };
+    let body = object::decode(None, FILE_NAME, &bytes, &location)?;
+    encoding::decode(&body).map(Some).map_err(|error| BackupError::corrupt(location, error))
 }
 
 async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<()> {
@@ -494,7 +522,23 @@ async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<(
 
 #[cfg(test)]
 mod tests {
+    use helenus_platform::disk::FaultyDisk;
+
     use super::*;
+
+    #[test]
+    fn descriptor_shortage_does_not_discard_the_archived_point() {
+        let disk = FaultyDisk::new(1);
+        let dir = Path::new("/");
+        assert!(matches!(load_point(&disk, dir), Err(BackupError::Missing(_))));
+        let point = ArchivedPoint { position: 7, micros: 1, epoch: 2, last_round: 3 };
+        let bytes = object::encode(FILE_NAME, &encoding::encode(&point));
+        disk.create(&dir.join(FILE_NAME)).unwrap().write_all_at(0, &bytes).unwrap();
+        disk.set_descriptors_exhausted(true);
+        assert!(load_point(&disk, dir).unwrap().is_none());
+        disk.set_descriptors_exhausted(false);
+        assert_eq!(load_point(&disk, dir).unwrap().unwrap().position, 7);
+    }
 
     #[test]
     fn chunk_body_is_pinned() {
