@@ -26,11 +26,17 @@ pub(crate) struct DirectoryStore {
 
 impl DirectoryStore {
     /// Creates `dir` and its missing parents durably.
+    ///
+    /// A directory below the root is synced into its parent even if it exists, because whoever
+    /// created it may have failed to. The root's parent need not be accessible.
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let Some(parent) = dir.parent() else { return Ok(()) };
-        if !self.disk.exists(dir)? {
+        let is_missing = !self.disk.exists(dir)?;
+        if is_missing || parent.starts_with(&self.root) {
             self.create_dir(parent)?;
-            self.disk.create_dir_all(dir)?;
+            if is_missing {
+                self.disk.create_dir_all(dir)?;
+            }
             self.disk.sync_dir(parent)?;
         }
         Ok(())
@@ -146,5 +152,31 @@ impl Store for DirectoryStore {
 
     fn local_path(&self, key: &str) -> Option<PathBuf> {
         Some(self.root.join(key))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use helenus_platform::disk::{FaultyDisk, PowerLossOptions};
+    use helenus_platform::random::SeededRandom;
+
+    use super::*;
+
+    #[test]
+    fn object_is_durable_in_a_directory_whose_first_sync_failed() {
+        let disk = Arc::new(FaultyDisk::new(1));
+        let random = Arc::new(SeededRandom::new(1));
+        let store: Box<dyn Store> =
+            Box::new(DirectoryStore { disk: disk.clone(), random, root: "/r".into() });
+        let put = |key: &str| store.put_all(key, vec![1]).now_or_never().unwrap();
+        put("first").unwrap();
+        disk.set_descriptors_exhausted(true);
+        put("a/b/object").unwrap_err();
+        disk.set_descriptors_exhausted(false);
+        assert!(disk.exists(Path::new("/r/a")).unwrap());
+        put("a/b/object").unwrap();
+        disk.power_loss(PowerLossOptions::default());
+        assert!(disk.exists(Path::new("/r/a/b/object")).unwrap());
     }
 }
