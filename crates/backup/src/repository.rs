@@ -137,6 +137,21 @@ pub(crate) fn is_in_future(name: &str, now_micros: i64, cluster: ClusterId) -> b
     *name > *backup_name(latest_micros, BackupKind::Regular, cluster)
 }
 
+/// Checks that the last of the sorted `names` is known to be the latest backup.
+///
+/// A backup that is dated in the future may have been taken before or after the others. If all are,
+/// this node's clock is behind, and their order holds.
+pub(crate) fn check_order(names: &[String], now_micros: i64, cluster: ClusterId) -> Result<()> {
+    let is_future = |name: &str| is_in_future(name, now_micros, cluster);
+    match (names.iter().rfind(|name| !is_future(name.as_str())), names.last()) {
+        (Some(past), Some(last)) if past != last => Err(BackupError::Rejected(format!(
+            "the backup {last} is dated in the future, so it may be older than {past}: choose one \
+             with --backup NAME; see `helenus backup list`"
+        ))),
+        _ => Ok(()),
+    }
+}
+
 pub(crate) fn cluster_of(name: &str) -> &str {
     name.rsplit('-').next().unwrap_or_default()
 }
@@ -397,6 +412,20 @@ mod tests {
         let future = Manifest { created_at_micros: i64::MAX / 2, ..manifest("4-a", 1, &[]) };
         now(fixture.store.put_all(&manifest_key("4-a"), future.encode().unwrap()));
         assert_eq!(fixture.prune().unwrap().deleted_backups, ["1-a", "2-a"]);
+    }
+
+    #[test]
+    fn backup_from_the_future_is_not_taken_for_the_latest() {
+        const HOUR_MICROS: i64 = 3_600_000_000;
+        let cluster = ClusterId([1; 16]);
+        let names =
+            [1, 2, 4].map(|hour| backup_name(hour * HOUR_MICROS, BackupKind::Regular, cluster));
+        let error = check_order(&names, 3 * HOUR_MICROS, cluster).unwrap_err().to_string();
+        assert!(error.contains(names[1].as_str()) && error.contains(names[2].as_str()), "{error}");
+        check_order(&names, 4 * HOUR_MICROS, cluster).unwrap();
+        check_order(&names, 0, cluster).unwrap();
+        // A backup that is chosen by name is the only candidate.
+        check_order(&names[2..], 3 * HOUR_MICROS, cluster).unwrap();
     }
 
     #[test]

@@ -55,6 +55,8 @@ impl Source {
                 let store = store::open(context, url)?;
                 let mut names = repository::names(&*store).await?;
                 names.retain(|candidate| name.is_none_or(|name| name == candidate));
+                let now_micros = context.clock.wall_micros();
+                repository::check_order(&names, now_micros, context.metadata.cluster_id())?;
                 let name = names.pop().ok_or_else(|| match name {
                     Some(name) => {
                         BackupError::UnknownBackup { url: url.clone(), name: name.into() }
