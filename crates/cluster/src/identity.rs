@@ -126,7 +126,7 @@ pub enum IdentityError {
 
 impl IdentityError {
     /// Returns whether there was no disk space or no file descriptor, so that a retry may succeed.
-    pub fn is_disk_full(&self) -> bool {
+    pub fn is_shortage(&self) -> bool {
         use std::io::ErrorKind::{QuotaExceeded, StorageFull};
         let IdentityError::Io { source, .. } = self else { return false };
         matches!(source.kind(), StorageFull | QuotaExceeded)

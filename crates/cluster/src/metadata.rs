@@ -520,9 +520,9 @@ impl Metadata {
         self.inner.is_impaired()
     }
 
-    /// Returns whether a full disk prevents this node from following the metadata log.
+    /// Returns whether this node lacks the disk space or descriptors to follow the metadata log.
     #[must_use]
-    pub fn is_disk_full(&self) -> bool {
+    pub fn is_shortage(&self) -> bool {
         self.inner.log_disk_full.load(Ordering::Relaxed)
             || self.inner.apply_disk_full.load(Ordering::Relaxed)
     }

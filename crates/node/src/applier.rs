@@ -103,7 +103,7 @@ impl Applier for EngineApplier {
             identity.required_level = new_state.required_level();
         });
         self.disk_full
-            .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
+            .store(result.as_ref().is_err_and(IdentityError::is_shortage), Ordering::SeqCst);
         result.map_err(|error| apply_error("recording the metadata epoch", &error))?;
         // No file may use a key before its epoch is recorded, or the next start could lack the key.
         if let Some(keyring) = keyring {
@@ -137,7 +137,7 @@ impl Applier for EngineApplier {
         result.map_err(|error| self.engine_error("applying the repair history", &error))
     }
 
-    fn is_disk_full(&self) -> bool {
+    fn is_shortage(&self) -> bool {
         self.disk_full.load(Ordering::SeqCst)
     }
 
@@ -216,7 +216,7 @@ impl EngineApplier {
             let result =
                 renew_counter_id(&self.identity, &self.counter_id, self.clock.wall_micros());
             self.disk_full
-                .store(result.as_ref().is_err_and(IdentityError::is_disk_full), Ordering::SeqCst);
+                .store(result.as_ref().is_err_and(IdentityError::is_shortage), Ordering::SeqCst);
             result.map_err(|error| apply_error("renewing the counter id", &error))?;
         }
         cleanup_ranges(&self.engine, &stale_ranges)

@@ -62,7 +62,7 @@ impl RecoveryError {
     fn is_shortage(&self) -> bool {
         match self {
             RecoveryError::Engine(error) => error.kind().is_shortage(),
-            RecoveryError::Identity(error) => error.is_disk_full(),
+            RecoveryError::Identity(error) => error.is_shortage(),
             _ => false,
         }
     }

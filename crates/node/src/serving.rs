@@ -43,7 +43,7 @@ impl ServingStatus {
     /// Returns whether its disk prevents this node from applying a schema change that its peers
     /// have applied. It could otherwise acknowledge writes that a truncation then discards.
     fn has_stale_schema(&self) -> bool {
-        let is_blocked = self.metadata.is_disk_full() || self.metadata.failure().is_some();
+        let is_blocked = self.metadata.is_shortage() || self.metadata.failure().is_some();
         is_blocked && self.is_behind_peers()
     }
 

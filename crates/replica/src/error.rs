@@ -137,7 +137,7 @@ impl ReplicaError {
     }
 
     /// Returns whether a write was rejected for lack of disk space or file descriptors.
-    pub fn is_disk_full(&self) -> bool {
+    pub fn is_shortage(&self) -> bool {
         matches!(self, Self::Write(error) if error.kind().is_shortage())
     }
 

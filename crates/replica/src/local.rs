@@ -428,7 +428,7 @@ impl LocalReplica {
     /// has lost data, so that other replicas can still accept it.
     pub fn is_disk_fault(&self, error: &ReplicaError) -> bool {
         let is_rejected = error.is_memtable_full() || error.code() == failure::STOPPING;
-        error.is_disk_full()
+        error.is_shortage()
             || error.code() == failure::INCOMPLETE
             || is_rejected && self.engine.failure().is_some()
     }

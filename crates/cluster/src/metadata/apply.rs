@@ -141,7 +141,7 @@ impl ApplyWorker {
             self.publish(&old_state, new_state.clone());
             Ok(())
         };
-        self.retry(tasks, || self.applier.is_disk_full(), apply).await
+        self.retry(tasks, || self.applier.is_shortage(), apply).await
     }
 
     async fn prepare_committed(
@@ -187,7 +187,7 @@ impl ApplyWorker {
             self.publish(&old_state, new_state.clone());
             Ok(())
         };
-        self.retry(tasks, || self.applier.is_disk_full(), apply).await
+        self.retry(tasks, || self.applier.is_shortage(), apply).await
     }
 
     fn publish(&self, old_state: &ClusterState, new_state: ClusterState) {

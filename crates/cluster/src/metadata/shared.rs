@@ -84,7 +84,7 @@ pub trait Applier: Send + Sync {
     ) -> Result<(), ClientError>;
 
     /// Returns whether `apply` lacked disk space or descriptors, in which case it is retried.
-    fn is_disk_full(&self) -> bool {
+    fn is_shortage(&self) -> bool {
         false
     }
 
