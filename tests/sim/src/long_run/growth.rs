@@ -17,6 +17,8 @@ const MANIFEST: &str = "the storage manifest";
 /// Files that grow up to a limit which no run reaches. Only their bytes above it count. The manifest
 /// is rewritten after a mebibyte of edits, and `RUNS` records up to 256 starts.
 const FIXED_LIMITS: [(&str, u64); 2] = [(MANIFEST, 2 << 20), ("RUNS", 8 << 10)];
+/// A node's pool of spare commit log segments fills after a burst, which may come late in a run.
+const SPARES_MAX: usize = 2;
 
 /// The value of each quantity, summed over the nodes. An absent one is zero.
 pub(super) type Sample = BTreeMap<String, u64>;
@@ -77,10 +79,15 @@ pub(super) fn measure(cluster: &SimCluster, repository: &dyn Disk) -> io::Result
             *sample.entry(format!("rows of {name}")).or_default() += stats.rows;
             tables.insert(format!("{:08x}", id.0), name);
         }
+        let mut spares = 0;
         for (path, bytes) in list_files(cluster.disk(number), &node.config().data_dir)? {
             let path: Vec<&str> = path.iter().map(String::as_str).collect();
             let kind = match path[..] {
                 ["engine", "tables", id, ..] => tables.get(id).map_or(id, String::as_str),
+                ["engine", "log", name] if name.starts_with("spare-") && spares < SPARES_MAX => {
+                    spares += 1;
+                    continue;
+                }
                 ["engine", "log", ..] => "the commit log",
                 ["engine", name] if name.starts_with("manifest-") => MANIFEST,
                 ["metadata", name] if name.starts_with("snapshot-") => "the metadata snapshot",

@@ -102,8 +102,13 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
         let sample = growth::measure(&run.cluster, &*run.shared_disk);
         history.add(round, sample.map_err(|error| in_round(error.to_string()))?);
     }
+    let mut growing = history.growing();
+    if plan.restarts || plan.outages {
+        // Each start of a node adds a stream, whose end is kept for consumers that were stopped.
+        growing.retain(|quantity| !quantity.contains("_cdc_streams:"));
+    }
     Ok(Report {
-        growing: history.growing(),
+        growing,
         quantities: history.quantities(),
         ttls,
         repairs: run.repairs.len(),
