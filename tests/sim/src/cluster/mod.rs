@@ -459,6 +459,11 @@ impl Options {
         self.workloads.contains(workload)
     }
 
+    fn are_keyspaces_replicated_alike(&self) -> bool {
+        let factors = [self.replication_factor, self.second_replication_factor];
+        factors[0].min(self.nodes) == factors[1].min(self.nodes) && !self.replication_changes
+    }
+
     fn rare_faults(&self) -> RareFaults {
         self.mix.map(|mix| mix.faults).unwrap_or_default()
     }

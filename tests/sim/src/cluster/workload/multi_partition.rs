@@ -72,10 +72,27 @@ impl MultiPartition {
         (0..HOT_PARTITIONS).find(|slot| self.hot_key(*slot, key.row) == key)
     }
 
-    fn generate(&mut self, random: &dyn Random) -> Request {
+    /// Unless the keyspaces `are_replicated_alike`, nodes reject a write that involves both. Few
+    /// requests then try it.
+    fn generate(&mut self, random: &dyn Random, are_replicated_alike: bool) -> Request {
         if random.next_bool(0.25) {
+            self.bank.has_one_keyspace = !are_replicated_alike;
             return self.bank.generate(random);
         }
+        loop {
+            let request = self.generate_list_request(random);
+            let mut keys = request.written_keys();
+            keys.extend(&request.reads);
+            let is_in_second = |key: &Key| key.table == TABLES.len() - 1;
+            let spans_keyspaces = keys.iter().any(is_in_second) && !keys.iter().all(is_in_second);
+            let is_valid = are_replicated_alike || !spans_keyspaces || request.writes.is_empty();
+            if is_valid || random.next_bool(0.1) {
+                return request;
+            }
+        }
+    }
+
+    fn generate_list_request(&self, random: &dyn Random) -> Request {
         let mut keys = Vec::new();
         for slot in 0..HOT_PARTITIONS {
             keys.extend((0..ROWS_PER_PARTITION).map(|row| self.hot_key(slot, row)));
@@ -232,7 +249,9 @@ impl ClientTask {
             return;
         }
         self.await_burst().await;
-        let request = locked(&self.context.oracle).multi_partition.generate(&self.random);
+        let are_alike = self.context.options.are_keyspaces_replicated_alike();
+        let request =
+            locked(&self.context.oracle).multi_partition.generate(&self.random, are_alike);
         let mut consistency = LEVELS[self.random.below(LEVELS.len() as u64) as usize];
         if request.form == Form::Select && TABLES[request.reads[0].table].1 == "mixed_reads" {
             consistency = Consistency::LocalSerial;

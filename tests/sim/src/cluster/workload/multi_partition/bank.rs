@@ -20,6 +20,8 @@ const TRANSFERS_MAX: u64 = 30;
 
 #[derive(Debug, Default)]
 pub(super) struct Bank {
+    /// Whether the accounts avoid the last table, which is in another keyspace.
+    pub(super) has_one_keyspace: bool,
     /// Identifies the current set of accounts.
     generation: u64,
     is_open: bool,
@@ -30,9 +32,10 @@ pub(super) struct Bank {
 
 impl Bank {
     fn accounts(&self) -> Vec<Key> {
+        let table_count = TABLES.len() - usize::from(self.has_one_keyspace);
         let account = |index: u64| {
             let partition = FIRST_PARTITION + self.generation * ACCOUNTS + index;
-            Key { table: partition as usize % TABLES.len(), partition, row: 0 }
+            Key { table: partition as usize % table_count, partition, row: 0 }
         };
         (0..ACCOUNTS).map(account).collect()
     }
