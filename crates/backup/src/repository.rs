@@ -314,7 +314,7 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt;
-    use helenus_platform::clock::ManualClock;
+    use helenus_platform::clock::{Clock, ManualClock};
     use helenus_platform::disk::MemoryDisk;
     use helenus_platform::random::SeededRandom;
 

@@ -160,7 +160,10 @@ impl Applier for EngineApplier {
 }
 
 fn apply_error(operation: &str, error: &dyn std::fmt::Display) -> Error {
-    Error::server(format!("{operation}: {error}; the change is committed and a restart applies it"))
+    Error::server(format!(
+        "{operation}: {error}; the change is committed, and is applied once the cause is fixed, at \
+         the latest by a restart"
+    ))
 }
 
 impl EngineApplier {

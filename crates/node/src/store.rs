@@ -142,18 +142,8 @@ impl LocalStore {
             identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
         }
         let metadata = Arc::new(metadata);
-        let metrics = engine.metrics();
         let elapsed = platform.clock.monotonic().saturating_sub(locked_dir.started_at);
-        tracing::info!(
-            dir = %dir.display(),
-            host_id = %identity.host_id,
-            tables = engine.tables().len(),
-            stopped_cleanly,
-            replayed_records = metrics.replayed_records.get(),
-            orphans_removed = metrics.orphans_removed.get(),
-            took_ms = elapsed.as_secs_f64() * 1000.0,
-            "opened the data directory"
-        );
+        log_opened(config, &identity, &engine, stopped_cleanly, elapsed);
 
         let runtime = platform.runtime.as_ref();
         let workers = Workers::new(
@@ -309,6 +299,26 @@ fn engine_error(error: helenus_storage::Error) -> OpenError {
         return OpenError::CommitLogCorrupt(error);
     }
     OpenError::Engine(error)
+}
+
+fn log_opened(
+    config: &Config,
+    identity: &Identity,
+    engine: &Engine,
+    stopped_cleanly: bool,
+    elapsed: Duration,
+) {
+    let metrics = engine.metrics();
+    tracing::info!(
+        dir = %config.data_dir.display(),
+        host_id = %identity.host_id,
+        tables = engine.tables().len(),
+        stopped_cleanly,
+        replayed_records = metrics.replayed_records.get(),
+        orphans_removed = metrics.orphans_removed.get(),
+        took_ms = elapsed.as_secs_f64() * 1000.0,
+        "opened the data directory"
+    );
 }
 
 /// Returns the deferred snapshots, with those of the statements that the node has yet to apply.

@@ -13,18 +13,18 @@ use super::metrics::ServerMetrics;
 /// The reason a connection is closed immediately after being accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rejection {
-    NodeLimit,
-    AddressLimit,
-    OpenFileLimit,
+    Connections,
+    ConnectionsPerAddress,
+    OpenFiles,
 }
 
 impl Rejection {
     /// Returns the setting of the exceeded limit.
     pub(super) fn config_key(self) -> &'static str {
         match self {
-            Rejection::NodeLimit => "limits.max_concurrent_connections",
-            Rejection::AddressLimit => "limits.max_concurrent_connections_per_ip",
-            Rejection::OpenFileLimit => "the open file limit (systemd LimitNOFILE, ulimit -n)",
+            Rejection::Connections => "limits.max_concurrent_connections",
+            Rejection::ConnectionsPerAddress => "limits.max_concurrent_connections_per_ip",
+            Rejection::OpenFiles => "the open file limit (systemd LimitNOFILE, ulimit -n)",
         }
     }
 }
@@ -66,7 +66,7 @@ impl Admission {
         if self.open_connections.fetch_add(1, Ordering::SeqCst) >= self.connections_max {
             self.open_connections.fetch_sub(1, Ordering::SeqCst);
             self.metrics.rejected.increment();
-            return Err(Rejection::NodeLimit);
+            return Err(Rejection::Connections);
         }
         self.metrics.connections.add(1);
         let mut permit = ConnectionPermit { admission: self.clone(), address: None };
@@ -77,7 +77,7 @@ impl Admission {
             let count = by_address.entry(address).or_default();
             if *count >= self.connections_per_address_max {
                 self.metrics.rejected_by_address.increment();
-                return Err(Rejection::AddressLimit);
+                return Err(Rejection::ConnectionsPerAddress);
             }
             *count += 1;
             permit.address = Some(address);
@@ -131,11 +131,11 @@ mod tests {
         let first = admit("10.0.0.1", 1).unwrap();
         // The same client, as an IPv4-mapped address.
         let second = admit("::ffff:10.0.0.1", 2).unwrap();
-        assert_eq!(admit("10.0.0.1", 3).err(), Some(Rejection::AddressLimit));
+        assert_eq!(admit("10.0.0.1", 3).err(), Some(Rejection::ConnectionsPerAddress));
         assert_eq!(admission.open_connections(), 2, "rejected connections are not counted");
         let third = admit("10.0.0.2", 1).unwrap();
         let fourth = admit("10.0.0.3", 1).unwrap();
-        assert_eq!(admit("10.0.0.4", 1).err(), Some(Rejection::NodeLimit));
+        assert_eq!(admit("10.0.0.4", 1).err(), Some(Rejection::Connections));
         drop(second);
         let fifth = admit("10.0.0.1", 4).unwrap();
         assert_eq!(metrics.accepted.get(), 5);

@@ -172,7 +172,7 @@ async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>, tasks: Supervi
         let count = shared.sockets.count();
         if count > open_files::client_connections_max(count) {
             shared.services.metrics.rejected.increment();
-            log_rejection(&shared, peer, Rejection::OpenFileLimit);
+            log_rejection(&shared, peer, Rejection::OpenFiles);
         } else {
             serve(stream, peer, Some(slot), &shared, &tasks);
         }

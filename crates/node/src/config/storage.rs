@@ -93,7 +93,7 @@ config_section! {
         /// Time for which a cluster keeps a tombstone after its deletion and after its repair,
         /// whatever gc_grace_seconds is, so that writes in transit can arrive. Later ones are
         /// rejected. auto: a minute, or more with longer timeouts or a larger clock.max_offset. 0
-        /// purges at once, which lets a write that is delayed for less than that undo a deletion.
+        /// purges at once, which lets a write that is delayed by a few seconds undo a deletion.
         purge_delay: Option<Duration> = None
             => key("compaction.purge_delay", AutoTime(Time(Duration::ZERO, HOUR))),
     }
