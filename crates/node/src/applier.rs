@@ -20,7 +20,8 @@ use super::repair_times::RepairTimesApplier;
 use super::rollback::withdraw_tables;
 use super::run_history::RunHistory;
 use super::schema_events::schema_events;
-use super::snapshots::Snapshots;
+use super::snapshots::{Snapshots, deferred};
+use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::identity::{IdentityError, IdentityFile};
 use helenus_cluster::metadata::Applier;
 use helenus_cluster::state::ClusterState;
@@ -71,6 +72,11 @@ impl Applier for EngineApplier {
         if !self.auto_snapshot {
             return Ok(());
         }
+        if state.feature_level < deferred::REQUIRED_LEVEL {
+            let required_level = RequiredLevel::new(deferred::REQUIRED_LEVEL);
+            let result = self.identity.update(|identity| identity.required_level = required_level);
+            result.map_err(|error| apply_error("deferring an automatic snapshot", &error))?;
+        }
         let result = self.snapshots.defer(state, changes);
         result.map_err(|error| apply_error("deferring an automatic snapshot", &error))
     }
@@ -98,9 +104,10 @@ impl Applier for EngineApplier {
         }
         // Record the epoch before creating tables. The metadata log then covers every table in the
         // engine, so a table missing from the schema must have been dropped.
+        let required_level = self.snapshots.required_level(new_state);
         let result = self.identity.update(|identity| {
             identity.metadata_epoch = new_state.epoch;
-            identity.required_level = new_state.required_level();
+            identity.required_level = required_level;
         });
         self.disk_full
             .store(result.as_ref().is_err_and(IdentityError::is_shortage), Ordering::SeqCst);

@@ -114,7 +114,7 @@ impl LocalStore {
             identity.counter_generation = identity.counter_generation.saturating_add(1);
         }
         identity.stopped_cleanly = false;
-        identity.required_level = state.required_level();
+        identity.required_level = deferred.required_level(&state);
         let applied_epoch = std::mem::replace(&mut identity.metadata_epoch, metadata.epoch());
         // Keep the old epoch until pending truncations and range cleanups have been applied.
         let has_pending_cleanup = has_unapplied_ring_change
@@ -264,7 +264,9 @@ impl LocalStore {
     /// Syncs the commit log and records a clean shutdown. All background tasks must have exited.
     pub(crate) fn close(&self) -> Result<(), OpenError> {
         let result = self.engine.close().map_err(OpenError::Engine).and_then(|()| {
+            let required_level = self.snapshots.required_level(&self.metadata.state());
             let update_result = self.identity.update(|identity| {
+                identity.required_level = required_level;
                 identity.timestamp_ceiling = self.timestamps.last();
                 identity.stopped_cleanly = true;
             });

@@ -246,7 +246,7 @@ const REMOVALS: [(&str, &str); 3] =
 /// A file at this path fails every snapshot, and nothing else.
 const SNAPSHOTS: &str = "/data/snapshots";
 
-fn break_snapshots(cluster: &SimCluster, node: usize) {
+pub(super) fn break_snapshots(cluster: &SimCluster, node: usize) {
     let disk = cluster.disk(node);
     disk.create(Path::new(SNAPSHOTS)).unwrap().sync_data().unwrap();
     disk.sync_dir(Path::new("/data")).unwrap();
@@ -256,7 +256,7 @@ fn has_deferred(cluster: &SimCluster, node: usize) -> bool {
     cluster.node(node).managed().store.snapshots.has_deferred()
 }
 
-fn mend_snapshots(cluster: &SimCluster, node: usize) {
+pub(super) fn mend_snapshots(cluster: &SimCluster, node: usize) {
     assert!(has_deferred(cluster, node));
     cluster.disk(node).remove(Path::new(SNAPSHOTS)).unwrap();
     cluster.run_until("the deferred snapshot", || !has_deferred(cluster, node));

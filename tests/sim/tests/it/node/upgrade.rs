@@ -9,6 +9,8 @@ use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_sim::SimCluster;
 
+use super::undrop::{break_snapshots, mend_snapshots};
+
 const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 const NEW_STATEMENT: &str = "CREATE TABLE k.c (a int CHECK a > 0 PRIMARY KEY)";
 
@@ -50,6 +52,31 @@ fn assert_refused(cluster: &SimCluster, node: usize, subject: &str) {
     let reason = cluster.await_failure(node);
     let expected = format!("{subject} is at feature level {FEATURE_LEVEL}, but this binary");
     assert!(reason.contains(&expected) && reason.contains("use Helenus "), "{reason}");
+}
+
+/// The older binary would serve the truncated rows that the node keeps for the snapshot.
+#[test]
+fn deferred_snapshot_prevents_a_rollback_until_it_is_taken() {
+    let mut cluster = upgraded_cluster(47, 3);
+    cluster.machines[2].config.snapshot.auto_snapshot = true;
+    install(&cluster, 2, FEATURE_LEVEL);
+    cluster.await_all_up();
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::All).unwrap();
+    break_snapshots(&cluster, 2);
+    cluster.ddl("TRUNCATE k.t");
+    cluster.run_for(Duration::from_secs(1));
+    for stop in [SimCluster::crash, SimCluster::stop] {
+        stop(&cluster, 2);
+        cluster.machines[2].binary_level.set(OLD_LEVEL);
+        cluster.start(2);
+        assert_refused(&cluster, 2, "the data directory /data");
+        cluster.machines[2].binary_level.set(FEATURE_LEVEL);
+        cluster.restart(2);
+    }
+    mend_snapshots(&cluster, 2);
+    install(&cluster, 2, OLD_LEVEL);
+    assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
 }
 
 #[test]
