@@ -409,7 +409,8 @@ mod tests {
     #[test]
     fn backup_from_the_future_displaces_no_other() {
         let fixture = Fixture::new();
-        let future = Manifest { created_at_micros: i64::MAX / 2, ..manifest("4-a", 1, &[]) };
+        let mut future = manifest("4-a", 1, &[]);
+        future.created_at_micros = i64::MAX / 2;
         now(fixture.store.put_all(&manifest_key("4-a"), future.encode().unwrap()));
         assert_eq!(fixture.prune().unwrap().deleted_backups, ["1-a", "2-a"]);
     }
