@@ -86,14 +86,18 @@ pub(crate) struct PurgeTime {
     pub(crate) is_suspended: bool,
     /// Like `seconds`, but without the jumps during the last purge delay.
     pub(crate) steady_seconds: i64,
+    /// The total size of the jumps that are on probation.
+    jumped_seconds: i64,
     pub(crate) monotonic: Duration,
     pub(crate) delay: PurgeDelay,
 }
 
 impl PurgeTime {
-    /// Returns the time `seconds` earlier, or the earliest time while purging is suspended.
-    pub(crate) fn before(&self, seconds: i64) -> i64 {
-        if self.is_suspended { i64::MIN } else { self.seconds.saturating_sub(seconds) }
+    /// Returns the time before which data has certainly expired, or the earliest time while purging
+    /// is suspended. `margin_seconds` covers one small jump, but several can add up to more.
+    pub(crate) fn before(&self, margin_seconds: i64) -> i64 {
+        let margin_seconds = margin_seconds.max(self.jumped_seconds);
+        if self.is_suspended { i64::MIN } else { self.seconds.saturating_sub(margin_seconds) }
     }
 }
 
@@ -146,6 +150,7 @@ impl TrustedClock {
             seconds,
             is_suspended: state.jump_observed_at.is_some() || state.is_suspended_by_owner,
             steady_seconds: seconds - state.jumped_since(now.monotonic - state.delay.seconds),
+            jumped_seconds: state.jumped_since(now.monotonic - PROBATION_SECONDS),
             monotonic: Duration::from_secs(now.monotonic.unsigned_abs()),
             delay: state.delay,
         }

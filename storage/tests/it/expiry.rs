@@ -319,6 +319,20 @@ fn only_expired_cells_that_shadow_live_data_are_kept() {
 }
 
 #[test]
+fn clock_steps_that_add_up_beyond_the_margin_expire_nothing() {
+    let series = Series::new(time_windows());
+    series.insert(0, 0..ROWS, series.hours_ago(0), 600);
+    series.db.flush().unwrap();
+    let start = series.db.wall_micros();
+    for step in 1..=4 {
+        series.db.clock.set_wall_micros(start + step * 3000 * MICROS);
+        series.repair_and_compact();
+    }
+    series.db.clock.set_wall_micros(start + 4 * MICROS);
+    assert_eq!(series.live_rows(), ROWS as usize);
+}
+
+#[test]
 fn expired_rows_wait_for_a_repair() {
     let series = Series::new(time_windows());
     series.insert(0, 0..100, series.hours_ago(0), 60);
