@@ -24,6 +24,8 @@ use crate::sstable::SsTable;
 
 /// Increase in the purgeable ratio required before a tombstone compaction of a file is retried.
 const TOMBSTONE_RETRY_DELTA: f64 = 0.25;
+/// Expired fraction of its cells from which a time window is rewritten once no more will expire.
+const FINAL_EXPIRED_RATIO_MIN: f64 = 0.01;
 /// Age from which a file whose expired data had to stay is rewritten again, since the data that it
 /// shadowed may be gone.
 const EXPIRED_RETRY_SECONDS: i64 = 24 * 3600;
@@ -367,6 +369,10 @@ impl<'a> CompactionPlanner<'a> {
         let last_drop_time = last_drop_time.min(stats.max_local_deletion_time);
         let remaining_seconds =
             last_drop_time.saturating_add(1).saturating_sub(self.gc_before(file));
+        // No level will merge a closed window, and its few expired cells may be most of its bytes.
+        if window_seconds > 0 && stats.expiring > 0 && remaining_seconds <= 0 {
+            return expiry.purgeable_ratio >= FINAL_EXPIRED_RATIO_MIN;
+        }
         // A file that spans up to two windows is left to expire as a whole.
         let check_seconds = options.compaction.expired_check_seconds;
         let patience_seconds = (window_seconds as f64 / 2.0).max(check_seconds as f64);

@@ -333,6 +333,17 @@ fn clock_steps_that_add_up_beyond_the_margin_expire_nothing() {
 }
 
 #[test]
+fn few_expired_cells_of_a_window_are_purged() {
+    let series = Series::new(time_windows());
+    series.insert(0, 0..4 * ROWS, series.hours_ago(0), 0);
+    series.insert(1, 0..ROWS / 2, series.hours_ago(0), 600);
+    series.db.flush().unwrap();
+    series.advance(4 * HOUR);
+    series.repair_and_compact();
+    assert_eq!(series.db.engine().table_stats(TABLE).unwrap().rows, u64::from(4 * ROWS));
+}
+
+#[test]
 fn expired_rows_wait_for_a_repair() {
     let series = Series::new(time_windows());
     series.insert(0, 0..100, series.hours_ago(0), 60);
