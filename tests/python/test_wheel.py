@@ -28,7 +28,8 @@ def is_listening(port):
 def test_the_command_is_installed_with_the_version_of_the_package():
     assert pathlib.Path(shutil.which("helenus")).resolve() == helenus.find_binary()
     assert helenus.find_binary().is_relative_to(pathlib.Path(sys.prefix).resolve())
-    version = f"helenus {importlib.metadata.version('helenus')}\n"
+    # Between releases, Cargo's 1.2.3-dev is Python's 1.2.3.dev0.
+    version = f"helenus {importlib.metadata.version('helenus').replace('.dev0', '-dev')}\n"
     assert output_of("helenus", "--version") == version
     assert output_of(os.environ["BINARY_UNDER_TEST"], "--version") == version
 
