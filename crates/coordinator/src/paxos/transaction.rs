@@ -693,10 +693,10 @@ impl Participants {
                     continue;
                 }
                 return Err(Error::invalid(format!(
-                    "The keyspaces {} and {} differ in their replication, so one transaction cannot \
-                     write both, and nothing was written. Give them the same replication with ALTER \
-                     KEYSPACE, or write them in separate statements. A batch that writes a \
-                     transactional table is a transaction",
+                    "The keyspaces {} and {} differ in their replication, so one transaction \
+                     cannot write both, and nothing was written. Give them the same replication \
+                     with ALTER KEYSPACE, or write them in separate statements. A batch that \
+                     writes a transactional table is a transaction",
                     describe(*first),
                     describe(*second)
                 )));

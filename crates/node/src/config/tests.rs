@@ -150,7 +150,10 @@ fn sizes(memory_bytes: u64, options: &[&str]) -> [usize; 3] {
     }
     let config = config.sized_for(memory_bytes);
     config.validate().unwrap();
-    assert!(settings(&config).all(|(_, value)| value != "auto"));
+    // The purge delay follows the timeouts and the clocks while the node runs.
+    let unresolved = settings(&config).filter(|(_, value)| value == "auto");
+    let unresolved: Vec<_> = unresolved.map(|(key, _)| key).collect();
+    assert_eq!(unresolved, ["compaction.purge_delay"]);
     [
         config.cache.file_cache_size.bytes,
         config.memtable.heap_space.bytes,
