@@ -21,18 +21,24 @@ fn populated_cluster(seed: u64, keys: u32, rows: u32) -> SimCluster {
     cluster
 }
 
+/// Returns the last token and the owner of each range, in order.
+fn range_ends(cluster: &SimCluster) -> Vec<(i64, String)> {
+    let ring = cluster.admin(0, Ring { keyspace: Some("k".to_owned()) }).unwrap();
+    let ring: Vec<RingToken> = serde_json::from_value(ring).unwrap();
+    let end = |end: RingToken| (end.token.to_string().parse().unwrap(), end.address);
+    let mut ends: Vec<(i64, String)> = ring.into_iter().map(end).collect();
+    ends.sort_unstable();
+    ends
+}
+
 /// Returns the number of requests that node 0 needs to scan up to `token`: one for each run of
 /// adjacent ranges on a peer.
 fn requests_needed(cluster: &SimCluster, token: i64) -> u64 {
-    let ring = cluster.admin(0, Ring { keyspace: Some("k".to_owned()) }).unwrap();
-    let ring: Vec<RingToken> = serde_json::from_value(ring).unwrap();
-    let mut ends: Vec<(i64, &str)> =
-        ring.iter().map(|end| (end.token.to_string().parse().unwrap(), &*end.address)).collect();
-    ends.sort_unstable();
+    let mut ends = range_ends(cluster);
     // The first range wraps around.
-    ends.push((i64::MAX, ends[0].1));
+    ends.push((i64::MAX, ends[0].1.clone()));
     let count = ends.partition_point(|(end, _)| *end < token) + 1;
-    let mut owners: Vec<&str> = ends[..count].iter().map(|(_, owner)| *owner).collect();
+    let mut owners: Vec<&str> = ends[..count].iter().map(|(_, owner)| owner.as_str()).collect();
     owners.dedup();
     owners.iter().filter(|owner| **owner != cluster.ip(0).to_string()).count() as u64
 }
@@ -64,8 +70,11 @@ fn sparse_scan_reads_ranges_concurrently() {
 
 #[test]
 fn dense_scan_limits_prefetching() {
-    // About ten rows in each range.
-    let cluster = populated_cluster(32, 240, 2);
+    // About ten rows in each of the 48 ranges. The scan judges the density by the start of the ring,
+    // so the part of a range that lies there must not be too short to hold any.
+    let first_end_min = i64::MIN + i64::MAX / 32;
+    let is_dense = |seed: &u64| range_ends(&populated_cluster(*seed, 0, 0))[0].0 > first_end_min;
+    let cluster = populated_cluster((32..64).find(is_dense).unwrap(), 240, 2);
     for page_size in [5, 50, 100] {
         let (tokens, _, requests) = scan(&cluster, page_size);
         assert_eq!(tokens.len(), page_size as usize);
