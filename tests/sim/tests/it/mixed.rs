@@ -1,8 +1,10 @@
 //! The mixed scenario, and the proof that its random seeds find bugs without being directed.
 #![expect(clippy::print_stdout, reason = "reports which seed finds each bug")]
 
+use std::time::Duration;
+
 use helenus_common::fault_injection::InjectedFault;
-use helenus_sim::cluster::{Mix, Options, TransactionalMode, Workload, run};
+use helenus_sim::cluster::{Fault, FaultKind, Mix, Options, TransactionalMode, Workload, run};
 
 use crate::cluster::assert_passes;
 use crate::{env_number, seeds};
@@ -44,6 +46,17 @@ fn has_records_view(options: &Options, mix: &Mix) -> bool {
         && mix.record_tables.iter().any(|table| table.view)
 }
 
+/// Returns the kind of the run's long delay, if tombstones of records can be purged during it.
+fn delay_with_purge(options: &Options, mix: &Mix) -> Option<FaultKind> {
+    let is_short = |grace: Duration| grace <= Duration::from_secs(10);
+    let purges = options.workloads.contains(Workload::Records)
+        && mix.record_tables.iter().any(|table| table.gc_grace.is_some_and(is_short))
+        && !mix.faults.clock_jump;
+    let is_long = |fault: &Fault| fault.duration >= Duration::from_secs(30);
+    let delay = options.plan().into_iter().find(is_long)?;
+    (purges && options.nodes > 1).then_some(delay.kind)
+}
+
 #[test]
 fn mixed_seeds_find_a_second_cluster() {
     let fault = InjectedFault::InitializeWithSilentSeed;
@@ -53,7 +66,8 @@ fn mixed_seeds_find_a_second_cluster() {
 #[test]
 fn mixed_seeds_find_a_delayed_write() {
     assert_found(InjectedFault::AcceptDelayedWrite, "resurrected row", |options, mix| {
-        mix.faults.long_delay && options.nodes > 1
+        let delay = delay_with_purge(options, mix);
+        matches!(delay, Some(FaultKind::Partition(..) | FaultKind::OneWayPartition(..)))
     });
 }
 
@@ -64,7 +78,7 @@ fn mixed_seeds_find_a_recovery_after_the_purge() {
         let modes = mix.record_tables.map(|table| table.transactional_mode);
         let is_exposed =
             |table: usize| factors[table] == 1 && modes[table] != TransactionalMode::Off;
-        mix.faults.long_delay && options.nodes > 1 && (0..2).any(is_exposed)
+        matches!(delay_with_purge(options, mix), Some(FaultKind::Kill(_))) && (0..2).any(is_exposed)
     });
 }
 
