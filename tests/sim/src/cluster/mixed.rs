@@ -299,7 +299,7 @@ impl Mix {
             add(millis(0, 2_000), Duration::ZERO, FaultKind::Backup(node()));
             for table in 0..self.record_tables.len() {
                 add(
-                    millis(5_000, 48_000),
+                    millis(choose(random, &[5_000, 35_000, 35_000]), 48_000),
                     Duration::ZERO,
                     FaultKind::MergingRestore(node(), table),
                 );
