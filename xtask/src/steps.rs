@@ -162,7 +162,9 @@ pub(crate) const CI: &[Step] = &[
         summary: "Tests that mount file systems or run OpenSSL",
         needs: &["packages", "build"],
         after: &[],
-        commands: &["cargo test --workspace --locked --test it -- --ignored --skip backup::s3_"],
+        commands: &[
+            "cargo test --workspace --locked --test it -- --ignored --skip backup::s3_ --skip mixed::",
+        ],
     },
     // These hold the lock of the target directory, for which `cargo test` would wait.
     Step {
@@ -261,12 +263,13 @@ pub(crate) const EXTENDED: &[Step] = &[
     },
     Step {
         name: "mixed",
-        summary: "The mixed simulation on $MIXED_SEEDS (200) fresh seeds, optimized",
+        summary: "The mixed simulation on $MIXED_SEEDS (200) fresh seeds, and its rare bugs",
         needs: &[],
         after: &[],
         commands: &[
             "seeds=\"${SIM_FIRST:-$(date +%s)} --seeds ${MIXED_SEEDS:-200}\"",
             "cargo run --release --package helenus-sim -- $seeds --mixed",
+            "cargo test --package helenus-sim --test it mixed:: -- --ignored --nocapture",
         ],
     },
     Step {

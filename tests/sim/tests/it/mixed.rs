@@ -64,6 +64,7 @@ fn mixed_seeds_find_a_second_cluster() {
 }
 
 #[test]
+#[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_delayed_write() {
     assert_found(InjectedFault::AcceptDelayedWrite, "resurrected row", |options, mix| {
         let delay = delay_with_purge(options, mix);
@@ -72,6 +73,7 @@ fn mixed_seeds_find_a_delayed_write() {
 }
 
 #[test]
+#[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_recovery_after_the_purge() {
     assert_found(InjectedFault::SoleReplicaIgnoresPaxosBound, "resurrected row", |options, mix| {
         let factors = [options.replication_factor, options.second_replication_factor];
@@ -83,12 +85,14 @@ fn mixed_seeds_find_a_recovery_after_the_purge() {
 }
 
 #[test]
+#[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_merge_over_purged_tombstones() {
     let fault = InjectedFault::MergeOverPurgedTombstones;
     assert_found(fault, "resurrected row", |_, mix| mix.faults.merging_restore);
 }
 
 #[test]
+#[ignore = "takes minutes; run `cargo xtask extended mixed`"]
 fn mixed_seeds_find_a_sweep_by_a_wrong_clock() {
     assert_found(InjectedFault::SweepByUnguardedClock, "missing row", |options, mix| {
         mix.faults.clock_jump && has_records_view(options, mix)
