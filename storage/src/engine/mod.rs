@@ -355,7 +355,7 @@ impl Engine {
     ///
     /// # Errors
     ///
-    /// [`ErrorKind::Delayed`](crate::ErrorKind::Delayed), with nothing applied, if one of the tables
+    /// [`ErrorKind::Delayed`], with nothing applied, if one of the tables
     /// may have purged a tombstone that followed `requested_at`.
     pub fn write_as_of(
         &self,
