@@ -86,17 +86,17 @@ pub(crate) struct PurgeTime {
     pub(crate) is_suspended: bool,
     /// Like `seconds`, but without the jumps during the last purge delay.
     pub(crate) steady_seconds: i64,
-    /// The total size of the jumps that are on probation.
-    jumped_seconds: i64,
+    /// The part of `seconds` that is on probation: small jumps, and the downtime before this run.
+    doubted_seconds: i64,
     pub(crate) monotonic: Duration,
     pub(crate) delay: PurgeDelay,
 }
 
 impl PurgeTime {
     /// Returns the time before which data has certainly expired, or the earliest time while purging
-    /// is suspended. `margin_seconds` covers one small jump, but several can add up to more.
+    /// is suspended. `margin_seconds` covers one small jump, but not several, nor one across a restart.
     pub(crate) fn before(&self, margin_seconds: i64) -> i64 {
-        let margin_seconds = margin_seconds.max(self.jumped_seconds);
+        let margin_seconds = margin_seconds.max(self.doubted_seconds);
         if self.is_suspended { i64::MIN } else { self.seconds.saturating_sub(margin_seconds) }
     }
 }
@@ -146,11 +146,19 @@ impl TrustedClock {
         let mut state = self.lock();
         let now = ClockReading::now(self.clock.as_ref());
         let seconds = self.observe(&mut state, now);
+        let probation_start = now.monotonic - PROBATION_SECONDS;
+        let mut doubted_seconds = state.jumped_since(probation_start);
+        if let Some(previous) = self.previous_run
+            && previous.monotonic > probation_start
+        {
+            let downtime = seconds.saturating_sub(previous.wall_at(now.monotonic));
+            doubted_seconds = doubted_seconds.max(downtime);
+        }
         PurgeTime {
             seconds,
             is_suspended: state.jump_observed_at.is_some() || state.is_suspended_by_owner,
             steady_seconds: seconds - state.jumped_since(now.monotonic - state.delay.seconds),
-            jumped_seconds: state.jumped_since(now.monotonic - PROBATION_SECONDS),
+            doubted_seconds,
             monotonic: Duration::from_secs(now.monotonic.unsigned_abs()),
             delay: state.delay,
         }

@@ -333,6 +333,20 @@ fn clock_steps_that_add_up_beyond_the_margin_expire_nothing() {
 }
 
 #[test]
+fn restart_during_a_clock_jump_expires_nothing() {
+    let mut series = Series::new(time_windows());
+    series.insert(0, 0..ROWS, series.hours_ago(0), TTL);
+    series.db.flush().unwrap();
+    let start = series.db.wall_micros();
+    series.db.clock.set_wall_micros(start + 48 * HOUR * MICROS);
+    series.db.crash_and_reopen();
+    series.db.engine().set_repair_times([TABLE], RepairTimes::default()).unwrap();
+    series.repair_and_compact();
+    series.db.clock.set_wall_micros(start + MICROS);
+    assert_eq!(series.live_rows(), ROWS as usize);
+}
+
+#[test]
 fn few_expired_cells_of_a_window_are_purged() {
     let series = Series::new(time_windows());
     series.insert(0, 0..4 * ROWS, series.hours_ago(0), 0);

@@ -303,6 +303,8 @@ fn multiple_outputs_are_installed_atomically() {
         db.drop_engine();
         db.open().unwrap();
         assert_eq!(rows(&db), 30, "crash at sync {n}, {options:?}");
+        // Until then, the time since the last flush may have been a jump of the clock.
+        advance(&db, HOUR);
         db.compact().unwrap();
         let stats = db.engine().table_stats(TABLE).unwrap();
         assert_eq!((rows(&db), stats.rows), (30, 30), "crash at sync {n}");
