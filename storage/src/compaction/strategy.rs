@@ -62,7 +62,7 @@ impl Plan {
 /// The trigger of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Too many SSTables of one level overlap.
+    /// Too many SSTables of one level overlap, or too many are small.
     Overlap,
     /// SSTables contain many duplicate rows.
     Duplicates,

@@ -13,7 +13,8 @@
 //! amplification).
 //!
 //! When no level needs compaction, or space amplification is high, SSTables with duplicate rows are
-//! merged (see `reclaim`).
+//! merged (see `reclaim`). So are small SSTables, whether or not they overlap: a table with few writes
+//! would otherwise gain a file with every flush, and keep its deleted rows.
 //!
 //! Outputs are split at shard boundaries (see `shards`), so SSTables of one level either share a
 //! shard or do not overlap, and shards are compacted independently.
@@ -31,6 +32,11 @@ const INPUTS_MAX: usize = 512;
 const LEVEL_MAX: usize = 40;
 /// Lower bound of the default flush size used to compute levels.
 const BASE_BYTES_MIN: u64 = 64 << 10;
+/// An SSTable is small if it is below this size, a flush, and its share of the target size.
+const SMALL_BYTES_MAX: u64 = 128 << 10;
+const SMALL_FILES_PER_TARGET: u64 = 1024;
+/// Fewer small SSTables are left alone.
+const SMALL_FILES_MIN: usize = 4;
 
 /// Unified compaction strategy (UCS).
 #[derive(Clone, Debug, PartialEq)]
@@ -104,6 +110,16 @@ impl UnifiedStrategy {
         }
         levels
     }
+
+    fn plan_small_files(&self, candidates: &[Candidate]) -> Option<Plan> {
+        let target_share = self.sharding.target_bytes / SMALL_FILES_PER_TARGET;
+        let bytes_max = SMALL_BYTES_MAX.min(self.base_bytes).min(target_share);
+        // The pieces of a sharded output would only be split again.
+        let is_small = |file: &&Candidate| file.file_bytes < bytes_max && file.shards <= 1;
+        let inputs: Vec<&Candidate> = candidates.iter().filter(is_small).take(INPUTS_MAX).collect();
+        let is_due = inputs.len() >= self.threshold(0).max(SMALL_FILES_MIN);
+        is_due.then(|| Plan::new(&inputs, 1, Reason::Overlap))
+    }
 }
 
 impl Strategy for UnifiedStrategy {
@@ -118,7 +134,8 @@ impl Strategy for UnifiedStrategy {
         };
         let urgent_plan = plan_reclaim(DUPLICATE_RATIO_URGENT)
             .or_else(|| self.plan_without_reclaim(candidates, now));
-        urgent_plan.or_else(|| plan_reclaim(DUPLICATE_RATIO_MAX))
+        let plan = urgent_plan.or_else(|| plan_reclaim(DUPLICATE_RATIO_MAX));
+        plan.or_else(|| self.plan_small_files(candidates))
     }
 
     fn plan_without_reclaim(&self, candidates: &[Candidate], _: i64) -> Option<Plan> {
@@ -191,6 +208,18 @@ mod tests {
             .map(|n| file((n + 9) as u8, 1, n * quarter, n * quarter + (quarter - 1)))
             .collect();
         assert_eq!(with_scaling_parameter(&[2]).plan(&disjoint, 0), None);
+    }
+
+    #[test]
+    fn small_files_are_merged_although_they_do_not_overlap() {
+        let strategy = UnifiedStrategy::new(&UnifiedOptions::default(), &Options::new(""));
+        let partition = |n: u8| {
+            let file = file(n, 1, n.into(), n.into());
+            Candidate { file_bytes: 800, partitions: 1, shards: 1, ..file }
+        };
+        let files: Vec<_> = (0..4).map(partition).collect();
+        assert_eq!(strategy.plan(&files[..3], 0), None);
+        assert_eq!(strategy.plan(&files, 0).unwrap().inputs.len(), 4);
     }
 
     #[test]
