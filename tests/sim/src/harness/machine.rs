@@ -99,7 +99,7 @@ pub struct Machine {
     pub(crate) number: usize,
     pub(crate) injected_bug: Option<InjectedBug>,
     /// The harness's idle connection to the node.
-    pub(super) client: Cell<Option<Client>>,
+    pub(crate) client: Cell<Option<Client>>,
     pub(super) blocking_io: BlockingIoCheck,
     network: SimNetwork,
     random: SeededRandom,

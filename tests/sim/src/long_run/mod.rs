@@ -79,9 +79,16 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
     let mut workload = Workload::create(plan, &run.cluster);
     let mut history = History::default();
     let mut ttls = 0;
-    for round in 0..ROUNDS_PER_PERIOD_MAX * plan.periods as u32 {
-        if ttls.min(run.repairs.len()).min(run.backups.len()) >= plan.periods {
-            break;
+    let mut extended_rounds = None;
+    for round in 0.. {
+        let is_covered = ttls.min(run.repairs.len()).min(run.backups.len()) >= plan.periods;
+        if is_covered || round >= ROUNDS_PER_PERIOD_MAX * plan.periods as u32 {
+            // A quantity may have stepped to a new level, as when a partition moves to other nodes.
+            // Growth without a bound is only clearer in a run of twice the length.
+            let rounds = if growing(plan, &history).is_empty() { round } else { 2 * round };
+            if round >= *extended_rounds.get_or_insert(rounds) {
+                break;
+            }
         }
         ttls = (round * ROUND.as_secs() as u32 / plan.ttl_seconds) as usize;
         let in_round = |error| format!("round {round}: {error}");
@@ -102,19 +109,26 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
         let sample = growth::measure(&run.cluster, &*run.shared_disk);
         history.add(round, sample.map_err(|error| in_round(error.to_string()))?);
     }
-    let mut growing = history.growing();
-    if plan.restarts || plan.outages {
-        // Each start of a node adds a stream, whose end is kept for consumers that were stopped.
-        growing.retain(|quantity| !quantity.contains("_cdc_streams:"));
-    }
     Ok(Report {
-        growing,
+        growing: growing(plan, &history),
         quantities: history.quantities(),
         ttls,
         repairs: run.repairs.len(),
         backups: run.backups.len(),
         rows_checked: workload.rows_checked,
     })
+}
+
+/// Describes what keeps growing, except the records of crashes in docs/limitations.md.
+fn growing(plan: &Plan, history: &History) -> Vec<String> {
+    let mut growing = history.growing();
+    if plan.restarts || plan.outages {
+        // Each start of a node adds a stream, whose end is kept for consumers that were stopped.
+        growing.retain(|quantity| !quantity.contains("_cdc_streams:"));
+        // Each crash adds a shard to the counters that the node updates afterwards.
+        growing.retain(|quantity| !quantity.starts_with("bytes of b.counters:"));
+    }
+    growing
 }
 
 fn scale_down(plan: &Plan, config: &mut Config) {
@@ -164,6 +178,10 @@ impl<'a> LongRun<'a> {
         let elapsed = Duration::from_secs(self.cluster.now().as_secs() % ROUND.as_secs());
         self.cluster.clock.advance(ROUND - elapsed);
         self.cluster.run_for(POLL_INTERVAL);
+        // The nodes reject the writes that may have waited in a socket during a pause.
+        for machine in &self.cluster.machines {
+            machine.client.take();
+        }
     }
 
     fn start_fault(&mut self, round: u32) {
