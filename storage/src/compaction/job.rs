@@ -265,7 +265,7 @@ impl CompactionJob {
                 return Ok(());
             }
         }
-        shared.commit(self.removal_edits())?;
+        shared.commit(self.removal_edits(shared))?;
         table.install_compaction(&sstables_guard, &self.plan.inputs, &[]);
         drop(sstables_guard);
         if is_expiry {
@@ -275,9 +275,10 @@ impl CompactionJob {
         shared.remove_files(&self.inputs)
     }
 
-    fn removal_edits(&self) -> Vec<Edit> {
+    fn removal_edits(&self, shared: &EngineInner) -> Vec<Edit> {
         let input_ids = self.plan.inputs.iter();
-        input_ids.map(|&id| Edit::RemoveSsTable { table: self.table.id, id }).collect()
+        let removals = input_ids.map(|&id| Edit::RemoveSsTable { table: self.table.id, id });
+        removals.chain(shared.purge_horizon_edit(&self.table)).collect()
     }
 
     fn finish(&mut self, shared: &Arc<EngineInner>, files: Vec<Arc<SsTable>>) -> Result<()> {
@@ -286,7 +287,7 @@ impl CompactionJob {
         if self.is_stale() {
             return shared.remove_files(&files);
         }
-        let mut edits = self.removal_edits();
+        let mut edits = self.removal_edits(shared);
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         shared.commit_files(edits, &files)?;
         shared.keep_recent_inputs(&sstables_guard, table, &self.inputs, &files);

@@ -7,15 +7,19 @@
 //! for a day, or is confirmed by an operator. A backward jump only delays purging.
 //!
 //! Smaller jumps, and downtimes, are trusted at once, and compaction allows for the former with its
-//! expiry margin. For other users, the *guarded time* leaves them out for an hour.
+//! expiry margin. For other users, the *guarded time* leaves them out for an hour. A new engine has
+//! no earlier time to compare with, so it expires nothing at first. The manifest records a
+//! [`ClockDoubt`], so that a restart does not end either wait.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::manifest::{ClockDoubt, ManifestState};
 use crate::options::{Options, PurgeDelay};
 
 /// Time for which a clock must be stable after a jump before it is trusted again.
@@ -39,9 +43,28 @@ pub enum Downtime {
 pub(crate) struct TrustedClock {
     clock: Arc<dyn Clock>,
     jump_max_seconds: i64,
-    /// The last trusted time of the previous run, as of the start of this one.
-    previous_run: Option<ClockReading>,
+    startup: StartupProbation,
+    /// No request from before a [`Correction`] has a later time, in microseconds.
+    corrected_until_micros: AtomicI64,
     state: Mutex<ClockState>,
+}
+
+/// Leaves out the advance of the wall clock before this run.
+#[derive(Clone, Copy)]
+struct StartupProbation {
+    /// The last confirmed time of the earlier runs, as of the start of this one.
+    confirmed: Option<ClockReading>,
+    /// The monotonic time at which the probation ends.
+    ends_at: i64,
+}
+
+/// A backward step of the wall clock. Times are in seconds since the Unix epoch.
+#[derive(Clone, Copy)]
+struct Correction {
+    /// The corrected time just before the step.
+    at: i64,
+    /// The time that the clock had reached.
+    from: i64,
 }
 
 /// A simultaneous reading of both clocks, in seconds.
@@ -53,6 +76,8 @@ struct ClockReading {
 
 struct ClockState {
     last_trusted: ClockReading,
+    last_reading: ClockReading,
+    correction: Option<Correction>,
     /// The reading at which the current jump was first observed.
     jump_observed_at: Option<ClockReading>,
     jumps: u64,
@@ -115,21 +140,55 @@ impl ClockReading {
     }
 }
 
+impl StartupProbation {
+    fn new(now: ClockReading, manifest: &ManifestState, options: &Options) -> StartupProbation {
+        let mut confirmed = manifest.trusted_time;
+        let mut seconds = PROBATION_SECONDS;
+        let has_data = manifest.tables.values().any(|table| !table.sstables.is_empty());
+        if confirmed == 0 || manifest.clock_doubt.is_none() && !has_data {
+            // Only data from elsewhere can pass the expiry margin sooner, so no other is held up.
+            confirmed = 0;
+            seconds = seconds.min(options.expiry_margin_seconds);
+        }
+        if let Some(doubt) = manifest.clock_doubt {
+            let remaining = doubt.until.saturating_sub(now.wall);
+            let downtime = now.wall.saturating_sub(manifest.trusted_time);
+            // A later end means that the clock has been corrected.
+            if (1..=STABLE_SECONDS).contains(&remaining) {
+                confirmed = confirmed.min(doubt.confirmed);
+                // A short downtime must not renew the doubt, or frequent restarts would never end it.
+                let is_short = downtime <= options.clock_jump_max_seconds;
+                seconds = if is_short { remaining } else { remaining.max(seconds) };
+            }
+        }
+        let confirmed = (confirmed > 0).then_some(ClockReading { wall: confirmed, ..now });
+        StartupProbation { confirmed, ends_at: now.monotonic.saturating_add(seconds) }
+    }
+
+    /// Returns the confirmed time while the probation lasts. It is 0 for a new engine.
+    fn confirmed_at(self, monotonic: i64) -> Option<i64> {
+        let confirmed = self.confirmed.map_or(0, |confirmed| confirmed.wall_at(monotonic));
+        (monotonic < self.ends_at).then_some(confirmed)
+    }
+}
+
 impl TrustedClock {
-    /// Creates the clock. `last_trusted_time` is the last trusted time of the previous run, or 0 if
-    /// there was none.
+    /// Creates the clock from what the earlier runs have recorded.
     pub(crate) fn new(
         clock: Arc<dyn Clock>,
-        last_trusted_time: i64,
+        manifest: &ManifestState,
         options: &Options,
     ) -> TrustedClock {
         let now = ClockReading::now(clock.as_ref());
+        let last_trusted_time = manifest.trusted_time;
         let previous_run =
             (last_trusted_time > 0).then_some(ClockReading { wall: last_trusted_time, ..now });
         let downtime = previous_run.map_or(0, |previous| now.wall.saturating_sub(previous.wall));
         let is_suspect = downtime > options.clock_gap_max_seconds;
         let state = ClockState {
             last_trusted: previous_run.filter(|_| is_suspect).unwrap_or(now),
+            last_reading: previous_run.unwrap_or(now),
+            correction: None,
             jump_observed_at: is_suspect.then_some(now),
             jumps: u64::from(is_suspect),
             is_suspended_by_owner: false,
@@ -137,8 +196,13 @@ impl TrustedClock {
             untrusted_downtime: if is_suspect { downtime } else { 0 },
             delay: options.purge_delay,
         };
-        let jump_max_seconds = options.clock_jump_max_seconds;
-        TrustedClock { clock, jump_max_seconds, previous_run, state: Mutex::new(state) }
+        TrustedClock {
+            clock,
+            jump_max_seconds: options.clock_jump_max_seconds,
+            startup: StartupProbation::new(now, manifest, options),
+            corrected_until_micros: i64::MIN.into(),
+            state: Mutex::new(state),
+        }
     }
 
     /// Returns the current time for purge decisions.
@@ -148,16 +212,14 @@ impl TrustedClock {
         let seconds = self.observe(&mut state, now);
         let probation_start = now.monotonic - PROBATION_SECONDS;
         let mut doubted_seconds = state.jumped_since(probation_start);
-        if let Some(previous) = self.previous_run
-            && previous.monotonic > probation_start
-        {
-            let downtime = seconds.saturating_sub(previous.wall_at(now.monotonic));
-            doubted_seconds = doubted_seconds.max(downtime);
+        if let Some(confirmed) = self.startup.confirmed_at(now.monotonic) {
+            doubted_seconds = doubted_seconds.max(seconds.saturating_sub(confirmed));
         }
+        let recent_jumps = state.jumped_since(now.monotonic - state.delay.seconds);
         PurgeTime {
             seconds,
             is_suspended: state.jump_observed_at.is_some() || state.is_suspended_by_owner,
-            steady_seconds: seconds - state.jumped_since(now.monotonic - state.delay.seconds),
+            steady_seconds: seconds - recent_jumps,
             doubted_seconds,
             monotonic: Duration::from_secs(now.monotonic.unsigned_abs()),
             delay: state.delay,
@@ -173,18 +235,65 @@ impl TrustedClock {
         let mut seconds = self.observe(&mut state, now);
         let probation_start = now.monotonic - PROBATION_SECONDS;
         seconds -= state.jumped_since(probation_start);
-        match (downtime, self.previous_run) {
+        match (downtime, self.startup.confirmed_at(now.monotonic)) {
             (Downtime::Trusted, _) => seconds += state.untrusted_downtime,
-            (Downtime::Doubted, Some(previous)) if previous.monotonic > probation_start => {
-                seconds = seconds.min(previous.wall_at(now.monotonic));
-            }
+            (Downtime::Doubted, Some(confirmed @ 1..)) => seconds = seconds.min(confirmed),
             (Downtime::Doubted, _) => {}
         }
         if seconds >= now.wall { wall_micros } else { wall_micros.min(seconds * 1_000_000) }
     }
 
+    /// Returns the doubt that the next run must take over. It omits what the expiry margin covers.
+    pub(crate) fn doubt(&self) -> ClockDoubt {
+        let mut state = self.lock();
+        let now = ClockReading::now(self.clock.as_ref());
+        let seconds = self.observe(&mut state, now);
+        let mut confirmed = seconds - state.jumped_since(now.monotonic - PROBATION_SECONDS);
+        let mut ends_at = state.small_jumps.back().map_or(0, |(at, _)| at + PROBATION_SECONDS);
+        if let Some(jump) = state.jump_observed_at {
+            ends_at = ends_at.max(jump.monotonic + STABLE_SECONDS);
+        }
+        if let Some(at_startup) = self.startup.confirmed_at(now.monotonic) {
+            confirmed = confirmed.min(at_startup);
+            ends_at = ends_at.max(self.startup.ends_at);
+        }
+        if now.wall.saturating_sub(confirmed) <= self.jump_max_seconds {
+            return ClockDoubt::default();
+        }
+        ClockDoubt { confirmed, until: now.wall_at(ends_at) }
+    }
+
+    /// Returns whether a request with this time may precede a backward step of the clock.
+    #[inline]
+    pub(crate) fn may_precede_correction(&self, request_micros: i64) -> bool {
+        request_micros < self.corrected_until_micros.load(Ordering::Relaxed)
+    }
+
+    /// Returns the time of the last backward step, in corrected seconds since the Unix epoch.
+    pub(crate) fn corrected_at(&self) -> Option<i64> {
+        self.lock().correction.map(|correction| correction.at)
+    }
+
+    fn detect_correction(&self, state: &mut ClockState, now: ClockReading) {
+        let last = std::mem::replace(&mut state.last_reading, now);
+        let from = last.wall_at(now.monotonic);
+        if from.saturating_sub(now.wall) <= READING_ERROR_SECONDS {
+            return;
+        }
+        let mut correction = Correction { at: now.wall_at(last.monotonic), from };
+        if let Some(earlier) = state.correction.filter(|earlier| earlier.from > now.wall) {
+            correction.at = correction.at.min(earlier.at);
+            correction.from = correction.from.max(earlier.from);
+        }
+        state.correction = Some(correction);
+        // Other nodes may have been corrected later.
+        let until = correction.from.saturating_add(state.delay.seconds);
+        self.corrected_until_micros.store(until.saturating_mul(1_000_000), Ordering::Relaxed);
+    }
+
     /// Checks a reading for a jump, and returns the trusted time.
     fn observe(&self, state: &mut ClockState, now: ClockReading) -> i64 {
+        self.detect_correction(state, now);
         let expected = state.last_trusted.wall_at(now.monotonic);
         let jump = now.wall.saturating_sub(expected);
         if jump > self.jump_max_seconds {
@@ -229,9 +338,12 @@ impl TrustedClock {
         state.jump_observed_at = None;
     }
 
-    /// Suspends purging whatever the clock shows, or ends that.
+    /// Suspends purging whatever the clock shows, or ends that. It also reads the clock, so that an
+    /// idle engine notices a jump that is corrected later.
     pub(crate) fn suspend(&self, is_suspended: bool) {
-        self.lock().is_suspended_by_owner = is_suspended;
+        let mut state = self.lock();
+        self.observe(&mut state, ClockReading::now(self.clock.as_ref()));
+        state.is_suspended_by_owner = is_suspended;
     }
 
     pub(crate) fn set_delay(&self, delay: PurgeDelay) {
@@ -259,13 +371,51 @@ mod tests {
 
     fn clocks(last_trusted_time: i64) -> (Arc<ManualClock>, TrustedClock) {
         let clock = Arc::new(ManualClock::new(START * 1_000_000));
+        let purge_clock = start(&clock, last_trusted_time, ClockDoubt::default());
+        (clock, purge_clock)
+    }
+
+    fn start(clock: &Arc<ManualClock>, trusted_time: i64, doubt: ClockDoubt) -> TrustedClock {
         let options = Options {
             clock_gap_max_seconds: 1000,
             clock_jump_max_seconds: 60,
             ..Options::new("/data")
         };
-        let purge_clock = TrustedClock::new(clock.clone(), last_trusted_time, &options);
-        (clock, purge_clock)
+        let manifest =
+            ManifestState { trusted_time, clock_doubt: Some(doubt), ..Default::default() };
+        TrustedClock::new(clock.clone(), &manifest, &options)
+    }
+
+    /// Restarts after a downtime of `seconds`.
+    fn restart(clock: &Arc<ManualClock>, previous: &TrustedClock, seconds: u64) -> TrustedClock {
+        let (time, doubt) = (previous.now().seconds, previous.doubt());
+        clock.advance(Duration::from_secs(seconds));
+        start(clock, time, doubt)
+    }
+
+    #[test]
+    fn restarts_neither_end_nor_prolong_a_doubt() {
+        for last_trusted_time in [0, START - 900] {
+            let (clock, mut purge_clock) = clocks(last_trusted_time);
+            for _ in 1..HOUR / 50 {
+                purge_clock = restart(&clock, &purge_clock, 50);
+                assert_eq!(purge_clock.now().before(0), last_trusted_time);
+            }
+            purge_clock = restart(&clock, &purge_clock, 50);
+            assert_eq!(purge_clock.now().before(60), START + 3600 - 60);
+        }
+    }
+
+    #[test]
+    fn jump_is_doubted_for_a_day_across_restarts() {
+        let (clock, purge_clock) = clocks(START);
+        jump(&clock, 500);
+        let purge_clock = restart(&clock, &purge_clock, 0);
+        let purge_clock = restart(&clock, &purge_clock, 0);
+        clock.advance(Duration::from_secs(23 * HOUR));
+        assert_eq!(purge_clock.now().before(0), START + 23 * 3600);
+        clock.advance(Duration::from_secs(HOUR));
+        assert_eq!(purge_clock.now().before(0), START + 24 * 3600 + 500);
     }
 
     /// Returns the purge time, and whether purging is suspended.

@@ -3,11 +3,11 @@
 //! A write can wait in a socket or a paused process for longer than any grace period. A table
 //! therefore raises its [`PurgeHorizon`] before it purges, and rejects the writes that were
 //! requested earlier. It also raises it when it takes over the result of another replica's purge:
-//! in an ingest or a repair.
+//! in an ingest or a repair. Each compaction records the horizon in the manifest.
 //!
 //! The *purge delay* keeps ordinary writes clear of the horizon. A tombstone is purged no earlier
-//! than that long after its deletion, and after the repair that covered it. A quarter of the delay
-//! allows for inexact request times, so a write is never rejected within the other three.
+//! than that long after its deletion, and after the repair that covered it. Half of the delay
+//! allows for inexact request times, so a write is never rejected within the other half.
 //!
 //! Only tables with [`only_purge_repaired`](crate::CompactionOptions::only_purge_repaired) take
 //! part. docs/decisions/0009-merkle-repair-and-tombstone-purging.md gives the argument.
@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use super::{Engine, EngineInner, PurgeTime, Table};
 use crate::error::{Error, ErrorKind};
+use crate::manifest::{Edit, ManifestState};
 use crate::model::TableId;
 use crate::options::{PurgeDelay, TableOptions};
 
 const SECOND_MICROS: i64 = 1_000_000;
 /// A request time may be too late by this fraction of the purge delay.
-const MARGIN_DIVISOR: i64 = 4;
+const MARGIN_DIVISOR: i64 = 2;
 
 /// When the data of a write was known to be current, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,13 @@ impl RequestTime {
     fn micros(self) -> i64 {
         let (RequestTime::Written(micros) | RequestTime::Read(micros)) = self;
         micros
+    }
+
+    fn with_micros(self, micros: i64) -> RequestTime {
+        match self {
+            RequestTime::Written(_) => RequestTime::Written(micros),
+            RequestTime::Read(_) => RequestTime::Read(micros),
+        }
     }
 }
 
@@ -129,9 +137,44 @@ impl EngineInner {
         });
     }
 
+    /// Returns the edit that makes the table's horizon survive a restart. The grace period cannot
+    /// replace it: a replica may learn of a longer one only after it has purged.
+    pub(crate) fn purge_horizon_edit(&self, table: &Table) -> Option<Edit> {
+        let micros = table.purge_horizon.written.load(Ordering::SeqCst);
+        let is_recorded = micros > i64::MIN && self.records_purge_state.load(Ordering::Relaxed);
+        is_recorded.then_some(Edit::PurgeHorizon { table: table.id, micros })
+    }
+
+    pub(super) fn restore_purge_horizons(&self, manifest: &ManifestState) {
+        // A later horizon stems from a wrong clock, and would reject hints until it has passed.
+        let now_micros = self.clock.wall_micros();
+        for table in self.tables.load().values() {
+            let stored = manifest.tables.get(&table.id).and_then(|stored| stored.purge_horizon);
+            if let Some(micros) = stored {
+                table.purge_horizon.written.fetch_max(micros.min(now_micros), Ordering::SeqCst);
+            }
+        }
+    }
+
     #[inline]
-    pub(super) fn is_delayed(&self, table: &Table, time: RequestTime) -> bool {
+    pub(super) fn is_delayed(&self, table: &Table, mut time: RequestTime) -> bool {
+        if self.purge_clock.may_precede_correction(time.micros()) {
+            time = self.corrected(time);
+        }
         table.purge_horizon.is_after(time) && self.has_outlived_purge_delay(table, time)
+    }
+
+    /// Dates a request from the future back to the correction of the clocks, which followed it.
+    #[cold]
+    fn corrected(&self, time: RequestTime) -> RequestTime {
+        let PurgeTime { seconds, delay, .. } = self.purge_clock.now();
+        let latest = seconds.saturating_add(delay.seconds / MARGIN_DIVISOR);
+        match self.purge_clock.corrected_at() {
+            Some(at) if time.micros() / SECOND_MICROS > latest => {
+                time.with_micros(at.saturating_mul(SECOND_MICROS))
+            }
+            _ => time,
+        }
     }
 
     /// The horizon is ahead of the clock after a backward jump, and must not block new writes then.
@@ -146,7 +189,8 @@ impl EngineInner {
     #[cold]
     pub(super) fn reject_delayed_write(&self, table: &Table, time: RequestTime) -> Error {
         self.metrics.writes_too_old.add(1);
-        let age = self.purge_clock.now().seconds.saturating_sub(time.micros() / SECOND_MICROS);
+        let requested_at = self.corrected(time).micros() / SECOND_MICROS;
+        let age = self.purge_clock.now().seconds.saturating_sub(requested_at);
         let message = format!(
             "the write was requested {age} s ago, and a tombstone that deletes it may have been \
              purged since: send it again, and check the nodes' clocks if this persists"

@@ -60,7 +60,7 @@ mod write;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
@@ -140,6 +140,8 @@ pub(crate) struct EngineInner {
     pub(crate) cache: Arc<BlockCache>,
     pub(crate) memory: Arc<MemtablePool>,
     pub(crate) purge_clock: TrustedClock,
+    /// See [`Engine::record_purge_state`].
+    records_purge_state: AtomicBool,
     pub(crate) metrics: Metrics,
     pub(crate) tables: TableRegistry,
     pub(crate) compactions: CompactionScheduler,
@@ -243,6 +245,12 @@ impl EngineInner {
         let time = self.purge_clock.now();
         if !time.is_suspended {
             edits.push(Edit::TrustedTime { seconds: time.seconds });
+        }
+        if self.records_purge_state.load(Ordering::Relaxed) {
+            let doubt = self.purge_clock.doubt();
+            if self.manifest.state().clock_doubt != Some(doubt) {
+                edits.push(Edit::ClockDoubt(doubt));
+            }
         }
         edits.push(Edit::LogDurable { position: self.log.durable() });
         edits
@@ -664,6 +672,17 @@ impl Engine {
     /// purging.
     pub fn guarded_micros(&self, downtime: Downtime) -> i64 {
         self.inner.purge_clock.guarded_micros(downtime)
+    }
+
+    /// Makes the manifest record, from now on, what the tables have purged and whether the clock is
+    /// in doubt, so that both survive a restart. Release 0.9.0 cannot read such a manifest.
+    pub fn record_purge_state(&self) {
+        self.inner.records_purge_state.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether [`Engine::record_purge_state`] has been called for this directory.
+    pub fn records_purge_state(&self) -> bool {
+        self.inner.records_purge_state.load(Ordering::Relaxed)
     }
 
     /// Returns an upper bound for the clock by which any run has purged tombstones, in seconds since

@@ -86,7 +86,7 @@ pub(super) fn open(
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
     remove_garbage(&manifest, &metrics, &tables)?;
     let state = manifest.state();
-    let purge_clock = TrustedClock::new(clock.clone(), state.trusted_time, &options);
+    let purge_clock = TrustedClock::new(clock.clone(), &state, &options);
     let inner = Arc::new(EngineInner {
         flushes: FlushScheduler::new(&options, clock.clone(), memory.clone(), worklists.clone()),
         worklists,
@@ -94,6 +94,7 @@ pub(super) fn open(
         disk_space: DiskSpace::new(manifest.clone(), memory.clone(), options.segment_bytes),
         options,
         purge_clock,
+        records_purge_state: state.clock_doubt.is_some().into(),
         clock,
         log,
         manifest,
@@ -108,6 +109,7 @@ pub(super) fn open(
         log_corruption: OnceLock::new(),
         discarded_index_files,
     });
+    inner.restore_purge_horizons(&state);
     let corruption = replay(&inner, log_replay, &state)?;
     if !corruption.is_empty() {
         inner.require_full_repair()?;

@@ -26,6 +26,8 @@
 //! | 21 | incomplete ranges | table, count, token ranges that lost data to corruption |
 //! | 22 | late writes | table, count, each with zigzag repair start, two tokens and a timestamp |
 //! | 23 | repair started | table, zigzag time: raises the latest repair start |
+//! | 24 | clock doubt | two zigzag times: the last confirmed one, and the end of the doubt |
+//! | 25 | purge horizon | table, zigzag time: the earliest request time that the table accepts |
 //!
 //! In a cleanup, each token range is a pair of zigzag varints. Partitions in those inclusive ranges
 //! are removed from log records before the position and from the listed SSTables.
@@ -56,6 +58,16 @@ pub(crate) struct LateTombstones {
 /// The lowest timestamp that arrived after a repair start, in seconds since the Unix epoch, in an
 /// inclusive token range (see `engine::late_writes`).
 pub(crate) type LateWrites = BTreeMap<(i64, (Token, Token)), i64>;
+
+/// An advance of the wall clock that may be a jump (see `engine::clock`). Times are in seconds since
+/// the Unix epoch, and both are 0 if there is none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClockDoubt {
+    /// The time without the advance, or 0 for a new engine.
+    pub(crate) confirmed: i64,
+    /// The wall time from which the advance counts.
+    pub(crate) until: i64,
+}
 
 /// One change to the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,6 +106,13 @@ pub(crate) enum Edit {
     },
     TrustedTime {
         seconds: i64,
+    },
+    /// Replaces the previous value.
+    ClockDoubt(ClockDoubt),
+    /// Replaces the previous value. In microseconds since the Unix epoch.
+    PurgeHorizon {
+        table: TableId,
+        micros: i64,
     },
     LogCreated,
     LogDurable {
@@ -169,6 +188,8 @@ const LATE_TOMBSTONES: u8 = 20;
 const INCOMPLETE_RANGES: u8 = 21;
 const LATE_WRITES: u8 = 22;
 const REPAIR_STARTED: u8 = 23;
+const CLOCK_DOUBT: u8 = 24;
+const PURGE_HORIZON: u8 = 25;
 /// Maximum length of a commit log file name.
 const NAME_BYTES_MAX: usize = 255;
 
@@ -247,6 +268,15 @@ impl Edit {
             Edit::RepairStarted { table, seconds } => {
                 put_varints(out, REPAIR_STARTED, &[table.0.into()]);
                 out.put_zigzag(*seconds);
+            }
+            Edit::ClockDoubt(ClockDoubt { confirmed, until }) => {
+                put_varints(out, CLOCK_DOUBT, &[]);
+                out.put_zigzag(*confirmed);
+                out.put_zigzag(*until);
+            }
+            Edit::PurgeHorizon { table, micros } => {
+                put_varints(out, PURGE_HORIZON, &[table.0.into()]);
+                out.put_zigzag(*micros);
             }
             Edit::LateWrites { table, late } => {
                 put_varints(out, LATE_WRITES, &[table.0.into(), late.len() as u64]);
@@ -342,6 +372,13 @@ impl Edit {
             REPAIR_STARTED => {
                 Edit::RepairStarted { table: read_table_id(reader)?, seconds: reader.zigzag()? }
             }
+            CLOCK_DOUBT => Edit::ClockDoubt(ClockDoubt {
+                confirmed: reader.zigzag()?,
+                until: reader.zigzag()?,
+            }),
+            PURGE_HORIZON => {
+                Edit::PurgeHorizon { table: read_table_id(reader)?, micros: reader.zigzag()? }
+            }
             LATE_WRITES => {
                 Edit::LateWrites { table: read_table_id(reader)?, late: read_late_writes(reader)? }
             }
@@ -388,6 +425,12 @@ impl fmt::Display for Edit {
             }
             Edit::ReserveIds { next } => write!(f, "reserve SSTable ids below {next}"),
             Edit::TrustedTime { seconds } => write!(f, "time {seconds} s"),
+            Edit::ClockDoubt(ClockDoubt { confirmed, until }) => {
+                write!(f, "time after {confirmed} s is in doubt until {until} s")
+            }
+            Edit::PurgeHorizon { table, micros } => {
+                write!(f, "table {}: purge horizon at {micros} us", table.0)
+            }
             Edit::LogCreated => write!(f, "commit log created"),
             Edit::LogDurable { position } => {
                 write!(f, "commit log durable up to {}", position.0)
@@ -512,6 +555,8 @@ mod tests {
             Edit::FlushedInterval { table, start: LogPosition(0), end: LogPosition(300) },
             Edit::ReserveIds { next: 1025 },
             Edit::TrustedTime { seconds: -5 },
+            Edit::ClockDoubt(ClockDoubt { confirmed: 3, until: 700 }),
+            Edit::PurgeHorizon { table, micros: i64::MIN },
             Edit::LogCreated,
             Edit::LogDurable { position },
             Edit::LogClosed { files: vec!["segment-1.log".to_owned(), String::new()] },

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::edit::{Edit, LateTombstones, LateWrites, TokenRanges};
+use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites, TokenRanges};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
 use crate::persistent_map::PersistentMap;
@@ -17,6 +17,8 @@ pub(crate) struct ManifestState {
     pub(crate) reserved_id_limit: u64,
     /// Latest trusted wall clock, seconds since the epoch; 0 if none was recorded.
     pub(crate) trusted_time: i64,
+    /// `None` until the engine may record its purge state.
+    pub(crate) clock_doubt: Option<ClockDoubt>,
     /// Whether the commit log has been created.
     pub(crate) has_log: bool,
     /// Position up to which the commit log is known to be durable.
@@ -48,6 +50,9 @@ pub(crate) struct TableState {
     pub(crate) cleanups: Vec<PendingCleanup>,
     pub(crate) late_tombstones: LateTombstones,
     pub(crate) late_writes: LateWrites,
+    /// The earliest request time that the table accepted at its last compaction, in microseconds
+    /// since the Unix epoch.
+    pub(crate) purge_horizon: Option<i64>,
     /// Token ranges that lost data to corruption. Ascending and disjoint.
     pub(crate) incomplete: TokenRanges,
 }
@@ -131,6 +136,7 @@ impl ManifestState {
                     cleanups: Vec::new(),
                     late_tombstones: LateTombstones::default(),
                     late_writes: LateWrites::new(),
+                    purge_horizon: None,
                     incomplete: Vec::new(),
                 };
                 self.tables.insert(*table, Arc::new(state));
@@ -198,6 +204,10 @@ impl ManifestState {
             }
             Edit::ReserveIds { next } => self.reserved_id_limit = self.reserved_id_limit.max(*next),
             Edit::TrustedTime { seconds } => self.trusted_time = self.trusted_time.max(*seconds),
+            Edit::ClockDoubt(doubt) => self.clock_doubt = Some(*doubt),
+            Edit::PurgeHorizon { table, micros } => {
+                self.table_mut(table)?.purge_horizon = Some(*micros);
+            }
             Edit::LogCreated => self.has_log = true,
             Edit::LogClosed { files } => self.log_files.clone_from(files),
             Edit::LogGaps { positions } => self.log_gaps.clone_from(positions),
@@ -217,6 +227,7 @@ impl ManifestState {
             Edit::ReserveIds { next: self.reserved_id_limit },
             Edit::TrustedTime { seconds: self.trusted_time },
         ];
+        edits.extend(self.clock_doubt.map(Edit::ClockDoubt));
         if self.has_log {
             edits.push(Edit::LogCreated);
             edits.push(Edit::LogDurable { position: self.log_durable });
@@ -251,6 +262,7 @@ impl ManifestState {
             if !state.late_writes.is_empty() {
                 edits.push(Edit::LateWrites { table, late: state.late_writes.clone() });
             }
+            edits.extend(state.purge_horizon.map(|micros| Edit::PurgeHorizon { table, micros }));
             if !state.incomplete.is_empty() {
                 edits.push(Edit::IncompleteRanges { table, tokens: state.incomplete.clone() });
             }
@@ -320,11 +332,13 @@ mod tests {
             Edit::Instance([3; 8]),
             Edit::ReserveIds { next: 7 },
             Edit::TrustedTime { seconds: 99 },
+            Edit::ClockDoubt(ClockDoubt { confirmed: 9, until: 999 }),
             Edit::LogCreated,
             Edit::LogDurable { position: LogPosition(4711) },
             Edit::LogClosed { files: vec!["segment".to_owned()] },
             Edit::LogGaps { positions: BTreeSet::from([LogPosition(3)]) },
             create(),
+            Edit::PurgeHorizon { table: TABLE, micros: 88 },
             add(1),
             add(2),
             add(3),

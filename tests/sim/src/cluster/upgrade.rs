@@ -84,6 +84,9 @@ fn new_level_usage(node: &Node) -> Option<String> {
             return Some(format!("stores {}", table.name));
         }
     }
+    if node.engine().records_purge_state() {
+        return Some("records its purge state".to_owned());
+    }
     let state = node.metadata().state();
     let is_new = |table: &&Arc<Table>| {
         table.is_view()

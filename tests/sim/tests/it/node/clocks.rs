@@ -340,6 +340,57 @@ fn read_repair_during_a_jump_drops_no_values() {
     assert_eq!(cluster.count_rows(0, select, Consistency::All), 1);
 }
 
+/// Writes rows that expire in a day, and makes all clocks jump past that while `disrupt` runs
+/// and every node compacts.
+fn assert_row_outlives_jump(cluster: &SimCluster, disrupt: impl Fn()) {
+    let step_machines = |micros| {
+        for machine in &cluster.machines {
+            machine.group.step_wall_clock(micros);
+        }
+        cluster.run_for(15 * SECOND);
+    };
+    cluster.create_keyspace("k", 1);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY, v int) WITH gc_grace_seconds = 0");
+    for row in 0..20 {
+        run(cluster, 0, &format!("INSERT INTO k.t (a, v) VALUES ({row}, 1) USING TTL 86400"));
+    }
+    step_machines(48 * HOUR_MICROS);
+    disrupt();
+    cluster.run_for(15 * SECOND);
+    for node in cluster.nodes() {
+        flush(cluster, node);
+        compact(cluster, node);
+    }
+    step_machines(-48 * HOUR_MICROS);
+    await_trusted(cluster);
+    assert_eq!(cluster.count_rows(0, "SELECT v FROM k.t", Consistency::All), 20);
+}
+
+#[test]
+fn rows_outlive_several_restarts_during_a_jump() {
+    let cluster = SimCluster::new(5, 2).start_all();
+    assert_row_outlives_jump(&cluster, || {
+        for _ in 0..3 {
+            cluster.restart(1);
+            cluster.await_all_up();
+            await_trusted(&cluster);
+            flush(&cluster, 1);
+        }
+    });
+}
+
+#[test]
+fn rows_outlive_a_join_during_a_jump() {
+    let cluster = SimCluster::new(5, 2).configure(|_, config| config.cluster.seeds.truncate(1));
+    cluster.start(0);
+    cluster.await_serving([0]);
+    assert_row_outlives_jump(&cluster, || {
+        cluster.start(1);
+        cluster.await_serving([1]);
+        cluster.run_until("node 1 has joined", || cluster.normal_member_count(0) == 2);
+    });
+}
+
 #[test]
 fn hints_survive_a_jump() {
     let cluster = start(3);
