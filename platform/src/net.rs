@@ -69,6 +69,10 @@ pub trait Listener: Send {
     /// Returns the bound address, including the assigned port.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 
+    /// Makes the connections that are accepted from now on fail once their peer has acknowledged
+    /// nothing for `timeout`, which must be at least three seconds. Only TCP has such outages.
+    fn set_outage_timeout(&mut self, _timeout: Duration) {}
+
     /// Polls for the next connection and its peer address.
     fn poll_accept(
         &mut self,

@@ -116,6 +116,7 @@ impl Applier for EngineApplier {
         if let Some(keyring) = keyring {
             self.install_keys(keyring, new_state)?;
         }
+        crate::store::enable_engine_formats(&self.engine, new_state.feature_level);
         for table in local_tables::at_level(new_state.feature_level) {
             if table.feature_level > 0 && self.engine.table_stats(table.id).is_none() {
                 let (id, keyspace, options) = table.engine_table();

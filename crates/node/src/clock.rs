@@ -85,13 +85,20 @@ impl GuardedClock {
     /// Returns the system time in microseconds since the Unix epoch, or `None` if it is suspect.
     #[inline]
     pub(crate) fn checked_micros(&self) -> Option<i64> {
+        self.checked_reading().map(|(wall_micros, _)| wall_micros)
+    }
+
+    /// Like [`Self::checked_micros`], but also returns a monotonic time that was read afterwards.
+    #[inline]
+    pub(crate) fn checked_reading(&self) -> Option<(i64, Duration)> {
         let wall_micros = self.system.wall_micros();
-        if self.is_trusted(origin(wall_micros, self.system.monotonic())) {
-            return Some(wall_micros);
+        let monotonic = self.system.monotonic();
+        if self.is_trusted(origin(wall_micros, monotonic)) {
+            return Some((wall_micros, monotonic));
         }
         // The thread may only have been paused between the two readings.
         let origin = self.system_origin();
-        self.is_trusted(origin).then(|| self.time_from(origin))
+        self.is_trusted(origin).then(|| (self.time_from(origin), self.system.monotonic()))
     }
 
     /// Returns whether the system clock is suspect.

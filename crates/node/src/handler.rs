@@ -264,10 +264,8 @@ impl Handler for RequestHandler {
             cql_lite::wire::Request::Execute(execute) => {
                 let statements = &self.shared.state.statements;
                 let key = execute.id.first_chunk();
-                key.and_then(|key| statements.get(key, &client.identity)).is_some_and(|cached| {
-                    let operation_type = cached.prepared.operation_type();
-                    matches!(operation_type, OperationType::Read | OperationType::Range)
-                })
+                let cached = key.and_then(|key| statements.get(key, &client.identity));
+                cached.is_some_and(|cached| is_select(&cached.prepared))
             }
             _ => false,
         }
@@ -427,8 +425,14 @@ impl RequestHandler {
     where
         F: FnOnce(&RequestContext, &mut Budget, &mut ResponseWriter<'_>) -> Result<Execution>,
     {
-        let now_micros = match self.shared.status.clock.checked_micros() {
-            Some(now_micros) => now_micros,
+        let now_micros = match self.shared.status.clock.checked_reading() {
+            Some((_, now))
+                if self.shared.status.may_have_been_held_up(connection.client, now)
+                    && summary.is_none_or(|summary| may_write(summary.prepared)) =>
+            {
+                return self.reject(out, ServingStatus::held_up_error());
+            }
+            Some((now_micros, _)) => now_micros,
             // Drivers, operators and health checks must still be able to connect.
             None if summary.is_some_and(|summary| summary.prepared.is_introspection()) => {
                 self.services().clock.wall_micros()
@@ -711,6 +715,14 @@ fn reject_lookup(
     context.needs_restart = error.needs_restart();
     out.error(&ErrorBody::from(error));
     HandlerOutcome::RESPONDED
+}
+
+fn is_select(prepared: &Prepared) -> bool {
+    matches!(prepared.operation_type(), OperationType::Read | OperationType::Range)
+}
+
+fn may_write(prepared: &Prepared) -> bool {
+    !is_select(prepared) && !prepared.is_introspection()
 }
 
 fn unprepared(id: &[u8]) -> Error {

@@ -48,6 +48,7 @@ mod metrics;
 mod native_transport;
 mod node;
 mod open;
+mod pause;
 mod purge_delay;
 mod queues;
 mod readiness;

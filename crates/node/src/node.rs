@@ -435,6 +435,7 @@ impl Node {
         let status = ServingStatus {
             runs: store.runs.clone(),
             clock: store.guarded_clock.clone(),
+            pauses: store.pauses.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
             gossip,

@@ -7,10 +7,19 @@ use helenus_storage::PurgeDelay;
 
 use crate::config::Config;
 
-/// The engine allows for an error in request times of a quarter of the delay.
+/// The engine allows for an error in request times of half of the delay. One quarter covers clock
+/// skew and the wait on the coordinator, and the other a pause before the request is read.
 const DELAY_PER_ERROR: u32 = 4;
 /// A range read may repair a page that it requested at its start.
-const DELAY_PER_RANGE_TIMEOUT: u32 = 2;
+const DELAY_PER_RANGE_TIMEOUT: u32 = 3;
+/// The checks of the clock can be this far apart without a pause.
+const PAUSE_MIN: Duration = Duration::from_secs(3);
+
+/// Returns the longest pause that `delay` allows for, or `None` if no other node waits to purge.
+pub(crate) fn pause_max(delay: PurgeDelay) -> Option<Duration> {
+    let share = Duration::from_secs(delay.seconds.unsigned_abs()) / DELAY_PER_ERROR;
+    delay.is_awaited.then(|| share.max(PAUSE_MIN))
+}
 
 /// The settings from which the purge delay follows, apart from the timeouts.
 #[derive(Clone, Copy)]

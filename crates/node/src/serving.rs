@@ -1,20 +1,24 @@
 //! Decides whether the node accepts client statements.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::error::{Error, ErrorKind};
 use helenus_storage::Engine;
+use helenus_transport::Client;
 
 use crate::clock::{GuardedClock, VOTERS_MIN};
 use crate::failure_policy::FailureState;
+use crate::pause::PauseDetector;
 use crate::rollback;
 use crate::run_history::RunHistory;
 
 /// The conditions under which a node rejects all statements.
 pub(crate) struct ServingStatus {
     pub(crate) clock: Arc<GuardedClock>,
+    pub(crate) pauses: Arc<PauseDetector>,
     pub(crate) engine: Engine,
     pub(crate) runs: Arc<RunHistory>,
     pub(crate) metadata: Arc<Metadata>,
@@ -33,6 +37,25 @@ impl ServingStatus {
     pub(crate) fn suspect_clock_error(&self) -> Error {
         let reason = self.clock.describe_suspicion();
         Error::new(ErrorKind::Bootstrapping, format!("The node serves no requests: {reason}"))
+    }
+
+    /// Returns whether a request of `client` that is read at the monotonic time `now` may have waited
+    /// for too long during a pause of this process.
+    #[inline]
+    pub(crate) fn may_have_been_held_up(&self, client: &Client, now: Duration) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if helenus_common::fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
+            return false;
+        }
+        client.connected_at.is_some_and(|at| self.pauses.may_have_held_up(at, now))
+    }
+
+    /// Returns the error for such a request. Its kind makes drivers try another node.
+    #[cold]
+    pub(crate) fn held_up_error() -> Error {
+        let message = "The node has been paused, so the request may be too old to execute: \
+                       send it again";
+        Error::new(ErrorKind::Bootstrapping, message)
     }
 
     /// Returns whether the node accepts client statements.

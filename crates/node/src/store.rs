@@ -30,6 +30,7 @@ use crate::clock::GuardedClock;
 use crate::config::{Config, DurabilityMode};
 use crate::encryption::unlock;
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
+use crate::pause::PauseDetector;
 use crate::purge_delay::PurgeDelayPolicy;
 use crate::repair_times::RepairTimesApplier;
 use crate::run_history::RunHistory;
@@ -74,6 +75,7 @@ pub struct LocalStore {
     pub clock: Arc<dyn Clock>,
     /// The same clock, with its checks.
     pub(crate) guarded_clock: Arc<GuardedClock>,
+    pub(crate) pauses: Arc<PauseDetector>,
     /// Whether acknowledged writes may have been lost before this run.
     pub(crate) may_have_lost_writes: AtomicBool,
     /// Whether the previous run may have ended with unflushed hints.
@@ -191,6 +193,7 @@ impl LocalStore {
             task_registry: Arc::new(TaskRegistry::new(platform.clock.clone())),
             clock: platform.clock.clone(),
             guarded_clock: guarded_clock.clone(),
+            pauses: Arc::default(),
             may_have_lost_writes: AtomicBool::new(may_have_lost_writes),
             may_have_lost_hints: !stopped_cleanly,
             opened_at: locked_dir.started_at,
@@ -343,6 +346,14 @@ fn defer_unapplied_snapshots(
     Ok(deferred)
 }
 
+/// Lets the engine write the formats that the cluster's feature level allows.
+pub(crate) fn enable_engine_formats(engine: &Engine, feature_level: u32) {
+    const PURGE_STATE_LEVEL: u32 = 3;
+    if feature_level >= PURGE_STATE_LEVEL {
+        engine.record_purge_state();
+    }
+}
+
 /// Opens the engine for the current schema and redoes the truncations and cleanups after
 /// `applied_epoch`. The tables of `deferred` snapshots keep their data, and are withheld.
 fn open_engine(
@@ -366,6 +377,7 @@ fn open_engine(
     // Replay flushes if the memtables fill up.
     let open = || Engine::open(options, disk, clock, random, &tables);
     let engine = crate::reserve::for_flush(open).map_err(engine_error)?;
+    enable_engine_formats(&engine, feature_level);
     deferred.withhold_all(&engine, &state).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.

@@ -277,4 +277,6 @@ pub struct Client {
     pub metadata_refresh: MetadataRefresh,
     /// How long the client's driver waits by default, if that is known to be short.
     pub driver_timeout: Option<Duration>,
+    /// The monotonic time at which it connected, or `None` if it calls the handler directly.
+    pub connected_at: Option<Duration>,
 }

@@ -59,7 +59,8 @@ impl Network for TokioNetwork {
         Box::pin(async move {
             let socket = bind_socket(address)?;
             let listener = socket.listen(LISTEN_BACKLOG)?;
-            Ok(Box::new(RealListener(listener)) as Box<dyn Listener>)
+            Ok(Box::new(RealListener { socket: listener, outage_timeout: None })
+                as Box<dyn Listener>)
         })
     }
 
@@ -97,20 +98,42 @@ fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-struct RealListener(TcpListener);
+/// Makes the kernel reset the connection if the peer acknowledges nothing for `timeout`.
+fn set_outage_timeout(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
+    const PROBES: u32 = 2;
+    sockopt::set_tcp_keepidle(stream, timeout / (PROBES + 1))?;
+    sockopt::set_tcp_keepintvl(stream, timeout / (PROBES + 1))?;
+    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    // Keepalive does not apply while sent data is unacknowledged.
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(stream, u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX))?;
+    Ok(())
+}
+
+struct RealListener {
+    socket: TcpListener,
+    outage_timeout: Option<Duration>,
+}
 
 impl Listener for RealListener {
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.socket.local_addr()
+    }
+
+    fn set_outage_timeout(&mut self, timeout: Duration) {
+        self.outage_timeout = Some(timeout);
     }
 
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<(Box<dyn Stream>, SocketAddr)>> {
-        let (stream, peer) = ready!(self.0.poll_accept(context))?;
-        // Fails only if the peer has already disconnected, which the first read reports.
+        let (stream, peer) = ready!(self.socket.poll_accept(context))?;
+        // These fail only if the peer has already disconnected, which the first read reports.
         let _ = stream.set_nodelay(true).and_then(|()| enable_keepalive(&stream));
+        if let Some(timeout) = self.outage_timeout {
+            let _ = set_outage_timeout(&stream, timeout);
+        }
         Poll::Ready(Ok((Box::new(RealStream::new(stream)), peer)))
     }
 }

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::BytesMut;
 
@@ -140,5 +141,22 @@ fn checking_a_port_never_accepts_a_connection() {
             let error = std::net::TcpStream::connect(address).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
         }
+    });
+}
+
+/// A peer that leaves its window closed acknowledges no data, like one that cannot be reached.
+#[cfg(target_os = "linux")]
+#[test]
+fn silent_peer_is_disconnected_after_the_outage_timeout() {
+    let runtime = TokioRuntime::new(1).unwrap();
+    runtime.block_on(async {
+        let mut listener = TokioNetwork.bind(LOCAL).await.unwrap();
+        listener.set_outage_timeout(Duration::from_secs(3));
+        let _client = TokioNetwork.connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut server, _) = poll_fn(|context| listener.poll_accept(context)).await.unwrap();
+        let write_forever = async {
+            while poll_fn(|context| server.poll_write(context, &[0; 4096])).await.is_ok() {}
+        };
+        tokio::time::timeout(Duration::from_secs(60), write_forever).await.unwrap();
     });
 }

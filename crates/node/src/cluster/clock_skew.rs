@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 
 use super::Membership;
 use crate::clock::{VOTERS_MIN, origin};
-use crate::purge_delay::PurgeDelayPolicy;
+use crate::purge_delay::{self, PurgeDelayPolicy};
 use crate::store::LocalStore;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -97,6 +97,7 @@ pub(super) async fn probe_addresses(
 }
 
 /// Decides which time the node trusts, and owns [`Condition::SuspectClock`] and the purge delay.
+/// Its checks are the ticks of the pause detector.
 pub(crate) struct ClockMonitor {
     pub(crate) store: Arc<LocalStore>,
     pub(crate) membership: Arc<Membership>,
@@ -156,7 +157,7 @@ impl ClockMonitor {
     /// Without a majority, nodes keep clocks that differ by any amount. Tombstones then wait longer,
     /// so that the writes of the slower clock are not taken for delayed ones.
     fn update_purge_delay(&self) {
-        let LocalStore { guarded_clock: clock, metadata, engine, .. } = &*self.store;
+        let LocalStore { guarded_clock: clock, metadata, engine, pauses, .. } = &*self.store;
         let mut skew_micros = 0;
         if !clock.has_majority() || !self.purge_delay.checks_clocks() {
             let offsets = self.skews.all().into_values();
@@ -164,7 +165,9 @@ impl ClockMonitor {
         }
         let has_peers = metadata.state().members.active().count() > 1;
         let skew = Duration::from_micros(skew_micros);
-        engine.set_purge_delay(self.purge_delay.delay(&self.timeouts, has_peers, skew));
+        let delay = self.purge_delay.delay(&self.timeouts, has_peers, skew);
+        engine.set_purge_delay(delay);
+        pauses.tick(clock.monotonic(), purge_delay::pause_max(delay));
     }
 
     /// Measures the clock of every live member, and trusts the time of the majority.

@@ -110,6 +110,10 @@ impl Listener for PortListener {
         self.inner.local_addr()
     }
 
+    fn set_outage_timeout(&mut self, timeout: std::time::Duration) {
+        self.inner.set_outage_timeout(timeout);
+    }
+
     fn poll_accept(
         &mut self,
         context: &mut Context<'_>,

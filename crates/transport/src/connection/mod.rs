@@ -211,6 +211,7 @@ impl Connection {
     pub fn new(services: Services, address: SocketAddr) -> Self {
         let version = ProtocolVersion::LATEST;
         let registration = services.clients.register(address);
+        let now = services.clock.monotonic();
         Connection {
             tables: TableRecorder::new(services.metrics.tables.clone()),
             reservation: ConnectionReservation::new(&services.memory),
@@ -225,7 +226,7 @@ impl Connection {
             has_unsent_output: false,
             memory_slot: WaiterSlot::default(),
             transferred_bytes: 0,
-            concurrency: ConcurrencyLimit::new(&services.limits, services.clock.monotonic()),
+            concurrency: ConcurrencyLimit::new(&services.limits, now),
             services,
             client: Client {
                 address,
@@ -235,6 +236,7 @@ impl Connection {
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
                 driver_timeout: None,
+                connected_at: Some(now),
             },
             stage: ConnectionStage::AwaitingStartup,
             login: Login::default(),

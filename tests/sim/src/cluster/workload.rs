@@ -410,15 +410,7 @@ impl ClientTask {
                 let message = format!("node {node} rejected {text}: {error:?}");
                 locked(&self.context.oracle).record_violation(message);
             }
-            Err(QueryError::Unknown(_)) => {
-                if self.has_short_grace() {
-                    // A node cannot tell a request that waited in its socket from a new one with an
-                    // old timestamp, which may undo a purged delete. A reset discards the request.
-                    let server = self.context.nodes[node].address.ip();
-                    self.context.network.reset(client_ip(self.workload, self.number), server);
-                }
-                self.connection = None;
-            }
+            Err(QueryError::Unknown(_)) => self.connection = None,
             _ => {}
         }
         result

@@ -15,6 +15,7 @@ use helenus_platform::net::Latency;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{WriteOrigin, WriteSpace, failure};
 use helenus_sim::SimCluster;
+use helenus_storage::RequestTime;
 use helenus_storage::model::{Deletion, MutationBuilder, MutationRef, RequestStamp};
 
 use super::insert_mutation;
@@ -204,6 +205,92 @@ fn delayed_read_repair_does_not_undo_an_old_delete() {
         purge(&cluster, 1, 2);
         (rows_after_healing(&cluster), rejected_writes(&cluster, 2))
     });
+}
+
+/// Returns the rows that come back after inserts have waited in the sockets of a paused coordinator.
+fn rows_after_pause() -> usize {
+    let cluster = start(3, 1, PLAIN);
+    let inserts: Vec<_> = (0..ROWS).map(|row| (cluster.connect(0), insert(row))).collect();
+    cluster.machines[0].group.pause();
+    let timestamp = Some(cluster.clock.wall_micros());
+    for (mut client, cql) in inserts {
+        cluster.spawn(async move {
+            let options = QueryOptions { consistency: One, timestamp, ..QueryOptions::default() };
+            drop(client.execute(&cql, options).await);
+        });
+    }
+    for row in 0..ROWS {
+        // Fails for the rows of node 0.
+        drop(cluster.execute(1, &format!("DELETE FROM k.t WHERE a = {row}"), One));
+    }
+    assert!(tombstones_after_compaction(&cluster, 2) > 0);
+    cluster.run_for(2 * PURGE_DELAY);
+    assert_eq!(tombstones_after_compaction(&cluster, 2), 0);
+    cluster.machines[0].group.resume();
+    cluster.run_for(5 * SECOND);
+    let rows = cluster.count_rows(2, "SELECT a FROM k.t", NodeLocal);
+    cluster.await_all_up();
+    cluster.execute(0, &insert(ROWS), One).unwrap();
+    rows
+}
+
+#[test]
+fn insert_that_waited_for_a_paused_coordinator_does_not_undo_a_purged_delete() {
+    assert_eq!(rows_after_pause(), 0);
+    assert!(InjectedFault::AcceptDelayedWrite.scope(rows_after_pause) > 0);
+}
+
+#[test]
+fn insert_from_clocks_that_were_ahead_does_not_undo_a_purged_delete() {
+    assert_rejected(|| {
+        let cluster = start(3, 1, PLAIN);
+        let step_all = |seconds: i64| {
+            for machine in &cluster.machines {
+                machine.group.step_wall_clock(seconds * SECOND_MICROS);
+            }
+            cluster.run_for(15 * SECOND);
+        };
+        let old_insert = |row| format!("{} USING TIMESTAMP 1", insert(row));
+        step_all(48 * 3600);
+        for row in 0..ROWS {
+            cluster.execute(0, &old_insert(row), All).unwrap();
+        }
+        cluster.partition_one_way(0, 2);
+        for row in 0..ROWS {
+            send(&cluster, 0, old_insert(row));
+        }
+        cluster.run_for(SECOND);
+        step_all(-48 * 3600);
+        delete_rows(&cluster, 1);
+        purge(&cluster, 1, 2);
+        (rows_after_healing(&cluster), rejected_writes(&cluster, 2))
+    });
+}
+
+#[test]
+fn sole_replica_that_missed_a_longer_grace_remembers_its_purge_after_a_restart() {
+    let cluster = start(3, 1, PLAIN);
+    cluster.partition(&[0]);
+    cluster.run_for(10 * SECOND);
+    cluster.execute(1, "ALTER TABLE k.t WITH gc_grace_seconds = 3600", One).unwrap();
+    cluster.run_for(PURGE_DELAY);
+    let received_micros = cluster.clock.wall_micros();
+    cluster.run_for(SECOND);
+    for row in 0..ROWS {
+        // Fails for the rows of other nodes.
+        drop(cluster.execute(0, &format!("DELETE FROM k.t WHERE a = {row}"), One));
+    }
+    assert!(tombstones_after_compaction(&cluster, 0) > 0);
+    cluster.run_for(2 * PURGE_DELAY);
+    assert_eq!(tombstones_after_compaction(&cluster, 0), 0);
+    cluster.heal();
+    let epoch = cluster.node(1).metadata().epoch();
+    cluster.run_until("node 0 catches up", || cluster.node(0).metadata().epoch() >= epoch);
+    cluster.restart(0);
+    cluster.await_all_up();
+    let node = cluster.node(0);
+    let table = node.metadata().schema().table("k", "t").unwrap().id;
+    assert!(node.engine().is_delayed(table, RequestTime::Written(received_micros)));
 }
 
 /// Has node 0 coordinate an insert that it received at `received_micros`.
