@@ -286,7 +286,30 @@ fn empty_seed_with_another_list_is_no_evidence() {
     cluster.run_for(Duration::from_secs(10));
     cluster.machines[2].group.resume();
     assert_eq!(cluster_count(&cluster), 1);
+}
+
+#[test]
+fn seed_waits_for_a_seed_that_does_not_list_it() {
+    let mut cluster = SimCluster::new(69, 3);
+    cluster.start_with_seeds(0, &[0, 1]);
+    cluster.start_with_seeds(1, &[2]);
+    cluster.start_with_seeds(2, &[1]);
     cluster.await_log(0, "seed 10.0.0.2:7000 belongs to no cluster yet, but has not contacted");
+    assert!(!cluster.is_serving(0));
+}
+
+#[test]
+fn empty_seed_does_not_deny_a_cluster_while_its_own_seed_is_silent() {
+    let mut cluster = cluster_of_the_highest_seed(70);
+    cluster.machines[2].group.pause();
+    cluster.start_with_seeds(0, &[0, 1]);
+    cluster.start_with_seeds(1, &[0, 1, 2]);
+    cluster.run_for(Duration::from_secs(10));
+    assert!(!cluster.is_serving(0), "node 0 has initialized a second cluster");
+    cluster.await_log(1, "no answer from seed 10.0.0.3:7000, which");
+    cluster.machines[2].group.resume();
+    assert_eq!(cluster_count(&cluster), 1);
+    assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", Consistency::One), 1);
 }
 
 #[test]
