@@ -5,6 +5,9 @@
 //! therefore initializes one only if every seed has answered that it knows of none. Of nodes that
 //! start together, only the seed with the lowest address does so, and only if the others list it
 //! and will therefore wait for it. The cost is that the first start needs every seed.
+//!
+//! The seed lists may differ, so a seed answers a lower address only once its own seeds have
+//! answered.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -61,7 +64,8 @@ impl std::fmt::Display for WaitReason {
                 write!(
                     formatter,
                     "no answer from seed {}, which may hold an existing cluster: start it, or \
-                     make it reachable. {SEED_REMEDY}",
+                     make it reachable. If it is running, its log says what it waits for. \
+                     {SEED_REMEDY}",
                     seeds.join(" and seed ")
                 )
             }
@@ -150,7 +154,11 @@ pub fn decide(
             && helenus_common::fault_injection::InjectedFault::InitializeWithSilentSeed
                 .is_active());
     if is_evidence_missing {
-        return InitDecision::Wait(WaitReason::SilentSeeds(silent));
+        // A seed that has queried this node is probably just waiting for the others itself.
+        let absent: Vec<SocketAddr> =
+            silent.iter().copied().filter(|seed| !is_seed_of(seed)).collect();
+        let named = if absent.is_empty() { silent } else { absent };
+        return InitDecision::Wait(WaitReason::SilentSeeds(named));
     }
     // A node with no configured seeds is its own only seed.
     let initializer = seeds.iter().min().copied().unwrap_or(local);

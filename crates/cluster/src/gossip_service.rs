@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -102,6 +102,18 @@ pub struct Announcement {
     pub values: Vec<(StateKey, Value)>,
 }
 
+/// The peers whose shadow rounds a node answers until it announces itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ShadowAnswers {
+    /// Every peer.
+    All,
+    /// The peers with a higher address. They list this node as a seed, so they do not initialize a
+    /// cluster.
+    HigherAddresses,
+    /// No peer.
+    Nobody,
+}
+
 enum Input {
     /// A message from the peer with the given address and host id.
     Message(SocketAddr, HostId, Bytes),
@@ -136,7 +148,7 @@ struct Shared {
     removed: Mutex<BTreeSet<HostId>>,
     /// The peers whose shadow rounds reached this node before it announced itself.
     shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
-    withholds_answers: AtomicBool,
+    shadow_answers: Mutex<ShadowAnswers>,
 }
 
 /// Handle to the running gossip service. Dropping it ends the task.
@@ -215,6 +227,10 @@ impl GossipService {
     /// Fails if the cluster name is invalid.
     pub fn start(options: GossipOptions) -> Result<GossipService, helenus_gossip::Error> {
         let (inbox, inputs) = channel::bounded(INBOX_CAPACITY);
+        let shadow_answers = match options.config.previous_cluster_id {
+            Some(_) => ShadowAnswers::All,
+            None => ShadowAnswers::HigherAddresses,
+        };
         let shared = Arc::new(Shared {
             local_id: options.host_id,
             view: ArcSwap::default(),
@@ -225,7 +241,7 @@ impl GossipService {
             fatal_error: OnceLock::new(),
             pending_states: Mutex::default(),
             shadow_requesters: Mutex::default(),
-            withholds_answers: AtomicBool::new(false),
+            shadow_answers: Mutex::new(shadow_answers),
             removed: Mutex::default(),
         });
         let runtime = options.runtime.clone();
@@ -295,10 +311,10 @@ impl GossipService {
         self.shared.shadow_requesters.lock().contains(peer)
     }
 
-    /// Sets whether this node ignores the shadow rounds of its peers until it announces itself.
-    /// Otherwise, an empty node answers that it knows of no cluster.
-    pub fn withhold_answers(&self, withholds: bool) {
-        self.shared.withholds_answers.store(withholds, Ordering::SeqCst);
+    /// Sets the peers that an empty node tells that it knows of no cluster. At first, these are
+    /// [`ShadowAnswers::HigherAddresses`].
+    pub fn set_shadow_answers(&self, answers: ShadowAnswers) {
+        *self.shared.shadow_answers.lock() = answers;
     }
 
     /// Leaves shadow mode and starts gossiping this node's state.
@@ -468,7 +484,7 @@ impl GossipTask {
                 let now = self.now();
                 if !self.is_announced && is_shadow_request(&bytes) {
                     self.record_shadow_request(from);
-                    if self.shared.withholds_answers.load(Ordering::SeqCst) {
+                    if !self.answers_shadow_request(from) {
                         return;
                     }
                 }
@@ -502,6 +518,14 @@ impl GossipTask {
             }
             Input::Wake => {}
             Input::Stop(reply) => self.stop(&reply),
+        }
+    }
+
+    fn answers_shadow_request(&self, from: SocketAddr) -> bool {
+        match *self.shared.shadow_answers.lock() {
+            ShadowAnswers::All => true,
+            ShadowAnswers::HigherAddresses => from > self.options.address,
+            ShadowAnswers::Nobody => false,
         }
     }
 

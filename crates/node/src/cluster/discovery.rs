@@ -17,6 +17,7 @@ use crate::open::{
 use crate::{OpenError, Platform};
 use helenus_cluster::cluster_init::{InitDecision, WaitReason, decide};
 use helenus_cluster::error::MetadataError;
+use helenus_cluster::gossip_service::ShadowAnswers;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{JoinRequest, JoinResponse, Metadata, join};
@@ -168,10 +169,13 @@ impl Discovery<'_> {
         let gossip = &self.messaging.gossip;
         let local = self.addresses.internode;
         let is_seed_of = |peer: &SocketAddr| gossip.is_seed_of(peer);
+        if matches!(rule, InitRule::Timeout(_)) {
+            gossip.set_shadow_answers(ShadowAnswers::All);
+        }
         let mut report = self.query(seeds).await?;
         // Seeds that reject this node look as if they were down. One misconfigured seed among
-        // others must not stop it.
-        if report.responses.is_empty() {
+        // others must not stop it, even if those withhold their answers.
+        if report.responses.is_empty() && !seeds.addresses.iter().any(is_seed_of) {
             self.messaging.check_authenticated(1)?;
         }
         let mut action = apply_init_rule(local, seeds, &report, is_seed_of);
@@ -190,12 +194,23 @@ impl Discovery<'_> {
         if is_candidate(&action) && !report.responses.is_empty() {
             // Two nodes may each take itself for the lowest seed, if an address has changed. Each
             // stops answering before it asks again, so at most one of them gets all answers.
-            gossip.withhold_answers(true);
+            gossip.set_shadow_answers(ShadowAnswers::Nobody);
             report = self.query(seeds).await?;
             action = apply_init_rule(local, seeds, &report, is_seed_of);
         }
         update_members(members, seeds, &report);
-        gossip.withhold_answers(is_candidate(&action) || !members.is_empty());
+        let has_unasked_seed = !seeds.unresolved.is_empty() || seeds.shared_address.is_some();
+        let has_silent_seed = matches!(action, InitDecision::Wait(WaitReason::SilentSeeds(_)));
+        let answers = if is_candidate(&action) || !members.is_empty() {
+            ShadowAnswers::Nobody
+        } else if has_unasked_seed || has_silent_seed {
+            // The initializer may not list the missing seed. Withholding in one direction only
+            // keeps two seeds from waiting for each other.
+            ShadowAnswers::HigherAddresses
+        } else {
+            ShadowAnswers::All
+        };
+        gossip.set_shadow_answers(answers);
         Ok(action)
     }
 
