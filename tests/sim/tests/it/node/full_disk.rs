@@ -1,15 +1,22 @@
 //! A full disk on one of three nodes is invisible to clients, whichever node coordinates. If all
-//! disks are full, the nodes still start, serve reads and drop tables.
+//! disks are full, the nodes still start, serve reads and drop tables. They also repair and purge,
+//! and finish logged batches and change capture.
 
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{ClearSnapshot, Ready};
+use helenus_admin::{AbortOperation, ClearSnapshot, Decommission, Ready, Repair};
+use helenus_common::fault_injection::InjectedFault;
 use helenus_common::health::Condition;
+use helenus_node::config::Config;
+use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
+use helenus_replica::batchlog;
 use helenus_sim::SimCluster;
 
+use super::insert_mutation;
 use super::sick_member::conditions;
+use super::tombstones::tombstones_after_compaction;
 
 const QUORUM: Consistency = Consistency::Quorum;
 const FULL_DISK_NODE: usize = 1;
@@ -238,4 +245,170 @@ fn node_warns_and_then_rejects_writes_before_the_disk_is_full() {
         cluster.run_until("the conditions end", || conditions(&cluster, 0).is_empty());
         insert(&cluster, 0).unwrap();
     }
+}
+
+/// Starts nodes without hints or scheduled repair, whose disks count as full at 1 MiB of data.
+fn limited_cluster(nodes: usize, change: fn(usize, &mut Config)) -> SimCluster {
+    let cluster = SimCluster::new(36, nodes).configure(|node, config| {
+        config.cluster.hints.window = Duration::ZERO;
+        config.repair.enabled = false;
+        config.compaction.purge_delay = Some(Duration::from_secs(8));
+        config.set("guardrails.data_disk_usage_percentage_warn_threshold", "40").unwrap();
+        config.set("guardrails.data_disk_usage_percentage_fail_threshold", "50").unwrap();
+        config.set("guardrails.data_disk_usage_max_disk_size", "2MiB").unwrap();
+        change(node, config);
+    });
+    let cluster = cluster.start_all();
+    cluster.create_keyspace("k", 3);
+    cluster.ddl(
+        "CREATE TABLE k.ballast (a int PRIMARY KEY, v text) WITH compression = {'enabled': false}",
+    );
+    // Let every node become a voter.
+    cluster.run_for(Duration::from_secs(10));
+    cluster
+}
+
+fn is_full(cluster: &SimCluster, node: usize) -> bool {
+    cluster.node(node).engine().disk_full().is_some()
+}
+
+/// Writes 20 kB to each replica that accepts them.
+fn write_ballast(cluster: &SimCluster, row: usize) {
+    let cql = format!("INSERT INTO k.ballast (a, v) VALUES ({row}, '{}')", "f".repeat(20_000));
+    drop(cluster.execute(0, &cql, Consistency::One));
+    cluster.run_for(Duration::from_millis(100));
+}
+
+fn fill_with_ballast(cluster: &SimCluster) {
+    let all_are_full = || cluster.nodes().all(|node| is_full(cluster, node));
+    for row in 0..400 {
+        write_ballast(cluster, row);
+        if all_are_full() {
+            // The flush that follows may end the shortage.
+            cluster.run_for(Duration::from_secs(6));
+        }
+        if all_are_full() {
+            return;
+        }
+    }
+    panic!("the disks do not fill up");
+}
+
+fn local_rows(cluster: &SimCluster, node: usize, table: &str) -> usize {
+    cluster.count_rows(node, &format!("SELECT a FROM k.{table}"), Consistency::NodeLocal)
+}
+
+#[test]
+fn full_cluster_repairs_and_purges_earlier_deletes() {
+    let cluster = limited_cluster(3, |_, _| {});
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY) WITH gc_grace_seconds = 0");
+    for row in 0..2 {
+        let cql = format!("INSERT INTO k.t (a) VALUES ({row})");
+        cluster.execute(0, &cql, Consistency::All).unwrap();
+    }
+    cluster.stop(2);
+    cluster.execute(0, "DELETE FROM k.t WHERE a = 0", QUORUM).unwrap();
+    cluster.run_for(Duration::from_secs(3));
+    cluster.start(2);
+    cluster.await_all_up();
+    fill_with_ballast(&cluster);
+    // A new delete needs space like any other write.
+    cluster.execute(0, "DELETE FROM k.t WHERE a = 1", Consistency::One).unwrap_err();
+    assert_eq!(local_rows(&cluster, 2, "t"), 2);
+
+    cluster.admin(0, Repair::default()).unwrap();
+    cluster.run_for(Duration::from_secs(12));
+    for node in cluster.nodes() {
+        assert_eq!(tombstones_after_compaction(&cluster, node), 0);
+        assert_eq!(local_rows(&cluster, node, "t"), 1);
+    }
+}
+
+#[test]
+fn full_cluster_recovers_by_itself_once_its_data_expires() {
+    let cluster = limited_cluster(3, |_, config| config.repair.enabled = true);
+    cluster.ddl("ALTER TABLE k.ballast WITH default_time_to_live = 120 AND gc_grace_seconds = 600");
+    fill_with_ballast(&cluster);
+    // Expired data is kept for at least an hour.
+    for _ in 0..90 {
+        if cluster.nodes().any(|node| is_full(&cluster, node)) {
+            cluster.run_for(Duration::from_secs(60));
+        }
+    }
+    cluster.execute(0, "INSERT INTO k.ballast (a) VALUES (0)", Consistency::All).unwrap();
+}
+
+#[test]
+fn large_repair_stops_before_a_full_replica_runs_out_of_space() {
+    let cluster = limited_cluster(3, |node, config| {
+        if node != 2 {
+            config.set("guardrails.data_disk_usage_max_disk_size", "1GiB").unwrap();
+        }
+    });
+    for row in 0..150 {
+        write_ballast(&cluster, row);
+    }
+    cluster.run_for(Duration::from_secs(6));
+    for coordinator in [0, 2, 0] {
+        let (result, elapsed) = cluster.timed(|| cluster.admin(coordinator, Repair::default()));
+        let message = result.unwrap_err();
+        assert!(message.contains("no space for the data of the repair"), "{message}");
+        assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
+    }
+    let rows = local_rows(&cluster, 2, "ballast");
+    assert!(rows * 20_000 < 2 << 20, "{rows} rows exceed the disk");
+}
+
+#[test]
+fn full_cluster_replays_an_abandoned_batch() {
+    let cluster = limited_cluster(3, |_, _| {});
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    fill_with_ballast(&cluster);
+    let node = cluster.node(0);
+    let rows = [insert_mutation(&node, 0), insert_mutation(&node, 1)];
+    let records = [rows[0].as_slice(), rows[1].as_slice()];
+    let epoch = node.metadata().state().epoch;
+    let mut payload = vec![7; 16];
+    payload.extend(batchlog::encode(cluster.clock.wall_micros(), epoch, &records));
+    // The batch arrives just before the disk monitor reports the shortage.
+    node.engine().set_space_shortage(None);
+    batchlog::store(&node.services().replica, &payload).unwrap();
+    cluster.run_until("the batch is on every replica", || {
+        cluster.nodes().all(|node| local_rows(&cluster, node, "t") == 2)
+    });
+    assert!(cluster.nodes().all(|node| is_full(&cluster, node)));
+}
+
+#[test]
+fn full_cluster_publishes_the_changes_in_flight() {
+    let cluster = limited_cluster(3, |_, _| {});
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY) WITH cdc = true");
+    InjectedFault::StallChangePublisher.scope(|| {
+        cluster.execute(0, "INSERT INTO k.t (a) VALUES (1)", Consistency::All).unwrap();
+        fill_with_ballast(&cluster);
+    });
+    cluster.run_until("the change is published", || {
+        cluster.count_rows(0, "SELECT a FROM k.t_cdc_log", QUORUM) > 0
+    });
+    assert!(cluster.nodes().all(|node| is_full(&cluster, node)));
+}
+
+#[test]
+fn decommission_waits_for_full_disks_and_can_be_aborted() {
+    let cluster = limited_cluster(4, |_, _| {});
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    for row in 0..20 {
+        let cql = format!("INSERT INTO k.t (a) VALUES ({row})");
+        cluster.execute(0, &cql, Consistency::All).unwrap();
+    }
+    fill_with_ballast(&cluster);
+    cluster.admin_detached(3, Decommission { force: false }).unwrap();
+    cluster.run_for(Duration::from_secs(30));
+    assert_eq!(cluster.count_rows(3, "SELECT a FROM k.t", QUORUM), 20);
+
+    let state = cluster.node(0).metadata().state();
+    let id = state.operations.active().map(|operation| operation.id.0).max().unwrap();
+    cluster.admin(0, AbortOperation { id }).unwrap();
+    cluster.run_until("node 3 is a normal member", || cluster.normal_member_count(0) == 4);
+    assert_eq!(cluster.count_rows(3, "SELECT a FROM k.t", Consistency::All), 20);
 }

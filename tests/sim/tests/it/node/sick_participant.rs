@@ -80,5 +80,8 @@ fn backup_and_repair_omit_a_replica_with_a_stalled_disk() {
 fn repair_omits_a_replica_with_a_full_disk_but_backup_does_not() {
     check_backup_and_repair(3, |cluster| {
         cluster.disk(SICK).set_full(true);
+        // A full replica takes part unless it lacks data for which it has no space.
+        cluster.run_for(Duration::from_secs(1));
+        cluster.execute(0, "INSERT INTO k.t (a) VALUES (0)", Consistency::Quorum).unwrap();
     });
 }
