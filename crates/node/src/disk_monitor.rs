@@ -24,7 +24,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Intervals without a completed check after which the disk is stalled. Unlike a timeout, a count
 /// does not expire while the whole process is suspended.
 const STALLED_INTERVALS: u32 = 5;
-/// Measuring the data visits every table, so it is done after a flush or this many checks.
+/// Measuring the data visits every table, so it is done after a flush or this many checks. While
+/// the disk is full, each check does it, because the result limits repairs.
 const CHECKS_PER_MEASUREMENT: u64 = 20;
 /// Space is low below this multiple of `disk.min_free_space_per_drive`.
 const LOW_SPACE_FACTOR: u64 = 4;
@@ -153,7 +154,7 @@ impl DiskMonitor {
         let engine = &self.store.engine;
         let is_due = self.checks.load(Ordering::Relaxed).is_multiple_of(CHECKS_PER_MEASUREMENT);
         let memtable_bytes = engine.memtable_bytes();
-        if is_due || memtable_bytes < self.memtable_bytes {
+        if is_due || self.is_full || memtable_bytes < self.memtable_bytes {
             self.load_bytes = self.store.load_bytes();
         }
         self.memtable_bytes = memtable_bytes;
@@ -191,8 +192,12 @@ impl DiskMonitor {
             None
         };
         let allows_read_repair = reserved_bytes + 2 * step >= needed_bytes;
-        engine
-            .set_space_shortage(reason.map(|reason| SpaceShortage { reason, allows_read_repair }));
+        // Repairs may take half of the space that each limit keeps free. Compaction needs the rest.
+        let repair_limit = allowed_bytes + (capacity - allowed_bytes) / 2;
+        let repair_bytes =
+            repair_limit.saturating_sub(used_bytes).min(free_bytes.saturating_sub(minimum / 2));
+        let shortage = |reason| SpaceShortage { reason, allows_read_repair, repair_bytes };
+        engine.set_space_shortage(reason.map(shortage));
 
         // A flush frees commit log segments and the memtables' part of the reserve.
         let is_short = free_bytes < minimum * LOW_SPACE_FACTOR;

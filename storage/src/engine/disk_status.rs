@@ -15,6 +15,8 @@ pub struct SpaceShortage {
     pub reason: &'static str,
     /// Whether there is still space for read repairs, without which quorum reads can fail.
     pub allows_read_repair: bool,
+    /// The bytes that repairs may still add. Without a repair, no tombstone can be purged.
+    pub repair_bytes: u64,
 }
 
 #[derive(Default)]
@@ -60,6 +62,19 @@ impl Engine {
             return Ok(());
         }
         Err(Error::new(ErrorKind::DiskFull, shortage.reason))
+    }
+
+    /// Returns [`SpaceShortage::repair_bytes`], or 0 without a shortage.
+    pub fn repair_space_bytes(&self) -> u64 {
+        let shortage = *self.inner.space_shortage.shortage.lock();
+        shortage.map_or(0, |shortage| shortage.repair_bytes)
+    }
+
+    /// Deducts `bytes` from [`SpaceShortage::repair_bytes`] until the shortage is set again.
+    pub fn use_repair_space(&self, bytes: u64) {
+        if let Some(shortage) = self.inner.space_shortage.shortage.lock().as_mut() {
+            shortage.repair_bytes = shortage.repair_bytes.saturating_sub(bytes);
+        }
     }
 
     /// Returns the error if the commit log or a flush is waiting for a file descriptor.

@@ -3,6 +3,9 @@
 //! A replica that is up in gossip may have a faulty disk, outdated metadata or no link to this node.
 //! The scheduler and `--force` treat it as down. A running request tolerates such a fault for
 //! [`FAULT_TIMEOUT`], so that a pause does not fail a long repair.
+//!
+//! A replica with a full disk still takes part in a repair among all replicas, because it can purge
+//! nothing without one. Other repairs omit it.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -54,10 +57,15 @@ impl UnresponsivePeers {
 impl RepairService {
     /// Returns whether a member is up, reports no fault that prevents a repair, and responds.
     pub fn is_available(&self, host: &HostId) -> bool {
+        self.can_take_part(host) && !self.locator.conditions(host).contains(Condition::DiskFull)
+    }
+
+    /// Returns whether a member is available, or would be if its disk were not full.
+    pub(super) fn can_take_part(&self, host: &HostId) -> bool {
         self.unavailability(host).is_none()
     }
 
-    /// Returns why a member is not available, as the predicate of a sentence.
+    /// Returns why a member cannot take part, as the predicate of a sentence.
     pub(super) fn unavailability(&self, host: &HostId) -> Option<&'static str> {
         if let Some(reason) = self.lasting_fault(host) {
             Some(reason)
@@ -77,8 +85,6 @@ impl RepairService {
             Some("is down")
         } else if conditions.contains(Condition::DiskFailed) {
             Some("has a failed disk")
-        } else if conditions.contains(Condition::DiskFull) {
-            Some("has a full disk")
         } else if conditions.contains(Condition::StaleData) {
             Some("has stale data")
         } else {

@@ -1,6 +1,7 @@
 //! Scheduled repair: periodic, and prompt after a replica has missed writes.
 //!
 //! The first available natural replica of a range coordinates its repair, so nodes need no leases.
+//! If none is available, the first whose only fault is a full disk does.
 //! Each node runs one throttled session at a time. Due times derive from the replicated repair
 //! history, so a restart neither loses nor repeats work.
 
@@ -48,6 +49,11 @@ type JobKey = (TableSet, Token);
 
 fn job_key(job: &RepairJob) -> JobKey {
     (job.tables.clone(), job.tokens.first().map_or(Token(i64::MIN), |(first, _)| *first))
+}
+
+fn departed_members(state: &ClusterState) -> Vec<HostId> {
+    let departed = state.members.all().filter(|member| member.state == MemberState::Left);
+    departed.map(|member| member.host_id).collect()
 }
 
 /// What this process knows about a job beyond the repair history. It prevents a repair loop when a
@@ -128,10 +134,12 @@ impl<'a> Scheduler<'a> {
     }
 
     /// Returns a value that changes whenever a plan may change for a reason other than time.
-    fn inputs(&self) -> (u64, bool, Vec<bool>) {
+    fn inputs(&self) -> (u64, bool, Vec<(bool, bool)>) {
         let service = self.service;
         let state = self.service.metadata().state();
-        let liveness = state.members.active().map(|member| service.is_available(&member.host_id));
+        let hosts = state.members.active().map(|member| member.host_id);
+        let liveness =
+            hosts.map(|host| (service.is_available(&host), service.can_take_part(&host)));
         (state.epoch, service.metadata().raft_status().leader.is_some(), liveness.collect())
     }
 
@@ -143,13 +151,13 @@ impl<'a> Scheduler<'a> {
         let jobs = self.coordinated_jobs(state);
         let keys: BTreeSet<JobKey> = jobs.iter().map(|(job, _)| job_key(job)).collect();
         self.history.retain(|key, _| keys.contains(key));
-        let departed = state.members.all().filter(|member| member.state == MemberState::Left);
-        let departed: Vec<HostId> = departed.map(|member| member.host_id).collect();
+        let departed = departed_members(state);
         let mut candidates = Vec::new();
         let mut blockers = BTreeMap::new();
         for (job, period) in jobs {
-            let (live, down): (BTreeSet<HostId>, _) =
-                job.replicas.iter().partition(|host| service.is_available(host));
+            let live = self.available_replicas(&job);
+            let down: Vec<HostId> =
+                job.replicas.iter().copied().filter(|host| !service.can_take_part(host)).collect();
             let mut due_in = self.periodic_wait(state, &job, period);
             if due_in <= 0.0 {
                 blockers.extend(down.iter().map(|host| (*host, job.describe(state))));
@@ -194,8 +202,7 @@ impl<'a> Scheduler<'a> {
             ranges.retain(|range| {
                 range.pending.is_empty()
                     && range.natural.contains(&local_host)
-                    && range.natural.iter().find(|host| service.is_available(host))
-                        == Some(&local_host)
+                    && self.coordinator_among(&range.natural) == Some(local_host)
             });
             if ranges.is_empty() {
                 continue;
@@ -212,6 +219,15 @@ impl<'a> Scheduler<'a> {
             }
         }
         coordinated
+    }
+
+    fn coordinator_among(&self, replicas: &[HostId]) -> Option<HostId> {
+        let available = replicas.iter().find(|host| self.service.is_available(host));
+        available.or_else(|| replicas.iter().find(|host| self.service.can_take_part(host))).copied()
+    }
+
+    fn available_replicas(&self, job: &RepairJob) -> BTreeSet<HostId> {
+        job.replicas.iter().copied().filter(|host| self.service.is_available(host)).collect()
     }
 
     /// Returns the time between repairs of a table.
@@ -296,12 +312,24 @@ impl<'a> Scheduler<'a> {
         let mut failure = None;
         for job in jobs {
             let start = self.now();
-            let live: BTreeSet<HostId> =
-                job.replicas.iter().copied().filter(|host| service.is_available(host)).collect();
+            let available = self.available_replicas(job);
+            let can_record = job.replicas.iter().all(|host| service.can_take_part(host));
+            let mut live = if can_record { job.replicas.clone() } else { available.clone() };
             if !live.contains(&service.host_id()) {
                 break;
             }
-            let result = session.repair(job, &live).await;
+            let mut result = session.repair(job, &live).await;
+            // A full replica must not keep the others from exchanging missed writes.
+            if result.is_err()
+                && available != live
+                && available.len() > 1
+                && available.contains(&service.host_id())
+                && self.has_missed_writes(state, job, &available, &departed_members(state))
+            {
+                failure = failure.or(result.err());
+                live = available;
+                result = session.repair(job, &live).await;
+            }
             let is_success = matches!(result, Ok(true));
             runs.push((job, live, start..self.now(), is_success));
             failure = failure.or(result.err());

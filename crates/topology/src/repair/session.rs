@@ -133,7 +133,7 @@ impl<'a> RepairSession<'a> {
                     // A fault of one table must not block the tables after it.
                     let error = self.in_table(table_name(table), error);
                     let can_continue = error.is_retryable()
-                        && participants.iter().all(|host| service.is_available(host));
+                        && participants.iter().all(|host| service.can_take_part(host));
                     failure.get_or_insert(error);
                     if !can_continue {
                         break;

@@ -84,6 +84,9 @@ pub enum StreamError {
     /// The ranges were cleaned up on this node during the fetch.
     #[error("the streamed ranges were cleaned up during the transfer")]
     CleanedUp,
+    /// This node's disk is full, and a repair has used the space that is left for it.
+    #[error("the disk is full, and has no space for the data of the repair: free some space")]
+    NoRepairSpace,
     /// This node could not store the data.
     #[error("failed to store streamed data: {0}")]
     Local(#[from] ReplicaError),
@@ -96,6 +99,7 @@ impl StreamError {
         match self {
             Self::Cancelled | Self::Stopping | Self::InvalidResponse { .. } => false,
             Self::UnknownSource(_) | Self::CorruptFile { .. } | Self::CleanedUp => true,
+            Self::NoRepairSpace => true,
             Self::Request { source: RequestError::Failed(cause), .. } => {
                 cause.code != failure::MALFORMED
             }
@@ -120,6 +124,11 @@ impl StreamError {
             Self::Request { source: RequestError::Failed(cause), .. } => Some(cause.code),
             _ => None,
         }
+    }
+
+    fn is_disk_full(&self) -> bool {
+        let Self::Local(ReplicaError::Write(error)) = self else { return false };
+        error.kind() == ErrorKind::DiskFull
     }
 
     /// Returns whether the fetch pauses and tries again for as long as this error persists.
@@ -347,6 +356,11 @@ impl Fetch<'_> {
             let previous_bound = checkpoint.bound.clone();
             let result = self.transfer(&mut checkpoint).await;
             let Err(error) = result else { break };
+            // Waiting would suspend the purging that can free the space.
+            if error.is_disk_full() && uses_repair_space(self.receiver.engine(), self.purpose) {
+                self.task.set_waiting(None);
+                return Err(StreamError::NoRepairSpace);
+            }
             if checkpoint.bound > previous_bound {
                 failures = 0;
             }
@@ -412,9 +426,10 @@ impl Fetch<'_> {
         let engine = receiver.engine().clone();
         let headroom_bytes = self.disk_headroom_bytes.load(Ordering::Relaxed);
         let workers = receiver.workers.clone();
+        let purpose = self.purpose;
         let (mut ingest, file) = receiver
             .run(move || {
-                check_disk_space(&engine, headroom_bytes)?;
+                check_disk_space(&engine, purpose, 0, headroom_bytes)?;
                 let mut ingest = engine.begin_ingest(table)?;
                 let file = ingest.begin_file()?;
                 Ok((IngestGuard::new(ingest, &workers), file))
@@ -427,7 +442,7 @@ impl Fetch<'_> {
         let options = SessionOptions {
             epoch,
             table,
-            purpose: self.purpose,
+            purpose,
             chunk_bytes: receiver.chunk_bytes(),
             file_bytes: receiver.session_bytes(),
             spans: spans.clone(),
@@ -463,7 +478,7 @@ impl Fetch<'_> {
             receiver.bytes_received.add(chunk_bytes);
             self.task.add_bytes(chunk_bytes);
             let write = move || {
-                check_disk_space(&engine, chunk_bytes)?;
+                check_disk_space(&engine, purpose, bytes - chunk_bytes, chunk_bytes)?;
                 ingest.update(|ingest| ingest.write(&data))
             };
             (ingest, ()) = receiver.run(write).await.inspect_err(|_| {
@@ -553,6 +568,7 @@ impl Fetch<'_> {
         };
         match self.receiver.run(commit).await {
             Ok(IngestOutcome::Committed) => {
+                self.receiver.engine().use_repair_space(bytes);
                 *checkpoint = Checkpoint { bound: end, bytes: checkpoint.bytes + bytes };
                 Ok(())
             }
@@ -564,9 +580,25 @@ impl Fetch<'_> {
     }
 }
 
-/// Fails unless `bytes` can be written without starving flushes and the commit log.
-fn check_disk_space(engine: &Engine, bytes: u64) -> helenus_storage::Result<()> {
-    if engine.disk_full().is_none() && engine.available_disk_bytes() >= bytes {
+/// Returns whether a fetch continues on a full disk. Only a recorded repair leads to purging.
+fn uses_repair_space(engine: &Engine, purpose: Purpose) -> bool {
+    purpose == Purpose::RecordedRepair && engine.disk_full().is_some()
+}
+
+/// Fails unless a session that has written `staged_bytes` can add `bytes` without starving flushes
+/// and the commit log.
+fn check_disk_space(
+    engine: &Engine,
+    purpose: Purpose,
+    staged_bytes: u64,
+    bytes: u64,
+) -> helenus_storage::Result<()> {
+    let has_space = if uses_repair_space(engine, purpose) {
+        engine.repair_space_bytes() >= staged_bytes + bytes
+    } else {
+        engine.disk_full().is_none() && engine.available_disk_bytes() >= bytes
+    };
+    if has_space {
         return Ok(());
     }
     let message = format!(
