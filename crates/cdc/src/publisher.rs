@@ -19,6 +19,7 @@ use helenus_common::context::RequestContext;
 use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::WriteOptions;
 use helenus_platform::signal::any_notified;
+use helenus_replica::WriteSpace;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
 use helenus_storage::Flow;
 use helenus_storage::model::{LogPosition, MutationRef, TableId};
@@ -250,7 +251,8 @@ impl Publisher<'_> {
         service.set_backlog(table, batch.first_captured_micros);
         // An event must not describe a write that a power loss could revert.
         service.replica.wait_until_logged(batch.position).await?;
-        self.write(schema, std::mem::take(&mut batch.mutations)).await?;
+        let is_last = batch.end == range_end && batch.remainder.is_none();
+        self.write(schema, std::mem::take(&mut batch.mutations), is_last).await?;
         service.events_published.add(batch.event_count as u64);
         self.stream = Some(batch.stream);
         if batch.generation > self.generation {
@@ -272,13 +274,18 @@ impl Publisher<'_> {
     }
 
     /// Writes the rows and then the end offset, retrying for a small part of the retention period.
-    async fn write(&self, schema: &LogSchema, mutations: Append) -> Result<()> {
+    ///
+    /// Only a batch that `is_last` in its range may use the disk reserves. A longer backlog could
+    /// exhaust them, so it waits for space.
+    async fn write(&self, schema: &LogSchema, mutations: Append, is_last: bool) -> Result<()> {
         let service = &self.service;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
         let deadline = service.clock.monotonic() + retry_time;
         let mut backoff = BACKOFF;
         for group in [mutations.rows, mutations.end_offset] {
-            while let Err(error) = try_join_all(group.iter().map(|m| self.write_once(m))).await {
+            while let Err(error) =
+                try_join_all(group.iter().map(|m| self.write_once(m, is_last))).await
+            {
                 let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
                 let delay = backoff.next_delay();
                 if is_dropped || service.clock.monotonic() + delay >= deadline {
@@ -291,10 +298,13 @@ impl Publisher<'_> {
         Ok(())
     }
 
-    async fn write_once(&self, mutation: &[u8]) -> Result<()> {
+    async fn write_once(&self, mutation: &[u8], is_last: bool) -> Result<()> {
         let service = &self.service;
         let context = RequestContext::new(service.clock.wall_micros());
+        let space =
+            if is_last { service.coordinator.space_for_backlog() } else { WriteSpace::Free };
         let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
+        let options = WriteOptions { space, ..options };
         let epoch = service.metadata.state().required_epoch();
         let write = service.coordinator.write(&context, &[mutation], epoch, options)?;
         let position = write.outcome().await?;

@@ -174,6 +174,7 @@ async fn replay_mutations(
         pointer_epoch: batch.write_epoch,
         pointer_quorum: Some(Consistency::Quorum),
         is_replay: true,
+        space: coordinator.space_for_backlog(),
         ..options
     };
     let context = RequestContext::new(batch.created_micros);

@@ -29,6 +29,7 @@ use super::drain::WriteGuard;
 use super::error::CoordinatorError;
 use super::locks::PartitionGuard;
 use super::requests::{Coordinator, Peers};
+use helenus_cluster::members::DISK_RESERVE_LEVEL;
 use helenus_cluster::placement::Replicas;
 use helenus_cluster::state::ClusterState;
 use helenus_common::context::RequestContext;
@@ -404,6 +405,19 @@ impl Coordinator {
                 Ok(self.write_later(context, records, write_epoch, options, locks, &cause))
             }
             Ok(write) => Ok(write),
+        }
+    }
+
+    /// Returns the space for a write that finishes a request in this node's batchlog or outbox.
+    ///
+    /// It may use the replicas' reserves only while this node's disk is full. Until then, the node
+    /// accepts further requests, which would pass new data into the reserves without a limit.
+    pub fn space_for_backlog(&self) -> WriteSpace {
+        let is_full = self.replica.engine().disk_full().is_some();
+        if is_full && self.metadata.state().feature_level >= DISK_RESERVE_LEVEL {
+            WriteSpace::Reserve
+        } else {
+            WriteSpace::Free
         }
     }
 
