@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, NodeLocal, Quorum};
-use helenus_admin::{ClearSnapshot, DisableHandoff, ListRemovals, Repair, Undrop, UndropOptions};
+use helenus_admin::{
+    ClearSnapshot, DisableHandoff, ListRemovals, ListSnapshots, Repair, Undrop, UndropOptions,
+};
 use helenus_backup::{ListedRemoval, RemovalKind, RemovalList, UndropSummary};
 use helenus_platform::disk::{Disk, PowerLossOptions};
 use helenus_sim::SimCluster;
@@ -350,6 +352,7 @@ fn failed_snapshot_keeps_the_data_without_stalling_the_metadata_log() {
         break_snapshots(&cluster, 1);
         let error = cluster.execute(1, statement, Quorum).unwrap_err();
         assert!(error.message.contains("nothing was changed"), "{error:?}");
+        assert!(error.message.contains(&format!("of {name} failed")), "{error:?}");
         remove(&cluster, statement);
         cluster.create_keyspace("other", 2);
         cluster.ddl("CREATE TABLE other.u (a int PRIMARY KEY)");
@@ -399,6 +402,26 @@ fn clearing_a_deferred_snapshot_frees_its_space() {
     cluster.admin(1, ClearSnapshot { tag: Some(record.name) }).unwrap();
     assert!(!cluster.disk(1).exists(&file).unwrap());
     cluster.run_until("the retries end", || !has_deferred(&cluster, 1));
+}
+
+#[test]
+fn deferred_snapshot_is_listed_and_cleared_without_the_snapshot_directory() {
+    let cluster = start(18, 2, 2);
+    populate(&cluster);
+    break_snapshots(&cluster, 1);
+    remove(&cluster, "TRUNCATE k.t");
+    let listed = cluster.admin(1, ListSnapshots).unwrap();
+    assert_eq!(listed[0]["creation_time"], "deferred");
+
+    // This stands for any other error in listing the directory.
+    cluster.disk(1).set_descriptors_exhausted(true);
+    let unlistable = cluster.node(1).managed().store.snapshots.list();
+    cluster.disk(1).set_descriptors_exhausted(false);
+    assert_eq!(unlistable.unwrap().len(), 1);
+
+    let cleared = cluster.admin(1, ClearSnapshot { tag: None }).unwrap();
+    assert_eq!(cleared[0], listed[0]["snapshot_name"]);
+    assert_eq!(count(&cluster, "k.t"), 0);
 }
 
 #[test]
