@@ -46,6 +46,16 @@ impl<'a> RemovedTables<'a> {
         Some(RemovedTables { kind, name, tables })
     }
 
+    /// Returns `keyspace.table`, or the name of a dropped keyspace.
+    fn qualified_name(&self) -> String {
+        match self.tables.first() {
+            Some(table) if self.kind != RemovalKind::DropKeyspace => {
+                format!("{}.{}", table.keyspace, self.name)
+            }
+            _ => self.name.to_owned(),
+        }
+    }
+
     /// Returns a tag that no complete or deferred snapshot in `data_dir` has.
     pub(super) fn unused_tag(&self, disk: &dyn Disk, data_dir: &Path, now_micros: i64) -> String {
         let tag_at = |millis: i64| format!("{}{millis}-{}", self.kind.tag_prefix(), self.name);
@@ -88,7 +98,7 @@ impl Snapshots {
         }
         let mut earlier = std::mem::take(&mut *self.recent.lock());
         for removed in removals {
-            let name = removed.name;
+            let name = removed.qualified_name();
             self.take_one(state, removed, &mut earlier).await.map_err(|error| {
                 Error::server(format!(
                     "the automatic snapshot (snapshot.auto_snapshot) of {name} failed: {error}; \

@@ -25,6 +25,8 @@ pub enum SnapshotError {
     AlreadyExists(String),
     #[error("Snapshot {0} does not exist.")]
     NotFound(String),
+    #[error("the deferred snapshots were cleared, but no others: {0}")]
+    OnlyDeferredCleared(Box<SnapshotError>),
     #[error(transparent)]
     Manifest(#[from] helenus_backup::BackupError),
     #[error(transparent)]

@@ -17,6 +17,7 @@ mod error;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -334,8 +335,13 @@ impl Snapshots {
         if !disk.exists(&root).map_err(list_error)? {
             return Ok(Vec::new());
         }
+        let entries = match disk.list(&root) {
+            // A file in place of the directory holds no snapshots.
+            Err(error) if matches!(error.kind(), NotADirectory | NotFound) => Vec::new(),
+            result => result.map_err(list_error)?,
+        };
         let mut dirs = Vec::new();
-        for entry in disk.list(&root).map_err(list_error)? {
+        for entry in entries {
             let dir = root.join(&entry.name);
             if entry.is_dir {
                 let is_complete = self.is_complete(&dir).map_err(list_error)?;
@@ -346,9 +352,19 @@ impl Snapshots {
     }
 
     /// Lists every table of every snapshot. Blocks on disk I/O.
+    ///
+    /// Deferred snapshots are listed even if the directory of the others cannot be, since that may
+    /// be why they are deferred, and clearing one needs its tag.
     pub fn list(&self) -> Result<Vec<ListedSnapshot>> {
         let mut entries = self.list_deferred();
-        for (dir, is_complete) in self.snapshot_dirs()? {
+        let dirs = match self.snapshot_dirs() {
+            Err(error) if !entries.is_empty() => {
+                tracing::warn!(%error, "listing only the deferred snapshots");
+                return Ok(entries);
+            }
+            result => result?,
+        };
+        for (dir, is_complete) in dirs {
             if !is_complete {
                 continue;
             }
@@ -382,7 +398,13 @@ impl Snapshots {
         if tag.is_some() && !cleared_tags.is_empty() {
             return Ok(cleared_tags);
         }
-        for (dir, is_complete) in self.snapshot_dirs()? {
+        let dirs = match self.snapshot_dirs() {
+            Err(error) if !cleared_tags.is_empty() => {
+                return Err(SnapshotError::OnlyDeferredCleared(Box::new(error)));
+            }
+            result => result?,
+        };
+        for (dir, is_complete) in dirs {
             let name = dir.file_name().map(|name| name.to_string_lossy().into_owned());
             let Some(name) = name.filter(|name| is_complete && tag.is_none_or(|tag| tag == name))
             else {
