@@ -247,6 +247,20 @@ fn failed_starts_reveal_no_credentials() {
 }
 
 #[test]
+fn url_in_place_of_a_path_option_is_rejected_and_not_shown() {
+    for (subcommand, option) in
+        [("config", "--config"), ("config", "--data-dir"), ("status", "--data-dir")]
+    {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
+        command.args([subcommand, option, "s3://key:s3cret@bucket/a"]);
+        let output = command.output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(error.contains(option) && error.contains("<redacted> is not a path"), "{output:?}");
+        assert!(!output.status.success() && !error.contains("s3cret"), "{output:?}");
+    }
+}
+
+#[test]
 fn configuration_in_a_pipe_is_refused() {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_helenus"));
     command.args(["config", "--config", "/dev/stdin"]).stdin(std::process::Stdio::piped());
