@@ -1,11 +1,12 @@
 //! Command-line options of `helenus serve` and configuration loading.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use helenus_cli::{ReadTextError, read_text};
 use helenus_platform::memory_limit::memory_limit;
 
+use helenus_common::config::format::{PATH, REDACTED};
 use helenus_common::config::{ConfigError, Section};
 use helenus_node::config::Config;
 
@@ -61,6 +62,7 @@ impl ServeOptions {
             if self.ephemeral { ephemeral::default_config() } else { Config::for_server() };
         let mut keys = config.keys();
         if let Some(file) = &self.config {
+            check_path("--config", file)?;
             let name = file.display().to_string();
             let text = read_text(file).map_err(|error| OptionsError::Read(file.clone(), error))?;
             keys.set_file(&name, &text)?;
@@ -99,6 +101,7 @@ impl ServeOptions {
             })?;
         }
         if let Some(dir) = &self.data_dir {
+            check_path("--data-dir", dir)?;
             config.data_dir.clone_from(dir);
         }
         if self.ephemeral {
@@ -107,6 +110,15 @@ impl ServeOptions {
         config.clone().sized_for(memory_bytes()).validate().map_err(inconsistent)?;
         Ok((config, warnings))
     }
+}
+
+/// Rejects what a configuration key would not accept as a [`PATH`], such as a URL, because later
+/// errors would show its credentials.
+pub(super) fn check_path(option: &'static str, path: &Path) -> Result<(), OptionsError> {
+    if (PATH.parse)(&path.to_string_lossy()).is_none() {
+        return Err(OptionsError::Flag { option, reason: format!("{REDACTED} is not a path") });
+    }
+    Ok(())
 }
 
 /// Returns the memory from which `auto` sizes are derived.

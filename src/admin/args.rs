@@ -15,6 +15,7 @@ use serde_json::Value;
 use super::client::{AdminClient, decode};
 use super::layout::write_json;
 use super::tasks::{follow, instructions};
+use crate::options::check_path;
 
 /// Options shared by all admin commands: the target node and the output format.
 #[derive(Debug, Args)]
@@ -55,9 +56,13 @@ impl From<TableArgs> for TableSelection {
 }
 
 impl NodeArgs {
-    fn resolve_data_dir(&self) -> PathBuf {
+    fn resolve_data_dir(&self) -> Result<PathBuf, String> {
         let from_environment = || std::env::var_os("HELENUS_DATA_DIR").map(PathBuf::from);
-        self.data_dir.clone().or_else(from_environment).unwrap_or(Config::default().data_dir)
+        let Some(dir) = self.data_dir.clone().or_else(from_environment) else {
+            return Ok(Config::default().data_dir);
+        };
+        check_path("--data-dir or HELENUS_DATA_DIR", &dir).map_err(|error| error.to_string())?;
+        Ok(dir)
     }
 
     /// Returns the client for the selected node, connecting on first use.
@@ -72,7 +77,7 @@ impl NodeArgs {
                 let credentials = connection.credentials().map_err(|error| error.to_string())?;
                 AdminClient::connect(endpoint, &credentials)?
             }
-            None if connection.is_empty() => AdminClient::local(self.resolve_data_dir())?,
+            None if connection.is_empty() => AdminClient::local(self.resolve_data_dir()?)?,
             None => return Err("credentials and TLS options require --host".to_owned()),
         };
         Ok(self.client.get_or_init(|| client))
