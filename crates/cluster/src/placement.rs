@@ -382,7 +382,8 @@ impl Placement {
             ReplicationFactors::Global(factor) => {
                 let first = self.nodes.first().map(|node| &node.data_center);
                 let is_only = self.nodes.iter().all(|node| Some(&node.data_center) == first);
-                vec![(first.filter(|_| is_only), *factor)]
+                let location = if is_only { first } else { None };
+                vec![(location, *factor)]
             }
             ReplicationFactors::PerDataCenter(factors) => {
                 let used = factors.iter().filter(|(_, factor)| **factor > 0);

@@ -378,8 +378,10 @@ impl Electorate {
                 !spares.is_empty()
             };
             let Some((index, result)) = response else {
-                for (index, _) in remote.iter().filter(|_| !is_hurried) {
-                    self.deprioritize(coordinator, *index);
+                if !is_hurried {
+                    for (index, _) in &remote {
+                        self.deprioritize(coordinator, *index);
+                    }
                 }
                 if contact_spares(&mut remote) {
                     continue;

@@ -527,6 +527,17 @@ mod tests {
         Proposal { origin: Ballot(9), write_epoch: 2, history, mutation, role: Role::Single }
     }
 
+    fn propose(partition: Partition, proposal: Proposal) -> Request {
+        Request {
+            placement_epoch: 7,
+            is_local: false,
+            priority: None,
+            space: WriteSpace::Free,
+            partition,
+            phase: Phase::Propose(Ballot(11), proposal),
+        }
+    }
+
     #[test]
     fn history_reports_only_outcomes_that_it_covers() {
         let mut history = History::starting_after(Ballot(1));
@@ -569,18 +580,7 @@ mod tests {
 
     #[test]
     fn locks_and_decisions_round_trip_and_are_validated() {
-        let request = |role| {
-            let phase = Phase::Propose(Ballot(11), Proposal { role, ..proposal() });
-            let partition = partition();
-            Request {
-                placement_epoch: 7,
-                is_local: false,
-                priority: None,
-                space: WriteSpace::Free,
-                partition,
-                phase,
-            }
-        };
+        let request = |role| propose(partition(), Proposal { role, ..proposal() });
         let lock = Role::Lock { primary: partition() };
         let decision = Role::Decision { secondaries: vec![proposal().mutation; 2] };
         for role in [lock, decision] {
@@ -608,15 +608,7 @@ mod tests {
     #[test]
     fn proposal_for_another_partition_is_rejected() {
         let partition = Partition { table: TableId(4), ..partition() };
-        let phase = Phase::Propose(Ballot(11), proposal());
-        let request = Request {
-            placement_epoch: 7,
-            is_local: false,
-            priority: None,
-            space: WriteSpace::Free,
-            partition,
-            phase,
-        };
+        let request = propose(partition, proposal());
         let error = Request::decode(&request.encode()).unwrap_err();
         assert!(error.to_string().contains("another partition"), "{error}");
     }

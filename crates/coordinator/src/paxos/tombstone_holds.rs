@@ -71,7 +71,11 @@ impl TombstoneHolds {
         let mut released = Vec::new();
         for (table, hold) in tables.iter_mut() {
             let bounds = bounds(hold.keyspace);
-            match bounds.oldest_unrepaired().filter(|_| hold.newest > bounds.repaired) {
+            if hold.newest <= bounds.repaired {
+                released.push(*table);
+                continue;
+            }
+            match bounds.oldest_unrepaired() {
                 None => released.push(*table),
                 Some(oldest) if oldest > hold.oldest => {
                     hold.oldest = oldest;
