@@ -1,5 +1,7 @@
 //! Finalization of an upgrade, and the binaries that it rules out.
 
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
@@ -7,12 +9,16 @@ use helenus_admin::{DescribeCluster, FinalizeUpgrade, RemoveNode};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_internode::Verb;
+use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_sim::SimCluster;
 
 use super::undrop::{break_snapshots, mend_snapshots};
 
 const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 const NEW_STATEMENT: &str = "CREATE TABLE k.c (a int CHECK a > 0 PRIMARY KEY)";
+/// The message versions that may use the disk reserve, which an older binary cannot decode.
+const NEW_VERSIONS: [(Verb, u8); 2] = [(Verb::Paxos, 2), (Verb::Mutation, 5)];
 
 /// Starts three of `machines` older binaries.
 fn old_cluster(seed: u64, machines: usize) -> SimCluster {
@@ -77,6 +83,60 @@ fn deferred_snapshot_prevents_a_rollback_until_it_is_taken() {
     mend_snapshots(&cluster, 2);
     install(&cluster, 2, OLD_LEVEL);
     assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
+}
+
+/// Lets a serial read find an unfinished conditional update while all disks are full. Returns
+/// those of the [`NEW_VERSIONS`] that any node has received.
+fn new_versions_in_recovery_on_full_disks(is_finalized: bool) -> Vec<(Verb, u8)> {
+    let mut cluster = old_cluster(48, 3);
+    for node in 0..3 {
+        let config = &mut cluster.machines[node].config;
+        config.timeouts.write = Duration::from_millis(300);
+        config.disk.reserved_space = 2 << 20;
+        config.disk.min_free_space_per_drive = 512 << 10;
+        install(&cluster, node, FEATURE_LEVEL);
+    }
+    cluster.await_all_up();
+    if is_finalized {
+        cluster.admin(0, FinalizeUpgrade).unwrap();
+    }
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+
+    let drops_commits = Rc::new(Cell::new(true));
+    let received = Rc::new(RefCell::new(Vec::new()));
+    let _interceptor = Interceptor::install({
+        let drops_commits = drops_commits.clone();
+        let received = received.clone();
+        move |message| {
+            let version = *message.payload.first()?;
+            received.borrow_mut().push((message.verb, version));
+            let is_commit = matches!(message.verb, Verb::Mutation | Verb::HintedMutation);
+            (is_commit && drops_commits.get()).then_some(VerbFault::Hang)
+        }
+    });
+    let insert = "INSERT INTO k.t (a) VALUES (1) IF NOT EXISTS";
+    cluster.execute(0, insert, Consistency::Quorum).unwrap_err();
+    // The nodes free some space in response, so the disks are filled repeatedly.
+    for _ in 0..4 {
+        for node in cluster.nodes() {
+            cluster.disk(node).set_full(true);
+        }
+        cluster.run_for(Duration::from_millis(500));
+    }
+    drops_commits.set(false);
+    let read = cluster.execute(0, "SELECT a FROM k.t WHERE a = 1", Consistency::Serial);
+    assert_eq!(read.is_ok(), is_finalized, "{:?}", read.as_ref().err());
+
+    let mut versions = NEW_VERSIONS.to_vec();
+    versions.retain(|version| received.borrow().contains(version));
+    versions
+}
+
+#[test]
+fn paxos_asks_for_the_disk_reserve_only_after_the_finalization() {
+    let versions = new_versions_in_recovery_on_full_disks(false);
+    assert!(versions.is_empty(), "{versions:?}");
+    assert_eq!(new_versions_in_recovery_on_full_disks(true), NEW_VERSIONS);
 }
 
 #[test]
