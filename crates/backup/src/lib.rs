@@ -9,7 +9,7 @@
 //! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
 //! | `archive` | Archives the commit log, and restores to a moment with it |
 //! | `restore`, `restore_plan` | Verifies a source, creates the schema and imports the SSTables |
-//! | `purge_check` | Refuses a merge that could undo purged deletes |
+//! | `purge_check` | Rejects a merge that could undo purged deletes |
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `source` | Opens and verifies a backup or a set of snapshots |
 //! | `member_source` | Combines snapshots that stay in the members' data directories |

@@ -1,4 +1,4 @@
-//! Refuses to merge a source into a table that may have purged a tombstone of its rows.
+//! Rejects the merge of a source into a table that may have purged a tombstone of its rows.
 //!
 //! No node remembers what it has purged, so the check works with times. The table's
 //! [`Provenance`] gives the oldest tombstone that the source may lack, and each node compares that
@@ -112,7 +112,7 @@ impl PurgeCheck {
         needed_from.saturating_sub(micros((context.write_timeout)())) >= purged_until
     }
 
-    fn refusal(&self, state: &ClusterState, table: &Table) -> BackupError {
+    fn rejection(&self, state: &ClusterState, table: &Table) -> BackupError {
         let discard = if self.can_replace {
             "discard its rows with --replace"
         } else if state.feature_level >= helenus_cluster::members::PROVENANCE_LEVEL {
@@ -138,7 +138,7 @@ pub(crate) fn run(context: &BackupContext, checks: &[PurgeCheck]) -> Result<()> 
             if let Some(table) = state.schema.table_by_id(TableId(check.table))
                 && !check.is_satisfied(context, table)
             {
-                return Err(check.refusal(state, table));
+                return Err(check.rejection(state, table));
             }
         }
         Ok(())

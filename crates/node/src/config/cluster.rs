@@ -28,7 +28,7 @@ config_section! {
     pub struct ClusterConfig {
         /// Nodes to contact at startup. Use the same list on every node; it may include the node
         /// itself. A node with an empty data directory joins the seeds' cluster. Once every seed
-        /// has answered that there is none, the seed with the lowest address initializes it. A node
+        /// has reported that there is none, the seed with the lowest address initializes it. A node
         /// without seeds initializes its own cluster, which other nodes join by listing it as a
         /// seed.
         seeds: Vec<String> = Vec::new() => key("cluster.seeds", SEEDS),

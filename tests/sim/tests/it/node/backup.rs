@@ -573,7 +573,7 @@ fn corrupt_object_is_replaced_instead_of_reused() {
     }
 }
 
-const REFUSAL: &str = "deleted rows could return to k.t";
+const REJECTION: &str = "deleted rows could return to k.t";
 
 fn forced() -> RestoreOptions {
     RestoreOptions { force: true, ..options() }
@@ -629,8 +629,8 @@ fn only_a_merge_that_may_undo_purged_deletes_needs_the_flag() {
     delete_and_purge(&cluster, 0..100);
     cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 864000");
     let epoch = cluster.node(0).metadata().epoch();
-    assert_fails(restore(&cluster, options()), REFUSAL);
-    assert_fails(restore(&cluster, forced()), REFUSAL);
+    assert_fails(restore(&cluster, options()), REJECTION);
+    assert_fails(restore(&cluster, forced()), REJECTION);
     assert_eq!(cluster.node(0).metadata().epoch(), epoch);
 
     restore(&cluster, renamed("k.t", "k.copy")).unwrap();
@@ -653,7 +653,7 @@ fn table_without_purged_writes_takes_an_old_backup_repeatedly_but_no_older_one()
     cluster.run_for(Duration::from_secs(120));
     restore(&cluster, options()).unwrap();
     restore(&cluster, forced()).unwrap();
-    assert_fails(restore(&cluster, RestoreOptions { backup: older, ..forced() }), REFUSAL);
+    assert_fails(restore(&cluster, RestoreOptions { backup: older, ..forced() }), REJECTION);
     assert_eq!(count(&cluster, "k.t"), 90);
 }
 
@@ -671,16 +671,16 @@ fn key_on_second_node(cluster: &SimCluster) -> i32 {
 }
 
 #[test]
-fn purge_on_another_node_refuses_the_merge_also_after_that_node_has_left() {
+fn purge_on_another_node_prevents_the_merge_also_after_that_node_has_left() {
     let cluster = start_with_short_grace(2);
     let key = key_on_second_node(&cluster);
     run(&cluster, "TRUNCATE k.t");
     delete_and_purge(&cluster, key..key + 1);
     let epoch = cluster.node(0).metadata().state().schema.epoch;
-    assert_fails(restore(&cluster, options()), REFUSAL);
+    assert_fails(restore(&cluster, options()), REJECTION);
     assert_eq!(cluster.node(0).metadata().state().schema.epoch, epoch);
     super::decommission(&cluster, 1, false).unwrap();
-    assert_fails(restore(&cluster, options()), REFUSAL);
+    assert_fails(restore(&cluster, options()), REJECTION);
     assert_eq!(count(&cluster, "k.t"), 0);
 }
 
@@ -703,6 +703,6 @@ fn purge_between_the_verification_and_the_load_fails_the_restore() {
     flush(&cluster, 1);
     compact(&cluster, 1);
     cluster.run_until("the restore ends", || result.get().is_some());
-    assert_fails(result.get().unwrap().clone(), REFUSAL);
+    assert_fails(result.get().unwrap().clone(), REJECTION);
     assert_eq!(count(&cluster, &format!("k.t WHERE a = {key}")), 0);
 }

@@ -258,7 +258,7 @@ fn has_deferred(cluster: &SimCluster, node: usize) -> bool {
     cluster.node(node).managed().store.snapshots.has_deferred()
 }
 
-pub(super) fn mend_snapshots(cluster: &SimCluster, node: usize) {
+pub(super) fn fix_snapshots(cluster: &SimCluster, node: usize) {
     assert!(has_deferred(cluster, node));
     cluster.disk(node).remove(Path::new(SNAPSHOTS)).unwrap();
     cluster.run_until("the deferred snapshot", || !has_deferred(cluster, node));
@@ -362,7 +362,7 @@ fn failed_snapshot_keeps_the_data_without_stalling_the_metadata_log() {
             cluster.restart(1);
             cluster.await_all_up();
         }
-        mend_snapshots(&cluster, 1);
+        fix_snapshots(&cluster, 1);
         assert_eq!(undrop(&cluster, named(name)).unwrap().removal.nodes, 2);
         assert_eq!(count(&cluster, "k.t"), 20, "{statement}");
         cluster.restart(1);
@@ -384,7 +384,7 @@ fn replica_with_a_deferred_snapshot_neither_serves_nor_spreads_truncated_rows() 
     for node in cluster.nodes() {
         assert_eq!(cluster.count_rows(node, "SELECT * FROM k.t", Quorum), 5);
     }
-    mend_snapshots(&cluster, 2);
+    fix_snapshots(&cluster, 2);
     cluster.run_until("the hints", || cluster.count_rows(2, "SELECT * FROM k.t", NodeLocal) == 5);
     assert_eq!(count(&cluster, "k.t"), 5);
 }

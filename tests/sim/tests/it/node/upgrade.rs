@@ -13,7 +13,7 @@ use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_sim::SimCluster;
 
-use super::undrop::{break_snapshots, mend_snapshots};
+use super::undrop::{break_snapshots, fix_snapshots};
 
 const OLD_LEVEL: u32 = FEATURE_LEVEL - 1;
 const NEW_STATEMENT: &str = "CREATE TABLE k.c (a int CHECK a > 0 PRIMARY KEY)";
@@ -80,7 +80,7 @@ fn deferred_snapshot_prevents_a_rollback_until_it_is_taken() {
         cluster.machines[2].binary_level.set(FEATURE_LEVEL);
         cluster.restart(2);
     }
-    mend_snapshots(&cluster, 2);
+    fix_snapshots(&cluster, 2);
     install(&cluster, 2, OLD_LEVEL);
     assert_eq!(cluster.count_rows(2, "SELECT a FROM k.t", Consistency::NodeLocal), 0);
 }
