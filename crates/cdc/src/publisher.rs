@@ -364,8 +364,14 @@ impl BatchReader {
             let host = service.metadata.host_id();
             let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
             let rows: Vec<&[u8]> = rows.collect();
-            batch.mutations =
-                batch.stream.append(&schema, &rows, self.generation, host, encoder.expiry)?;
+            batch.mutations = batch.stream.append(
+                &schema,
+                &rows,
+                self.generation,
+                host,
+                encoder.expiry,
+                row_bytes_max,
+            )?;
         }
         Ok(batch)
     }

@@ -22,6 +22,8 @@ use crate::error::Result;
 
 /// Rows are packed into mutations that fit in the CPU cache. A larger row has one of its own.
 const MUTATION_BYTES: usize = 64 << 10;
+/// An upper bound for the position and the lengths that a mutation stores with a row.
+const ROW_OVERHEAD_BYTES: usize = 32;
 /// The partition of a streams table with the streams that are not retired.
 const CURRENT_BUCKET: i32 = 0;
 /// The partition with all streams.
@@ -53,7 +55,8 @@ impl Stream {
         Stream { log: schema.log.id, ttl: schema.ttl(), id, end_offset: 0 }
     }
 
-    /// Assigns offsets to `rows`, which expire at the Unix second `expiry`.
+    /// Assigns offsets to `rows`, which expire at the Unix second `expiry`. The rows of one mutation
+    /// take at most `bytes_max`.
     pub(crate) fn append(
         &mut self,
         schema: &LogSchema,
@@ -61,7 +64,9 @@ impl Stream {
         generation: u64,
         host: HostId,
         expiry: i64,
+        bytes_max: usize,
     ) -> Result<Append> {
+        let bytes_max = bytes_max.min(MUTATION_BYTES);
         let mut append = Append::default();
         let mut rows = rows.iter().peekable();
         while rows.peek().is_some() {
@@ -71,11 +76,11 @@ impl Stream {
             let update = mutation.table(self.log);
             let mut bytes = 0;
             while self.end_offset / SEGMENT_OFFSETS == segment
-                && let Some(row) = rows.next_if(|r| bytes == 0 || bytes + r.len() <= MUTATION_BYTES)
+                && let Some(row) = rows.next_if(|r| bytes == 0 || bytes + r.len() <= bytes_max)
             {
                 update.row(&position(&CqlType::Bigint, &self.end_offset.to_be_bytes())?, row);
                 self.end_offset += 1;
-                bytes += row.len();
+                bytes += row.len() + ROW_OVERHEAD_BYTES;
             }
             append.rows.push(mutation.finish()?);
         }

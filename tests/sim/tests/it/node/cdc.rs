@@ -195,6 +195,23 @@ fn largest_accepted_write_is_published() {
     assert_eq!(events(&cluster, 0, "generation timestamp v"), ["a=1 operation=2"]);
 }
 
+#[test]
+fn backlog_is_published_in_mutations_that_fit_a_small_commit_log_segment() {
+    let cluster = SimCluster::new(1, 1);
+    let cluster = cluster.configure(|_, config| config.commit_log.segment_size = 16 << 10);
+    let cluster = cluster.start_all();
+    cluster.create_keyspace("k", 1);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY) WITH cdc = true");
+    InjectedFault::StallChangePublisher.scope(|| {
+        for row in 0..300 {
+            run(&cluster, &format!("INSERT INTO k.t (a) VALUES ({row})"));
+        }
+    });
+    cluster.run_until("all changes are published", || {
+        cluster.count_rows(0, "SELECT a FROM k.t_cdc_log", Consistency::One) == 300
+    });
+}
+
 fn start_for_large_writes(nodes: usize) -> SimCluster {
     let cluster = SimCluster::new(1, nodes).configure(|_, config| {
         config.commit_log.segment_size = 4 << 20;
