@@ -17,13 +17,11 @@ use crate::engine::{
     CompactionState, EngineInner, JobStep, Table, TableView, UnindexedOutput, sstable_added_edits,
 };
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::{Edit, IntervalSet};
+use crate::manifest::Edit;
 use crate::model::{LogPosition, PartitionKey, SsTableId};
 use crate::read::Budget;
 use crate::sstable::{BlockingAccess, SsTable};
 
-/// Maximum number of commit log intervals recorded in an output's header.
-const HEADER_LOG_INTERVALS_MAX: usize = 64;
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Retry delay for SSTables whose merge produces an oversized row. By then, part of the row may
 /// have been deleted or have expired.
@@ -175,7 +173,7 @@ impl CompactionJob {
 
     fn start_rewrite(&mut self, shared: &EngineInner) -> Result<Rewriter> {
         let mut options = shared.writer_options(&self.table);
-        options.log_intervals = log_intervals(&self.inputs);
+        options.log_intervals = Vec::from_iter(log_span(&self.inputs));
         if self.plan.reason != Reason::Cleanup {
             options.row_bytes_max = merged_row_bytes_max(shared, &self.inputs);
         }
@@ -350,19 +348,10 @@ fn explain_oversized_row(error: Error, partition: Option<&PartitionKey>) -> Erro
     }
 }
 
-/// Returns the union of the inputs' commit log intervals, collapsed into one if there are too many.
-fn log_intervals(inputs: &[Arc<SsTable>]) -> Vec<(LogPosition, LogPosition)> {
-    let mut merged = IntervalSet::default();
-    for (start, end) in inputs.iter().flat_map(|input| &input.header().log_intervals) {
-        merged.insert(*start, *end);
-    }
-    let intervals: Vec<_> = merged.iter().collect();
-    match (intervals.first(), intervals.last()) {
-        (Some((start, _)), Some((_, end))) if intervals.len() > HEADER_LOG_INTERVALS_MAX => {
-            vec![(*start, *end)]
-        }
-        _ => intervals,
-    }
+/// Returns the span of the inputs' commit log intervals. Their union would grow with every flush.
+fn log_span(inputs: &[Arc<SsTable>]) -> Option<(LogPosition, LogPosition)> {
+    let intervals = inputs.iter().flat_map(|input| &input.header().log_intervals).copied();
+    intervals.reduce(|span, (start, end)| (span.0.min(start), span.1.max(end)))
 }
 
 /// Returns a function that computes a partition's purge policy from the table's state at call time.
