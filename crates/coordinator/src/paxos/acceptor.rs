@@ -158,7 +158,9 @@ impl Coordinator {
     /// Returns whether a proposal with `ballot` is too old to accept. It may repeat a value that has
     /// been committed, deleted and purged since the prepare, which only a new prepare can tell.
     fn is_delayed(&self, partition: &Partition, ballot: Ballot) -> bool {
-        self.replica.engine().is_delayed(partition.table, RequestTime::Read(ballot.0))
+        // Once a clock has been ahead, even new ballots are in the future.
+        let read_micros = ballot.0.min(self.clock.wall_micros());
+        self.replica.engine().is_delayed(partition.table, RequestTime::Read(read_micros))
     }
 
     fn local_scope(&self, proposer: HostId) -> Scope {

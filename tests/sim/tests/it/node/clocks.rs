@@ -392,6 +392,22 @@ fn rows_outlive_a_join_during_a_jump() {
 }
 
 #[test]
+fn ballots_from_a_jump_do_not_block_later_conditional_updates() {
+    let cluster = start(3);
+    step_all(&cluster, 48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    run(&cluster, 0, "INSERT INTO k.t (a, v) VALUES (1, 1) IF NOT EXISTS");
+    step_all(&cluster, -48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    cluster.run_for(70 * SECOND);
+    for node in cluster.nodes() {
+        flush(&cluster, node);
+        compact(&cluster, node);
+    }
+    run(&cluster, 0, "UPDATE k.t SET v = 2 WHERE a = 1 IF v = 1");
+}
+
+#[test]
 fn hints_survive_a_jump() {
     let cluster = start(3);
     cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 3600");
