@@ -121,6 +121,7 @@ async fn coordinate_with_lease(
         let members = steps::participants(&metadata.state());
         let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
         let snapshots_started_at = context.clock.wall_micros();
+        let snapshots_started_monotonic = context.clock.monotonic();
         // The snapshots must have all of a transaction that is too old to be replayed.
         let mut has_window = context.config.is_archiving()
             && finish_transactions(context, kind, Duration::ZERO, task).await?;
@@ -170,7 +171,9 @@ async fn coordinate_with_lease(
             has_window = finish_transactions(context, kind, delay, task).await?;
         }
         if has_window {
-            manifest.archive = Some(ArchiveBase::new(context, &state, snapshots_started_at));
+            let elapsed = context.clock.monotonic().saturating_sub(snapshots_started_monotonic);
+            let base = ArchiveBase::new(context, &state, snapshots_started_at, elapsed);
+            manifest.archive = Some(base);
         }
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
         for reason in &skipped_nodes {

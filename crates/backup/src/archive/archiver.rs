@@ -139,7 +139,8 @@ impl Archiver {
         }
         let runtime = context.tasks.runtime();
         let has_ended = || {
-            self.archived_micros.load(Ordering::SeqCst) >= until_micros
+            let archived_micros = self.archived_micros.load(Ordering::SeqCst);
+            archived_micros >= until_micros && !is_in_future(context, archived_micros)
                 || self.is_failing.load(Ordering::SeqCst)
         };
         let archive = async {
@@ -161,6 +162,7 @@ impl Archiver {
     pub(crate) fn is_warm(&self, context: &BackupContext) -> bool {
         let age_micros = context.clock.wall_micros().saturating_sub(self.first_point.micros);
         !context.engine.is_archiving()
+            || is_in_future(context, self.first_point.micros)
             || age_micros >= lookback_micros(micros((context.write_timeout)()))
     }
 
@@ -254,7 +256,10 @@ impl Worker<'_> {
         let context = self.context;
         let previous = self.point.last_round;
         let earliest = previous.max(self.point.micros).saturating_add(1);
-        let until = context.clock.wall_micros().max(earliest);
+        let now = context.clock.wall_micros();
+        // Later rounds must not claim the time that the clock had reached.
+        let was_set_back = is_in_future(context, earliest);
+        let until = if was_set_back { now } else { now.max(earliest) };
         let tail = context.engine.sync_log_tail()?;
         let state = context.metadata.state();
         self.point.last_round = until;
@@ -262,6 +267,10 @@ impl Worker<'_> {
         self.upload_history().await;
 
         let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch, previous };
+        if was_set_back {
+            self.report_gap(&"the clock has been set back");
+            end.from = until;
+        }
         if !self.has_reported_loss && context.host.may_have_lost_writes() {
             self.has_reported_loss = true;
             end.from = end.from.max(self.archiver.started_micros).min(until);
@@ -293,7 +302,7 @@ impl Worker<'_> {
                     self.report_gap(&error);
                     end.from = until;
                     // The position comes first, so that it precedes every record after the time.
-                    next.position = context.engine.durable_position().0;
+                    next.position = context.engine.durable_position().max(tail).0;
                     next.micros = context.clock.wall_micros().max(until);
                 }
             }
@@ -396,6 +405,11 @@ impl Worker<'_> {
         self.archiver.gaps.increment();
         tracing::warn!(%cause, "this node's commit log archive has a gap; see `helenus backup list`");
     }
+}
+
+/// Returns whether the clock has gone back since `time`, by more than a window allows for.
+fn is_in_future(context: &BackupContext, time: i64) -> bool {
+    time.saturating_sub(context.clock.wall_micros()) > micros((context.write_timeout)())
 }
 
 fn recycle(mut buffer: Vec<u8>) -> Vec<u8> {

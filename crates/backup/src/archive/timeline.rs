@@ -5,6 +5,7 @@
 //! covered, or earlier at a bulk load or a break in the history.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use cql_lite::types::text::{hex, parse_hex};
 use helenus_cluster::history::HistoryEvent;
@@ -48,17 +49,21 @@ pub(crate) struct ArchiveBase {
 }
 
 impl ArchiveBase {
-    /// Describes a backup whose snapshots of `state` have just been uploaded.
+    /// Describes a backup whose snapshots of `state` have just been uploaded, which took `elapsed`.
     pub(crate) fn new(
         context: &BackupContext,
         state: &ClusterState,
         started_at_micros: i64,
+        elapsed: Duration,
     ) -> ArchiveBase {
+        let finished_at_micros = context.clock.wall_micros();
+        // The clock may have been set back meanwhile.
+        let started_at_micros = started_at_micros.min(finished_at_micros - micros(elapsed));
         ArchiveBase {
             epoch: state.epoch,
             state: hex(&state.without_keys().encode()),
             started_at_micros,
-            finished_at_micros: context.clock.wall_micros(),
+            finished_at_micros,
             write_timeout_micros: micros((context.write_timeout)()),
         }
     }

@@ -345,3 +345,19 @@ fn backup_during_a_descriptor_shortage_omits_nothing() {
     }
     assert!((1..40).contains(&failures), "{failures}");
 }
+
+#[test]
+fn restore_after_a_corrected_jump_of_all_clocks_has_the_latest_writes() {
+    let (cluster, _) = start_archiving(3, |config| {
+        config.backup.archive_interval = Duration::from_secs(5);
+    });
+    for hours in [48, -48] {
+        for machine in &cluster.machines {
+            machine.group.step_wall_clock(hours * 3_600_000_000);
+        }
+        cluster.run_for(Duration::from_secs(40));
+    }
+    insert(&cluster, 1);
+    restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
+}
