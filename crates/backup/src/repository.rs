@@ -28,7 +28,7 @@ pub(crate) const SSTABLES: &str = "sstables";
 /// Marks the name of a [`BackupKind::Extra`].
 const EXTRA_INFIX: &str = "-extra-";
 /// A backup that is dated further ahead than this was taken under a wrong clock.
-const CLOCK_SKEW_MICROS: i64 = 60_000_000;
+pub(crate) const CLOCK_SKEW_MICROS: i64 = 60_000_000;
 
 /// Whether a backup counts toward `backup.keep`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

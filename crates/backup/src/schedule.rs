@@ -122,8 +122,16 @@ async fn reopen_window(runner: &Arc<StepRunner>) -> Result<u32> {
     let cluster = cluster_tag(context.metadata.cluster_id());
     let store = store::open(context, url)?;
     let names = repository::names(&*store).await?;
-    let Some(name) = names.iter().rfind(|name| cluster_of(name) == cluster) else { return Ok(1) };
-    let timeline = Timeline::load(&*store, &cluster, &[]).await?;
+    // What was archived while the clocks were ahead says nothing about the present.
+    let now_micros = context.clock.wall_micros();
+    let is_counted = |name: &&String| {
+        cluster_of(name) == cluster
+            && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
+    };
+    let Some(name) = names.iter().rfind(is_counted) else { return Ok(1) };
+    let mut timeline = Timeline::load(&*store, &cluster, &[]).await?;
+    let latest_micros = context.clock.wall_micros().saturating_add(repository::CLOCK_SKEW_MICROS);
+    timeline.discard_rounds_after(latest_micros);
     let window = match repository::load(&*store, name).await {
         Ok(manifest) => timeline.window(&manifest)?,
         Err(error) if error.is_lost() => None,

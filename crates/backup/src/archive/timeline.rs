@@ -157,14 +157,27 @@ impl Timeline {
             }
             rounds.push(round);
         }
-        for (host, rounds) in &timeline.rounds {
-            let intervals = merge_intervals(rounds);
-            timeline.interval_ends.extend(intervals.iter().map(|(_, end)| *end));
-            timeline.intervals.insert(host.clone(), intervals);
-        }
+        timeline.compute_intervals();
         // A node uploads its events before the round that refers to them, so they are listed last.
         timeline.load_events(store, cluster).await?;
         Ok(timeline)
+    }
+
+    fn compute_intervals(&mut self) {
+        self.interval_ends.clear();
+        for (host, rounds) in &self.rounds {
+            let intervals = merge_intervals(rounds);
+            self.interval_ends.extend(intervals.iter().map(|(_, end)| *end));
+            self.intervals.insert(host.clone(), intervals);
+        }
+    }
+
+    /// Ignores the rounds that began after `micros`.
+    pub(crate) fn discard_rounds_after(&mut self, micros: i64) {
+        for rounds in self.rounds.values_mut() {
+            rounds.retain(|round| round.until <= micros);
+        }
+        self.compute_intervals();
     }
 
     async fn load_events(&mut self, store: &dyn Store, cluster: &str) -> Result<()> {
