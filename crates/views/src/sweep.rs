@@ -17,6 +17,9 @@ use crate::schedule::time_since;
 use crate::service::ViewService;
 use crate::step::{Step, StepOutcome};
 
+/// A pointer that is further ahead of the clock is not left to wait for its time.
+const POINTER_LEAD_MAX_MICROS: i64 = 60_000_000;
+
 impl Step<'_> {
     /// Deletes the stale ones among the next pointers in `partitions`.
     ///
@@ -35,6 +38,9 @@ impl Step<'_> {
         let page = page.await?;
         let pointer_count = page.pointers.len() as u64;
         let fence_micros = self.fence_micros()?;
+        if let Some(newest) = page.pointers.iter().map(|pointer| pointer.timestamp).max() {
+            self.fence_if_in_future(newest).await?;
+        }
         let mut candidates = page.pointers;
         candidates.retain(|pointer| pointer.timestamp < fence_micros);
         let has_newer_pointers = (candidates.len() as u64) < pointer_count;
@@ -61,6 +67,23 @@ impl Step<'_> {
             ..ViewScan::new(0)
         };
         Ok(StepOutcome { counts, next: page.next })
+    }
+
+    /// Lets the next sweep reach a pointer that was written while the clocks were ahead. A fence at
+    /// the present time would not pass it.
+    async fn fence_if_in_future(&self, timestamp: i64) -> Result<()> {
+        let context = &self.service.context;
+        if timestamp.saturating_sub(context.clock.wall_micros()) <= POINTER_LEAD_MAX_MICROS {
+            return Ok(());
+        }
+        let view = self.mapping.view.id;
+        let plan = |state: &ClusterState| -> Result<Vec<Change>> {
+            if state.view_state(view).is_none_or(|fence| fence.fence_micros >= timestamp) {
+                return Ok(Vec::new());
+            }
+            Ok(Vec::from_iter(fence(state, vec![view], timestamp)))
+        };
+        context.metadata.commit(plan).await
     }
 
     fn fence_micros(&self) -> Result<i64> {

@@ -299,14 +299,17 @@ fn clock_jump_expires_no_pointers() {
     }
 }
 
-/// After two restarts, a node has no record of the time before the jump.
+/// After an hour, a node takes a jump during its downtime for the right time.
 fn rows_after_undetected_clock_jump(restarts_after_correction: bool) -> usize {
-    let cluster = start_with_ttl(1);
+    let cluster = start(1, 1);
+    cluster.ddl("ALTER TABLE k.t WITH default_time_to_live = 86400");
+    write(&cluster, 0..ROWS, |_| "expiring".to_owned());
     create_view(&cluster);
-    step_clocks(&cluster, 2 * DAY_MICROS);
-    restart_all(&cluster);
-    cluster.execute(0, "DELETE FROM k.t WHERE a = -1", One).unwrap();
-    restart_all(&cluster);
+    cluster.stop(0);
+    cluster.machines[0].group.step_wall_clock(2 * DAY_MICROS);
+    cluster.start(0);
+    cluster.await_serving([0]);
+    cluster.clock.advance(Duration::from_secs(3700));
     assert_eq!(sweep(&cluster).live_pointers, 0);
     cluster.machines[0].group.step_wall_clock(-2 * DAY_MICROS);
     if restarts_after_correction {
@@ -324,6 +327,23 @@ fn view_is_filled_again_when_the_clock_goes_back() {
         assert_eq!(run(), ROWS);
         assert_eq!(InjectedFault::SweepByUnguardedClock.scope(run), 0);
     }
+}
+
+#[test]
+fn stale_pointers_from_a_clock_jump_are_swept() {
+    let cluster = start_with(3, 3, |config| {
+        config.views.sweep_delay = Duration::from_secs(30 * 86_400);
+        config.views.sweep_interval = config.views.sweep_delay;
+    });
+    create_view(&cluster);
+    let before = sweep(&cluster).live_pointers;
+    step_clocks(&cluster, 2 * DAY_MICROS);
+    cluster.execute(0, "INSERT INTO k.t (a, s) VALUES (-1, 'x') USING TIMESTAMP 1", All).unwrap();
+    step_clocks(&cluster, -2 * DAY_MICROS);
+    cluster.execute(0, "DELETE FROM k.t WHERE a = -1", All).unwrap();
+    sweep(&cluster);
+    sweep(&cluster);
+    assert_eq!(sweep(&cluster).live_pointers, before);
 }
 
 #[test]
