@@ -118,7 +118,7 @@ impl Options {
 /// The time that is allowed for a write to reach its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PurgeDelay {
-    /// A write that is younger than three quarters of this is never rejected for its age.
+    /// A write that is younger than half of this is never rejected for its age.
     pub seconds: i64,
     /// Whether purging waits this long. A node without peers need not: a write that it has yet to
     /// apply or answer is concurrent with every deletion so far.

@@ -147,6 +147,7 @@ fn checking_a_port_never_accepts_a_connection() {
 /// A peer that leaves its window closed acknowledges no data, like one that cannot be reached.
 #[cfg(target_os = "linux")]
 #[test]
+#[expect(clippy::disallowed_methods, reason = "waits for the kernel, in real time")]
 fn silent_peer_is_disconnected_after_the_outage_timeout() {
     let runtime = TokioRuntime::new(1).unwrap();
     runtime.block_on(async {

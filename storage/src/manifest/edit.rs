@@ -226,10 +226,7 @@ impl Edit {
                 put_varints(out, FLUSHED_INTERVAL, &[table.0.into(), start.0, end.0]);
             }
             Edit::ReserveIds { next } => put_varints(out, RESERVE_IDS, &[*next]),
-            Edit::TrustedTime { seconds } => {
-                out.put_u8(TIME);
-                out.put_zigzag(*seconds);
-            }
+            Edit::TrustedTime { seconds } => put_zigzags(out, TIME, &[*seconds]),
             Edit::LogCreated => out.put_u8(LOG_CREATED),
             Edit::LogDurable { position } => put_varints(out, LOG_DURABLE, &[position.0]),
             Edit::LogClosed { files } => {
@@ -270,9 +267,7 @@ impl Edit {
                 out.put_zigzag(*seconds);
             }
             Edit::ClockDoubt(ClockDoubt { confirmed, until }) => {
-                put_varints(out, CLOCK_DOUBT, &[]);
-                out.put_zigzag(*confirmed);
-                out.put_zigzag(*until);
+                put_zigzags(out, CLOCK_DOUBT, &[*confirmed, *until]);
             }
             Edit::PurgeHorizon { table, micros } => {
                 put_varints(out, PURGE_HORIZON, &[table.0.into()]);
@@ -478,6 +473,13 @@ fn put_varints(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
     out.put_u8(kind);
     for number in numbers.iter() {
         out.put_varint(*number);
+    }
+}
+
+fn put_zigzags(out: &mut Vec<u8>, kind: u8, numbers: &[i64]) {
+    out.put_u8(kind);
+    for number in numbers {
+        out.put_zigzag(*number);
     }
 }
 
