@@ -343,8 +343,7 @@ impl Electorate {
         let mut incomplete = Vec::new();
         let mut timer = None;
         let time_remaining = || context.deadline.saturating_sub(coordinator.clock.monotonic());
-        let speculation_delay = coordinator.paxos.round_time() * SPECULATION_ROUNDS;
-        let usual_delay = speculation_delay.max(SPECULATION_DELAY_MIN);
+        let usual_delay = usual_speculation_delay(coordinator);
         let speculation_delay = usual_delay.min(time_remaining() / 4);
         // A short `USING TIMEOUT` says nothing about the voters, which other requests need too.
         let is_hurried = context.timeout.is_some() && speculation_delay < usual_delay;
@@ -448,4 +447,8 @@ pub(super) fn write_quorum(serial: Consistency) -> Consistency {
         Consistency::LocalSerial => Consistency::LocalQuorum,
         _ => Consistency::Quorum,
     }
+}
+
+fn usual_speculation_delay(coordinator: &Coordinator) -> Duration {
+    (coordinator.paxos.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN)
 }
