@@ -56,6 +56,8 @@ struct StartupProbation {
     confirmed: Option<ClockReading>,
     /// The monotonic time at which the probation ends.
     ends_at: i64,
+    /// The monotonic time until which the engine is new, and expires nothing.
+    new_until: i64,
 }
 
 /// A backward step of the wall clock. Times are in seconds since the Unix epoch.
@@ -142,33 +144,34 @@ impl ClockReading {
 
 impl StartupProbation {
     fn new(now: ClockReading, manifest: &ManifestState, options: &Options) -> StartupProbation {
+        let doubt = manifest.clock_doubt.unwrap_or_default();
         let mut confirmed = manifest.trusted_time;
         let mut seconds = PROBATION_SECONDS;
+        let remaining = doubt.until.saturating_sub(now.wall);
+        // A later end means that the clock has been corrected.
+        if (1..=STABLE_SECONDS).contains(&remaining) {
+            // A short downtime must not renew the doubt, or frequent restarts would never end it.
+            let is_short = now.wall.saturating_sub(confirmed) <= options.clock_jump_max_seconds;
+            seconds = if is_short { remaining } else { remaining.max(seconds) };
+            confirmed = confirmed.min(doubt.confirmed);
+        }
+        let mut new_seconds = doubt.new_until.saturating_sub(now.wall).min(PROBATION_SECONDS);
         let has_data = manifest.tables.values().any(|table| !table.sstables.is_empty());
-        if confirmed == 0 || manifest.clock_doubt.is_none() && !has_data {
+        if manifest.trusted_time == 0 || manifest.clock_doubt.is_none() && !has_data {
             // Only data from elsewhere can pass the expiry margin sooner, so no other is held up.
-            confirmed = 0;
-            seconds = seconds.min(options.expiry_margin_seconds);
+            new_seconds = PROBATION_SECONDS.min(options.expiry_margin_seconds);
         }
-        if let Some(doubt) = manifest.clock_doubt {
-            let remaining = doubt.until.saturating_sub(now.wall);
-            let downtime = now.wall.saturating_sub(manifest.trusted_time);
-            // A later end means that the clock has been corrected.
-            if (1..=STABLE_SECONDS).contains(&remaining) {
-                confirmed = confirmed.min(doubt.confirmed);
-                // A short downtime must not renew the doubt, or frequent restarts would never end it.
-                let is_short = downtime <= options.clock_jump_max_seconds;
-                seconds = if is_short { remaining } else { remaining.max(seconds) };
-            }
+        StartupProbation {
+            confirmed: (confirmed > 0).then_some(ClockReading { wall: confirmed, ..now }),
+            ends_at: now.monotonic.saturating_add(seconds),
+            new_until: now.monotonic.saturating_add(new_seconds),
         }
-        let confirmed = (confirmed > 0).then_some(ClockReading { wall: confirmed, ..now });
-        StartupProbation { confirmed, ends_at: now.monotonic.saturating_add(seconds) }
     }
 
-    /// Returns the confirmed time while the probation lasts. It is 0 for a new engine.
+    /// Returns the confirmed time while the probation lasts.
     fn confirmed_at(self, monotonic: i64) -> Option<i64> {
-        let confirmed = self.confirmed.map_or(0, |confirmed| confirmed.wall_at(monotonic));
-        (monotonic < self.ends_at).then_some(confirmed)
+        let confirmed = self.confirmed.filter(|_| monotonic < self.ends_at)?;
+        Some(confirmed.wall_at(monotonic))
     }
 }
 
@@ -215,6 +218,9 @@ impl TrustedClock {
         if let Some(confirmed) = self.startup.confirmed_at(now.monotonic) {
             doubted_seconds = doubted_seconds.max(seconds.saturating_sub(confirmed));
         }
+        if now.monotonic < self.startup.new_until {
+            doubted_seconds = seconds;
+        }
         let recent_jumps = state.jumped_since(now.monotonic - state.delay.seconds);
         PurgeTime {
             seconds,
@@ -237,7 +243,7 @@ impl TrustedClock {
         seconds -= state.jumped_since(probation_start);
         match (downtime, self.startup.confirmed_at(now.monotonic)) {
             (Downtime::Trusted, _) => seconds += state.untrusted_downtime,
-            (Downtime::Doubted, Some(confirmed @ 1..)) => seconds = seconds.min(confirmed),
+            (Downtime::Doubted, Some(confirmed)) => seconds = seconds.min(confirmed),
             (Downtime::Doubted, _) => {}
         }
         if seconds >= now.wall { wall_micros } else { wall_micros.min(seconds * 1_000_000) }
@@ -257,10 +263,14 @@ impl TrustedClock {
             confirmed = confirmed.min(at_startup);
             ends_at = ends_at.max(self.startup.ends_at);
         }
-        if now.wall.saturating_sub(confirmed) <= self.jump_max_seconds {
-            return ClockDoubt::default();
+        let mut doubt = ClockDoubt::default();
+        if now.wall.saturating_sub(confirmed) > self.jump_max_seconds {
+            (doubt.confirmed, doubt.until) = (confirmed, now.wall_at(ends_at));
         }
-        ClockDoubt { confirmed, until: now.wall_at(ends_at) }
+        if now.monotonic < self.startup.new_until {
+            doubt.new_until = now.wall_at(self.startup.new_until);
+        }
+        doubt
     }
 
     /// Returns whether a request with this time may precede a backward step of the clock.
@@ -403,6 +413,16 @@ mod tests {
             }
             purge_clock = restart(&clock, &purge_clock, 50);
             assert_eq!(purge_clock.now().before(60), START + 3600 - 60);
+        }
+    }
+
+    #[test]
+    fn guarded_time_of_a_new_engine_leaves_out_a_jump_after_restarts() {
+        let (clock, mut purge_clock) = clocks(0);
+        jump(&clock, 500);
+        for _ in 0..2 {
+            purge_clock = restart(&clock, &purge_clock, 0);
+            assert_eq!(lags(&clock, &purge_clock), [0, 500]);
         }
     }
 

@@ -26,7 +26,7 @@
 //! | 21 | incomplete ranges | table, count, token ranges that lost data to corruption |
 //! | 22 | late writes | table, count, each with zigzag repair start, two tokens and a timestamp |
 //! | 23 | repair started | table, zigzag time: raises the latest repair start |
-//! | 24 | clock doubt | two zigzag times: the last confirmed one, and the end of the doubt |
+//! | 24 | clock doubt | three zigzag times: see [`ClockDoubt`] |
 //! | 25 | purge horizon | table, zigzag time: the earliest request time that the table accepts |
 //!
 //! In a cleanup, each token range is a pair of zigzag varints. Partitions in those inclusive ranges
@@ -60,13 +60,15 @@ pub(crate) struct LateTombstones {
 pub(crate) type LateWrites = BTreeMap<(i64, (Token, Token)), i64>;
 
 /// An advance of the wall clock that may be a jump (see `engine::clock`). Times are in seconds since
-/// the Unix epoch, and both are 0 if there is none.
+/// the Unix epoch, and are 0 if they do not apply.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ClockDoubt {
-    /// The time without the advance, or 0 for a new engine.
+    /// The time without the advance.
     pub(crate) confirmed: i64,
     /// The wall time from which the advance counts.
     pub(crate) until: i64,
+    /// The wall time until which the engine is new, and expires nothing.
+    pub(crate) new_until: i64,
 }
 
 /// One change to the manifest.
@@ -266,8 +268,8 @@ impl Edit {
                 put_varints(out, REPAIR_STARTED, &[table.0.into()]);
                 out.put_zigzag(*seconds);
             }
-            Edit::ClockDoubt(ClockDoubt { confirmed, until }) => {
-                put_zigzags(out, CLOCK_DOUBT, &[*confirmed, *until]);
+            Edit::ClockDoubt(ClockDoubt { confirmed, until, new_until }) => {
+                put_zigzags(out, CLOCK_DOUBT, &[*confirmed, *until, *new_until]);
             }
             Edit::PurgeHorizon { table, micros } => {
                 put_varints(out, PURGE_HORIZON, &[table.0.into()]);
@@ -370,6 +372,7 @@ impl Edit {
             CLOCK_DOUBT => Edit::ClockDoubt(ClockDoubt {
                 confirmed: reader.zigzag()?,
                 until: reader.zigzag()?,
+                new_until: reader.zigzag()?,
             }),
             PURGE_HORIZON => {
                 Edit::PurgeHorizon { table: read_table_id(reader)?, micros: reader.zigzag()? }
@@ -420,8 +423,8 @@ impl fmt::Display for Edit {
             }
             Edit::ReserveIds { next } => write!(f, "reserve SSTable ids below {next}"),
             Edit::TrustedTime { seconds } => write!(f, "time {seconds} s"),
-            Edit::ClockDoubt(ClockDoubt { confirmed, until }) => {
-                write!(f, "time after {confirmed} s is in doubt until {until} s")
+            Edit::ClockDoubt(ClockDoubt { confirmed, until, new_until }) => {
+                write!(f, "time {confirmed} s confirmed until {until} s, new until {new_until} s")
             }
             Edit::PurgeHorizon { table, micros } => {
                 write!(f, "table {}: purge horizon at {micros} us", table.0)
@@ -557,7 +560,7 @@ mod tests {
             Edit::FlushedInterval { table, start: LogPosition(0), end: LogPosition(300) },
             Edit::ReserveIds { next: 1025 },
             Edit::TrustedTime { seconds: -5 },
-            Edit::ClockDoubt(ClockDoubt { confirmed: 3, until: 700 }),
+            Edit::ClockDoubt(ClockDoubt { confirmed: 3, until: 700, new_until: 1 }),
             Edit::PurgeHorizon { table, micros: i64::MIN },
             Edit::LogCreated,
             Edit::LogDurable { position },

@@ -332,7 +332,7 @@ mod tests {
             Edit::Instance([3; 8]),
             Edit::ReserveIds { next: 7 },
             Edit::TrustedTime { seconds: 99 },
-            Edit::ClockDoubt(ClockDoubt { confirmed: 9, until: 999 }),
+            Edit::ClockDoubt(ClockDoubt { confirmed: 9, until: 999, new_until: 5 }),
             Edit::LogCreated,
             Edit::LogDurable { position: LogPosition(4711) },
             Edit::LogClosed { files: vec!["segment".to_owned()] },
