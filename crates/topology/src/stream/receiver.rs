@@ -580,9 +580,9 @@ impl Fetch<'_> {
     }
 }
 
-/// Returns whether a fetch continues on a full disk. Only a recorded repair leads to purging.
+/// Returns whether a fetch continues on a full disk. Repairs lead to purging.
 fn uses_repair_space(engine: &Engine, purpose: Purpose) -> bool {
-    purpose == Purpose::RecordedRepair && engine.disk_full().is_some()
+    purpose != Purpose::RangeMovement && engine.disk_full().is_some()
 }
 
 /// Fails unless a session that has written `staged_bytes` can add `bytes` without starving flushes

@@ -355,6 +355,10 @@ fn large_repair_stops_before_a_full_replica_runs_out_of_space() {
         assert!(message.contains("no space for the data of the repair"), "{message}");
         assert!(elapsed < Duration::from_secs(15), "{elapsed:?}");
     }
+    cluster.stop(1);
+    cluster.run_for(Duration::from_secs(3));
+    let message = cluster.admin(2, Repair { force: true, ..Repair::default() }).unwrap_err();
+    assert!(message.contains("no space for the data of the repair"), "{message}");
     let rows = local_rows(&cluster, 2, "ballast");
     assert!(rows * 20_000 < 2 << 20, "{rows} rows exceed the disk");
 }
