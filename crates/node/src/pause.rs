@@ -1,4 +1,4 @@
-//! Detects that the process has been paused, as by `SIGSTOP`, swapping or a suspended machine.
+//! Detects that the process has been paused, as by `SIGSTOP` or swapping.
 //!
 //! A request is dated when the node reads it. One that has waited in its socket during a pause would
 //! look new, and could undo a delete whose tombstone other nodes have purged meanwhile. The purge
@@ -8,8 +8,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Time after a pause in which the sockets are drained. Load shedding rejects what waits longer.
-const DRAIN_TIME: Duration = Duration::from_secs(2);
+use helenus_transport::SocketTimes;
+
+/// Time after a pause in which every connection that has input starts to read it.
+const WAKE_TIME: Duration = Duration::from_secs(2);
 
 /// Takes a late tick for a pause. Times are monotonic, and stored in microseconds.
 pub(crate) struct PauseDetector {
@@ -40,16 +42,39 @@ impl PauseDetector {
         self.next_tick_due.store(due, Ordering::Release);
     }
 
-    /// Returns whether a request that is read at `now`, from a connection that was opened at
-    /// `connected_at`, may have waited during a pause.
+    /// Returns whether a request that is executed at `now` may have waited during a pause.
     #[inline]
-    pub(crate) fn may_have_held_up(&self, connected_at: Duration, now: Duration) -> bool {
-        let now = micros(now);
+    pub(crate) fn may_have_held_up(&self, socket: SocketTimes, now: Duration) -> bool {
         // After a pause, a request can run before the next tick.
-        if now > self.next_tick_due.load(Ordering::Acquire) {
+        if micros(now) > self.next_tick_due.load(Ordering::Acquire) {
             return true;
         }
         let resumed_at = self.resumed_at.load(Ordering::Relaxed);
-        now < resumed_at + micros(DRAIN_TIME) && micros(connected_at) < resumed_at
+        micros(socket.first_drained_at) < resumed_at
+            && micros(socket.reading_since) < resumed_at + micros(WAKE_TIME)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connection_is_suspect_until_it_has_read_what_waited() {
+        let seconds = Duration::from_secs;
+        let pauses = PauseDetector::default();
+        pauses.tick(seconds(10), Some(seconds(15)));
+        pauses.tick(seconds(100), Some(seconds(15)));
+        let is_suspect = |first_drained_at, reading_since| {
+            let socket = SocketTimes {
+                first_drained_at: seconds(first_drained_at),
+                reading_since: seconds(reading_since),
+            };
+            pauses.may_have_held_up(socket, seconds(110))
+        };
+        assert!(is_suspect(5, 100), "it is still reading");
+        assert!(is_suspect(0, 101), "it waited to be accepted");
+        assert!(!is_suspect(5, 103), "it has been drained since");
+        assert!(!is_suspect(101, 101), "its client has waited for READY");
     }
 }

@@ -277,6 +277,16 @@ pub struct Client {
     pub metadata_refresh: MetadataRefresh,
     /// How long the client's driver waits by default, if that is known to be short.
     pub driver_timeout: Option<Duration>,
-    /// The monotonic time at which it connected, or `None` if it calls the handler directly.
-    pub connected_at: Option<Duration>,
+    /// How long its requests may have waited, or `None` if it calls the handler directly.
+    pub socket: Option<SocketTimes>,
+}
+
+/// The monotonic times that bound when the current request of a connection was sent.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SocketTimes {
+    /// When the socket was first empty after some input, or zero until then. Earlier input may have
+    /// waited before the connection was accepted.
+    pub first_drained_at: Duration,
+    /// The first read since the socket was last empty.
+    pub reading_since: Duration,
 }

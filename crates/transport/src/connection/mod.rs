@@ -54,7 +54,7 @@ pub(super) use offload::OffloadedBatch;
 use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
-use crate::handler::{Client, Handler, Position, error_code};
+use crate::handler::{Client, Handler, Position, SocketTimes, error_code};
 use crate::limits::Limits;
 use crate::memory::{
     BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
@@ -211,7 +211,6 @@ impl Connection {
     pub fn new(services: Services, address: SocketAddr) -> Self {
         let version = ProtocolVersion::LATEST;
         let registration = services.clients.register(address);
-        let now = services.clock.monotonic();
         Connection {
             tables: TableRecorder::new(services.metrics.tables.clone()),
             reservation: ConnectionReservation::new(&services.memory),
@@ -226,7 +225,7 @@ impl Connection {
             has_unsent_output: false,
             memory_slot: WaiterSlot::default(),
             transferred_bytes: 0,
-            concurrency: ConcurrencyLimit::new(&services.limits, now),
+            concurrency: ConcurrencyLimit::new(&services.limits, services.clock.monotonic()),
             services,
             client: Client {
                 address,
@@ -236,7 +235,7 @@ impl Connection {
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
                 driver_timeout: None,
-                connected_at: Some(now),
+                socket: Some(SocketTimes::default()),
             },
             stage: ConnectionStage::AwaitingStartup,
             login: Login::default(),
@@ -501,6 +500,11 @@ impl Connection {
 
     /// Records that `bytes` were appended to [`Connection::input`].
     pub fn record_received(&mut self, bytes: usize) {
+        if self.backlog.is_drained()
+            && let Some(socket) = &mut self.client.socket
+        {
+            socket.reading_since = self.now;
+        }
         self.backlog.record_read(self.now);
         self.count_received(bytes);
     }
