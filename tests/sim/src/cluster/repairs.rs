@@ -59,8 +59,10 @@ impl Simulation {
                 self.count("repaired writes checked", 1);
             } else {
                 let found = replicas.describe(key);
-                violations
-                    .push(format!("a recorded repair skipped key {key} @{timestamp}: {found}"));
+                let skipped = format!("a recorded repair skipped key {key} @{timestamp}: {found}");
+                let is_deletion = oracle.is_deletion(key, timestamp);
+                let prefix = if is_deletion { "resurrected row: " } else { "" };
+                violations.push(format!("{prefix}{skipped}"));
             }
         }
         for key in oracle.keys().into_iter().filter(|key| *key >= FIRST_COLD_KEY) {
