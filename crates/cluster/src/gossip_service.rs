@@ -104,7 +104,7 @@ pub struct Announcement {
 
 /// The peers whose shadow rounds a node answers until it announces itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShadowAnswers {
+pub enum ShadowResponses {
     /// Every peer.
     All,
     /// The peers with a higher address. They list this node as a seed, so they do not initialize a
@@ -148,7 +148,7 @@ struct Shared {
     removed: Mutex<BTreeSet<HostId>>,
     /// The peers whose shadow rounds reached this node before it announced itself.
     shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
-    shadow_answers: Mutex<ShadowAnswers>,
+    shadow_responses: Mutex<ShadowResponses>,
 }
 
 /// Handle to the running gossip service. Dropping it ends the task.
@@ -227,9 +227,9 @@ impl GossipService {
     /// Fails if the cluster name is invalid.
     pub fn start(options: GossipOptions) -> Result<GossipService, helenus_gossip::Error> {
         let (inbox, inputs) = channel::bounded(INBOX_CAPACITY);
-        let shadow_answers = match options.config.previous_cluster_id {
-            Some(_) => ShadowAnswers::All,
-            None => ShadowAnswers::HigherAddresses,
+        let shadow_responses = match options.config.previous_cluster_id {
+            Some(_) => ShadowResponses::All,
+            None => ShadowResponses::HigherAddresses,
         };
         let shared = Arc::new(Shared {
             local_id: options.host_id,
@@ -241,7 +241,7 @@ impl GossipService {
             fatal_error: OnceLock::new(),
             pending_states: Mutex::default(),
             shadow_requesters: Mutex::default(),
-            shadow_answers: Mutex::new(shadow_answers),
+            shadow_responses: Mutex::new(shadow_responses),
             removed: Mutex::default(),
         });
         let runtime = options.runtime.clone();
@@ -312,9 +312,9 @@ impl GossipService {
     }
 
     /// Sets the peers that an empty node tells that it knows of no cluster. At first, these are
-    /// [`ShadowAnswers::HigherAddresses`].
-    pub fn set_shadow_answers(&self, answers: ShadowAnswers) {
-        *self.shared.shadow_answers.lock() = answers;
+    /// [`ShadowResponses::HigherAddresses`].
+    pub fn set_shadow_responses(&self, responses: ShadowResponses) {
+        *self.shared.shadow_responses.lock() = responses;
     }
 
     /// Leaves shadow mode and starts gossiping this node's state.
@@ -484,7 +484,7 @@ impl GossipTask {
                 let now = self.now();
                 if !self.is_announced && is_shadow_request(&bytes) {
                     self.record_shadow_request(from);
-                    if !self.answers_shadow_request(from) {
+                    if !self.responds_to_shadow_request(from) {
                         return;
                     }
                 }
@@ -521,11 +521,11 @@ impl GossipTask {
         }
     }
 
-    fn answers_shadow_request(&self, from: SocketAddr) -> bool {
-        match *self.shared.shadow_answers.lock() {
-            ShadowAnswers::All => true,
-            ShadowAnswers::HigherAddresses => from > self.options.address,
-            ShadowAnswers::Nobody => false,
+    fn responds_to_shadow_request(&self, from: SocketAddr) -> bool {
+        match *self.shared.shadow_responses.lock() {
+            ShadowResponses::All => true,
+            ShadowResponses::HigherAddresses => from > self.options.address,
+            ShadowResponses::Nobody => false,
         }
     }
 

@@ -17,7 +17,7 @@ use crate::open::{
 use crate::{OpenError, Platform};
 use helenus_cluster::cluster_init::{InitDecision, WaitReason, decide};
 use helenus_cluster::error::MetadataError;
-use helenus_cluster::gossip_service::ShadowAnswers;
+use helenus_cluster::gossip_service::ShadowResponses;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{JoinRequest, JoinResponse, Metadata, join};
@@ -170,7 +170,7 @@ impl Discovery<'_> {
         let local = self.addresses.internode;
         let is_seed_of = |peer: &SocketAddr| gossip.is_seed_of(peer);
         if matches!(rule, InitRule::Timeout(_)) {
-            gossip.set_shadow_answers(ShadowAnswers::All);
+            gossip.set_shadow_responses(ShadowResponses::All);
         }
         let mut report = self.query(seeds).await?;
         // Seeds that reject this node look as if they were down. One misconfigured seed among
@@ -194,23 +194,23 @@ impl Discovery<'_> {
         if is_candidate(&action) && !report.responses.is_empty() {
             // Two nodes may each take itself for the lowest seed, if an address has changed. Each
             // stops answering before it asks again, so at most one of them gets all answers.
-            gossip.set_shadow_answers(ShadowAnswers::Nobody);
+            gossip.set_shadow_responses(ShadowResponses::Nobody);
             report = self.query(seeds).await?;
             action = apply_init_rule(local, seeds, &report, is_seed_of);
         }
         update_members(members, seeds, &report);
         let has_unasked_seed = !seeds.unresolved.is_empty() || seeds.shared_address.is_some();
         let has_silent_seed = matches!(action, InitDecision::Wait(WaitReason::SilentSeeds(_)));
-        let answers = if is_candidate(&action) || !members.is_empty() {
-            ShadowAnswers::Nobody
+        let responses = if is_candidate(&action) || !members.is_empty() {
+            ShadowResponses::Nobody
         } else if has_unasked_seed || has_silent_seed {
             // The initializer may not list the missing seed. Withholding in one direction only
             // keeps two seeds from waiting for each other.
-            ShadowAnswers::HigherAddresses
+            ShadowResponses::HigherAddresses
         } else {
-            ShadowAnswers::All
+            ShadowResponses::All
         };
-        gossip.set_shadow_answers(answers);
+        gossip.set_shadow_responses(responses);
         Ok(action)
     }
 
