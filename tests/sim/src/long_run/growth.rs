@@ -9,6 +9,7 @@ use helenus_platform::disk::Disk;
 use helenus_replica::local_tables;
 
 use super::REPOSITORY;
+use super::allowance::{self, Faults};
 use crate::SimCluster;
 
 /// Growth by this fraction is tolerated, because numbers get longer: 1/20.
@@ -65,7 +66,11 @@ impl History {
 }
 
 /// Measures a cluster whose nodes all serve. Files of every kind count, including unknown ones.
-pub(super) fn measure(cluster: &SimCluster, repository: &dyn Disk) -> io::Result<Sample> {
+pub(super) fn measure(
+    cluster: &SimCluster,
+    repository: &dyn Disk,
+    faults: Faults,
+) -> io::Result<Sample> {
     let mut sample = Sample::new();
     for number in cluster.nodes() {
         let node = cluster.node(number);
@@ -96,6 +101,8 @@ pub(super) fn measure(cluster: &SimCluster, repository: &dyn Disk) -> io::Result
             };
             add_file(&mut sample, kind, bytes);
         }
+        let deducted = allowance::deduct(&mut sample, &node, faults);
+        deducted.map_err(|error| io::Error::other(error.to_string()))?;
     }
     for (path, bytes) in list_files(repository, Path::new(REPOSITORY))? {
         add_file(&mut sample, &format!("the repository's {}", path[0]), bytes);

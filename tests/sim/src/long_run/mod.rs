@@ -5,6 +5,7 @@
 //! clocks skip the rest of the hour. TTLs, grace periods, repairs and backups are scaled down to a
 //! few rounds. Periods that cannot be configured, such as the expiry margin, keep their real length.
 
+mod allowance;
 mod growth;
 mod plan;
 mod workload;
@@ -20,6 +21,7 @@ use helenus_platform::random::Random;
 use helenus_storage::model::Token;
 
 use crate::SimCluster;
+use allowance::Faults;
 use growth::History;
 pub use plan::Plan;
 use workload::Workload;
@@ -64,6 +66,7 @@ struct LongRun<'a> {
     shared_disk: Arc<dyn Disk>,
     /// The node that is down, and the round in which it returns.
     outage: Option<(usize, u32)>,
+    faults: Faults,
     /// The recorded times of the repairs of `a.items`.
     repairs: BTreeSet<i64>,
     backups: BTreeSet<String>,
@@ -85,7 +88,7 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
         if is_covered || round >= ROUNDS_PER_PERIOD_MAX * plan.periods as u32 {
             // A quantity may have stepped to a new level, as when a partition moves to other nodes.
             // Growth without a bound is only clearer in a run of twice the length.
-            let rounds = if growing(plan, &history).is_empty() { round } else { 2 * round };
+            let rounds = if history.growing().is_empty() { round } else { 2 * round };
             if round >= *extended_rounds.get_or_insert(rounds) {
                 break;
             }
@@ -100,35 +103,24 @@ pub fn run(plan: &Plan, configure: impl Fn(&mut Config)) -> Result<Report, Strin
         run.await_background_work();
         run.count_backups();
         if run.outage.is_some() {
+            run.faults.outage_rounds += 1;
             continue;
         }
         if round % ROUNDS_PER_READ == ROUNDS_PER_READ - 1 {
             run.cluster.await_all_up();
             workload.check(&run.cluster, round).map_err(in_round)?;
         }
-        let sample = growth::measure(&run.cluster, &*run.shared_disk);
+        let sample = growth::measure(&run.cluster, &*run.shared_disk, run.faults);
         history.add(round, sample.map_err(|error| in_round(error.to_string()))?);
     }
     Ok(Report {
-        growing: growing(plan, &history),
+        growing: history.growing(),
         quantities: history.quantities(),
         ttls,
         repairs: run.repairs.len(),
         backups: run.backups.len(),
         rows_checked: workload.rows_checked,
     })
-}
-
-/// Describes what keeps growing, except the records of crashes in docs/limitations.md.
-fn growing(plan: &Plan, history: &History) -> Vec<String> {
-    let mut growing = history.growing();
-    if plan.restarts || plan.outages {
-        // Each start of a node adds a stream, whose end is kept for consumers that were stopped.
-        growing.retain(|quantity| !quantity.contains("_cdc_streams:"));
-        // Each crash adds a shard to the counters that the node updates afterwards.
-        growing.retain(|quantity| !quantity.starts_with("bytes of b.counters:"));
-    }
-    growing
 }
 
 fn scale_down(plan: &Plan, config: &mut Config) {
@@ -164,6 +156,7 @@ impl<'a> LongRun<'a> {
             cluster: cluster.start_all(),
             shared_disk,
             outage: None,
+            faults: Faults::default(),
             repairs: BTreeSet::new(),
             backups: BTreeSet::new(),
         })
@@ -198,6 +191,7 @@ impl<'a> LongRun<'a> {
         self.cluster.run_for(Duration::from_millis(random.below(3000)));
         let node = random.below(NODES as u64) as usize;
         self.cluster.log.append(&format!("--- node {node} loses power"));
+        self.faults.crashes += 1;
         if stays_down {
             self.cluster.crash(node);
             self.outage = Some((node, round + 2 + random.below(OUTAGE_ROUNDS_MAX) as u32));

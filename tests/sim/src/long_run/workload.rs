@@ -25,7 +25,7 @@ const RECENT_PROPOSALS: usize = 256;
 const ITEMS: &str = "a.items";
 const LEASES: &str = "b.leases";
 const LEDGER: &str = "a.ledger";
-const COUNTERS: &str = "b.counters";
+pub(super) const COUNTERS: &str = "b.counters";
 
 /// What a read may return for one id.
 #[derive(Debug)]
@@ -112,7 +112,9 @@ impl<'a> Workload<'a> {
             create(LEDGER, plain, &format!("{expiring} AND transactional_mode = 'full'"));
         }
         if plan.counters {
-            create(COUNTERS, "id bigint PRIMARY KEY, v counter", "");
+            // The growth check relies on the size of a shard on disk.
+            let uncompressed = " AND compression = {'enabled': 'false'}";
+            create(COUNTERS, "id bigint PRIMARY KEY, v counter", uncompressed);
         }
         for (table, key) in [(series.as_str(), "v, sensor, id"), (ITEMS, "v, id")] {
             if plan.indexes {
