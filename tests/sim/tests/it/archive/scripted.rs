@@ -361,3 +361,28 @@ fn restore_after_a_corrected_jump_of_all_clocks_has_the_latest_writes() {
     restore_copy(&cluster, moment(&cluster), "copy").unwrap();
     assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
 }
+
+#[test]
+fn window_does_not_claim_a_write_whose_ballot_is_in_the_future() {
+    let (cluster, _) = start_archiving(3, |config| {
+        config.backup.archive_interval = Duration::from_secs(5);
+    });
+    let step_all = |hours: i64| {
+        for machine in &cluster.machines {
+            machine.group.step_wall_clock(hours * 3_600_000_000);
+        }
+        cluster.run_for(Duration::from_secs(40));
+    };
+    step_all(48);
+    run(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1) IF NOT EXISTS");
+    step_all(-48);
+    let before_delete = moment(&cluster);
+    run(&cluster, "DELETE FROM k.t WHERE a = 1 IF EXISTS");
+    let after_delete = moment(&cluster);
+    cluster.run_for(Duration::from_secs(90));
+    assert_fails(restore_copy(&cluster, after_delete, "wrong"), "the archive has a gap there");
+    restore_copy(&cluster, before_delete - 10_000_000, "earlier").unwrap();
+    assert_eq!(keys(&cluster, "earlier.t"), [0, 1]);
+    restore_copy(&cluster, moment(&cluster), "later").unwrap();
+    assert_eq!(keys(&cluster, "later.t"), [0]);
+}

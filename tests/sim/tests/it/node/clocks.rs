@@ -408,6 +408,23 @@ fn ballots_from_a_jump_do_not_block_later_conditional_updates() {
 }
 
 #[test]
+fn paxos_repair_during_a_jump_leaves_no_ballot_in_the_future() {
+    let cluster = start(3);
+    // The promise of node 0 stays open until a repair runs a round.
+    cluster.partition(&[0]);
+    let insert = "INSERT INTO k.t (a, v) VALUES (1, 1) IF NOT EXISTS";
+    cluster.execute(0, insert, Consistency::Quorum).unwrap_err();
+    cluster.heal();
+    step_all(&cluster, 48 * HOUR_MICROS);
+    cluster.run_for(40 * SECOND);
+    step_all(&cluster, -48 * HOUR_MICROS);
+    await_trusted(&cluster);
+    cluster.run_for(20 * SECOND);
+    let error = timestamp_error(&cluster, 0);
+    assert!(error < SECOND_MICROS, "{error}");
+}
+
+#[test]
 fn hints_survive_a_jump() {
     let cluster = start(3);
     cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 3600");
