@@ -146,7 +146,7 @@ async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Respons
                     .unresolved_round(*bound, || !is_stable(&placement, key.token, &request.absent))
                 && is_voter(&placement, key.token)
             {
-                rounds.push((Partition { keyspace, table, key: key.clone() }, scope));
+                rounds.push((Partition { keyspace, table, key: key.clone() }, scope, *bound));
             }
             rows += 1;
             rows < PAGE_ROWS_MAX && rounds.len() < PAGE_ROUNDS_MAX
@@ -157,8 +157,8 @@ async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Respons
         context.workers.disk().run(scan).await.map_err(ReplicaError::Pool)??;
     // The commits that the scan saw must survive a power loss.
     context.topology.replica.wait_until_durable(position).await?;
-    let run_round = |(partition, scope): (Partition, Scope)| async move {
-        (partition.keyspace, context.coordinator.resolve_paxos(partition, scope).await)
+    let run_round = |(partition, scope, bound): (Partition, Scope, Ballot)| async move {
+        (partition.keyspace, context.coordinator.resolve_paxos(partition, scope, bound).await)
     };
     let rounds: Vec<_> = rounds.into_iter().map(run_round).collect();
     let mut rounds = futures_util::stream::iter(rounds).buffer_unordered(CONCURRENT_ROUNDS_MAX);

@@ -112,15 +112,22 @@ impl Coordinator {
         let scope = if *is_local { self.local_scope(proposer) } else { Scope::Global };
         let store = &self.paxos.store;
         let highest = stored.highest();
-        let rejection = Ok((
-            Response { is_incomplete, vote: Vote::Rejected(floor.max(highest)) },
-            LogPosition::START,
-        ));
+        let reject_below = |ballot: Ballot| {
+            let vote = Vote::Rejected(ballot.max(floor));
+            Ok((Response { is_incomplete, vote }, LogPosition::START))
+        };
         let (ballot, command) = match phase {
             Phase::Probe(command) => (None, command),
-            Phase::Prepare(ballot, _) if *ballot <= floor.max(highest) => return rejection,
-            Phase::Propose(ballot, _) if *ballot <= floor || *ballot < highest => return rejection,
-            Phase::Propose(ballot, _) if self.is_delayed(partition, *ballot) => return rejection,
+            Phase::Prepare(ballot, _) if *ballot <= floor.max(highest) => {
+                return reject_below(highest);
+            }
+            Phase::Propose(ballot, _) if *ballot <= floor || *ballot < highest => {
+                return reject_below(highest);
+            }
+            // The next ballot of a repair would be just as old, unless it is told the time.
+            Phase::Propose(ballot, _) if self.is_delayed(partition, *ballot) => {
+                return reject_below(highest.max(Ballot(self.clock.wall_micros())));
+            }
             #[cfg(feature = "fault-injection")]
             Phase::Prepare(ballot, command) if InjectedFault::PromiseNotPersisted.is_active() => {
                 store.promise(partition, *ballot, scope, *space)?;

@@ -22,7 +22,7 @@ use helenus_replica::{WriteSpace, storage_error};
 use helenus_schema::ReadRepair;
 use helenus_storage::model::{ColumnSet, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
-use helenus_storage::{Budget, ReadCommand, ReadStatus};
+use helenus_storage::{Budget, Downtime, ReadCommand, ReadStatus};
 
 use super::electorate::{Electorate, Reports, RoundError, write_quorum};
 use super::group::ConditionalUpdate;
@@ -61,6 +61,8 @@ pub(super) const LEASE_ROUNDS: u32 = 8;
 const BACKOFFS_PER_TIMEOUT: u32 = 8;
 /// Maximum distance by which a ballot is put ahead of the clock to outrun concurrent plain writes.
 const BALLOT_LEAD_MAX_MICROS: i64 = 10_000;
+/// A ballot of at most this age was taken from the same time as this node's clock shows.
+const RECENT_BALLOT_MICROS: i64 = 10_000_000;
 
 /// The first pages of a read, from a quorum of replicas. Together they contain every value that was
 /// chosen before the read.
@@ -556,9 +558,24 @@ impl Proposer {
     /// Returns the lowest ballot that the next prepare may use.
     pub(super) fn next_ballot(&self) -> Ballot {
         let repaired = self.coordinator.metadata.state().paxos_repaired(self.partition.keyspace);
-        let now = Ballot(self.coordinator.clock.wall_micros());
-        let first = now.max(self.highest.max(self.repaired).max(Ballot(repaired)).next());
-        Ballot(first.0.saturating_add(self.extra_timestamps))
+        let highest = self.highest.max(self.repaired).max(Ballot(repaired));
+        let mut now = Ballot(self.coordinator.clock.wall_micros());
+        if self.kind == TransactionKind::Repair {
+            now = self.repair_time(now, highest);
+        }
+        Ballot(now.max(highest.next()).0.saturating_add(self.extra_timestamps))
+    }
+
+    /// Returns the time from which a repair takes its ballot.
+    ///
+    /// Ballots never decrease, so a repair must not be the first to use a clock that has jumped ahead.
+    /// If others already use it, the repair has to as well, or they would always preempt it.
+    #[cold]
+    fn repair_time(&self, wall: Ballot, highest: Ballot) -> Ballot {
+        if wall.0.saturating_sub(highest.0) <= RECENT_BALLOT_MICROS {
+            return wall;
+        }
+        Ballot(self.coordinator.replica.engine().guarded_micros(Downtime::Doubted))
     }
 
     /// Like [`Self::prepare`], with the given ballot. Without one, it probes.
@@ -1167,12 +1184,17 @@ impl ReadTask<()> for Box<RowsRead> {
 
 impl Coordinator {
     /// Completes or supersedes the unfinished Paxos rounds of a partition, and makes its latest
-    /// value durable on a quorum.
+    /// value durable on a quorum. Its ballots exceed `bound`, that of the Paxos repair.
     ///
     /// # Errors
     ///
     /// Fails like a serial read.
-    pub async fn resolve_paxos(self: &Arc<Self>, partition: Partition, scope: Scope) -> Result<()> {
+    pub async fn resolve_paxos(
+        self: &Arc<Self>,
+        partition: Partition,
+        scope: Scope,
+        bound: Ballot,
+    ) -> Result<()> {
         let placement = self.locator.placement(&self.metadata.state(), partition.keyspace)?;
         let consistency = match scope {
             // A quorum of that data center has voted too.
@@ -1183,9 +1205,8 @@ impl Coordinator {
             Scope::Local | Scope::Global => Consistency::Serial,
         };
         let context = RequestContext::new(self.clock.wall_micros());
-        Proposer::new(self, &context, partition, consistency, TransactionKind::Repair)
-            .read(None)
-            .await
-            .map(drop)
+        let kind = TransactionKind::Repair;
+        let proposer = Proposer::new(self, &context, partition, consistency, kind);
+        Proposer { highest: bound, ..proposer }.read(None).await.map(drop)
     }
 }
