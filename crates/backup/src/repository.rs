@@ -27,7 +27,7 @@ pub(crate) const SSTABLES: &str = "sstables";
 
 /// Marks the name of a [`BackupKind::Extra`].
 const EXTRA_INFIX: &str = "-extra-";
-/// A backup that is dated further ahead than this was taken under a wrong clock.
+/// A backup or a write that is dated further ahead than this stems from a wrong clock.
 pub(crate) const CLOCK_SKEW_MICROS: i64 = 60_000_000;
 
 /// Whether a backup counts toward `backup.keep`.

@@ -34,7 +34,7 @@ use super::timeline::lookback_micros;
 use super::{micros, object};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::repository::cluster_tag;
+use crate::repository::{CLOCK_SKEW_MICROS, cluster_tag};
 use crate::store::{self, DirectoryStore, Store};
 
 const FILE_NAME: &str = "ARCHIVE";
@@ -50,6 +50,8 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// A persistent failure is logged once in this many attempts.
 const ATTEMPTS_PER_WARNING: u32 = 30;
 const UNSTAMPED_WRITES: &str = "the log has writes from before archiving was enabled";
+const FUTURE_WRITES: &str = "a write is dated in the future, so a restore could not place it; see \
+                             \"Recover from timestamps in the future\" in docs/clocks.md";
 
 /// The end of the last round, and the contents of the `ARCHIVE` file.
 #[derive(Clone, Copy, Encode, Decode)]
@@ -201,6 +203,7 @@ impl Archiver {
             published_key: None,
             point,
             has_reported_loss: false,
+            gap_until_micros: i64::MIN,
             body_buffer: Vec::new(),
             object_buffer: Vec::new(),
         };
@@ -231,6 +234,8 @@ struct Worker<'a> {
     published_key: Option<KeyId>,
     point: ArchivedPoint,
     has_reported_loss: bool,
+    /// No round claims an earlier time, because of a write that is dated in the future.
+    gap_until_micros: i64,
     /// Both are reused, because mapping fresh pages costs more than filling them.
     body_buffer: Vec<u8>,
     object_buffer: Vec<u8>,
@@ -310,6 +315,15 @@ impl Worker<'_> {
                 break;
             }
         }
+        let now = context.clock.wall_micros();
+        if builder.mutations.newest.saturating_sub(now) > CLOCK_SKEW_MICROS {
+            self.report_gap(&FUTURE_WRITES);
+            // The other replicas may log the write later, and their gaps must overlap this one.
+            self.gap_until_micros = until.saturating_add(micros((context.write_timeout)()));
+        } else if was_set_back {
+            self.gap_until_micros = i64::MIN;
+        }
+        end.from = end.from.max(self.gap_until_micros.min(until));
         if let Some(cause) = builder.gap_cause {
             self.report_gap(&cause);
             end.from = until;
@@ -423,12 +437,19 @@ struct OpenChunk {
     kind: ChunkKind,
     body: Vec<u8>,
     oldest: Option<i64>,
+    /// The latest stamp in this chunk and the earlier ones of the round.
+    newest: i64,
 }
 
 impl OpenChunk {
+    fn new(kind: ChunkKind, body: Vec<u8>) -> OpenChunk {
+        OpenChunk { kind, body, oldest: None, newest: i64::MIN }
+    }
+
     fn add(&mut self, stamp: RequestStamp, record: &[u8]) {
         self.body.put_bytes_varint(record);
         self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
+        self.newest = self.newest.max(stamp.micros);
     }
 }
 
@@ -443,8 +464,8 @@ struct ChunkBuilder {
 
 impl ChunkBuilder {
     fn new(schema: Arc<Schema>, body: Vec<u8>) -> ChunkBuilder {
-        let mutations = OpenChunk { kind: ChunkKind::Mutations, body, oldest: None };
-        let proposals = OpenChunk { kind: ChunkKind::Proposals, body: Vec::new(), oldest: None };
+        let mutations = OpenChunk::new(ChunkKind::Mutations, body);
+        let proposals = OpenChunk::new(ChunkKind::Proposals, Vec::new());
         ChunkBuilder { schema, mutations, proposals, gap_cause: None }
     }
 
