@@ -326,6 +326,41 @@ fn empty_seed_that_has_seen_a_cluster_does_not_deny_it() {
 }
 
 #[test]
+fn empty_node_waits_for_a_silent_member_at_the_end_of_a_chain_of_seed_lists() {
+    let mut cluster = SimCluster::new(71, 4);
+    cluster.start_with_seeds(1, &[1]);
+    cluster.await_serving([1]);
+    cluster.machines[1].group.pause();
+    // The chain is 0, 3, 2, 1.
+    cluster.start_with_seeds(0, &[0, 3]);
+    cluster.start_with_seeds(3, &[0, 2, 3]);
+    cluster.start_with_seeds(2, &[1, 2, 3]);
+    cluster.run_for(Duration::from_secs(10));
+    assert!(!cluster.is_serving(0), "node 0 has initialized a second cluster");
+    cluster.await_log(0, "from seed 10.0.0.2:7000, which");
+    cluster.machines[1].group.resume();
+    assert_eq!(cluster_count(&cluster), 1);
+}
+
+#[test]
+fn nodes_that_share_only_a_seed_form_one_cluster() {
+    let mut cluster = SimCluster::new(72, 3);
+    cluster.start_with_seeds(0, &[0, 2]);
+    cluster.start_with_seeds(1, &[1, 2]);
+    cluster.start_with_seeds(2, &[0, 1, 2]);
+    assert_eq!(cluster_count(&cluster), 1);
+}
+
+#[test]
+fn cycle_of_seed_lists_forms_one_cluster() {
+    let mut cluster = SimCluster::new(73, 3);
+    for node in 0..3 {
+        cluster.start_with_seeds(node, &[(node + 1) % 3]);
+    }
+    assert_eq!(cluster_count(&cluster), 1);
+}
+
+#[test]
 fn peers_table_shows_schema_disagreement() {
     let cluster = SimCluster::new(18, 3).start_all();
     let schema_version_count = |cluster: &SimCluster| {
