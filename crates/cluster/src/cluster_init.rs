@@ -1,18 +1,23 @@
 //! Cluster initialization: each node with an empty data directory decides, from its gossip shadow
-//! round, whether to initialize a cluster, join one or wait.
+//! rounds, whether to initialize a cluster, join one or wait.
 //!
-//! Silence is not evidence: a seed that does not answer may hold the only copy of a cluster. A node
-//! therefore initializes one only if every seed has answered that it knows of none. Of nodes that
-//! start together, only the seed with the lowest address does so, and only if the others list it
-//! and will therefore wait for it. The cost is that the first start needs every seed.
-//!
-//! The seed lists may differ, so a seed answers a lower address only once its own seeds have
-//! answered.
+//! Silence is not evidence: a seed that does not respond may hold the only copy of a cluster. Seed
+//! lists may differ, so a node queries their transitive closure: its seeds, their seeds, and so on.
+//! It initializes a cluster only if all of those are empty, have a higher address, and have this
+//! node in their own closure. Two nodes whose closures overlap cannot both meet that condition.
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use helenus_gossip::{ClusterId, SeedResponse, ShadowReport};
+
+/// Stands in a seed list for the seeds whose addresses are not known.
+pub const UNKNOWN_SEED: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// Maximum number of nodes in the transitive closure of the seed lists.
+pub const CLOSURE_NODES_MAX: usize = 256;
+
+/// The seed lists of empty nodes, by the address of the node.
+pub type SeedLists = BTreeMap<SocketAddr, Vec<SocketAddr>>;
 
 /// The startup action for a node with an empty data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,10 +40,16 @@ pub enum InitDecision {
 /// The reason a node can neither initialize nor join a cluster yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {
-    /// These seeds have not answered, so they may belong to a cluster.
+    /// These seeds have not responded, so they may belong to a cluster.
     SilentSeeds(Vec<SocketAddr>),
-    /// This seed is empty, but has not queried this node, so it may not wait for it.
+    /// The seed lists do not lead from this empty seed to this node, so it would not wait for it.
     NotListedBy(SocketAddr),
+    /// This empty seed does not know the addresses of all its own seeds.
+    IncompleteList(SocketAddr),
+    /// This node, which only other nodes list, belongs to a cluster.
+    IndirectMember(SocketAddr),
+    /// The seed lists lead to more than [`CLOSURE_NODES_MAX`] nodes.
+    TooManySeeds,
     /// Only the seed at this address may initialize the cluster.
     Initializer(SocketAddr),
     /// With `cluster.seed_timeout`: another node is to initialize the cluster.
@@ -63,16 +74,31 @@ impl std::fmt::Display for WaitReason {
                 let seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
                 write!(
                     formatter,
-                    "no answer from seed {}, which may hold an existing cluster: start it, or \
-                     make it reachable. If it is running, its log says what it waits for. \
+                    "no response from seed {}, which may hold an existing cluster: start it, or \
+                     make it reachable. If this node does not list it, another seed does. \
                      {SEED_REMEDY}",
                     seeds.join(" and seed ")
                 )
             }
             WaitReason::NotListedBy(seed) => write!(
                 formatter,
-                "seed {seed} belongs to no cluster yet, but has not contacted this node: give \
-                 every node the same cluster.seeds, and check that the names resolve there"
+                "seed {seed} belongs to no cluster yet, and its seeds do not lead to this node; \
+                 waiting for it to initialize or join one"
+            ),
+            WaitReason::IncompleteList(seed) => write!(
+                formatter,
+                "seed {seed} has not resolved all of its own seeds, which may hold an existing \
+                 cluster: its log names them"
+            ),
+            WaitReason::IndirectMember(member) => write!(
+                formatter,
+                "{member}, which another seed lists, belongs to a cluster; waiting for a seed of \
+                 this node to join it"
+            ),
+            WaitReason::TooManySeeds => write!(
+                formatter,
+                "the seed lists lead to more than {CLOSURE_NODES_MAX} nodes: give every node the \
+                 same few cluster.seeds"
             ),
             WaitReason::Initializer(seed) => write!(
                 formatter,
@@ -105,16 +131,9 @@ impl std::fmt::Display for WaitReason {
     }
 }
 
-/// Decides the startup action for the node at `local`. The configured `seeds` may include `local`.
-///
-/// `is_seed_of` returns whether a peer lists this node as a seed.
+/// Decides the startup action if a seed belongs to a cluster. Returns `None` otherwise.
 #[must_use]
-pub fn decide(
-    local: SocketAddr,
-    seeds: &[SocketAddr],
-    report: &ShadowReport,
-    is_seed_of: impl Fn(&SocketAddr) -> bool,
-) -> InitDecision {
+pub fn decide_join(report: &ShadowReport) -> Option<InitDecision> {
     let cluster_ids = |in_shadow: bool| -> BTreeSet<ClusterId> {
         let responses = report.responses.iter().filter(|response| response.in_shadow == in_shadow);
         responses.filter_map(|response| response.cluster_id).collect()
@@ -122,15 +141,13 @@ pub fn decide(
     let serving_ids = cluster_ids(false);
     let all_ids = &cluster_ids(true) | &cluster_ids(false);
     let mut clusters = all_ids.iter().copied();
-    match (clusters.next(), clusters.next()) {
-        (Some(first), Some(second)) if serving_ids.len() > 1 => {
-            return InitDecision::Abort(format!(
-                "the seeds belong to different clusters, {first} and {second}: list the \
+    let decision = match (clusters.next(), clusters.next()) {
+        (Some(first), Some(second)) if serving_ids.len() > 1 => InitDecision::Abort(format!(
+            "the seeds belong to different clusters, {first} and {second}: list the \
                  seeds of one cluster only"
-            ));
-        }
+        )),
         // Temporary: the starting seed will either be rejected and exit, or begin serving.
-        (Some(_), Some(_)) => return InitDecision::Wait(WaitReason::ConflictingClusters),
+        (Some(_), Some(_)) => InitDecision::Wait(WaitReason::ConflictingClusters),
         (Some(cluster_id), None) => {
             let is_member = |response: &&SeedResponse| response.cluster_id == Some(cluster_id);
             let members = report.responses.iter().filter(is_member);
@@ -138,37 +155,55 @@ pub fn decide(
                 members.map(|response| (response.in_shadow, response.address)).collect();
             members.sort_unstable();
             let seeds = members.into_iter().map(|(_, address)| address).collect();
-            return InitDecision::Join { cluster_id, seeds };
+            InitDecision::Join { cluster_id, seeds }
         }
-        (None, _) => {}
-    }
-    let peers: BTreeSet<SocketAddr> = seeds.iter().copied().filter(|seed| *seed != local).collect();
-    let has_answered =
-        |seed: &SocketAddr| report.responses.iter().any(|response| response.address == *seed);
-    let (answered, silent): (Vec<SocketAddr>, Vec<SocketAddr>) =
-        peers.into_iter().partition(has_answered);
+        (None, _) => return None,
+    };
+    Some(decision)
+}
+
+/// Decides whether the node at `local` initializes a cluster, given that no response named one.
+///
+/// `lists` holds the seeds of `local`, and of every node in its closure that has responded.
+#[must_use]
+pub fn decide_init(local: SocketAddr, lists: &SeedLists) -> InitDecision {
+    let listed: BTreeSet<SocketAddr> = lists.values().flatten().copied().collect();
+    let is_silent = |seed: &SocketAddr| *seed != UNKNOWN_SEED && !lists.contains_key(seed);
+    let silent: Vec<SocketAddr> = listed.into_iter().filter(is_silent).collect();
     let is_evidence_missing = !silent.is_empty();
     #[cfg(feature = "fault-injection")]
     let is_evidence_missing = is_evidence_missing
-        && !(silent.len() <= answered.len()
+        && !(silent.len() < lists.len()
             && helenus_common::fault_injection::InjectedFault::InitializeWithSilentSeed
                 .is_active());
     if is_evidence_missing {
-        // A seed that has queried this node is probably just waiting for the others itself.
-        let absent: Vec<SocketAddr> =
-            silent.iter().copied().filter(|seed| !is_seed_of(seed)).collect();
-        let named = if absent.is_empty() { silent } else { absent };
-        return InitDecision::Wait(WaitReason::SilentSeeds(named));
+        return InitDecision::Wait(WaitReason::SilentSeeds(silent));
     }
-    // A node with no configured seeds is its own only seed.
-    let initializer = seeds.iter().min().copied().unwrap_or(local);
-    if initializer != local {
-        return InitDecision::Wait(WaitReason::Initializer(initializer));
+    if let Some((node, _)) = lists.iter().find(|(_, seeds)| seeds.contains(&UNKNOWN_SEED)) {
+        return InitDecision::Wait(WaitReason::IncompleteList(*node));
     }
-    match answered.into_iter().find(|seed| !is_seed_of(seed)) {
-        Some(seed) => InitDecision::Wait(WaitReason::NotListedBy(seed)),
+    let dependents = nodes_leading_to(local, lists);
+    if let Some(seed) = lists.keys().find(|node| !dependents.contains(*node)) {
+        return InitDecision::Wait(WaitReason::NotListedBy(*seed));
+    }
+    match lists.keys().find(|node| **node < local) {
+        Some(lowest) => InitDecision::Wait(WaitReason::Initializer(*lowest)),
         None => InitDecision::Initialize,
     }
+}
+
+/// Returns the nodes whose closure contains `target`, including `target`.
+fn nodes_leading_to(target: SocketAddr, lists: &SeedLists) -> BTreeSet<SocketAddr> {
+    let mut found = BTreeSet::from([target]);
+    let mut pending = vec![target];
+    while let Some(seed) = pending.pop() {
+        for (node, seeds) in lists {
+            if seeds.contains(&seed) && found.insert(*node) {
+                pending.push(*node);
+            }
+        }
+    }
+    found
 }
 
 #[cfg(test)]
@@ -181,9 +216,11 @@ mod tests {
         ([10, 0, 0, u8::try_from(number + 1).unwrap()], 7000).into()
     }
 
-    /// Decides for a node that all of its seeds list in turn.
+    /// Decides for a node whose seeds all have the same list as it has.
     fn decide(local: SocketAddr, seeds: &[SocketAddr], report: &ShadowReport) -> InitDecision {
-        super::decide(local, seeds, report, |_| true)
+        let nodes = report.responses.iter().map(|response| response.address).chain([local]);
+        let lists: SeedLists = nodes.map(|node| (node, seeds.to_vec())).collect();
+        decide_join(report).unwrap_or_else(|| decide_init(local, &lists))
     }
 
     fn seeds(count: usize) -> Vec<SocketAddr> {
@@ -309,25 +346,62 @@ mod tests {
         assert_eq!(decide(address(0), &seeds(1), &no_responses), InitDecision::Initialize);
         assert_eq!(decide(address(0), &[], &no_responses), InitDecision::Initialize);
         let empty_seeds = report(7, &[None, None, None], |_| true);
-        let expected = InitDecision::Wait(WaitReason::Initializer(address(0)));
+        let expected = InitDecision::Wait(WaitReason::NotListedBy(address(0)));
         assert_eq!(decide(address(7), &seeds(3), &empty_seeds), expected);
     }
 
     #[test]
-    fn every_node_names_the_seed_that_has_not_answered() {
+    fn every_node_names_the_seed_that_has_not_responded() {
         for local in [0, 1] {
             let report = report(local, &[None, None, Some(9)], |peer| peer != 2);
             let reason = WaitReason::SilentSeeds(vec![address(2)]);
-            assert!(reason.to_string().starts_with("no answer from seed 10.0.0.3:7000,"));
+            assert!(reason.to_string().starts_with("no response from seed 10.0.0.3:7000,"));
             assert_eq!(decide(address(local), &seeds(3), &report), InitDecision::Wait(reason));
         }
     }
 
     #[test]
     fn seed_with_another_list_is_waited_for() {
-        let report = report(0, &[None; 3], |_| true);
-        let decision = super::decide(address(0), &seeds(3), &report, |peer| *peer != address(2));
-        assert_eq!(decision, InitDecision::Wait(WaitReason::NotListedBy(address(2))));
+        let decide_with = |list: Vec<SocketAddr>| {
+            decide_init(address(0), &SeedLists::from([(address(0), seeds(2)), (address(1), list)]))
+        };
+        assert_eq!(decide_with(vec![address(0)]), InitDecision::Initialize);
+        let reason = WaitReason::NotListedBy(address(1));
+        assert_eq!(decide_with(vec![address(1)]), InitDecision::Wait(reason));
+        let reason = WaitReason::IncompleteList(address(1));
+        assert_eq!(decide_with(vec![address(0), UNKNOWN_SEED]), InitDecision::Wait(reason));
+    }
+
+    /// Covers every combination of the seed lists of four nodes.
+    #[test]
+    fn every_closure_has_an_initializer_and_no_two_of_them_share_a_node() {
+        // Bit `4 * node + seed` is set if the node lists the seed. Listing itself has no effect.
+        for graph in (0..=u16::MAX).filter(|graph| *graph & 0x8421 == 0) {
+            let closure_of = |start: usize| {
+                let mut lists = SeedLists::new();
+                let mut pending = vec![start];
+                while let Some(node) = pending.pop() {
+                    let listed = (0..4_usize).filter(|seed| (graph >> (4 * node + *seed)) & 1 == 1);
+                    let listed: Vec<usize> = listed.collect();
+                    let list = listed.iter().copied().map(address).collect();
+                    if lists.insert(address(node), list).is_none() {
+                        pending.extend(listed);
+                    }
+                }
+                lists
+            };
+            let closures: Vec<SeedLists> = (0..4).map(closure_of).collect();
+            let initializes = |node: &usize| {
+                decide_init(address(*node), &closures[*node]) == InitDecision::Initialize
+            };
+            let initializers: Vec<usize> = (0..4).filter(initializes).collect();
+            for (node, closure) in closures.iter().enumerate() {
+                let is_live = initializers.iter().any(|seed| closure.contains_key(&address(*seed)));
+                assert!(is_live, "{graph:#06x}");
+                let has_node = |other: &&usize| closures[**other].contains_key(&address(node));
+                assert!(initializers.iter().filter(has_node).count() <= 1, "{graph:#06x}");
+            }
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! arrive at a full queue are dropped, as the network might drop them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
@@ -23,8 +23,8 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use helenus_common::health::Conditions;
 use helenus_gossip::{
-    ClusterId, Config, Counters, Event, Generation, GossipView, Gossiper, HeartbeatStatus, HostId,
-    LocalNode, ShadowReport, StateKey, Status, Value,
+    Body, ClusterId, Config, Counters, Event, Generation, GossipDigest, GossipView, Gossiper,
+    HeartbeatStatus, HostId, LocalNode, Message, SEEDS_MAX, ShadowReport, StateKey, Status, Value,
 };
 use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::clock::Clock;
@@ -33,6 +33,7 @@ use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
+use super::cluster_init::{SeedLists, UNKNOWN_SEED};
 use super::transport::Liveness;
 use helenus_internode::{
     BASE_LEVEL, Encoded, Internode, OneWay, Payload, Rpc, Target, Verb, VerbRegistry,
@@ -102,18 +103,6 @@ pub struct Announcement {
     pub values: Vec<(StateKey, Value)>,
 }
 
-/// The peers whose shadow rounds a node answers until it announces itself.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShadowResponses {
-    /// Every peer.
-    All,
-    /// The peers with a higher address. They list this node as a seed, so they do not initialize a
-    /// cluster.
-    HigherAddresses,
-    /// No peer.
-    Nobody,
-}
-
 enum Input {
     /// A message from the peer with the given address and host id.
     Message(SocketAddr, HostId, Bytes),
@@ -121,7 +110,7 @@ enum Input {
         seeds: Vec<SocketAddr>,
         generation: u64,
         timeout: Duration,
-        reply: Sender<ShadowReport>,
+        reply: Sender<(ShadowReport, SeedLists)>,
     },
     Announce(Announcement, Sender<Result<(), helenus_gossip::Error>>),
     /// Starts an immediate exchange with these peers.
@@ -148,7 +137,8 @@ struct Shared {
     removed: Mutex<BTreeSet<HostId>>,
     /// The peers whose shadow rounds reached this node before it announced itself.
     shadow_requesters: Mutex<BTreeSet<SocketAddr>>,
-    shadow_responses: Mutex<ShadowResponses>,
+    /// See [`GossipService::set_reported_seeds`].
+    reported_seeds: Mutex<Option<Vec<SocketAddr>>>,
 }
 
 /// Handle to the running gossip service. Dropping it ends the task.
@@ -227,10 +217,6 @@ impl GossipService {
     /// Fails if the cluster name is invalid.
     pub fn start(options: GossipOptions) -> Result<GossipService, helenus_gossip::Error> {
         let (inbox, inputs) = channel::bounded(INBOX_CAPACITY);
-        let shadow_responses = match options.config.previous_cluster_id {
-            Some(_) => ShadowResponses::All,
-            None => ShadowResponses::HigherAddresses,
-        };
         let shared = Arc::new(Shared {
             local_id: options.host_id,
             view: ArcSwap::default(),
@@ -241,7 +227,7 @@ impl GossipService {
             fatal_error: OnceLock::new(),
             pending_states: Mutex::default(),
             shadow_requesters: Mutex::default(),
-            shadow_responses: Mutex::new(shadow_responses),
+            reported_seeds: Mutex::new(Some(vec![UNKNOWN_SEED])),
             removed: Mutex::default(),
         });
         let runtime = options.runtime.clone();
@@ -255,6 +241,8 @@ impl GossipService {
             next_tick: Duration::ZERO,
             is_announced: false,
             shadow_reply: None,
+            shadow_requests: BTreeSet::new(),
+            seed_lists: SeedLists::new(),
             senders: BTreeMap::new(),
             last_name_mismatch_log: None,
             options,
@@ -293,12 +281,15 @@ impl GossipService {
 
     /// Runs a shadow round against `seeds` for at most `timeout`. Returns `None` if the service has
     /// stopped.
+    ///
+    /// The result includes the seed lists that empty seeds have reported. Release 0.9.0 reports
+    /// none.
     pub async fn shadow_round(
         &self,
         seeds: Vec<SocketAddr>,
         generation: u64,
         timeout: Duration,
-    ) -> Option<ShadowReport> {
+    ) -> Option<(ShadowReport, SeedLists)> {
         let (reply, mut report) = channel::bounded(1);
         self.inbox.send(Input::ShadowRound { seeds, generation, timeout, reply }).await.ok()?;
         report.recv().await
@@ -311,10 +302,11 @@ impl GossipService {
         self.shared.shadow_requesters.lock().contains(peer)
     }
 
-    /// Sets the peers that an empty node tells that it knows of no cluster. At first, these are
-    /// [`ShadowResponses::HigherAddresses`].
-    pub fn set_shadow_responses(&self, responses: ShadowResponses) {
-        *self.shared.shadow_responses.lock() = responses;
+    /// Sets the seed list with which this node responds to shadow rounds while it is empty.
+    ///
+    /// With `None`, it does not respond. At first, the list holds only [`UNKNOWN_SEED`].
+    pub fn set_reported_seeds(&self, seeds: Option<Vec<SocketAddr>>) {
+        *self.shared.reported_seeds.lock() = seeds;
     }
 
     /// Leaves shadow mode and starts gossiping this node's state.
@@ -413,9 +405,32 @@ fn new_state_machine(
     Ok((machine, interval))
 }
 
-fn is_shadow_request(bytes: &[u8]) -> bool {
-    use helenus_gossip::{Body, Message};
-    matches!(Message::decode(bytes), Ok(Message { shadow: true, body: Body::Syn { .. }, .. }))
+/// Encodes a seed as a digest of a shadow ACK. Release 0.9.0 ignores those digests, but would
+/// reject a message with a new field.
+fn encode_seed(seed: &SocketAddr) -> GossipDigest {
+    let (family, ip) = match seed.ip() {
+        IpAddr::V4(ip) => (4, ip.to_ipv6_mapped()),
+        IpAddr::V6(ip) => (6, ip),
+    };
+    let version = u64::from(seed.port());
+    GossipDigest { host: HostId(ip.octets()), generation: Generation(family), version }
+}
+
+fn decode_seed(digest: &GossipDigest) -> SocketAddr {
+    let ip = IpAddr::from(digest.host.0);
+    match (digest.generation.0, u16::try_from(digest.version)) {
+        (4, Ok(port)) => SocketAddr::new(ip.to_canonical(), port),
+        (6, Ok(port)) => SocketAddr::new(ip, port),
+        _ => UNKNOWN_SEED,
+    }
+}
+
+fn decode_seeds(digests: &[GossipDigest]) -> Vec<SocketAddr> {
+    // A full list may be followed by `UNKNOWN_SEED`.
+    if digests.len() > SEEDS_MAX + 1 {
+        return vec![UNKNOWN_SEED];
+    }
+    digests.iter().map(decode_seed).collect()
 }
 
 struct GossipTask {
@@ -427,7 +442,11 @@ struct GossipTask {
     /// Whether the node has left shadow mode and publishes its state.
     is_announced: bool,
     /// Receives the report of the current shadow round.
-    shadow_reply: Option<Sender<ShadowReport>>,
+    shadow_reply: Option<Sender<(ShadowReport, SeedLists)>>,
+    /// The destination and exchange id of each SYN of the current shadow round.
+    shadow_requests: BTreeSet<(SocketAddr, u64)>,
+    /// The seed lists in the responses to those SYNs.
+    seed_lists: SeedLists,
     /// The senders of the current batch of messages, by address.
     senders: BTreeMap<SocketAddr, HostId>,
     last_name_mismatch_log: Option<Duration>,
@@ -482,11 +501,8 @@ impl GossipTask {
             Input::Message(from, host, bytes) => {
                 self.senders.insert(from, host);
                 let now = self.now();
-                if !self.is_announced && is_shadow_request(&bytes) {
-                    self.record_shadow_request(from);
-                    if !self.responds_to_shadow_request(from) {
-                        return;
-                    }
+                if !self.is_announced {
+                    self.record_shadow_message(from, &bytes);
                 }
                 if let Err(error) = self.machine.receive_bytes(now, from, &bytes) {
                     tracing::debug!(peer = %from, %error, "malformed gossip message");
@@ -502,6 +518,8 @@ impl GossipTask {
                     Ok(machine) => {
                         self.replace_state_machine(machine);
                         self.shadow_reply = Some(reply);
+                        self.shadow_requests.clear();
+                        self.seed_lists.clear();
                     }
                     Err(error) => tracing::error!(%error, "failed to start shadow round"),
                 }
@@ -521,11 +539,21 @@ impl GossipTask {
         }
     }
 
-    fn responds_to_shadow_request(&self, from: SocketAddr) -> bool {
-        match *self.shared.shadow_responses.lock() {
-            ShadowResponses::All => true,
-            ShadowResponses::HigherAddresses => from > self.options.address,
-            ShadowResponses::Nobody => false,
+    fn record_shadow_message(&mut self, from: SocketAddr, bytes: &[u8]) {
+        let Ok(Message { shadow: true, cluster_id, exchange_id, body, .. }) =
+            Message::decode(bytes)
+        else {
+            return;
+        };
+        let is_current = self.shadow_requests.contains(&(from, exchange_id));
+        match body {
+            Body::Syn { .. } => self.record_shadow_request(from),
+            Body::Ack { requests, .. }
+                if is_current && cluster_id.is_none() && !requests.is_empty() =>
+            {
+                self.seed_lists.insert(from, decode_seeds(&requests));
+            }
+            _ => {}
         }
     }
 
@@ -614,7 +642,8 @@ impl GossipTask {
         match event {
             Event::ShadowRoundComplete(report) => {
                 if let Some(reply) = self.shadow_reply.take() {
-                    drop(reply.try_send(report));
+                    let seed_lists = std::mem::take(&mut self.seed_lists);
+                    drop(reply.try_send((report, seed_lists)));
                 }
             }
             Event::DuplicateHostId { generation } => self.fail(format!(
@@ -678,7 +707,17 @@ impl GossipTask {
     }
 
     fn send_messages(&mut self) {
-        for (address, message) in self.machine.take_outputs() {
+        for (address, mut message) in self.machine.take_outputs() {
+            match &mut message.body {
+                Body::Syn { .. } if message.shadow && self.shadow_reply.is_some() => {
+                    self.shadow_requests.insert((address, message.exchange_id));
+                }
+                Body::Ack { requests, .. } if message.cluster_id.is_none() => {
+                    let Some(seeds) = self.shared.reported_seeds.lock().clone() else { continue };
+                    *requests = seeds.iter().map(encode_seed).collect();
+                }
+                _ => {}
+            }
             let mut bytes = Vec::new();
             message.encode(&mut bytes);
             let target = Target { address, host_id: self.host_at(address) };
@@ -696,5 +735,20 @@ impl GossipTask {
         // convicted or seen elsewhere.
         let host = nodes.next().filter(|_| nodes.next().is_none())?.host;
         self.senders.get(&address).is_none_or(|sender| *sender == host).then_some(host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_lists_round_trip_and_are_bounded() {
+        let texts = ["10.0.0.1:7000", "[2001:db8::1]:65535", "[::ffff:10.0.0.1]:1", "0.0.0.0:0"];
+        let seeds: Vec<SocketAddr> = texts.iter().map(|text| text.parse().unwrap()).collect();
+        let digests: Vec<GossipDigest> = seeds.iter().map(encode_seed).collect();
+        assert_eq!(decode_seeds(&digests), seeds);
+        assert_eq!(decode_seeds(&[digests[0]; SEEDS_MAX + 2]), [UNKNOWN_SEED]);
+        assert_eq!(decode_seed(&GossipDigest { version: 1 << 16, ..digests[0] }), UNKNOWN_SEED);
     }
 }

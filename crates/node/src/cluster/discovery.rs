@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use helenus_gossip::{ClusterId, HostId, ShadowReport};
+use helenus_gossip::{ClusterId, HostId, SEEDS_MAX, ShadowReport};
 use helenus_platform::backoff::Backoff;
 
 use super::addresses::Seeds;
@@ -15,9 +15,10 @@ use crate::open::{
     DirectoryState, commit_identity, init_cluster, io_error, prepare_empty_directory,
 };
 use crate::{OpenError, Platform};
-use helenus_cluster::cluster_init::{InitDecision, WaitReason, decide};
+use helenus_cluster::cluster_init::{
+    CLOSURE_NODES_MAX, InitDecision, SeedLists, UNKNOWN_SEED, WaitReason, decide_init, decide_join,
+};
 use helenus_cluster::error::MetadataError;
-use helenus_cluster::gossip_service::ShadowResponses;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{JoinRequest, JoinResponse, Metadata, join};
@@ -93,11 +94,11 @@ impl Discovery<'_> {
         };
         // The member that this node would succeed, and since when it has been unreachable.
         let mut suspect: Option<(HostId, Duration)> = None;
-        let mut init_rule = InitRule::new(config.cluster.seed_timeout);
+        let mut timer = SeedTimer { timeout: config.cluster.seed_timeout, candidate_since: None };
         let mut join_backoff = JOIN_BACKOFF;
         loop {
             let seeds = self.resolve_seeds().await;
-            let action = self.next_action(&seeds, &mut init_rule).await?;
+            let action = self.next_action(&seeds, &mut timer).await?;
             let (reason, delay) = match action {
                 InitDecision::Initialize if self.is_replacement() => {
                     let reason = "this node is to replace a member, but no seed belongs to a \
@@ -164,66 +165,96 @@ impl Discovery<'_> {
     async fn next_action(
         &self,
         seeds: &Seeds,
-        rule: &mut InitRule,
+        timer: &mut SeedTimer,
     ) -> Result<InitDecision, OpenError> {
         let gossip = &self.messaging.gossip;
         let local = self.addresses.internode;
-        let is_seed_of = |peer: &SocketAddr| gossip.is_seed_of(peer);
-        if matches!(rule, InitRule::Timeout(_)) {
-            gossip.set_shadow_responses(ShadowResponses::All);
+        gossip.set_reported_seeds(Some(reported_seeds(seeds)));
+        if !timer.timeout.is_zero() {
+            let (report, _) = self.query_own_seeds(seeds).await?;
+            let now = self.platform.clock.monotonic();
+            let is_seed_of = |peer: &SocketAddr| gossip.is_seed_of(peer);
+            let action = decide_join(&report);
+            return Ok(
+                action.unwrap_or_else(|| timer.decide(local, seeds, &report, is_seed_of, now))
+            );
         }
-        let mut report = self.query(seeds).await?;
-        // Seeds that reject this node look as if they were down. One misconfigured seed among
-        // others must not stop it, even if those withhold their answers.
-        if report.responses.is_empty() && !seeds.addresses.iter().any(is_seed_of) {
-            self.messaging.check_authenticated(1)?;
+        let mut action = self.query_closure(seeds).await?;
+        let is_candidate = action == InitDecision::Initialize && !self.is_replacement();
+        if is_candidate || matches!(action, InitDecision::Join { .. }) {
+            // From here on, a response that this node is empty might be untrue when it arrives.
+            gossip.set_reported_seeds(None);
         }
-        let mut action = apply_init_rule(local, seeds, &report, is_seed_of);
-        let members = match rule {
-            InitRule::AllSeeds { members } => members,
-            InitRule::Timeout(timer) => {
-                if report.responses.iter().all(|response| response.cluster_id.is_none()) {
-                    let now = self.platform.clock.monotonic();
-                    action = timer.decide(local, seeds, &report, is_seed_of, now);
-                }
-                return Ok(action);
-            }
-        };
-        let is_candidate =
-            |action: &InitDecision| *action == InitDecision::Initialize && !self.is_replacement();
-        if is_candidate(&action) && !report.responses.is_empty() {
+        if is_candidate && seeds.addresses != [local] {
             // Two nodes may each take itself for the lowest seed, if an address has changed. Each
-            // stops answering before it asks again, so at most one of them gets all answers.
-            gossip.set_shadow_responses(ShadowResponses::Nobody);
-            report = self.query(seeds).await?;
-            action = apply_init_rule(local, seeds, &report, is_seed_of);
+            // stops responding before it asks again, so at most one of them gets all responses.
+            action = self.query_closure(seeds).await?;
         }
-        update_members(members, seeds, &report);
-        let has_unasked_seed = !seeds.unresolved.is_empty() || seeds.shared_address.is_some();
-        let has_silent_seed = matches!(action, InitDecision::Wait(WaitReason::SilentSeeds(_)));
-        let responses = if is_candidate(&action) || !members.is_empty() {
-            ShadowResponses::Nobody
-        } else if has_unasked_seed || has_silent_seed {
-            // The initializer may not list the missing seed. Withholding in one direction only
-            // keeps two seeds from waiting for each other.
-            ShadowResponses::HigherAddresses
-        } else {
-            ShadowResponses::All
-        };
-        gossip.set_shadow_responses(responses);
         Ok(action)
     }
 
-    async fn query(&self, seeds: &Seeds) -> Result<ShadowReport, OpenError> {
+    /// Queries the seeds, their seeds and so on, until one of them names a cluster.
+    ///
+    /// Nothing is kept between calls, so an outdated address is forgotten once no node lists it.
+    async fn query_closure(&self, seeds: &Seeds) -> Result<InitDecision, OpenError> {
+        let local = self.addresses.internode;
+        let (mut report, mut reported) = self.query_own_seeds(seeds).await?;
+        if let Some(action) = decide_join(&report) {
+            return Ok(action);
+        }
+        let mut lists = SeedLists::from([(local, reported_seeds(seeds))]);
+        let mut queried: BTreeSet<SocketAddr> = seeds.addresses.iter().copied().collect();
+        queried.insert(local);
+        loop {
+            for response in &report.responses {
+                let peer = response.address;
+                if response.cluster_id.is_some() {
+                    return Ok(InitDecision::Wait(WaitReason::IndirectMember(peer)));
+                }
+                // Release 0.9.0 reports no list, but its queries show whether it lists this node.
+                let inferred = self.messaging.gossip.is_seed_of(&peer).then_some(local);
+                let list = reported.remove(&peer).unwrap_or_else(|| Vec::from_iter(inferred));
+                lists.insert(peer, list);
+            }
+            let mut targets = Vec::new();
+            for seed in lists.values().flatten() {
+                if targets.len() < SEEDS_MAX && *seed != UNKNOWN_SEED && queried.insert(*seed) {
+                    targets.push(*seed);
+                }
+            }
+            if targets.is_empty() {
+                return Ok(apply_init_rule(local, seeds, &lists));
+            }
+            if queried.len() > CLOSURE_NODES_MAX {
+                return Ok(InitDecision::Wait(WaitReason::TooManySeeds));
+            }
+            (report, reported) = self.query(targets).await?;
+        }
+    }
+
+    async fn query_own_seeds(&self, seeds: &Seeds) -> Result<(ShadowReport, SeedLists), OpenError> {
+        let (report, lists) = self.query(seeds.addresses.clone()).await?;
+        // Seeds that reject this node look as if they were down. One misconfigured seed among
+        // others must not stop it, even if those withhold their responses.
+        let is_seed_of = |peer: &SocketAddr| self.messaging.gossip.is_seed_of(peer);
+        if report.responses.is_empty() && !seeds.addresses.iter().any(is_seed_of) {
+            self.messaging.check_authenticated(1)?;
+        }
+        Ok((report, lists))
+    }
+
+    async fn query(
+        &self,
+        targets: Vec<SocketAddr>,
+    ) -> Result<(ShadowReport, SeedLists), OpenError> {
         let seconds = self.platform.clock.wall_micros() / 1_000_000;
         let generation = u64::try_from(seconds).unwrap_or(0).max(1);
-        let targets = seeds.addresses.clone();
         let round = self.messaging.gossip.shadow_round(targets, generation, SHADOW_ROUND_TIMEOUT);
-        let Some(report) = round.await else {
+        let Some(outcome) = round.await else {
             return Err(OpenError::Cluster("the node is stopping".to_owned()));
         };
         self.check_registration_not_aborted()?;
-        Ok(report)
+        Ok(outcome)
     }
 
     /// Resolves the configured seeds and adds the former peer.
@@ -232,7 +263,7 @@ impl Discovery<'_> {
         let runtime = &self.platform.runtime;
         let mut seeds = Seeds::resolve(self.config, self.addresses, network, runtime).await;
         if let Some(peer) = self.former_peer.filter(|peer| !seeds.addresses.contains(peer)) {
-            seeds.addresses.truncate(helenus_gossip::SEEDS_MAX - 1);
+            seeds.addresses.truncate(SEEDS_MAX - 1);
             seeds.addresses.push(peer);
         }
         seeds
@@ -289,52 +320,19 @@ impl Discovery<'_> {
     }
 }
 
-/// The condition under which an empty node initializes a cluster.
-enum InitRule {
-    /// Every seed has answered that it knows of no cluster.
-    AllSeeds {
-        /// The seeds whose last answer named a cluster. While there is one, this node must not
-        /// tell others that it knows of none.
-        members: BTreeSet<SocketAddr>,
-    },
-    Timeout(SeedTimer),
+/// Returns the seed list that this node reports to its peers.
+fn reported_seeds(seeds: &Seeds) -> Vec<SocketAddr> {
+    let mut list = seeds.addresses.clone();
+    if !seeds.unresolved.is_empty() || seeds.shared_address.is_some() {
+        list.push(UNKNOWN_SEED);
+    }
+    list
 }
 
-impl InitRule {
-    fn new(timeout: Duration) -> InitRule {
-        if timeout.is_zero() {
-            InitRule::AllSeeds { members: BTreeSet::new() }
-        } else {
-            InitRule::Timeout(SeedTimer { timeout, candidate_since: None })
-        }
-    }
-}
-
-fn update_members(members: &mut BTreeSet<SocketAddr>, seeds: &Seeds, report: &ShadowReport) {
-    if seeds.unresolved.is_empty() {
-        members.retain(|member| seeds.addresses.contains(member));
-    }
-    for response in &report.responses {
-        if response.cluster_id.is_some() {
-            members.insert(response.address);
-        } else {
-            members.remove(&response.address);
-        }
-    }
-}
-
-/// Applies the cluster initialization rule, but waits unless every seed's address is known.
-fn apply_init_rule(
-    local: SocketAddr,
-    seeds: &Seeds,
-    report: &ShadowReport,
-    is_seed_of: impl Fn(&SocketAddr) -> bool,
-) -> InitDecision {
-    let decision = decide(local, &seeds.addresses, report, is_seed_of);
-    if !matches!(
-        decision,
-        InitDecision::Initialize | InitDecision::Wait(WaitReason::Initializer(_))
-    ) {
+/// Applies the cluster initialization rule, and names the cause if the local list is incomplete.
+fn apply_init_rule(local: SocketAddr, seeds: &Seeds, lists: &SeedLists) -> InitDecision {
+    let decision = decide_init(local, lists);
+    if !matches!(decision, InitDecision::Wait(WaitReason::IncompleteList(_))) {
         return decision;
     }
     if !seeds.unresolved.is_empty() {
@@ -469,22 +467,11 @@ mod tests {
     #[test]
     fn unresolved_seed_blocks_initialization() {
         let address = |port| SocketAddr::from(([10, 0, 0, 1], port));
-        let response = |port| SeedResponse {
-            address: address(port),
-            host: HostId::from_u128(1),
-            cluster_id: None,
-            in_shadow: true,
-        };
-        let report = ShadowReport {
-            responses: vec![response(2)],
-            seeds: 2,
-            cluster_id: None,
-            complete: false,
-            known_generation: None,
-            conflicts: Vec::new(),
-        };
         let mut seeds = Seeds { addresses: vec![address(1), address(2)], ..Seeds::default() };
-        let action = |seeds: &Seeds| apply_init_rule(address(1), seeds, &report, |_| true);
+        let action = |seeds: &Seeds| {
+            let lists = [(address(1), reported_seeds(seeds)), (address(2), vec![address(1)])];
+            apply_init_rule(address(1), seeds, &SeedLists::from(lists))
+        };
         assert_eq!(action(&seeds), InitDecision::Initialize);
         seeds.shared_address = Some(address(2));
         assert_eq!(action(&seeds), InitDecision::Wait(WaitReason::SharedAddress(address(2))));

@@ -252,7 +252,7 @@ async fn check_with_peers(
         let gossip = &messaging.gossip;
         let report = gossip.shadow_round(contacts.to_vec(), generation, REJOIN_ROUND_TIMEOUT).await;
         check_fence(platform, config, messaging)?;
-        if let Some(report) = report {
+        if let Some((report, _)) = report {
             check_conflicts(store, addresses, messaging, &report).await?;
             renew_counter_id_if_stale(store, &report)?;
         }
