@@ -131,7 +131,7 @@ impl Gossiper {
         if shadow.exchange_ids.last() != Some(&message.exchange_id) {
             self.counters.late_messages += 1;
         }
-        // A seed may have joined a cluster since it sent a delayed answer that it has none.
+        // A seed may have joined a cluster since it sent a delayed response that it has none.
         let is_member = |known: &SeedResponse| known.address == from && known.cluster_id.is_some();
         let is_outdated = !shadow.exchange_ids.contains(&message.exchange_id)
             || shadow.responses.iter().any(is_member);

@@ -114,7 +114,7 @@ fn foreign_cluster_id_gets_no_responses() {
 
 /// The seed may have joined a cluster since.
 #[test]
-fn answer_to_an_earlier_round_does_not_show_that_a_seed_is_empty() {
+fn response_to_an_earlier_round_does_not_show_that_a_seed_is_empty() {
     let mut cluster = TestCluster::converged(1);
     cluster.nodes = (0..2).map(|node| Some(new_joiner(&cluster, node, GENERATION))).collect();
     cluster.now += cluster.config.interval;
