@@ -1,7 +1,8 @@
-/* Preloaded into a node, adds a number of seconds to its wall and monotonic clocks. That number is
- * a native 64-bit integer in the file $SKIPPED_SECONDS_FILE, and the test raises it at run time.
+/* Preloaded into a node, adds seconds to its clocks. The file $SKIPPED_SECONDS_FILE holds a
+ * `struct skips`, whose numbers the test raises at run time.
  *
- * libfaketime cannot do this, because it does not adjust the deadlines of futex waits. */
+ * libfaketime cannot do this, because it does not adjust the deadlines of futex waits, and because
+ * the node reads CLOCK_BOOTTIME from the vDSO without the C library. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -9,7 +10,9 @@
 #include <linux/futex.h>
 #include <stdarg.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -19,33 +22,59 @@
 static const long WAIT_NANOS_MAX = 250000000;
 static const long NANOS_PER_SECOND = 1000000000;
 
-static const volatile int64_t *skipped_seconds;
-static int (*real_clock_gettime)(clockid_t, struct timespec *);
+struct skips {
+    int64_t running_seconds;
+    /* CLOCK_MONOTONIC leaves out the time for which a machine is suspended. */
+    int64_t suspended_seconds;
+};
+
+static const volatile struct skips *skips;
 static long (*real_syscall)(long, ...);
 
-/* An allocator may read the clock before the constructors run. */
+static int read_clock(clockid_t clock, struct timespec *time) {
+    if (real_syscall(SYS_clock_gettime, clock, time) < 0) {
+        return -errno;
+    }
+    if (clock == CLOCK_MONOTONIC) {
+        time->tv_sec += skips->running_seconds;
+    } else if (clock == CLOCK_REALTIME || clock == CLOCK_BOOTTIME) {
+        time->tv_sec += skips->running_seconds + skips->suspended_seconds;
+    }
+    return 0;
+}
+
+/* Overwrites the start of the vDSO's clock_gettime with a jump, as a debugger would. */
+static void redirect_vdso(void) {
+#ifndef __x86_64__
+#error "the jump is x86-64 code"
+#endif
+    /* movabs $read_clock, %rax; jmp *%rax */
+    unsigned char jump[12] = {0x48, 0xb8, [10] = 0xff, 0xe0};
+    void *target = read_clock;
+    memcpy(jump + 2, &target, sizeof target);
+    void *entry = dlsym(dlopen("linux-vdso.so.1", RTLD_NOW | RTLD_NOLOAD), "__vdso_clock_gettime");
+    int memory = open("/proc/self/mem", O_WRONLY);
+    if (pwrite(memory, jump, sizeof jump, (off_t)entry) != sizeof jump) {
+        perror("cannot redirect the vDSO's clock_gettime");
+        abort();
+    }
+    close(memory);
+}
+
+/* An allocator may make system calls before the constructors run. */
 __attribute__((constructor)) static void initialize(void) {
-    if (skipped_seconds) {
+    if (skips) {
         return;
     }
-    real_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
     real_syscall = dlsym(RTLD_NEXT, "syscall");
     int file = open(getenv("SKIPPED_SECONDS_FILE"), O_RDONLY);
-    void *mapping = mmap(NULL, sizeof(int64_t), PROT_READ, MAP_SHARED, file, 0);
+    void *mapping = mmap(NULL, sizeof(struct skips), PROT_READ, MAP_SHARED, file, 0);
     if (mapping == MAP_FAILED) {
         abort();
     }
     close(file);
-    skipped_seconds = mapping;
-}
-
-int clock_gettime(clockid_t clock, struct timespec *time) {
-    initialize();
-    int result = real_clock_gettime(clock, time);
-    if (result == 0 && (clock == CLOCK_REALTIME || clock == CLOCK_MONOTONIC)) {
-        time->tv_sec += *skipped_seconds;
-    }
-    return result;
+    skips = mapping;
+    redirect_vdso();
 }
 
 /* Rust's standard library waits until a deadline on the monotonic clock. */

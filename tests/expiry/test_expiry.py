@@ -2,6 +2,7 @@
 
 The nodes' clocks run 150 times too fast: every four seconds, they skip ten minutes. Apart from the
 size of a memtable, the nodes have their default settings, including the expiry margin of an hour.
+A node takes each skip for a pause and rejects writes for two seconds, so the clients retry.
 """
 
 import contextlib
@@ -38,16 +39,20 @@ class Clock:
         source = pathlib.Path(__file__).with_name("skip_time.c")
         subprocess.run(["cc", "-shared", "-fPIC", "-O2", "-o", library, source, "-ldl"], check=True)
         path = directory / "skipped-seconds"
-        path.write_bytes(bytes(8))
+        path.write_bytes(bytes(16))
         with path.open("r+b") as file:
-            self.skipped = memoryview(mmap.mmap(file.fileno(), 8)).cast("q")
+            self.skipped = memoryview(mmap.mmap(file.fileno(), 16)).cast("q")
         self.wrapper = ["env", f"LD_PRELOAD={library}", f"SKIPPED_SECONDS_FILE={path}"]
 
     def now(self):
-        return time.time() + self.skipped[0]
+        return time.time() + sum(self.skipped)
 
     def skip_to(self, moment):
         self.skipped[0] += max(0, round(moment - self.now()))
+
+    def suspend(self, seconds):
+        """Moves the clocks as a suspension of the machine does."""
+        self.skipped[1] += seconds
 
 
 class Client:
@@ -147,3 +152,15 @@ def test_disk_use_of_a_time_series_levels_off(cluster, clock):
         client.driver.shutdown()
     steady_ratios = ratios[TTL_SECONDS // STEP_SECONDS :]
     assert 1 < max(steady_ratios) < SPACE_RATIO_MAX
+
+
+def test_suspension_is_a_pause_and_no_clock_jump(cluster, clock):
+    clock.suspend(2 * WINDOW_SECONDS)
+
+    def check():
+        for member in cluster.members:
+            log = member.log()
+            assert "suspect_clock" not in log
+            assert "the process was paused" in log
+
+    launcher.retry(check)
