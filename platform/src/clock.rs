@@ -2,7 +2,7 @@
 #![expect(clippy::disallowed_methods, reason = "this module implements the Clock trait")]
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {
@@ -14,9 +14,35 @@ pub trait Clock: Send + Sync {
 }
 
 /// The system clocks.
+///
+/// On Linux, the monotonic time includes the time for which the machine was suspended. A suspension
+/// thus looks like a pause of the process, and not like a jump of the wall clock. Timers leave that
+/// time out, so a sleep that spans a suspension ends late.
 #[derive(Debug)]
 pub struct RealClock {
     start: Instant,
+}
+
+#[cfg(not(target_os = "linux"))]
+type Instant = std::time::Instant;
+
+/// A reading of `CLOCK_BOOTTIME`. The standard library's `Instant` stops during a suspension.
+#[cfg(target_os = "linux")]
+#[derive(Debug)]
+struct Instant(Duration);
+
+#[cfg(target_os = "linux")]
+impl Instant {
+    #[inline]
+    fn now() -> Instant {
+        let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+        Instant(Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
+    }
+
+    #[inline]
+    fn elapsed(&self) -> Duration {
+        Instant::now().0.saturating_sub(self.0)
+    }
 }
 
 impl RealClock {

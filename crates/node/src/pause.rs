@@ -1,4 +1,4 @@
-//! Detects that the process has been paused, as by `SIGSTOP` or swapping.
+//! Detects that the process has been paused, as by `SIGSTOP`, swapping or a suspended machine.
 //!
 //! A request is dated when the node reads it. One that has waited in its socket during a pause would
 //! look new, and could undo a delete whose tombstone other nodes have purged meanwhile. The purge
