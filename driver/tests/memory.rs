@@ -31,11 +31,25 @@ fn open_file_count() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
+/// Returns the total time for which this thread has been runnable but has waited for a CPU, or zero
+/// if the kernel does not record it.
+fn run_queue_time() -> Duration {
+    let Ok(stats) = std::fs::read_to_string("/proc/thread-self/schedstat") else {
+        return Duration::ZERO;
+    };
+    Duration::from_nanos(stats.split_whitespace().nth(1).unwrap().parse().unwrap())
+}
+
 /// Uses a session as an application's test would, and returns the time taken to open it.
+///
+/// That time leaves out waits for a CPU, which other processes cause. Unlike CPU time, it includes
+/// sleeps and waits for locks.
 fn exercise_session(number: usize) -> Duration {
     let start = Instant::now();
+    let queued_before = run_queue_time();
     let session = Session::memory().unwrap();
-    let open_time = start.elapsed();
+    let queued = run_queue_time() - queued_before;
+    let open_time = start.elapsed().saturating_sub(queued);
     let keyspace = "CREATE KEYSPACE app WITH replication = \
                     {'class': 'SimpleStrategy', 'replication_factor': 1}";
     session.query(keyspace, ()).unwrap();
@@ -69,7 +83,7 @@ fn in_memory_sessions_do_not_leak() {
     let (median, max) = (times[SESSIONS / 2], times[SESSIONS - 1]);
     println!("in-memory session open time: {median:?} (median), {max:?} (max)");
     println!("{SESSIONS} sessions: {threads} threads, growth per round in KiB: {growth_kib:?}");
-    // CI runs other suites at the same time, which delay most opens but not the fastest tenth.
+    // CI runs other suites at the same time, which also compete for caches and memory.
     let open_time = if cfg!(debug_assertions) { times[SESSIONS / 10] } else { median };
     assert!(open_time < OPEN_TIME_MAX, "{open_time:?}");
     assert_eq!(proc_status("Threads:"), threads);
