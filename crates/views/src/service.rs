@@ -173,6 +173,8 @@ impl ViewService {
         for view in state.schema.views() {
             let build = state.view_build(view.id);
             let scans = [build.fill()].into_iter().chain(build.scan(ScanKind::Sweep));
+            // The fence is the only record of a sweep of single partitions. It never decreases, so
+            // every restart requests a fill until the clock has passed it.
             let fenced_at = state.view_state(view.id).map(|fence| fence.fence_micros);
             let mut times = scans.map(|scan| scan.updated_at_micros).chain(fenced_at);
             if times.any(|micros| micros > now_micros + skew_micros) {
