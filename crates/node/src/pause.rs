@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use helenus_transport::SocketTimes;
 
-/// Time after a pause in which every connection that has input starts to read it.
-const WAKE_TIME: Duration = Duration::from_secs(2);
+/// The longest interval between TCP's retransmissions: `TCP_RTO_MAX` of Linux, and a margin.
+const RETRANSMISSION_DELAY_MAX: Duration = Duration::from_secs(125);
 
 /// Takes a late tick for a pause. Times are monotonic, and stored in microseconds.
 pub(crate) struct PauseDetector {
@@ -50,8 +50,16 @@ impl PauseDetector {
             return true;
         }
         let resumed_at = self.resumed_at.load(Ordering::Relaxed);
-        micros(socket.first_drained_at) < resumed_at
-            && micros(socket.reading_since) < resumed_at + micros(WAKE_TIME)
+        if micros(socket.first_drained_at) >= resumed_at {
+            return false;
+        }
+        // A suspended machine receives nothing, so the client's TCP sends old requests again later.
+        let mut woke_at = resumed_at;
+        if micros(socket.silent_since) < resumed_at {
+            let latest = resumed_at + micros(RETRANSMISSION_DELAY_MAX);
+            woke_at = micros(socket.active_since).clamp(resumed_at, latest);
+        }
+        micros(socket.reading_since) < woke_at + micros(SocketTimes::SILENCE_MIN)
     }
 }
 
@@ -64,17 +72,22 @@ mod tests {
         let seconds = Duration::from_secs;
         let pauses = PauseDetector::default();
         pauses.tick(seconds(10), Some(seconds(15)));
-        pauses.tick(seconds(100), Some(seconds(15)));
-        let is_suspect = |first_drained_at, reading_since| {
-            let socket = SocketTimes {
-                first_drained_at: seconds(first_drained_at),
-                reading_since: seconds(reading_since),
-            };
-            pauses.may_have_held_up(socket, seconds(110))
+        pauses.tick(seconds(100), Some(seconds(200)));
+        let is_suspect = |first_drained_at, reads: &[u64]| {
+            let first_drained_at = seconds(first_drained_at);
+            let mut socket = SocketTimes { first_drained_at, ..SocketTimes::default() };
+            for read_at in reads {
+                socket.start_reading(seconds(*read_at));
+            }
+            pauses.may_have_held_up(socket, seconds(240))
         };
-        assert!(is_suspect(5, 100), "it is still reading");
-        assert!(is_suspect(0, 101), "it waited to be accepted");
-        assert!(!is_suspect(5, 103), "it has been drained since");
-        assert!(!is_suspect(101, 101), "its client has waited for READY");
+        assert!(is_suspect(5, &[5, 100]), "it is still reading");
+        assert!(is_suspect(0, &[101]), "it waited to be accepted");
+        assert!(!is_suspect(5, &[5, 100, 103]), "it has been drained since");
+        assert!(!is_suspect(101, &[101, 101]), "its client has waited for READY");
+        assert!(is_suspect(5, &[5, 106]), "its client may have retransmitted");
+        assert!(is_suspect(5, &[5, 106, 107]), "the retransmission may continue");
+        assert!(!is_suspect(5, &[5, 106, 107, 108]), "the retransmission has ended");
+        assert!(!is_suspect(5, &[5, 230]), "a retransmission would have arrived earlier");
     }
 }

@@ -289,4 +289,24 @@ pub struct SocketTimes {
     pub first_drained_at: Duration,
     /// The first read since the socket was last empty.
     pub reading_since: Duration,
+    /// The value of `reading_since` before the last silence: a time of [`Self::SILENCE_MIN`] or more
+    /// until the next one.
+    pub silent_since: Duration,
+    /// The read that ended that silence.
+    pub active_since: Duration,
+}
+
+impl SocketTimes {
+    /// Time in which a connection delivers the rest of what it has held back, once that has begun.
+    pub const SILENCE_MIN: Duration = Duration::from_secs(2);
+
+    /// Records a read from a socket that was empty.
+    #[inline]
+    pub fn start_reading(&mut self, now: Duration) {
+        if now.saturating_sub(self.reading_since) >= Self::SILENCE_MIN {
+            self.silent_since = self.reading_since;
+            self.active_since = now;
+        }
+        self.reading_since = now;
+    }
 }

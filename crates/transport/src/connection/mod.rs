@@ -503,7 +503,7 @@ impl Connection {
         if self.backlog.is_drained()
             && let Some(socket) = &mut self.client.socket
         {
-            socket.reading_since = self.now;
+            socket.start_reading(self.now);
         }
         self.backlog.record_read(self.now);
         self.count_received(bytes);

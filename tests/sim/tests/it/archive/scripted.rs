@@ -377,11 +377,12 @@ fn window_does_not_claim_a_write_whose_ballot_is_in_the_future() {
     run(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1) IF NOT EXISTS");
     step_all(-48);
     let before_delete = moment(&cluster);
+    cluster.run_for(Duration::from_secs(20));
     run(&cluster, "DELETE FROM k.t WHERE a = 1 IF EXISTS");
     let after_delete = moment(&cluster);
     cluster.run_for(Duration::from_secs(90));
     assert_fails(restore_copy(&cluster, after_delete, "wrong"), "the archive has a gap there");
-    restore_copy(&cluster, before_delete - 10_000_000, "earlier").unwrap();
+    restore_copy(&cluster, before_delete, "earlier").unwrap();
     assert_eq!(keys(&cluster, "earlier.t"), [0, 1]);
     restore_copy(&cluster, moment(&cluster), "later").unwrap();
     assert_eq!(keys(&cluster, "later.t"), [0]);

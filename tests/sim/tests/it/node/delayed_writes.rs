@@ -230,8 +230,24 @@ fn rows_after_pause() -> usize {
     cluster.run_for(5 * SECOND);
     let rows = cluster.count_rows(2, "SELECT a FROM k.t", NodeLocal);
     cluster.await_all_up();
+    cluster.execute(0, "SELECT a FROM k.t WHERE a = 0", One).unwrap();
+    cluster.run_for(2 * SECOND);
     cluster.execute(0, &insert(ROWS), One).unwrap();
     rows
+}
+
+/// A suspended machine receives nothing, so such a write may be the retransmission of an old one.
+#[test]
+fn first_write_of_an_old_connection_is_rejected_long_after_a_pause() {
+    let cluster = start(3, 1, PLAIN);
+    cluster.machines[0].group.pause();
+    cluster.run_for(PURGE_DELAY);
+    cluster.machines[0].group.resume();
+    cluster.run_for(30 * SECOND);
+    let error = cluster.execute(0, &insert(0), One).unwrap_err();
+    assert!(error.message.contains("has been paused"), "{}", error.message);
+    cluster.run_for(2 * SECOND);
+    cluster.execute(0, &insert(0), One).unwrap();
 }
 
 #[test]
