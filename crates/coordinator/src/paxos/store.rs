@@ -139,6 +139,11 @@ impl StoredPartition {
         Ok(stored)
     }
 
+    /// Returns the ballot that a Paxos repair must reach before this state is purged.
+    pub fn highest_ballot(&self) -> Ballot {
+        self.state.promised.max(self.state.accepted_ballot()).max(self.state.committed)
+    }
+
     /// Returns whether a Paxos repair up to `bound` must run a round for this partition and, if so,
     /// in which scope.
     ///

@@ -150,15 +150,8 @@ impl Simulation {
             }
             (FaultKind::ClockSkew(_, micros), true) => machine.group.step_wall_clock(*micros),
             (FaultKind::ClockSkew(_, micros), false) => machine.group.step_wall_clock(-micros),
-            (FaultKind::ClockJump(micros), true) => {
-                self.have_clocks_jumped.set(true);
-                locked(&self.oracle).clients_paused_until = Duration::MAX;
-                self.step_all_clocks(*micros);
-            }
-            (FaultKind::ClockJump(micros), false) => {
-                self.step_all_clocks(-micros);
-                self.resume_clients();
-            }
+            (FaultKind::ClockJump(micros), true) => self.begin_clock_jump(*micros),
+            (FaultKind::ClockJump(micros), false) => self.end_clock_jump(*micros),
             (FaultKind::ClockDrift(_, rate), true) => machine.group.set_drift(*rate),
             (FaultKind::ClockDrift(..), false) => machine.group.set_drift(0),
             (FaultKind::SlowDisk(_, max_delay), true) => {
@@ -181,7 +174,11 @@ impl Simulation {
             }
             (FaultKind::Backup(node), true) => self.request_backup(*node),
             (FaultKind::MergingRestore(node, table), true) => self.request_merge(*node, *table),
-            (FaultKind::Join(_), true) => machine.power_on(),
+            (FaultKind::Join(_), true) => {
+                self.has_joined_during_jump
+                    .update(|earlier| earlier || self.are_clocks_ahead.get());
+                machine.power_on();
+            }
             (FaultKind::Decommission(_), true) => self.request_decommission(machine),
             (FaultKind::SetReplicationFactor(replicas), true) => {
                 self.request_replication_factor(*replicas)
@@ -208,6 +205,19 @@ impl Simulation {
         for machine in &self.cluster.machines {
             machine.group.step_wall_clock(micros);
         }
+    }
+
+    fn begin_clock_jump(&self, micros: i64) {
+        self.have_clocks_jumped.set(true);
+        self.are_clocks_ahead.set(true);
+        locked(&self.oracle).clients_paused_until = Duration::MAX;
+        self.step_all_clocks(micros);
+    }
+
+    fn end_clock_jump(&self, micros: i64) {
+        self.are_clocks_ahead.set(false);
+        self.step_all_clocks(-micros);
+        self.resume_clients();
     }
 
     /// Lets paused clients continue, once the nodes have accepted the corrected time.

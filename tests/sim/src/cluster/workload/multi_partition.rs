@@ -45,6 +45,7 @@ const FINAL_ROWS: usize = 8;
 /// Time allowed for the purge. Some ballots come from clocks that ran ahead.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const DAY_MICROS: i64 = 86_400_000_000;
 
 /// The state that the clients share.
 #[derive(Debug, Default)]
@@ -314,10 +315,15 @@ impl Simulation {
 
     fn await_paxos_purge(&self) -> Result<(), String> {
         let deadline = self.now() + PURGE_TIMEOUT;
+        // A node that joins during a jump knows no other time, so its rounds have future ballots.
+        let mut before_micros = i64::MAX;
+        if self.has_joined_during_jump.get() {
+            before_micros = self.cluster.clock.wall_micros() + DAY_MICROS;
+        }
         loop {
             let mut remaining = Vec::new();
             for (number, node) in self.serving_nodes() {
-                if has_paxos_state(&node)? {
+                if has_paxos_state(&node, before_micros)? {
                     remaining.push(number);
                 }
             }
@@ -353,12 +359,13 @@ impl Simulation {
     }
 }
 
-fn has_paxos_state(node: &Node) -> Result<bool, String> {
+/// Returns whether the node has state whose ballots are all below `before_micros`.
+fn has_paxos_state(node: &Node, before_micros: i64) -> Result<bool, String> {
     let mut has_state = false;
-    let visit = |_: &_, _, _| {
-        has_state = true;
-        false
-    };
-    node.paxos().store.scan(None, visit).map_err(|error| error.to_string())?;
+    let scanned = node.paxos().store.scan(None, |_, _, stored| {
+        has_state |= stored.highest_ballot().0 < before_micros;
+        !has_state
+    });
+    scanned.map_err(|error| error.to_string())?;
     Ok(has_state)
 }
