@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -101,6 +102,12 @@ impl Client {
     /// Sets the request timeout.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Client {
         Client { timeout, ..self }
+    }
+
+    /// Returns whether the node has closed the connection.
+    pub(crate) fn is_closed(&mut self) -> bool {
+        let mut context = Context::from_waker(Waker::noop());
+        matches!(self.connection.poll_fill(&mut context), Poll::Ready(Err(_)))
     }
 
     /// Executes a statement. After [`QueryError::Unknown`] the connection may be unusable.

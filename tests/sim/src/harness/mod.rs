@@ -386,7 +386,8 @@ impl SimCluster {
         options: QueryOptions<'_>,
     ) -> Result<Rows, ErrorBody> {
         let machine = &self.machines[node];
-        let mut client = machine.client.take().unwrap_or_else(|| self.connect(node));
+        let open = machine.client.take().take_if(|client| !client.is_closed());
+        let mut client = open.unwrap_or_else(|| self.connect(node));
         let text = cql.to_owned();
         // The client runs as a task, which cannot borrow from the caller.
         let QueryOptions { consistency, page_size, timestamp, now_in_seconds, .. } = options;

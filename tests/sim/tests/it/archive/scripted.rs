@@ -381,9 +381,73 @@ fn window_does_not_claim_a_write_whose_ballot_is_in_the_future() {
     run(&cluster, "DELETE FROM k.t WHERE a = 1 IF EXISTS");
     let after_delete = moment(&cluster);
     cluster.run_for(Duration::from_secs(90));
+    let later = moment(&cluster);
+    await_window(&cluster, 0);
     assert_fails(restore_copy(&cluster, after_delete, "wrong"), "the archive has a gap there");
     restore_copy(&cluster, before_delete, "earlier").unwrap();
     assert_eq!(keys(&cluster, "earlier.t"), [0, 1]);
-    restore_copy(&cluster, moment(&cluster), "later").unwrap();
+    restore_copy(&cluster, later, "later").unwrap();
     assert_eq!(keys(&cluster, "later.t"), [0]);
+}
+
+/// Runs `action` while the archivers are stuck in an upload, and lets them continue after `delay`.
+fn stall_archive<T>(
+    cluster: &SimCluster,
+    repository: &FaultyDisk,
+    delay: Duration,
+    action: impl FnOnce() -> T,
+) -> T {
+    repository.set_descriptors_exhausted(true);
+    cluster.run_for(Duration::from_secs(3));
+    let result = action();
+    cluster.run_for(delay);
+    repository.set_descriptors_exhausted(false);
+    cluster.run_for(Duration::from_secs(10));
+    result
+}
+
+/// Runs `cql` while all clocks are 55 seconds ahead, and returns a moment after their correction.
+fn run_during_jump(cluster: &SimCluster, cql: &str) -> i64 {
+    let step_all = |seconds: i64| {
+        for machine in &cluster.machines {
+            machine.group.step_wall_clock(seconds * 1_000_000);
+        }
+        cluster.run_for(Duration::from_secs(6));
+    };
+    step_all(55);
+    run(cluster, cql);
+    step_all(-55);
+    moment(cluster)
+}
+
+#[test]
+fn window_does_not_claim_a_jump_that_ended_between_two_rounds() {
+    let (cluster, repository) = start_archiving(3, |_| {});
+    let after_insert = stall_archive(&cluster, &repository, Duration::from_secs(90), || {
+        run_during_jump(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1)")
+    });
+    await_window(&cluster, 0);
+    assert_fails(restore_copy(&cluster, after_insert, "wrong"), "the archive has a gap there");
+}
+
+/// The clocks have passed the ballot by the time that the nodes can archive its write.
+#[test]
+fn window_does_not_claim_a_write_whose_ballot_was_in_the_future() {
+    let (cluster, repository) = start_archiving(3, |_| {});
+    stall_archive(&cluster, &repository, Duration::ZERO, || {
+        run_during_jump(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1) IF NOT EXISTS")
+    });
+    cluster.run_for(Duration::from_secs(8));
+    cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create }).unwrap();
+    await_window(&cluster, 0);
+    let before_delete = moment(&cluster);
+    cluster.run_for(Duration::from_secs(3));
+    let after_delete = stall_archive(&cluster, &repository, Duration::from_secs(90), || {
+        run(&cluster, "DELETE FROM k.t WHERE a = 1 IF EXISTS");
+        moment(&cluster)
+    });
+    await_window(&cluster, 0);
+    assert_fails(restore_copy(&cluster, after_delete, "wrong"), "the archive has a gap there");
+    restore_copy(&cluster, before_delete, "earlier").unwrap();
+    assert_eq!(keys(&cluster, "earlier.t"), [0, 1]);
 }

@@ -230,24 +230,33 @@ fn rows_after_pause() -> usize {
     cluster.run_for(5 * SECOND);
     let rows = cluster.count_rows(2, "SELECT a FROM k.t", NodeLocal);
     cluster.await_all_up();
-    cluster.execute(0, "SELECT a FROM k.t WHERE a = 0", One).unwrap();
-    cluster.run_for(2 * SECOND);
     cluster.execute(0, &insert(ROWS), One).unwrap();
     rows
 }
 
-/// A suspended machine receives nothing, so such a write may be the retransmission of an old one.
+/// Old requests can arrive at any time: a client that reads slowly holds them back, and TCP
+/// retransmits those that a suspended machine has not received.
 #[test]
-fn first_write_of_an_old_connection_is_rejected_long_after_a_pause() {
-    let cluster = start(3, 1, PLAIN);
-    cluster.machines[0].group.pause();
-    cluster.run_for(PURGE_DELAY);
-    cluster.machines[0].group.resume();
-    cluster.run_for(30 * SECOND);
-    let error = cluster.execute(0, &insert(0), One).unwrap_err();
-    assert!(error.message.contains("has been paused"), "{}", error.message);
-    cluster.run_for(2 * SECOND);
-    cluster.execute(0, &insert(0), One).unwrap();
+fn connection_that_predates_a_pause_executes_no_later_write() {
+    for reads in [0, 60] {
+        let cluster = start(3, 3, PLAIN);
+        let mut client = cluster.connect(0);
+        cluster.machines[0].group.pause();
+        cluster.run_for(PURGE_DELAY);
+        cluster.machines[0].group.resume();
+        let runtime = cluster.machines[1].group.runtime();
+        let outcome = cluster.block_on(async move {
+            for _ in 0..reads {
+                drop(client.execute("SELECT a FROM k.t", QueryOptions::default()).await);
+                runtime.sleep(SECOND / 2).await;
+            }
+            runtime.sleep(130 * SECOND).await;
+            client.execute(&insert(0), QueryOptions::default()).await.map(drop)
+        });
+        assert!(outcome.is_err(), "the connection is still open after {reads} reads");
+        assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t", All), 0);
+        cluster.execute(0, &insert(0), One).unwrap();
+    }
 }
 
 #[test]
