@@ -5,7 +5,9 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{AbortOperation, ClearSnapshot, Decommission, Ready, Repair};
+use helenus_admin::{
+    AbortOperation, ClearSnapshot, Decommission, Ready, Repair, SetStreamThroughput,
+};
 use helenus_common::fault_injection::InjectedFault;
 use helenus_common::health::Condition;
 use helenus_node::config::Config;
@@ -322,6 +324,32 @@ fn full_cluster_repairs_and_purges_earlier_deletes() {
         assert_eq!(tombstones_after_compaction(&cluster, node), 0);
         assert_eq!(local_rows(&cluster, node, "t"), 1);
     }
+}
+
+#[test]
+fn full_replica_completes_a_slow_repair() {
+    let cluster = limited_cluster(3, |_, _| {});
+    cluster
+        .ddl("CREATE TABLE k.t (a int PRIMARY KEY, v text) WITH compression = {'enabled': false}");
+    cluster.stop(2);
+    let cql = format!("INSERT INTO k.t (a, v) VALUES (0, '{}')", "f".repeat(20_000));
+    cluster.execute(0, &cql, QUORUM).unwrap();
+    cluster.run_for(Duration::from_secs(3));
+    cluster.start(2);
+    cluster.await_all_up();
+    fill_with_ballast(&cluster);
+    assert_eq!(local_rows(&cluster, 2, "t"), 0);
+    // Fetching the row takes 40 seconds, twice as long as a request tolerates a fault.
+    cluster.admin(2, SetStreamThroughput { bytes_per_second: 500 }).unwrap();
+
+    let keyspace = Some("k".to_owned());
+    let repair = Repair { keyspace, tables: vec!["t".to_owned()], ..Repair::default() };
+    let (result, elapsed) = cluster.timed(|| cluster.admin(0, repair));
+    let summary = result.unwrap();
+    assert!(elapsed > Duration::from_secs(30), "{elapsed:?}");
+    assert!(is_full(&cluster, 2));
+    assert_ne!(summary["ranges_recorded"], 0, "{summary}");
+    assert_eq!(local_rows(&cluster, 2, "t"), 1);
 }
 
 #[test]
