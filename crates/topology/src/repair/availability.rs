@@ -93,7 +93,9 @@ impl RepairService {
     }
 
     /// Awaits `work`, unless `peer` goes down, or stays unreachable or stalled. With `needs_writes`,
-    /// a full or failed disk counts too; such a peer may still serve as a source.
+    /// a failed disk or a lack of file descriptors counts too; such a peer may still serve as a
+    /// source. A full disk does not count: the peer writes to its reserved space, or fails the
+    /// request itself.
     pub(super) async fn while_available<T>(
         &self,
         peer: &HostId,
@@ -132,8 +134,10 @@ impl RepairService {
         while self.clock().monotonic() < healthy_at + FAULT_TIMEOUT {
             self.supervisor.runtime().sleep(PROBE_INTERVAL).await;
             let conditions = self.locator.conditions(peer);
-            let is_impaired = conditions.contains(Condition::DiskStalled)
-                || needs_writes && conditions.impairs_writes();
+            let cannot_write = conditions.contains(Condition::DiskFailed)
+                || conditions.contains(Condition::TooManyOpenFiles);
+            let is_impaired =
+                conditions.contains(Condition::DiskStalled) || needs_writes && cannot_write;
             if !is_impaired && self.ping(peer).await {
                 healthy_at = self.clock().monotonic();
             }
