@@ -2,7 +2,7 @@
 
 The nodes' clocks run 150 times too fast: every four seconds, they skip ten minutes. Apart from the
 size of a memtable, the nodes have their default settings, including the expiry margin of an hour.
-A node takes each skip for a pause and rejects writes for two seconds, so the clients retry.
+A node takes each skip for a pause and closes its connections, so the clients reconnect and retry.
 """
 
 import contextlib
@@ -16,6 +16,7 @@ import launcher
 import pytest
 from cassandra import ConsistencyLevel, RequestExecutionException
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, NoHostAvailable
+from cassandra.policies import ConstantReconnectionPolicy
 
 WINDOW_SECONDS = 3600
 TTL_SECONDS = 10 * WINDOW_SECONDS
@@ -61,7 +62,10 @@ class Client:
     def __init__(self, cluster, lag_seconds):
         profile = ExecutionProfile(consistency_level=ConsistencyLevel.QUORUM, request_timeout=60)
         profiles = {EXEC_PROFILE_DEFAULT: profile}
-        self.driver = Cluster(cluster.addresses, execution_profiles=profiles)
+        reconnection = ConstantReconnectionPolicy(0.2, max_attempts=None)
+        self.driver = Cluster(
+            cluster.addresses, execution_profiles=profiles, reconnection_policy=reconnection
+        )
         self.session = self.driver.connect()
         self.lag_seconds = lag_seconds
 

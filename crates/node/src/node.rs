@@ -32,7 +32,7 @@ use helenus_request_stats::{PartitionSampler, TableLatencies};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
 use helenus_topology::{TopologyServices, TransactionModeContext, TransactionModeService};
-use helenus_transport::{Clients, EventHub, ServerMetrics};
+use helenus_transport::{EventHub, ServerMetrics};
 
 use crate::Platform;
 use crate::applier::EngineApplier;
@@ -381,7 +381,7 @@ impl Node {
             statement_stats: Arc::default(),
             partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
         };
-        let clients = Clients::new();
+        let clients = store.clients.clone();
         let latencies = Arc::<TableLatencies>::default();
         let virtual_tables = NodeVirtualTables {
             settings: settings.clone(),

@@ -47,7 +47,7 @@ impl ServingStatus {
         if helenus_common::fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
             return false;
         }
-        client.socket.is_some_and(|socket| self.pauses.may_have_held_up(socket, now))
+        client.connected_at.is_some_and(|since| self.pauses.may_have_held_up(since, now))
     }
 
     /// Returns the error for such a request. Its kind makes drivers try another node.

@@ -19,6 +19,7 @@ use helenus_replica::outbox::Outbox;
 use helenus_storage::log::PERIODIC_WRITE_INTERVAL_DEFAULT;
 use helenus_storage::model::counter::CounterId;
 use helenus_storage::{Durability, Engine, ErrorKind, ErrorLocation, Options};
+use helenus_transport::Clients;
 use parking_lot::Mutex;
 
 use crate::Platform;
@@ -75,6 +76,8 @@ pub struct LocalStore {
     pub clock: Arc<dyn Clock>,
     /// The same clock, with its checks.
     pub(crate) guarded_clock: Arc<GuardedClock>,
+    /// The connections of clients.
+    pub(crate) clients: Arc<Clients>,
     pub(crate) pauses: Arc<PauseDetector>,
     /// Whether acknowledged writes may have been lost before this run.
     pub(crate) may_have_lost_writes: AtomicBool,
@@ -177,6 +180,7 @@ impl LocalStore {
         snapshots.take_deferred_at_start().map_err(OpenError::Snapshot)?;
         let may_have_lost_writes = !engine.log_corruption().is_empty()
             || !stopped_cleanly && config.commit_log.sync == DurabilityMode::Periodic;
+        let clients = Clients::new();
         Ok(Arc::new(LocalStore {
             engine,
             metadata,
@@ -193,7 +197,8 @@ impl LocalStore {
             task_registry: Arc::new(TaskRegistry::new(platform.clock.clone())),
             clock: platform.clock.clone(),
             guarded_clock: guarded_clock.clone(),
-            pauses: Arc::default(),
+            pauses: Arc::new(PauseDetector::new(clients.clone())),
+            clients,
             may_have_lost_writes: AtomicBool::new(may_have_lost_writes),
             may_have_lost_hints: !stopped_cleanly,
             opened_at: locked_dir.started_at,

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cql_lite::wire::ProtocolVersion;
 use helenus_common::identity::Identity;
-use helenus_platform::net::TlsSession;
+use helenus_platform::net::{ConnectionSlots, TlsSession};
 use parking_lot::{Mutex, MutexGuard};
 
 /// A snapshot of one client connection.
@@ -50,6 +50,10 @@ impl ClientEntry {
 #[derive(Debug, Default)]
 pub struct Clients {
     inner: Mutex<Inner>,
+    /// The connections that hold a file descriptor.
+    pub(super) sockets: ConnectionSlots,
+    /// Those that were handed to an [`Acceptor`](crate::Acceptor).
+    pub(super) in_process: ConnectionSlots,
 }
 
 #[derive(Debug, Default)]
@@ -72,6 +76,11 @@ impl Clients {
             ..entry.lock().clone()
         };
         entries.into_iter().map(state).collect()
+    }
+
+    /// Closes every connection, abandons its requests in flight, and returns how many there were.
+    pub fn disconnect_all(&self) -> usize {
+        self.sockets.evict_newest(0) + self.in_process.evict_newest(0)
     }
 
     pub(super) fn register(self: &Arc<Self>, address: SocketAddr) -> ClientRegistration {

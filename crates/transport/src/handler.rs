@@ -277,36 +277,7 @@ pub struct Client {
     pub metadata_refresh: MetadataRefresh,
     /// How long the client's driver waits by default, if that is known to be short.
     pub driver_timeout: Option<Duration>,
-    /// How long its requests may have waited, or `None` if it calls the handler directly.
-    pub socket: Option<SocketTimes>,
-}
-
-/// The monotonic times that bound when the current request of a connection was sent.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct SocketTimes {
-    /// When the socket was first empty after some input, or zero until then. Earlier input may have
-    /// waited before the connection was accepted.
-    pub first_drained_at: Duration,
-    /// The first read since the socket was last empty.
-    pub reading_since: Duration,
-    /// The value of `reading_since` before the last silence: a time of [`Self::SILENCE_MIN`] or more
-    /// until the next one.
-    pub silent_since: Duration,
-    /// The read that ended that silence.
-    pub active_since: Duration,
-}
-
-impl SocketTimes {
-    /// Time in which a connection delivers the rest of what it has held back, once that has begun.
-    pub const SILENCE_MIN: Duration = Duration::from_secs(2);
-
-    /// Records a read from a socket that was empty.
-    #[inline]
-    pub fn start_reading(&mut self, now: Duration) {
-        if now.saturating_sub(self.reading_since) >= Self::SILENCE_MIN {
-            self.silent_since = self.reading_since;
-            self.active_since = now;
-        }
-        self.reading_since = now;
-    }
+    /// The monotonic time at which its connection was accepted, or `None` if it calls the handler
+    /// directly.
+    pub connected_at: Option<Duration>,
 }

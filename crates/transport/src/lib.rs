@@ -26,8 +26,7 @@ pub use clients::{ClientState, Clients};
 pub use connection::{CQL_VERSION, Connection, Services, TurnOutcome};
 pub use events::{AddressTranslator, EventHub, Lagged, RETAINED_EVENTS, Subscription};
 pub use handler::{
-    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position, SocketTimes,
-    error_code,
+    Client, ConnectionContext, DeferredResponse, Handler, HandlerOutcome, Position, error_code,
 };
 pub use helenus_request_stats::{RequestObservation, RequestTables};
 pub use helenus_telemetry::OperationType;

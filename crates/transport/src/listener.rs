@@ -5,9 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_platform::net::{
-    ConnectionSlot, ConnectionSlots, Listener, Network, Stream, accept_until,
-};
+use helenus_platform::net::{ConnectionSlot, Listener, Network, Stream, accept_until};
 use helenus_platform::open_files;
 use helenus_platform::runtime::{Runtime, Supervisor};
 use parking_lot::Mutex;
@@ -39,7 +37,8 @@ pub struct Acceptor(Arc<Shared>);
 impl Acceptor {
     /// Serves `stream` as a client at `peer`, within the same limits as any other.
     pub fn accept(&self, stream: Box<dyn Stream>, peer: SocketAddr) {
-        serve(stream, peer, None, &self.0, &self.0.tasks);
+        let slot = self.0.services.clients.in_process.insert(peer.ip());
+        serve(stream, peer, slot, &self.0, &self.0.tasks);
     }
 }
 
@@ -54,8 +53,6 @@ struct Shared {
     /// The tasks of in-process connections. Stopped only with the whole server.
     tasks: Supervisor,
     admission: Arc<Admission>,
-    /// The connections that hold a file descriptor.
-    sockets: ConnectionSlots,
     /// Rate-limits log messages about rejected connections.
     log_limiter: LogRateLimiter,
 }
@@ -78,7 +75,6 @@ impl Server {
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
             admission: Admission::new(&services.limits, services.metrics.clone()),
-            sockets: ConnectionSlots::default(),
             services,
             tasks: Supervisor::nested(runtime),
             log_limiter: LogRateLimiter::default(),
@@ -162,9 +158,10 @@ fn spawn_listener(mut listener: Box<dyn Listener>, shared: &Arc<Shared>) -> Supe
 
 /// Closes connections once storage has grown into the descriptors that they left free.
 async fn release_descriptors(shared: Arc<Shared>, tasks: Supervisor) {
+    let sockets = &shared.services.clients.sockets;
     while tasks.sleep(DESCRIPTOR_CHECK_INTERVAL).await.is_ok() {
-        let retained = open_files::client_connections_retained(shared.sockets.count());
-        let closed = shared.sockets.evict_newest(retained);
+        let retained = open_files::client_connections_retained(sockets.count());
+        let closed = sockets.evict_newest(retained);
         if closed > 0 {
             let remedy = open_files::REMEDY;
             tracing::warn!(closed, "closed client connections to free file descriptors; {remedy}");
@@ -173,14 +170,15 @@ async fn release_descriptors(shared: Arc<Shared>, tasks: Supervisor) {
 }
 
 async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>, tasks: Supervisor) {
+    let sockets = &shared.services.clients.sockets;
     let on_accept = |stream, peer: SocketAddr| {
-        let slot = shared.sockets.insert(peer.ip());
-        let count = shared.sockets.count();
+        let slot = sockets.insert(peer.ip());
+        let count = sockets.count();
         if count > open_files::client_connections_max(count) {
             shared.services.metrics.rejected.increment();
             log_rejection(&shared, peer, Rejection::OpenFiles);
         } else {
-            serve(stream, peer, Some(slot), &shared, &tasks);
+            serve(stream, peer, slot, &shared, &tasks);
         }
     };
     accept_until(listener, "the server", tasks.stop_flag(), &**tasks.runtime(), on_accept).await;
@@ -191,7 +189,7 @@ async fn accept(listener: Box<dyn Listener>, shared: Arc<Shared>, tasks: Supervi
 fn serve(
     stream: Box<dyn Stream>,
     peer: SocketAddr,
-    slot: Option<ConnectionSlot>,
+    slot: ConnectionSlot,
     shared: &Shared,
     tasks: &Supervisor,
 ) {
@@ -203,11 +201,7 @@ fn serve(
     let socket = ConnectionTask::new(stream, connection, tasks.clone());
     let task = async move {
         let socket = std::pin::pin!(socket);
-        let result = match slot {
-            Some(slot) => slot.run(socket).await,
-            None => Some(socket.await),
-        };
-        if let Some(Err(error)) = result {
+        if let Some(Err(error)) = slot.run(socket).await {
             tracing::debug!(client = %peer, %error, "connection closed");
         }
         drop(permit);

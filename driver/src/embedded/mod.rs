@@ -95,7 +95,7 @@ impl Embedded {
             options: Arc::default(),
             metadata_refresh: Default::default(),
             driver_timeout: None,
-            socket: None,
+            connected_at: None,
         };
         let client = ArcSwap::from_pointee(client);
         Self {

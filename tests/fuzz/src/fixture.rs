@@ -160,7 +160,7 @@ impl Fixture {
             options: Arc::default(),
             metadata_refresh: Default::default(),
             driver_timeout: None,
-            socket: None,
+            connected_at: None,
         };
         let mut frame = BytesMut::new();
         let mut budget = Budget::new(4_000);

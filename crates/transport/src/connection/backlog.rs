@@ -44,11 +44,6 @@ impl Backlog {
         self.buffer_bytes
     }
 
-    /// Returns whether the connection waits for input.
-    pub(super) fn is_drained(&self) -> bool {
-        self.drained_at.is_none()
-    }
-
     /// Stops the clock until [`Backlog::resume`].
     pub(super) fn suspend(&mut self, now: Duration) {
         self.suspended_at.get_or_insert(now);
@@ -153,12 +148,6 @@ impl Connection {
 
     /// Records that the socket is empty and no complete request is buffered.
     pub(crate) fn record_drained(&mut self) {
-        if !self.backlog.is_drained()
-            && let Some(socket) = &mut self.client.socket
-            && socket.first_drained_at.is_zero()
-        {
-            socket.first_drained_at = self.now;
-        }
         self.backlog.drained_at = None;
     }
 }

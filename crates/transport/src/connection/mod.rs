@@ -54,7 +54,7 @@ pub(super) use offload::OffloadedBatch;
 use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
-use crate::handler::{Client, Handler, Position, SocketTimes, error_code};
+use crate::handler::{Client, Handler, Position, error_code};
 use crate::limits::Limits;
 use crate::memory::{
     BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
@@ -211,6 +211,7 @@ impl Connection {
     pub fn new(services: Services, address: SocketAddr) -> Self {
         let version = ProtocolVersion::LATEST;
         let registration = services.clients.register(address);
+        let now = services.clock.monotonic();
         Connection {
             tables: TableRecorder::new(services.metrics.tables.clone()),
             reservation: ConnectionReservation::new(&services.memory),
@@ -225,7 +226,7 @@ impl Connection {
             has_unsent_output: false,
             memory_slot: WaiterSlot::default(),
             transferred_bytes: 0,
-            concurrency: ConcurrencyLimit::new(&services.limits, services.clock.monotonic()),
+            concurrency: ConcurrencyLimit::new(&services.limits, now),
             services,
             client: Client {
                 address,
@@ -235,7 +236,7 @@ impl Connection {
                 options: Arc::new([]),
                 metadata_refresh: Default::default(),
                 driver_timeout: None,
-                socket: Some(SocketTimes::default()),
+                connected_at: Some(now),
             },
             stage: ConnectionStage::AwaitingStartup,
             login: Login::default(),
@@ -500,11 +501,6 @@ impl Connection {
 
     /// Records that `bytes` were appended to [`Connection::input`].
     pub fn record_received(&mut self, bytes: usize) {
-        if self.backlog.is_drained()
-            && let Some(socket) = &mut self.client.socket
-        {
-            socket.start_reading(self.now);
-        }
         self.backlog.record_read(self.now);
         self.count_received(bytes);
     }
