@@ -58,6 +58,8 @@ pub struct BackupContext {
     pub config: BackupConfig,
     /// Returns the longest timeout that a write in flight may have.
     pub write_timeout: Box<dyn Fn() -> Duration + Send + Sync>,
+    /// The largest difference between the clocks of two nodes.
+    pub clock_skew_max: Duration,
     pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
     pub clock: Arc<dyn Clock>,

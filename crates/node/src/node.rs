@@ -459,6 +459,7 @@ impl Node {
         let backup_context = BackupContext {
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
+            clock_skew_max: config.clock.skew_max(),
             data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
             clock: platform.clock.clone(),

@@ -15,7 +15,7 @@ use futures_util::stream;
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
 use helenus_common::encoding;
-use helenus_coordinator::paxos::accepted_proposal;
+use helenus_coordinator::paxos::{AcceptedProposal, accepted_proposal};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::codec::Put;
 use helenus_platform::disk::Disk;
@@ -34,7 +34,7 @@ use super::timeline::lookback_micros;
 use super::{micros, object};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::repository::{CLOCK_SKEW_MICROS, cluster_tag};
+use crate::repository::cluster_tag;
 use crate::store::{self, DirectoryStore, Store};
 
 const FILE_NAME: &str = "ARCHIVE";
@@ -68,6 +68,9 @@ pub(crate) struct ArchivedPoint {
     /// The last round that may have reached the repository.
     #[n(3)]
     last_round: i64,
+    /// No round claims an earlier time, because of a write that is dated in the future.
+    #[n(4)]
+    gap_until: Option<i64>,
 }
 
 /// The state of this node's archiving, shared between its worker and those who wait for it.
@@ -98,6 +101,7 @@ impl Archiver {
             micros: if has_had_tables { started_micros } else { 0 },
             epoch: 0,
             last_round: 0,
+            gap_until: None,
         };
         if !context.engine.is_archiving() {
             context.metadata.history().discard_through(u64::MAX);
@@ -203,7 +207,6 @@ impl Archiver {
             published_key: None,
             point,
             has_reported_loss: false,
-            gap_until_micros: i64::MIN,
             body_buffer: Vec::new(),
             object_buffer: Vec::new(),
         };
@@ -234,8 +237,6 @@ struct Worker<'a> {
     published_key: Option<KeyId>,
     point: ArchivedPoint,
     has_reported_loss: bool,
-    /// No round claims an earlier time, because of a write that is dated in the future.
-    gap_until_micros: i64,
     /// Both are reused, because mapping fresh pages costs more than filling them.
     body_buffer: Vec<u8>,
     object_buffer: Vec<u8>,
@@ -275,6 +276,7 @@ impl Worker<'_> {
         if was_set_back {
             self.report_gap(&"the clock has been set back");
             end.from = until;
+            self.point.gap_until = None;
         }
         if !self.has_reported_loss && context.host.may_have_lost_writes() {
             self.has_reported_loss = true;
@@ -283,7 +285,7 @@ impl Worker<'_> {
         }
         let mut next = ArchivedPoint { micros: until, ..self.point };
         let body = std::mem::take(&mut self.body_buffer);
-        let mut builder = ChunkBuilder::new(state.schema.clone(), body);
+        let mut builder = ChunkBuilder::new(state.schema.clone(), context.clock_skew_max, body);
         let mut part = 0;
         while next.position != tail.0 {
             for chunk in [&mut builder.mutations, &mut builder.proposals] {
@@ -315,15 +317,16 @@ impl Worker<'_> {
                 break;
             }
         }
-        let now = context.clock.wall_micros();
-        if builder.mutations.newest.saturating_sub(now) > CLOCK_SKEW_MICROS {
+        if let Some(accepted_at) = builder.future_write_at {
             self.report_gap(&FUTURE_WRITES);
-            // The other replicas may log the write later, and their gaps must overlap this one.
-            self.gap_until_micros = until.saturating_add(micros((context.write_timeout)()));
-        } else if was_set_back {
-            self.gap_until_micros = i64::MIN;
+            // The other acceptors may log the value later, and their gaps must overlap this one.
+            let gap_end = accepted_at.min(until).saturating_add(micros((context.write_timeout)()));
+            next.gap_until = next.gap_until.max(Some(gap_end));
         }
-        end.from = end.from.max(self.gap_until_micros.min(until));
+        if let Some(gap_end) = next.gap_until {
+            end.from = end.from.max(gap_end.min(until));
+            next.gap_until = (gap_end > until).then_some(gap_end);
+        }
         if let Some(cause) = builder.gap_cause {
             self.report_gap(&cause);
             end.from = until;
@@ -437,19 +440,16 @@ struct OpenChunk {
     kind: ChunkKind,
     body: Vec<u8>,
     oldest: Option<i64>,
-    /// The latest stamp in this chunk and the earlier ones of the round.
-    newest: i64,
 }
 
 impl OpenChunk {
     fn new(kind: ChunkKind, body: Vec<u8>) -> OpenChunk {
-        OpenChunk { kind, body, oldest: None, newest: i64::MIN }
+        OpenChunk { kind, body, oldest: None }
     }
 
     fn add(&mut self, stamp: RequestStamp, record: &[u8]) {
         self.body.put_bytes_varint(record);
         self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
-        self.newest = self.newest.max(stamp.micros);
     }
 }
 
@@ -460,13 +460,23 @@ struct ChunkBuilder {
     proposals: OpenChunk,
     /// Set if the log has a record that cannot be archived.
     gap_cause: Option<&'static str>,
+    clock_skew_max: Duration,
+    /// The last time at which the node accepted a value whose stamp was further ahead than that.
+    future_write_at: Option<i64>,
 }
 
 impl ChunkBuilder {
-    fn new(schema: Arc<Schema>, body: Vec<u8>) -> ChunkBuilder {
+    fn new(schema: Arc<Schema>, clock_skew_max: Duration, body: Vec<u8>) -> ChunkBuilder {
         let mutations = OpenChunk::new(ChunkKind::Mutations, body);
         let proposals = OpenChunk::new(ChunkKind::Proposals, Vec::new());
-        ChunkBuilder { schema, mutations, proposals, gap_cause: None }
+        ChunkBuilder {
+            schema,
+            mutations,
+            proposals,
+            gap_cause: None,
+            clock_skew_max,
+            future_write_at: None,
+        }
     }
 
     fn add_record(&mut self, bytes: &[u8]) {
@@ -496,11 +506,17 @@ impl ChunkBuilder {
 
     /// The Paxos table has the parts of a transaction that have not been committed.
     fn add_proposal(&mut self, mutation: &MutationRef<'_>) {
-        let Ok(proposal) = accepted_proposal(mutation) else {
+        let Ok(accepted) = accepted_proposal(mutation) else {
             self.gap_cause = Some("the log has Paxos state that cannot be decoded");
             return;
         };
-        if let Some(archived) = proposal.as_ref().and_then(ArchivedProposal::new) {
+        let Some(AcceptedProposal { proposal, accepted_early_at }) = accepted else { return };
+        let is_future =
+            |at: &i64| proposal.origin.0.saturating_sub(*at) > micros(self.clock_skew_max);
+        if !proposal.mutation.is_empty() {
+            self.future_write_at = self.future_write_at.max(accepted_early_at.filter(is_future));
+        }
+        if let Some(archived) = ArchivedProposal::new(&proposal) {
             self.proposals.add(archived.stamp, &archived.encode());
         }
     }
@@ -566,7 +582,8 @@ mod tests {
         let disk = FaultyDisk::new(1);
         let dir = Path::new("/");
         assert!(matches!(load_point(&disk, dir), Err(BackupError::Missing(_))));
-        let point = ArchivedPoint { position: 7, micros: 1, epoch: 2, last_round: 3 };
+        let point =
+            ArchivedPoint { position: 7, micros: 1, epoch: 2, last_round: 3, gap_until: None };
         let bytes = object::encode(FILE_NAME, &encoding::encode(&point));
         disk.create(&dir.join(FILE_NAME)).unwrap().write_all_at(0, &bytes).unwrap();
         disk.set_descriptors_exhausted(true);
@@ -577,7 +594,7 @@ mod tests {
 
     #[test]
     fn chunk_body_is_pinned() {
-        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), Vec::new());
+        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), Duration::ZERO, Vec::new());
         let stamp = RequestStamp { micros: 5, epoch: 2 };
         chunk.add_stamped(stamp, &stamp.add_to(b"mutation"));
         assert_eq!(chunk.mutations.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");

@@ -52,7 +52,7 @@ pub(crate) use group::ConditionalUpdate;
 pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::{PaxosMetrics, TransactionMetrics};
 pub(crate) use proposer::{Proposer, QuorumPages, TransactionKind};
-pub use store::{Bounds, PaxosStore, Scope, StoredPartition, accepted_proposal};
+pub use store::{AcceptedProposal, Bounds, PaxosStore, Scope, StoredPartition, accepted_proposal};
 pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};
 
 use self::reservations::Reservations;

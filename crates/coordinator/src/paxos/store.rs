@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use helenus_cluster::state::ClusterState;
 use helenus_platform::clock::Clock;
-use helenus_platform::codec::Reader;
+use helenus_platform::codec::{Put, Reader};
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
 use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, WriteSpace, local_tables};
 use helenus_storage::model::{
@@ -29,6 +29,8 @@ use super::tombstone_holds::TombstoneHolds;
 const CEILING_AHEAD_MICROS: i64 = 10_000;
 /// Clock skew that is assumed where a ballot is compared with the clock of another node.
 const CLOCK_SKEW_MAX_MICROS: i64 = 10_000_000;
+/// An accepted value that is further ahead of the clock is stored with the time of its acceptance.
+const UNRECORDED_LEAD_MAX_MICROS: i64 = 1_000_000;
 const LOCAL_TIMESTAMP_STRIPES: usize = 1024;
 /// The table is never truncated.
 const WRITE_EPOCH: u64 = u64::MAX;
@@ -115,6 +117,7 @@ pub struct StoredPartition {
     state: AcceptorState,
     promise_scope: Scope,
     proposal_scope: Scope,
+    accepted_early_at: Option<i64>,
 }
 
 impl StoredPartition {
@@ -130,6 +133,9 @@ impl StoredPartition {
                     stored.proposal_scope = Scope::read(reader)?;
                     let proposal = Proposal::decode(reader)?;
                     stored.state.accepted = Some((ballot, proposal));
+                    if !reader.is_empty() {
+                        stored.accepted_early_at = Some(reader.i64_le()?);
+                    }
                 }
                 Column::Committed => stored.state.committed = ballot,
                 _ => {}
@@ -168,20 +174,32 @@ impl StoredPartition {
     }
 }
 
+/// A proposal that this node has accepted.
+#[derive(Debug)]
+pub struct AcceptedProposal {
+    /// The accepted value.
+    pub proposal: Proposal,
+    /// This node's time when it accepted, in microseconds since the Unix epoch, if the value's first
+    /// ballot was over a second ahead of that.
+    pub accepted_early_at: Option<i64>,
+}
+
 /// Returns the proposal that a mutation from the commit log stores as accepted, if it stores one.
 ///
 /// # Errors
 ///
 /// Fails if the mutation is malformed.
-pub fn accepted_proposal(mutation: &MutationRef<'_>) -> Result<Option<Proposal>> {
+pub fn accepted_proposal(mutation: &MutationRef<'_>) -> Result<Option<AcceptedProposal>> {
     for update in mutation.tables() {
         let update = update.map_err(ReplicaError::Read)?;
         if update.table() == TABLE
             && let Some(row) = update.rows().next()
         {
             let (_, row) = row.map_err(ReplicaError::Read)?;
-            let stored = StoredPartition::decode(row.bytes())?;
-            return Ok(stored.state.accepted.map(|(_, proposal)| proposal));
+            let StoredPartition { state, accepted_early_at, .. } =
+                StoredPartition::decode(row.bytes())?;
+            let accepted = |(_, proposal)| AcceptedProposal { proposal, accepted_early_at };
+            return Ok(state.accepted.map(accepted));
         }
     }
     Ok(None)
@@ -235,6 +253,7 @@ impl<F: FnMut(&PartitionKey, TableId, &[u8]) -> Result<bool>> Sink for RowVisito
 /// The Paxos state of this node.
 pub struct PaxosStore {
     replica: LocalReplica,
+    clock: Arc<dyn Clock>,
     bounds: RwLock<BTreeMap<KeyspaceId, Bounds>>,
     /// The highest timestamp that the fast path of a sole replica has written, striped by token.
     local_timestamps: Vec<AtomicI64>,
@@ -277,8 +296,9 @@ impl PaxosStore {
         let now_micros = clock.wall_micros();
         let local_timestamps = (0..LOCAL_TIMESTAMP_STRIPES).map(|_| AtomicI64::new(0)).collect();
         let store = PaxosStore {
-            holds: TombstoneHolds::new(replica.engine().clone(), clock),
+            holds: TombstoneHolds::new(replica.engine().clone(), clock.clone()),
             replica,
+            clock,
             bounds: RwLock::default(),
             local_timestamps,
             distrusted: AtomicI64::new(Ballot::NONE.0),
@@ -417,7 +437,7 @@ impl PaxosStore {
         let Partition { keyspace, table, key } = partition;
         self.extend(*keyspace, ballot, proposal.origin, space)?;
         self.holds.add(*keyspace, *table, proposal.origin, ballot);
-        let value = encode_accepted(scope, proposal);
+        let value = encode_accepted(scope, proposal, self.clock.wall_micros());
         let column = Column::Accepted.id(*keyspace);
         self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value), space)
     }
@@ -587,10 +607,13 @@ fn lost_bound(bounds: &Bounds, now_micros: i64) -> Ballot {
     bounds.ceiling.max(bounds.floor).max(Ballot(now_micros.saturating_add(CLOCK_SKEW_MAX_MICROS)))
 }
 
-fn encode_accepted(scope: Scope, proposal: &Proposal) -> Vec<u8> {
+fn encode_accepted(scope: Scope, proposal: &Proposal, now_micros: i64) -> Vec<u8> {
     let mut value = Vec::with_capacity(proposal.mutation.len() + 64);
     value.push(scope as u8);
     proposal.encode(&mut value);
+    if proposal.origin.0.saturating_sub(now_micros) > UNRECORDED_LEAD_MAX_MICROS {
+        value.put_i64_le(now_micros);
+    }
     value
 }
 
@@ -607,7 +630,9 @@ mod tests {
             Proposal { origin: Ballot(9), write_epoch: 2, history, mutation, role: Role::Single };
         let encoded = b"\x09\0\0\0\0\0\0\0\x02\x03\0\0\0\0\0\0\0\0\x01m";
         for (scope, byte) in [(Scope::Global, 0), (Scope::Local, 1), (Scope::Remote, 2)] {
-            assert_eq!(encode_accepted(scope, &proposal), [&[byte], &encoded[..]].concat());
+            assert_eq!(encode_accepted(scope, &proposal, 0), [&[byte], &encoded[..]].concat());
         }
+        let early = [&[0], &encoded[..], &(-2_000_000_i64).to_le_bytes()].concat();
+        assert_eq!(encode_accepted(Scope::Global, &proposal, -2_000_000), early);
     }
 }
