@@ -86,7 +86,8 @@ impl BackupService {
             tasks.spawn_worker("helenus-archive", tasks.cancel_on_stop(archive));
             let runner = self.runner.clone();
             let archiver = self.archiver.clone();
-            tasks.spawn("archive lag", async move { archiver.report_lag(&runner.context).await });
+            tasks
+                .spawn("archive clock", async move { archiver.watch_clock(&runner.context).await });
         }
     }
 

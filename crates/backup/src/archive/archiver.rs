@@ -68,7 +68,7 @@ pub(crate) struct ArchivedPoint {
     /// The last round that may have reached the repository.
     #[n(3)]
     last_round: i64,
-    /// No round claims an earlier time, because of a write that is dated in the future.
+    /// No round claims an earlier time, because of writes that may be dated in the future.
     #[n(4)]
     gap_until: Option<i64>,
 }
@@ -80,6 +80,8 @@ pub(crate) struct Archiver {
     started_micros: i64,
     /// The start of the last complete round.
     archived_micros: AtomicI64,
+    /// Whether the clock has gone back since the last round began.
+    has_clock_gone_back: AtomicBool,
     is_round_requested: AtomicBool,
     is_running: AtomicBool,
     is_failing: AtomicBool,
@@ -110,6 +112,7 @@ impl Archiver {
             first_point,
             started_micros,
             archived_micros: AtomicI64::new(started_micros),
+            has_clock_gone_back: AtomicBool::new(false),
             is_round_requested: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
@@ -172,11 +175,16 @@ impl Archiver {
             || age_micros >= lookback_micros(micros((context.write_timeout)()))
     }
 
-    /// Keeps the lag metric current, also while an upload hangs.
-    pub(crate) async fn report_lag(&self, context: &BackupContext) {
+    /// Keeps the lag metric current, and notices a jump of the clock that ends between two rounds.
+    /// Both continue while an upload hangs.
+    pub(crate) async fn watch_clock(&self, context: &BackupContext) {
+        let mut now = context.clock.wall_micros();
         while context.tasks.sleep(POLL_INTERVAL).await.is_ok() {
-            let archived_micros = self.archived_micros.load(Ordering::SeqCst);
-            self.lag.set((context.clock.wall_micros() - archived_micros).max(0) / 1_000_000);
+            let previous = std::mem::replace(&mut now, context.clock.wall_micros());
+            if is_in_future(context, previous) {
+                self.has_clock_gone_back.store(true, Ordering::SeqCst);
+            }
+            self.lag.set((now - self.archived_micros.load(Ordering::SeqCst)).max(0) / 1_000_000);
         }
     }
 
@@ -268,24 +276,27 @@ impl Worker<'_> {
         let until = if was_set_back { now } else { now.max(earliest) };
         let tail = context.engine.sync_log_tail()?;
         let state = context.metadata.state();
+        let mut builder = ChunkBuilder::new(
+            state.schema.clone(),
+            context.clock.wall_micros(),
+            context.clock_skew_max,
+            std::mem::take(&mut self.body_buffer),
+        );
+        if self.archiver.has_clock_gone_back.swap(false, Ordering::SeqCst) || was_set_back {
+            self.report_gap(&"the clock has been set back");
+            self.point.gap_until = Some(until);
+        }
         self.point.last_round = until;
         self.save_point().await;
         self.upload_history().await;
 
         let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch, previous };
-        if was_set_back {
-            self.report_gap(&"the clock has been set back");
-            end.from = until;
-            self.point.gap_until = None;
-        }
         if !self.has_reported_loss && context.host.may_have_lost_writes() {
             self.has_reported_loss = true;
             end.from = end.from.max(self.archiver.started_micros).min(until);
             self.report_gap(&"the node may have lost acknowledged writes before it started");
         }
         let mut next = ArchivedPoint { micros: until, ..self.point };
-        let body = std::mem::take(&mut self.body_buffer);
-        let mut builder = ChunkBuilder::new(state.schema.clone(), context.clock_skew_max, body);
         let mut part = 0;
         while next.position != tail.0 {
             for chunk in [&mut builder.mutations, &mut builder.proposals] {
@@ -317,10 +328,10 @@ impl Worker<'_> {
                 break;
             }
         }
-        if let Some(accepted_at) = builder.future_write_at {
+        if let Some(seen_at) = builder.future_write_at {
             self.report_gap(&FUTURE_WRITES);
-            // The other acceptors may log the value later, and their gaps must overlap this one.
-            let gap_end = accepted_at.min(until).saturating_add(micros((context.write_timeout)()));
+            // The other replicas may log the write later, and their gaps must overlap this one.
+            let gap_end = seen_at.min(until).saturating_add(micros((context.write_timeout)()));
             next.gap_until = next.gap_until.max(Some(gap_end));
         }
         if let Some(gap_end) = next.gap_until {
@@ -460,13 +471,20 @@ struct ChunkBuilder {
     proposals: OpenChunk,
     /// Set if the log has a record that cannot be archived.
     gap_cause: Option<&'static str>,
+    /// Every record was logged before this time.
+    tail_micros: i64,
     clock_skew_max: Duration,
-    /// The last time at which the node accepted a value whose stamp was further ahead than that.
+    /// The last time at which a write was seen to be further ahead of the clock than that.
     future_write_at: Option<i64>,
 }
 
 impl ChunkBuilder {
-    fn new(schema: Arc<Schema>, clock_skew_max: Duration, body: Vec<u8>) -> ChunkBuilder {
+    fn new(
+        schema: Arc<Schema>,
+        tail_micros: i64,
+        clock_skew_max: Duration,
+        body: Vec<u8>,
+    ) -> ChunkBuilder {
         let mutations = OpenChunk::new(ChunkKind::Mutations, body);
         let proposals = OpenChunk::new(ChunkKind::Proposals, Vec::new());
         ChunkBuilder {
@@ -474,6 +492,7 @@ impl ChunkBuilder {
             mutations,
             proposals,
             gap_cause: None,
+            tail_micros,
             clock_skew_max,
             future_write_at: None,
         }
@@ -511,10 +530,8 @@ impl ChunkBuilder {
             return;
         };
         let Some(AcceptedProposal { proposal, accepted_early_at }) = accepted else { return };
-        let is_future =
-            |at: &i64| proposal.origin.0.saturating_sub(*at) > micros(self.clock_skew_max);
-        if !proposal.mutation.is_empty() {
-            self.future_write_at = self.future_write_at.max(accepted_early_at.filter(is_future));
+        if let Some(accepted_at) = accepted_early_at.filter(|_| !proposal.mutation.is_empty()) {
+            self.check_lead(proposal.origin.0, accepted_at);
         }
         if let Some(archived) = ArchivedProposal::new(&proposal) {
             self.proposals.add(archived.stamp, &archived.encode());
@@ -526,7 +543,15 @@ impl ChunkBuilder {
         if has_derived_tables && self.is_derived_update(bytes) {
             return;
         }
+        self.check_lead(stamp.micros, self.tail_micros);
         self.mutations.add(stamp, bytes);
+    }
+
+    /// Notes a write with the time `stamp_micros` that was logged at `logged_micros` or before.
+    fn check_lead(&mut self, stamp_micros: i64, logged_micros: i64) {
+        if stamp_micros.saturating_sub(logged_micros) > micros(self.clock_skew_max) {
+            self.future_write_at = self.future_write_at.max(Some(logged_micros));
+        }
     }
 
     /// A restored table starts a new change log and rebuilds its views, so those are not archived.
@@ -594,7 +619,7 @@ mod tests {
 
     #[test]
     fn chunk_body_is_pinned() {
-        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), Duration::ZERO, Vec::new());
+        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), 5, Duration::ZERO, Vec::new());
         let stamp = RequestStamp { micros: 5, epoch: 2 };
         chunk.add_stamped(stamp, &stamp.add_to(b"mutation"));
         assert_eq!(chunk.mutations.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");
