@@ -1,11 +1,13 @@
 //! Black-box tests of `helenus shell`: input from arguments, files and pipes, against a node or a
 //! data directory; output and exit codes.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use helenus_launcher::{Node, TempDir};
+
+use crate::admin::helenus_ok;
 
 fn shell(arguments: &[&str], input: Option<&str>) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
@@ -328,4 +330,25 @@ fn null_elements_print_in_every_output_format() {
         let stdout = expect_success(&shell(&[&address, "--output", format, "-e", select], None));
         assert!(stdout.contains("[null, null]"), "{format}: {stdout}");
     }
+}
+
+#[test]
+fn reconnects_before_it_sends_a_statement_on_a_closed_connection() {
+    let dir = TempDir::new();
+    let node = Node::start(dir.path(), &[]);
+    let address = node.address.to_string();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_helenus"));
+    command.args(["shell", &address]).stdin(Stdio::piped());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    writeln!(stdin, "{SCHEMA}SELECT name FROM users WHERE id = 1;").unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("Ann")));
+    helenus_ok(dir.path(), &["disablebinary"]);
+    helenus_ok(dir.path(), &["enablebinary"]);
+    writeln!(stdin, "SELECT name FROM users WHERE id = 30;").unwrap();
+    drop(stdin);
+    let rest: String = lines.collect();
+    expect_success(&child.wait_with_output().unwrap());
+    assert!(rest.contains("Zoë"), "{rest}");
 }

@@ -13,7 +13,7 @@ mod scan;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf, BytesMut};
 use cql_lite::wire::{
@@ -288,6 +288,11 @@ impl Connection {
             }
             ready!(self.poll_fill(context))?;
         }
+    }
+
+    /// Returns whether the node is known to have closed this idle connection. Does not wait.
+    pub fn is_closed(&mut self) -> bool {
+        matches!(self.poll_fill(&mut Context::from_waker(Waker::noop())), Poll::Ready(Err(_)))
     }
 
     /// Reads from the socket once, without decoding.

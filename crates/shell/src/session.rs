@@ -131,7 +131,8 @@ impl Session {
 
     /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
     pub(super) fn connect(&mut self) -> Result<&mut Connection, ShellError> {
-        if self.connection.is_none() {
+        if self.connection.as_mut().is_none_or(Connection::is_closed) {
+            self.connection = None;
             let pool = self.pool(self.settings.request_timeout);
             let connect = async {
                 let mut connection = pool.connect().await?;

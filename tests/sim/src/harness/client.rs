@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::{
@@ -105,8 +105,7 @@ impl Client {
 
     /// Returns whether the node has closed the connection.
     pub(crate) fn is_closed(&mut self) -> bool {
-        let mut context = Context::from_waker(Waker::noop());
-        matches!(self.connection.poll_fill(&mut context), Poll::Ready(Err(_)))
+        self.connection.is_closed()
     }
 
     /// Executes a statement. After [`QueryError::Unknown`] the connection may be unusable.
