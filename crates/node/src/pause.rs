@@ -78,8 +78,10 @@ mod tests {
         assert!(!is_stale(5, 25), "the pause is short");
         assert!(is_stale(5, 100), "the tick has not run yet");
         pauses.tick(seconds(100), Some(seconds(200)));
-        assert!(is_stale(5, 290), "it never recovers");
-        assert!(is_stale(100, 100), "it may have waited to be accepted");
-        assert!(!is_stale(101, 101));
+        assert!(is_stale(103, 103), "another stall may have kept it from being accepted");
+        pauses.tick(seconds(104), Some(seconds(200)));
+        pauses.tick(seconds(105), Some(seconds(200)));
+        assert!(is_stale(104, 290), "it never recovers");
+        assert!(!is_stale(105, 105));
     }
 }

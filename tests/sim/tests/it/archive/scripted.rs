@@ -422,12 +422,19 @@ fn run_during_jump(cluster: &SimCluster, cql: &str) -> i64 {
 
 #[test]
 fn window_does_not_claim_a_jump_that_ended_between_two_rounds() {
-    let (cluster, repository) = start_archiving(3, |_| {});
-    let after_insert = stall_archive(&cluster, &repository, Duration::from_secs(90), || {
-        run_during_jump(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1)")
-    });
-    await_window(&cluster, 0);
-    assert_fails(restore_copy(&cluster, after_insert, "wrong"), "the archive has a gap there");
+    for crashes in [false, true] {
+        let (cluster, repository) = start_archiving(3, |_| {});
+        let after_insert = stall_archive(&cluster, &repository, Duration::ZERO, || {
+            let after_insert = run_during_jump(&cluster, "INSERT INTO k.t (a, v) VALUES (1, 1)");
+            cluster.run_for(Duration::from_secs(90));
+            if crashes {
+                (0..3).for_each(|node| cluster.restart(node));
+            }
+            after_insert
+        });
+        await_window(&cluster, 0);
+        assert_fails(restore_copy(&cluster, after_insert, "wrong"), "the archive has a gap there");
+    }
 }
 
 /// The clocks have passed the ballot by the time that the nodes can archive its write.
