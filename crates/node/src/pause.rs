@@ -7,13 +7,14 @@
 //! node therefore closes the connection, and rejects its writes until then.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_transport::Clients;
 
-/// The time in which the listener accepts the connections that have queued during a pause.
-const ACCEPT_TIME: Duration = Duration::from_secs(1);
+/// The listener has this many ticks to accept the connections that have queued during a pause. A
+/// time would also pass during a further stall.
+const ACCEPT_TICKS: u32 = 2;
 
 /// Takes a late tick for a pause. Times are monotonic, and stored in microseconds.
 pub(crate) struct PauseDetector {
@@ -21,7 +22,8 @@ pub(crate) struct PauseDetector {
     next_tick_due: AtomicU64,
     /// A connection that was accepted before this time may predate the end of the last pause.
     stale_until: AtomicU64,
-    has_stale_connections: AtomicBool,
+    /// The ticks until those connections are closed, or 0 afterwards.
+    ticks_until_close: AtomicU32,
 }
 
 #[inline]
@@ -35,7 +37,7 @@ impl PauseDetector {
             clients,
             next_tick_due: u64::MAX.into(),
             stale_until: 0.into(),
-            has_stale_connections: false.into(),
+            ticks_until_close: 0.into(),
         }
     }
 
@@ -44,11 +46,12 @@ impl PauseDetector {
     pub(crate) fn tick(&self, now: Duration, pause_max: Option<Duration>) {
         if micros(now) > self.next_tick_due.load(Ordering::Acquire) {
             tracing::warn!("the process was paused: closing all client connections");
-            self.stale_until.store(micros(now + ACCEPT_TIME), Ordering::Relaxed);
-            self.has_stale_connections.store(true, Ordering::Relaxed);
-        } else if micros(now) >= self.stale_until.load(Ordering::Relaxed)
-            && self.has_stale_connections.swap(false, Ordering::Relaxed)
+            self.stale_until.store(u64::MAX, Ordering::Relaxed);
+            self.ticks_until_close.store(ACCEPT_TICKS, Ordering::Relaxed);
+        } else if self.ticks_until_close.load(Ordering::Relaxed) > 0
+            && self.ticks_until_close.fetch_sub(1, Ordering::Relaxed) == 1
         {
+            self.stale_until.store(micros(now), Ordering::Relaxed);
             self.clients.disconnect_all();
         }
         let due = pause_max.map_or(u64::MAX, |pause_max| micros(now + pause_max));
