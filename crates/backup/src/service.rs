@@ -86,8 +86,8 @@ impl BackupService {
             tasks.spawn_worker("helenus-archive", tasks.cancel_on_stop(archive));
             let runner = self.runner.clone();
             let archiver = self.archiver.clone();
-            tasks
-                .spawn("archive clock", async move { archiver.watch_clock(&runner.context).await });
+            let watch = Box::pin(async move { archiver.watch_clock(&runner.context).await });
+            tasks.spawn_worker("helenus-clock", watch);
         }
     }
 

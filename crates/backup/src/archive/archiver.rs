@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::lock::Mutex;
 use futures_util::stream;
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
@@ -49,6 +50,8 @@ const BACKLOG_DIVISOR: u64 = 8;
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 /// A persistent failure is logged once in this many attempts.
 const ATTEMPTS_PER_WARNING: u32 = 30;
+/// The end of a gap that the next round closes.
+const UNTIL_NEXT_ROUND: i64 = i64::MAX;
 const UNSTAMPED_WRITES: &str = "the log has writes from before archiving was enabled";
 const FUTURE_WRITES: &str = "a write is dated in the future, so a restore could not place it; see \
                              \"Recover from timestamps in the future\" in docs/clocks.md";
@@ -82,6 +85,8 @@ pub(crate) struct Archiver {
     archived_micros: AtomicI64,
     /// Whether the clock has gone back since the last round began.
     has_clock_gone_back: AtomicBool,
+    /// The point that the worker has last saved. The lock orders the writes of the file.
+    saved_point: Mutex<Option<ArchivedPoint>>,
     is_round_requested: AtomicBool,
     is_running: AtomicBool,
     is_failing: AtomicBool,
@@ -113,6 +118,7 @@ impl Archiver {
             started_micros,
             archived_micros: AtomicI64::new(started_micros),
             has_clock_gone_back: AtomicBool::new(false),
+            saved_point: Mutex::new(None),
             is_round_requested: AtomicBool::new(false),
             is_running: AtomicBool::new(false),
             is_failing: AtomicBool::new(false),
@@ -176,13 +182,14 @@ impl Archiver {
     }
 
     /// Keeps the lag metric current, and notices a jump of the clock that ends between two rounds.
-    /// Both continue while an upload hangs.
+    /// Both continue while an upload hangs. Blocks on disk I/O.
     pub(crate) async fn watch_clock(&self, context: &BackupContext) {
         let mut now = context.clock.wall_micros();
         while context.tasks.sleep(POLL_INTERVAL).await.is_ok() {
             let previous = std::mem::replace(&mut now, context.clock.wall_micros());
             if is_in_future(context, previous) {
                 self.has_clock_gone_back.store(true, Ordering::SeqCst);
+                self.save(context, None).await;
             }
             self.lag.set((now - self.archived_micros.load(Ordering::SeqCst)).max(0) / 1_000_000);
         }
@@ -226,6 +233,19 @@ impl Archiver {
                 self.set_failing(true);
             }
             worker.wait_for_round(next_round_at).await;
+        }
+    }
+
+    /// Writes `point`, or else the last one, to the `ARCHIVE` file, with any gap that is due.
+    async fn save(&self, context: &BackupContext, point: Option<ArchivedPoint>) {
+        let mut saved = self.saved_point.lock().await;
+        *saved = point.or(*saved);
+        let Some(mut point) = *saved else { return };
+        if self.has_clock_gone_back.load(Ordering::SeqCst) {
+            point.gap_until = Some(UNTIL_NEXT_ROUND);
+        }
+        if let Err(error) = store_point(context, &point).await {
+            tracing::warn!(%error, "cannot write {FILE_NAME}; a restart may leave a gap");
         }
     }
 
@@ -282,12 +302,15 @@ impl Worker<'_> {
             context.clock_skew_max,
             std::mem::take(&mut self.body_buffer),
         );
-        if self.archiver.has_clock_gone_back.swap(false, Ordering::SeqCst) || was_set_back {
+        if self.archiver.has_clock_gone_back.swap(false, Ordering::SeqCst)
+            || self.point.gap_until == Some(UNTIL_NEXT_ROUND)
+            || was_set_back
+        {
             self.report_gap(&"the clock has been set back");
             self.point.gap_until = Some(until);
         }
         self.point.last_round = until;
-        self.save_point().await;
+        self.archiver.save(context, Some(self.point)).await;
         self.upload_history().await;
 
         let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch, previous };
@@ -349,16 +372,10 @@ impl Worker<'_> {
         self.body_buffer = recycle(builder.mutations.body);
 
         self.point = next;
-        self.save_point().await;
+        self.archiver.save(context, Some(self.point)).await;
         self.archiver.archived_micros.store(until, Ordering::SeqCst);
         self.archiver.set_failing(false);
         Ok(context.engine.release_log(LogPosition(next.position))?)
-    }
-
-    async fn save_point(&mut self) {
-        if let Err(error) = store_point(self.context, &self.point).await {
-            tracing::warn!(%error, "cannot write {FILE_NAME}; a restart may leave a gap");
-        }
     }
 
     /// Uploads the new events, as one object for each unbroken sequence.
