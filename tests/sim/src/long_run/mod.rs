@@ -169,12 +169,15 @@ impl<'a> LongRun<'a> {
     /// Advances the wall and monotonic clocks together, as if all machines had been paused.
     fn skip_to_next_round(&self) {
         let elapsed = Duration::from_secs(self.cluster.now().as_secs() % ROUND.as_secs());
+        let machines = self.cluster.machines.iter().enumerate();
+        let serving = machines.filter(|(_, machine)| machine.node().is_some());
+        let mut clients: Vec<_> = serving.map(|(node, _)| self.cluster.connect(node)).collect();
         self.cluster.clock.advance(ROUND - elapsed);
-        self.cluster.run_for(POLL_INTERVAL);
-        // The nodes reject the writes that may have waited in a socket during a pause.
-        for machine in &self.cluster.machines {
-            machine.client.take();
-        }
+        // After a pause, a node rejects writes until then.
+        self.cluster.run_until("the nodes have closed their connections", || {
+            clients.retain_mut(|client| !client.is_closed());
+            clients.is_empty()
+        });
     }
 
     fn start_fault(&mut self, round: u32) {
