@@ -52,7 +52,7 @@ pub struct Clients {
     inner: Mutex<Inner>,
     /// The connections that hold a file descriptor.
     pub(super) sockets: ConnectionSlots,
-    /// Those that were handed to an [`Acceptor`](crate::Acceptor).
+    /// The in-process connections, from an [`Acceptor`](crate::Acceptor).
     pub(super) in_process: ConnectionSlots,
 }
 
