@@ -4,6 +4,10 @@
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+// The standard library's `Instant` stops during a suspension. rustix can read the same clock, but
+// its own lookup of the vDSO crashes under Valgrind.
+use boot_time::Instant;
+
 /// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {
     /// Microseconds since the Unix epoch. May step in either direction.
@@ -21,28 +25,6 @@ pub trait Clock: Send + Sync {
 #[derive(Debug)]
 pub struct RealClock {
     start: Instant,
-}
-
-#[cfg(not(target_os = "linux"))]
-type Instant = std::time::Instant;
-
-/// A reading of `CLOCK_BOOTTIME`. The standard library's `Instant` stops during a suspension.
-#[cfg(target_os = "linux")]
-#[derive(Debug)]
-struct Instant(Duration);
-
-#[cfg(target_os = "linux")]
-impl Instant {
-    #[inline]
-    fn now() -> Instant {
-        let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        Instant(Duration::new(time.tv_sec as u64, time.tv_nsec as u32))
-    }
-
-    #[inline]
-    fn elapsed(&self) -> Duration {
-        Instant::now().0.saturating_sub(self.0)
-    }
 }
 
 impl RealClock {

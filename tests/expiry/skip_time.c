@@ -1,8 +1,7 @@
 /* Preloaded into a node, adds seconds to its clocks. The file $SKIPPED_SECONDS_FILE holds a
  * `struct skips`, whose numbers the test raises at run time.
  *
- * libfaketime cannot do this, because it does not adjust the deadlines of futex waits, and because
- * the node reads CLOCK_BOOTTIME from the vDSO without the C library. */
+ * libfaketime cannot do this, because it does not adjust the deadlines of futex waits. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -10,9 +9,7 @@
 #include <linux/futex.h>
 #include <stdarg.h>
 #include <stdint.h>
-#include <stdio.h>
 #include <stdlib.h>
-#include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
 #include <time.h>
@@ -29,43 +26,15 @@ struct skips {
 };
 
 static const volatile struct skips *skips;
+static int (*real_clock_gettime)(clockid_t, struct timespec *);
 static long (*real_syscall)(long, ...);
 
-static int read_clock(clockid_t clock, struct timespec *time) {
-    if (real_syscall(SYS_clock_gettime, clock, time) < 0) {
-        return -errno;
-    }
-    if (clock == CLOCK_MONOTONIC) {
-        time->tv_sec += skips->running_seconds;
-    } else if (clock == CLOCK_REALTIME || clock == CLOCK_BOOTTIME) {
-        time->tv_sec += skips->running_seconds + skips->suspended_seconds;
-    }
-    return 0;
-}
-
-/* Overwrites the start of the vDSO's clock_gettime with a jump, as a debugger would. */
-static void redirect_vdso(void) {
-#ifndef __x86_64__
-#error "the jump is x86-64 code"
-#endif
-    /* movabs $read_clock, %rax; jmp *%rax */
-    unsigned char jump[12] = {0x48, 0xb8, [10] = 0xff, 0xe0};
-    void *target = read_clock;
-    memcpy(jump + 2, &target, sizeof target);
-    void *entry = dlsym(dlopen("linux-vdso.so.1", RTLD_NOW | RTLD_NOLOAD), "__vdso_clock_gettime");
-    int memory = open("/proc/self/mem", O_WRONLY);
-    if (pwrite(memory, jump, sizeof jump, (off_t)entry) != sizeof jump) {
-        perror("cannot redirect the vDSO's clock_gettime");
-        abort();
-    }
-    close(memory);
-}
-
-/* An allocator may make system calls before the constructors run. */
+/* An allocator may read the clock before the constructors run. */
 __attribute__((constructor)) static void initialize(void) {
     if (skips) {
         return;
     }
+    real_clock_gettime = dlsym(RTLD_NEXT, "clock_gettime");
     real_syscall = dlsym(RTLD_NEXT, "syscall");
     int file = open(getenv("SKIPPED_SECONDS_FILE"), O_RDONLY);
     void *mapping = mmap(NULL, sizeof(struct skips), PROT_READ, MAP_SHARED, file, 0);
@@ -74,7 +43,19 @@ __attribute__((constructor)) static void initialize(void) {
     }
     close(file);
     skips = mapping;
-    redirect_vdso();
+}
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    initialize();
+    if (real_clock_gettime(clock, time) < 0) {
+        return -1;
+    }
+    if (clock == CLOCK_MONOTONIC) {
+        time->tv_sec += skips->running_seconds;
+    } else if (clock == CLOCK_REALTIME || clock == CLOCK_BOOTTIME) {
+        time->tv_sec += skips->running_seconds + skips->suspended_seconds;
+    }
+    return 0;
 }
 
 /* Rust's standard library waits until a deadline on the monotonic clock. */
