@@ -547,7 +547,9 @@ impl ChunkBuilder {
             return;
         };
         let Some(AcceptedProposal { proposal, accepted_early_at }) = accepted else { return };
-        if let Some(accepted_at) = accepted_early_at.filter(|_| !proposal.mutation.is_empty()) {
+        if let Some(accepted_at) = accepted_early_at
+            && !proposal.mutation.is_empty()
+        {
             self.check_lead(proposal.origin.0, accepted_at);
         }
         if let Some(archived) = ArchivedProposal::new(&proposal) {
