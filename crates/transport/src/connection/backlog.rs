@@ -21,6 +21,8 @@ struct Arrival {
     read_at: Duration,
     /// An upper bound on the time spent in socket buffers.
     socket_delay_max: Duration,
+    /// The time for which the connection had been suspended before the input can have arrived.
+    suspended_before: Duration,
 }
 
 /// Input that was read ahead, and the arrival time of the input being decoded.
@@ -37,6 +39,8 @@ pub(super) struct Backlog {
     drained_at: Option<Duration>,
     suspended_at: Option<Duration>,
     suspended_for: Duration,
+    /// The value of `suspended_for` when the socket was last empty.
+    suspended_before_drain: Duration,
 }
 
 impl Backlog {
@@ -62,7 +66,7 @@ impl Backlog {
     fn arrival(&mut self, now: Duration) -> Arrival {
         let read_at = self.time(now);
         let socket_delay_max = read_at.saturating_sub(*self.drained_at.get_or_insert(read_at));
-        Arrival { read_at, socket_delay_max }
+        Arrival { read_at, socket_delay_max, suspended_before: self.suspended_before_drain }
     }
 
     /// Records a read from the socket directly into the decoder.
@@ -80,8 +84,16 @@ impl Backlog {
         age + age.min(self.current.socket_delay_max)
     }
 
+    /// Returns an upper bound on the time for which the request being decoded has waited for the
+    /// client to read earlier responses.
+    #[inline]
+    pub(super) fn delay_by_client(&self) -> Duration {
+        self.suspended_for.saturating_sub(self.current.suspended_before)
+    }
+
     fn is_behind(&self, now: Duration) -> bool {
         self.drained_at.is_some_and(|at| self.time(now) >= at + READ_AHEAD_INTERVAL)
+            || self.suspended_for != self.suspended_before_drain
     }
 
     fn push(&mut self, now: Duration, chunk: BytesMut) {
@@ -120,6 +132,7 @@ impl Connection {
             }
             if is_drained {
                 self.backlog.drained_at = Some(self.backlog.time(self.now));
+                self.backlog.suspended_before_drain = self.backlog.suspended_for;
             }
         }
         Ok(())
@@ -149,5 +162,6 @@ impl Connection {
     /// Records that the socket is empty and no complete request is buffered.
     pub(crate) fn record_drained(&mut self) {
         self.backlog.drained_at = None;
+        self.backlog.suspended_before_drain = self.backlog.suspended_for;
     }
 }

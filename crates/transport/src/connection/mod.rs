@@ -55,7 +55,7 @@ use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
 use crate::handler::{Client, Handler, Position, error_code};
-use crate::limits::Limits;
+use crate::limits::{CLIENT_DELAY_MAX, Limits};
 use crate::memory::{
     BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
 };
@@ -952,7 +952,8 @@ impl Connection {
         }
         self.statement_count = self.statement_count.wrapping_add(1);
         let is_read = || services.handler.is_read(client, request);
-        if !self.shedder.admit(&services.limits, now, delay, is_read) {
+        let is_stale = self.backlog.delay_by_client() > CLIENT_DELAY_MAX && !is_read();
+        if is_stale || !self.shedder.admit(&services.limits, now, delay, is_read) {
             services.metrics.shed.increment();
             return Err(shedding::error());
         }

@@ -94,6 +94,42 @@ fn delay_caused_by_a_slow_reader_is_not_shed() {
     });
 }
 
+/// Receives one response after half a second, and returns whether it is a result.
+async fn receive_slowly(fixture: &Fixture, client: &mut TestClient) -> bool {
+    fixture.runtime.sleep(Duration::from_millis(500)).await;
+    matches!(client.receive().await.unwrap(), Some((_, Response::Result(_))))
+}
+
+#[test]
+fn write_that_waited_behind_unread_responses_is_rejected() {
+    simulate(3, Limits { output_bytes_max: 64 << 10, ..Limits::default() }, |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = connect(&fixture, &server, false).await;
+        client.pipeline(&["read 0 rows 50000"; 150]).await;
+        client.query(150, "write 0 void").await;
+        for _ in 0..150 {
+            assert!(receive_slowly(&fixture, &mut client).await);
+        }
+        assert!(!receive_slowly(&fixture, &mut client).await, "the write is over a minute old");
+
+        client.query(0, "write 0 void").await;
+        assert!(receive_slowly(&fixture, &mut client).await, "the connection has caught up");
+    });
+}
+
+#[test]
+fn slow_reader_with_a_short_queue_keeps_writing() {
+    simulate(3, Limits { output_bytes_max: 64 << 10, ..Limits::default() }, |fixture| async move {
+        let server = fixture.start().await;
+        let mut client = connect(&fixture, &server, false).await;
+        client.pipeline(&["write 0 rows 50000"; 40]).await;
+        for stream in 40..400 {
+            assert!(receive_slowly(&fixture, &mut client).await);
+            client.query(stream, "write 0 rows 50000").await;
+        }
+    });
+}
+
 #[test]
 fn slow_deferred_requests_pause_the_connection_without_errors() {
     simulate(
