@@ -4,13 +4,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_cli::DEFAULT_PORT;
 use helenus_client::Endpoint;
 use helenus_node::Node;
 use helenus_node::config::Config;
 use helenus_platform::net::MemoryNetwork;
 use helenus_platform::runtime::{Supervisor, TokioRuntime};
 use helenus_shell::{EmbeddedError, EmbeddedNode};
+use helenus_terminal::DEFAULT_PORT;
 
 use crate::serve::real_platform;
 

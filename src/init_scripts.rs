@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_cli::{DEFAULT_PORT, ReadTextError, read_text_from};
 use helenus_client::Endpoint;
 use helenus_node::config::Config;
 use helenus_node::{INIT_PROGRESS_FILE, Node};
@@ -17,6 +16,7 @@ use helenus_platform::channel;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::MemoryNetwork;
 use helenus_shell::ShellError;
+use helenus_terminal::{DEFAULT_PORT, ReadTextError, read_text_from};
 
 /// Exists in the data directory while a node waits for the scripts of another.
 const AWAITING_FILE: &str = "INIT_SCRIPTS_AWAITED";

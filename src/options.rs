@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use helenus_cli::{ReadTextError, read_text};
 use helenus_platform::memory_limit::memory_limit;
+use helenus_terminal::{ReadTextError, read_text};
 
 use helenus_common::config::format::{PATH, REDACTED};
 use helenus_common::config::{ConfigError, Section};

@@ -95,16 +95,16 @@ const LAYERS: &[&[&str]] = &[
     &["platform"],
     &["cql-lite", "storage", "gossip"],
     &["crates/telemetry"],
-    &["crates/common", "crates/request-stats", "crates/client"],
+    &["crates/common", "crates/workload-stats", "tools/client"],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
-    &["crates/cluster", "crates/cli"],
-    &["crates/replica", "crates/shell"],
+    &["crates/cluster", "tools/terminal"],
+    &["crates/replica", "tools/shell"],
     &["crates/coordinator"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc", "crates/views"],
-    &["crates/node", "crates/migrate", "crates/import"],
+    &["crates/node", "tools/migrate", "crates/import"],
     &["crates/admin"],
     &["driver", "crates/console"],
-    &["crates/bridge"],
+    &["tools/bridge"],
     &["tests/sim"],
 ];
 
@@ -118,7 +118,7 @@ fn crates_depend_on_lower_layers_only() {
     for (name, text) in read_files("toml") {
         let Some(dir) = name.strip_suffix("/Cargo.toml") else { continue };
         let Some(layer) = LAYERS.iter().position(|dirs| dirs.contains(&dir)) else {
-            if dir.starts_with("crates/") {
+            if dir.starts_with("crates/") || dir.starts_with("tools/") {
                 problems.push(format!("{dir}: missing from LAYERS"));
             }
             continue;

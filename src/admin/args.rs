@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use clap::Args;
 use helenus_admin::protocol::{Request, StartedTask};
 use helenus_admin::{Command, TableSelection};
-use helenus_cli::{ConnectionArgs, Host};
 use helenus_node::config::Config;
+use helenus_terminal::{ConnectionArgs, Host};
 use serde::Serialize;
 use serde_json::Value;
 

@@ -68,8 +68,10 @@ fn collect(dir: &Path, package: &str, found: &mut BTreeSet<String>) {
 fn derived_layouts_are_pinned() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut packages = vec![root.join("storage"), root.join("gossip")];
-    for entry in std::fs::read_dir(root.join("crates")).unwrap() {
-        packages.push(entry.unwrap().path());
+    for folder in ["crates", "tools"] {
+        for entry in std::fs::read_dir(root.join(folder)).unwrap() {
+            packages.push(entry.unwrap().path());
+        }
     }
     let mut found = BTreeSet::new();
     for package in packages {

@@ -28,10 +28,10 @@ use helenus_cluster::state::ClusterState;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::LocalCounterId;
 use helenus_replica::local_tables;
-use helenus_request_stats::TableLatencies;
 use helenus_schema::{Change, Schema, Table, TableSource};
 use helenus_topology::regained_ranges;
 use helenus_transport::EventHub;
+use helenus_workload_stats::TableLatencies;
 
 /// Creates, alters and drops the engine's tables.
 pub(super) struct EngineApplier {

@@ -36,13 +36,13 @@ use helenus_query::{
     Authorizer, Deferred, Execution, Prepared, Request, Services, prepare as prepare_statement,
 };
 use helenus_replica::{Workers, WriteWaitQueue};
-use helenus_request_stats::{PartitionSampler, RequestTables, StatementStatsTable};
 use helenus_schema::Schema;
 use helenus_telemetry::{LogRateLimiter, OperationType, Span, Tracer};
 use helenus_transport::{
     Client, ConnectionContext, Handler, HandlerOutcome, Position, ResponseReservation,
     overloaded_error,
 };
+use helenus_workload_stats::{PartitionSampler, RequestTables, StatementStatsTable};
 
 use crate::clock::SETTLE_TIME;
 use crate::managed::{AdminHandler, REMOTE_STATEMENT};

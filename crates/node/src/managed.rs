@@ -20,12 +20,12 @@ use helenus_internode::VerbRegistry;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
-use helenus_request_stats::TableLatencies;
 use helenus_storage::model::LogPosition;
 use helenus_telemetry::Counter;
 use helenus_topology::{RepairAge, StreamingProgress};
 use helenus_transport::{Clients, ConnectionContext, HandlerOutcome, Server, ServerMetrics};
 use helenus_views::ViewService;
+use helenus_workload_stats::TableLatencies;
 
 use crate::MaintenanceError;
 use crate::config::Config;

@@ -28,11 +28,11 @@ use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::wait_for;
 use helenus_query::{Guardrails, Services};
 use helenus_replica::{LocalReplica, WriteWaitQueue};
-use helenus_request_stats::{PartitionSampler, TableLatencies};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
 use helenus_topology::{TopologyServices, TransactionModeContext, TransactionModeService};
 use helenus_transport::{EventHub, ServerMetrics};
+use helenus_workload_stats::{PartitionSampler, TableLatencies};
 
 use crate::Platform;
 use crate::applier::EngineApplier;

@@ -37,11 +37,11 @@ use helenus_common::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_query::system_auth;
 use helenus_replica::Workers;
-use helenus_request_stats::{StatementStatsTable, TableLatencies};
 use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
 use helenus_schema::{Schema, Table};
 use helenus_telemetry::{OperationType, Tracer};
 use helenus_transport::Clients;
+use helenus_workload_stats::{StatementStatsTable, TableLatencies};
 
 /// The live state from which virtual tables are computed.
 pub(super) struct NodeVirtualTables {

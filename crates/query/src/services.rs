@@ -16,7 +16,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_common::config::Live;
 use helenus_coordinator::{Coordinator, TimestampGenerator};
-use helenus_request_stats::PartitionSampler;
+use helenus_workload_stats::PartitionSampler;
 
 use super::guardrails::Guardrails;
 use super::select::AggregateMetrics;

@@ -28,8 +28,8 @@ use helenus_platform::signal::Signal;
 
 use super::memory::{ResponseMemory, ResponseReservation};
 use super::metadata_refresh::MetadataRefresh;
-use helenus_request_stats::{RequestObservation, RequestTables};
 use helenus_telemetry::{OperationType, TraceParent};
+use helenus_workload_stats::{RequestObservation, RequestTables};
 
 /// A commit log position, as defined by the storage engine.
 pub type Position = u64;

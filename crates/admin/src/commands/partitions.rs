@@ -8,9 +8,9 @@ use std::time::Duration;
 use cql_lite::types::partition_key::split;
 use cql_lite::types::text::cast_text;
 use helenus_node::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
-use helenus_request_stats::{PartitionAccess, PartitionCounts};
 use helenus_schema::Table;
 use helenus_storage::model::PartitionLabel;
+use helenus_workload_stats::{PartitionAccess, PartitionCounts};
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, RemoteClient};

@@ -11,10 +11,10 @@ use helenus_coordinator::paxos::PaxosMetrics;
 use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, VerbStats};
 use helenus_node::managed::{ManagedServices, Membership, Replication};
 use helenus_node::reports::{PoolRow, RequestSample, pool_rows};
-use helenus_request_stats::TableLatencies;
 use helenus_schema::KeyspaceKind;
 use helenus_telemetry::OperationType;
 use helenus_transport::ServerMetrics;
+use helenus_workload_stats::TableLatencies;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use cql_lite::wire::{BatchKind, Values};
 use helenus_platform::murmur3;
 use helenus_query::Prepared;
-use helenus_request_stats::{RequestTables, StatementStats};
 use helenus_schema::Schema;
+use helenus_workload_stats::{RequestTables, StatementStats};
 use smallvec::SmallVec;
 
 use super::RequestHandler;

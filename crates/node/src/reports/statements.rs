@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use cql_lite::types::text::{parse_uuid, print_uuid};
 use helenus_platform::histogram::BucketCounts;
-use helenus_request_stats::{StatementStats, StatementStatsTable};
 use helenus_schema::Schema;
+use helenus_workload_stats::{StatementStats, StatementStatsTable};
 use serde::{Deserialize, Serialize};
 
 use crate::handler::table_names;

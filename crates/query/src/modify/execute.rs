@@ -18,8 +18,8 @@ use crate::guardrails::value::ValueGuard;
 use crate::masks::ColumnMasks;
 use crate::request::Request;
 use crate::term::Environment;
-use helenus_request_stats::PartitionAccess;
 use helenus_storage::model::MutationRef;
+use helenus_workload_stats::PartitionAccess;
 
 /// A modification statement with its bound values.
 #[derive(Debug)]

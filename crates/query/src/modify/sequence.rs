@@ -10,11 +10,11 @@ use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ReadSelection, SelectedRows};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
-use helenus_request_stats::PartitionAccess;
 use helenus_schema::Table;
 use helenus_storage::model::{
     ColumnId, KeyspaceId, MutationRef, PartitionKey, RowRef, TableId, TableUpdateRef,
 };
+use helenus_workload_stats::PartitionAccess;
 
 use super::operation::Action;
 use super::overlay::Overlay;

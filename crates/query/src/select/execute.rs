@@ -37,8 +37,8 @@ use helenus_common::context::RequestContext;
 use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
-use helenus_request_stats::{PartitionAccess, RowCounts};
 use helenus_schema::{BoundFilter, TableSource};
+use helenus_workload_stats::{PartitionAccess, RowCounts};
 
 use super::aggregator::{AggregateQuery, Aggregator, Checkpoint};
 use super::deadline::{Deadline, local_timeout};

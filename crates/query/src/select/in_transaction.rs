@@ -7,11 +7,11 @@ use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ReadSelection, SelectedRows, TRANSACTION_PARTITIONS_MAX};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
-use helenus_request_stats::RowCounts;
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, position};
 use helenus_storage::read::RowFilter;
 use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
+use helenus_workload_stats::RowCounts;
 
 use super::SelectPlan;
 use super::columns::NeededColumns;

@@ -41,8 +41,8 @@ use super::row::RowProjection;
 use super::term::Term;
 use aggregate::{Aggregates, Grouping};
 use columns::NeededColumns;
-use helenus_request_stats::StatementStats;
 use helenus_schema::{ColumnKind, Table};
+use helenus_workload_stats::StatementStats;
 use selector::Selector;
 use sort::{SortColumn, SortKey};
 

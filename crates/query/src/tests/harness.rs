@@ -212,7 +212,7 @@ impl TestNode {
         let services = Services {
             hash_pool,
             audit: Arc::default(),
-            partitions: Arc::new(helenus_request_stats::PartitionSampler::new(
+            partitions: Arc::new(helenus_workload_stats::PartitionSampler::new(
                 shared_clock.clone(),
             )),
             metadata,

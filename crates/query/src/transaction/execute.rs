@@ -19,8 +19,8 @@ use helenus_coordinator::{
 };
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
-use helenus_request_stats::RowCounts;
 use helenus_storage::model::LogPosition;
+use helenus_workload_stats::RowCounts;
 
 use super::{Output, OutputValue, TransactionPlan};
 use crate::authorize::transaction_masks;

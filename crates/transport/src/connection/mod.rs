@@ -44,7 +44,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::meter::WorkClass;
 use helenus_platform::signal::WaiterSlot;
-use helenus_request_stats::TableRecorder;
+use helenus_workload_stats::TableRecorder;
 
 pub(super) use deferred::{CompletedRequest, DeferredRequest};
 pub(super) use expensive::ExpensiveRequest;

@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use helenus_cli::{ConnectionArgs, Host};
 use helenus_driver::cdc::{ChangeLog, Lag, Start};
 use helenus_platform::net::{Network, TokioNetwork};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use helenus_telemetry::{Labels, MetricKind, Registry};
+use helenus_terminal::{ConnectionArgs, Host};
 use parking_lot::Mutex;
 
 use envelope::Envelope;

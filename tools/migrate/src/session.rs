@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, Prepared, ProtocolVersion, QueryOptions, ResultBody, Rows};
-use helenus_cli::{ConnectionArgs, Host};
 use helenus_client::{Call, Pool, PoolError, PoolOptions, RangeScanner};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Runtime;
+use helenus_terminal::{ConnectionArgs, Host};
 
 use super::error::ClusterError;
 use super::{MigrateError, Result};

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{self, Consistency, QueryOptions};
-use helenus_cli::{ConnectionArgs, Host};
 use helenus_client::{
     ClientError, ContactPoint, Endpoint, Pool, PoolError, PoolOptions, RangeScanner, ResolveError,
 };
 use helenus_driver::cdc::Source;
 use helenus_driver::{Error, ErrorKind, PagingState, Result, Rows};
 use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_terminal::{ConnectionArgs, Host};
 
 use super::BridgeError;
 

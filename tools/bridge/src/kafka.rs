@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use futures_util::future::{join_all, try_join_all};
-use helenus_cli::read_password;
 use helenus_driver::cdc::Location;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::Runtime;
 use helenus_telemetry::{Counter, Registry};
+use helenus_terminal::read_password;
 use helenus_tls::ClientTls;
 use rskafka::BackoffConfig;
 use rskafka::chrono::DateTime;

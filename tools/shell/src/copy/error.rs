@@ -6,9 +6,9 @@ use std::{fmt, io};
 
 use cql_lite::types::ValueError;
 use cql_lite::wire::{ErrorBody, WireError};
-use helenus_cli::counted;
 use helenus_common::suggest::closest_match;
 use helenus_common::text::EncodingError;
+use helenus_terminal::counted;
 
 use super::format::FORMAT_NAMES;
 use super::literal::LiteralError;

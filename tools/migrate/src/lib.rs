@@ -25,11 +25,11 @@ use std::time::Duration;
 
 use clap::Args;
 use cql_lite::wire::Consistency;
-use helenus_cli::{ConnectionArgs, Host, Progress, parse_consistency};
 use helenus_common::config::Secret;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use helenus_storage::compaction::RateLimiter;
+use helenus_terminal::{ConnectionArgs, Host, Progress, parse_consistency};
 use parking_lot::Mutex;
 
 use checkpoint::{Checkpoint, Position};

@@ -4,9 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 
 use cql_lite::types::ValueError;
-use helenus_cli::ConnectionArgsError;
 use helenus_client::PoolError;
 use helenus_driver::ColumnType;
+use helenus_terminal::ConnectionArgsError;
 use helenus_tls::TlsError;
 
 use super::kafka::KafkaError;
