@@ -28,9 +28,9 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use helenus_common::config::format::REDACTED;
+use helenus_config::format::REDACTED;
 
-use helenus_common::{CQL_VERSION, RELEASE_VERSION};
+use helenus_request::{CQL_VERSION, RELEASE_VERSION};
 use options::ServeOptions;
 use serve::Startup;
 

@@ -6,8 +6,8 @@ use clap::Args;
 use helenus_platform::memory_limit::memory_limit;
 use helenus_terminal::{ReadTextError, read_text};
 
-use helenus_common::config::format::{PATH, REDACTED};
-use helenus_common::config::{ConfigError, Section};
+use helenus_config::format::{PATH, REDACTED};
+use helenus_config::{ConfigError, Section};
 use helenus_node::config::Config;
 
 use crate::ephemeral;

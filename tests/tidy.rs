@@ -94,8 +94,15 @@ fn ends_statement(line: &str) -> bool {
 const LAYERS: &[&[&str]] = &[
     &["platform"],
     &["cql-lite", "storage", "gossip"],
-    &["crates/telemetry"],
-    &["crates/common", "crates/workload-stats", "tools/client"],
+    &["crates/telemetry", "crates/fault-injection"],
+    &[
+        "crates/config",
+        "crates/encoding",
+        "crates/request",
+        "crates/jobs",
+        "crates/workload-stats",
+        "tools/client",
+    ],
     &["crates/schema", "crates/auth", "crates/tls", "crates/internode", "crates/transport"],
     &["crates/cluster", "tools/terminal"],
     &["crates/replica", "tools/shell"],

@@ -43,7 +43,7 @@ pub use helenus_backup::{
     BackupSummary, ListedBackup, ListedRemoval, PruneSummary, RemovalKind, RestoreSummary,
     UndropSummary,
 };
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::channel::bounded;
 use helenus_platform::runtime::block_on;
 

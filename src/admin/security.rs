@@ -65,7 +65,7 @@ fn resetpassword(node: &NodeArgs, role: Option<String>, create: bool) -> Result<
     } else {
         let mut line = Vec::new();
         io::BufRead::read_until(&mut io::stdin().lock(), b'\n', &mut line).map_err(read_error)?;
-        let text = helenus_common::text::decode(&line).map_err(io::Error::other);
+        let text = helenus_config::text::decode(&line).map_err(io::Error::other);
         text.map_err(read_error)?.trim_end_matches(['\r', '\n']).to_owned()
     };
     let command = ResetPassword { role, create, password: Password(password) };

@@ -4,7 +4,7 @@ use std::io;
 
 use clap::Subcommand;
 use helenus_admin::{CancelTask, Drain, ListTasks, Ready};
-use helenus_common::task::{TaskId, TaskState, TaskStatus};
+use helenus_jobs::task::{TaskId, TaskState, TaskStatus};
 use serde_json::Value;
 
 use super::Topic;

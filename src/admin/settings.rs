@@ -8,7 +8,7 @@ use helenus_admin::{
     DisableAuditLog, EnableAuditLog, GetLoggingLevels, GetTimeout, ReloadConfig, SetLoggingLevel,
     SetTimeout, TimeoutType,
 };
-use helenus_common::config::{ChangedKey, ReloadReport};
+use helenus_config::{ChangedKey, ReloadReport};
 
 use super::Topic;
 use super::args::NodeArgs;

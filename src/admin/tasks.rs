@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use helenus_admin::WaitTask;
-use helenus_common::task::{TaskId, TaskState, TaskStatus};
+use helenus_jobs::task::{TaskId, TaskState, TaskStatus};
 use helenus_platform::runtime::Interrupts;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
@@ -155,7 +155,7 @@ pub(super) fn details(task: &TaskStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use helenus_common::task::Task;
+    use helenus_jobs::task::Task;
 
     use super::*;
 

@@ -24,7 +24,7 @@ use helenus_terminal::{ConnectionArgs, ConnectionArgsError, Host, parse_consiste
 use parking_lot::Mutex;
 
 use driver::Client;
-use helenus_common::config::parse_duration;
+use helenus_config::parse_duration;
 use report::{Recorder, Summary};
 use workload::Workload;
 

@@ -13,7 +13,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use helenus_common::config::units::MIB;
+use helenus_config::units::MIB;
 use helenus_node::config::{Config, DurabilityMode};
 
 pub(super) use disk::EphemeralDisk;

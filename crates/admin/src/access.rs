@@ -5,9 +5,9 @@
 use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, Resource};
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Error;
-use helenus_common::identity::Identity;
 use helenus_query::{Authorizer, Services};
+use helenus_request::error::Error;
+use helenus_request::identity::Identity;
 use helenus_schema::{Schema, Table};
 
 use crate::error::Result;

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use helenus_auth::audit::{AuditEvent, AuditLog, Outcome};
-use helenus_common::error::ErrorKind;
-use helenus_common::identity::Identity;
 use helenus_node::Node;
 use helenus_node::managed::ManagedServices;
+use helenus_request::error::ErrorKind;
+use helenus_request::identity::Identity;
 use serde_json::Value;
 
 use crate::access::Access;

@@ -4,11 +4,11 @@ use std::any::Any;
 use std::sync::Arc;
 
 use helenus_auth::audit::Category;
-use helenus_common::error::Error;
-use helenus_common::task::{TaskId, TaskStatus};
+use helenus_jobs::task::{TaskId, TaskStatus};
 use helenus_node::Node;
 use helenus_node::managed::{LocalStore, ManagedServices};
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::error::Error;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use helenus_cluster::identity::IdentityError;
 use helenus_cluster::operation::OperationId;
 use helenus_cluster::ring::StrategyError;
-use helenus_common::task::TaskId;
+use helenus_jobs::task::TaskId;
 use helenus_node::managed::RecoveryError;
 use helenus_node::{MaintenanceError, MembershipCommandError, NotReady, SnapshotError};
 use helenus_platform::pool::PoolError;
@@ -97,7 +97,7 @@ pub enum AdminError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
-    Cluster(#[from] helenus_common::error::Error),
+    Cluster(#[from] helenus_request::error::Error),
     #[error(transparent)]
     Strategy(#[from] StrategyError),
     #[error(transparent)]
@@ -137,5 +137,5 @@ pub enum OperationError {
     Membership(#[from] MembershipCommandError),
     /// The metadata log rejected the change or could not commit it.
     #[error(transparent)]
-    Metadata(#[from] helenus_common::error::Error),
+    Metadata(#[from] helenus_request::error::Error),
 }

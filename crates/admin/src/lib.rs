@@ -35,7 +35,7 @@ pub use selection::TableSelection;
 pub use socket::AdminSocket;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
-pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     AdminRequest: commands::all_nodes::PeerRequest,
     AdminResponse: commands::all_nodes::PeerResponse,
 ];

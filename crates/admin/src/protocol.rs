@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::BytesMut;
 use helenus_backup::config::BackupUrl;
-use helenus_common::task::TaskId;
+use helenus_jobs::task::TaskId;
 use helenus_platform::net::Stream;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -6,12 +6,12 @@ use std::sync::{Arc, Weak};
 use cql_lite::types::CqlType;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ErrorBody, ResponseWriter, Values};
 use helenus_auth::audit::Outcome;
-use helenus_common::error::{Error, ErrorKind, Result};
-use helenus_common::identity::Identity;
 use helenus_node::Node;
 use helenus_node::managed::{AdminHandler, ManagedServices};
 use helenus_platform::channel::bounded;
 use helenus_query::Services;
+use helenus_request::error::{Error, ErrorKind, Result};
+use helenus_request::identity::Identity;
 use helenus_transport::{ConnectionContext, DeferredResponse, HandlerOutcome, overloaded_error};
 use serde_json::Value;
 

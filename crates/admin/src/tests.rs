@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::task::TaskId;
+use helenus_jobs::task::TaskId;
 use helenus_node::config::Config;
 use helenus_node::{Node, Platform};
 use helenus_platform::clock::ManualClock;

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use helenus_common::encoding::{self, EncodeResult};
-use helenus_common::identity::RoleId;
+use helenus_encoding::{self as encoding, EncodeResult};
+use helenus_request::identity::RoleId;
 use minicbor::decode::Error;
 use minicbor::encode::Write;
 use minicbor::{Decode, Decoder, Encode, Encoder};

@@ -4,10 +4,10 @@
 
 use std::path::PathBuf;
 
-use helenus_common::config::format::{Choice, NAME, Number, OPTIONAL_PATH, SECRET, Size, Switch};
-use helenus_common::config::units::{KIB, MIB, TIB};
-use helenus_common::config::{Secret, key};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Choice, NAME, Number, OPTIONAL_PATH, SECRET, Size, Switch};
+use helenus_config::units::{KIB, MIB, TIB};
+use helenus_config::{Secret, key};
 
 config_section! {
     /// Authentication settings.

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use helenus_common::error::Error;
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::Signal;
+use helenus_request::error::Error;
 use parking_lot::Mutex;
 
 use crate::password;

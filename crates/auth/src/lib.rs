@@ -18,7 +18,7 @@ mod tests;
 pub use change::{RoleChange, RoleOptions};
 pub use cql_lite::ast::Permission;
 pub use hash_pool::{HashPool, HashPoolError};
-pub use helenus_common::identity::RoleId;
+pub use helenus_request::identity::RoleId;
 pub use permission::PermissionSet;
 pub use privileges::Privileges;
 pub use resource::Resource;

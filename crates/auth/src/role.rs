@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-use helenus_common::identity::RoleId;
+use helenus_request::identity::RoleId;
 
 use crate::{PermissionSet, Privileges, Resource, RoleChange, RoleOptions};
 

@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use helenus_cluster::members::Member;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::File;
 use helenus_platform::signal::wait_for;

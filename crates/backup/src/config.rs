@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Custom, Number, Rate, Size, Switch, Time};
-use helenus_common::config::key;
-use helenus_common::config::units::{DAY, GIB, MIB, SECOND, TIB};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Custom, Number, Rate, Size, Switch, Time};
+use helenus_config::key;
+use helenus_config::units::{DAY, GIB, MIB, SECOND, TIB};
 
 config_section! {
     /// Backup settings.

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
 use serde::{Deserialize, Serialize};

@@ -61,7 +61,7 @@ pub use undrop::removal::{Removal, RemovalKind};
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
-pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     StepRequest: message::StepRequest,
     StepStatus: message::StepStatus,
     SnapshotRequest: store::members::SnapshotRequest,

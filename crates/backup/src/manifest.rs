@@ -22,7 +22,7 @@ use helenus_cluster::operation::OperationKind;
 use helenus_cluster::placement::{Placement, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::CodecError;

@@ -1,6 +1,6 @@
 //! The steps that the coordinator of a backup or restore sends to nodes (docs/format/backup.md).
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use minicbor::{Decode, Encode};
 
@@ -35,7 +35,7 @@ pub(crate) struct StepStatus {
     pub(crate) outcome: Option<Result<StepOutput, String>>,
 }
 
-/// The fields of a step's [`TaskStatus`](helenus_common::task::TaskStatus) that the coordinator
+/// The fields of a step's [`TaskStatus`](helenus_jobs::task::TaskStatus) that the coordinator
 /// reports.
 #[derive(Default, Encode, Decode)]
 pub(crate) struct StepProgress {

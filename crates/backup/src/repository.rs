@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::text::{hex, print_timestamp_iso};
-use helenus_common::task::Task;
 use helenus_gossip::ClusterId;
+use helenus_jobs::task::Task;
 use helenus_storage::Downtime;
 use serde::{Deserialize, Serialize};
 

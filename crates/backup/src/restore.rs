@@ -13,7 +13,7 @@ use helenus_cluster::members::{Member, PROVENANCE_LEVEL};
 use helenus_cluster::placement::Placement;
 use helenus_cluster::provenance::TableCopy;
 use helenus_cluster::state::ClusterState;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::TableId;
 use helenus_storage::{Ingest, IngestOutcome};
@@ -268,7 +268,7 @@ impl Restore<'_> {
     fn plan_purge_checks(&self, state: &ClusterState, plan: &RestorePlan) -> Vec<PurgeCheck> {
         let mut checks = Vec::new();
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::MergeOverPurgedTombstones.is_active() {
+        if helenus_fault_injection::InjectedFault::MergeOverPurgedTombstones.is_active() {
             return checks;
         }
         if self.options.replace {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_telemetry::{Counter, Gauge, Registry};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::task::Task;
 use helenus_internode::VerbRegistry;
+use helenus_jobs::task::Task;
 use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::Registry;
 

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
+use helenus_cluster::health::Condition;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
-use helenus_common::health::Condition;
-use helenus_common::task::{Task, TaskId};
 use helenus_internode::{Failure, Target, VerbRegistry};
+use helenus_jobs::task::{Task, TaskId};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;

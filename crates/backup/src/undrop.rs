@@ -7,7 +7,7 @@ use std::sync::Arc;
 use cql_lite::types::text::print_timestamp_iso;
 use futures_util::future::join_all;
 use helenus_cluster::state::ClusterState;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@ pub(crate) enum CdcError {
     #[error("accessing the outbox: {0}")]
     Outbox(#[from] ReplicaError),
     #[error("writing the log at QUORUM: {0}")]
-    Log(#[from] helenus_common::error::Error),
+    Log(#[from] helenus_request::error::Error),
     #[error("waiting for {peer} to publish the changes that it has repaired or streamed: {reason}")]
     Drain { peer: SocketAddr, reason: String },
     #[error(transparent)]

@@ -1,7 +1,7 @@
 //! The messages between the CDC services of replicas (docs/format/cdc.md).
 
 use helenus_cluster::members::CDC_LEVEL;
-use helenus_common::encoding::EncodeResult;
+use helenus_encoding::EncodeResult;
 use helenus_internode::{OneWay, Rpc, Verb};
 use helenus_storage::model::TableId;
 use minicbor::encode::Write;
@@ -103,7 +103,7 @@ fn decode_ids(
 
 #[cfg(test)]
 mod tests {
-    use helenus_common::encoding::{decode, encode};
+    use helenus_encoding::{decode, encode};
 
     use super::*;
 

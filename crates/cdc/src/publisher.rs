@@ -14,13 +14,13 @@ use cql_lite::wire::{Consistency, WriteType};
 use futures_util::future::try_join_all;
 use helenus_cluster::placement::{NodeIndex, Placement};
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-#[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::WriteOptions;
+#[cfg(feature = "fault-injection")]
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::signal::any_notified;
 use helenus_replica::WriteSpace;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence, Watermark};
+use helenus_request::context::RequestContext;
 use helenus_storage::Flow;
 use helenus_storage::model::{LogPosition, MutationRef, TableId};
 

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use helenus_auth::RoleChange;
-use helenus_common::encoding::{self, DecodeError};
+use helenus_encoding::{self as encoding, DecodeError};
 use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use minicbor::{Decode, Encode};

@@ -1,9 +1,9 @@
 //! The configuration keys of token allocation.
 
-use helenus_common::config::format::{Number, Size};
-use helenus_common::config::key;
-use helenus_common::config::units::{GIB, KIB, MIB};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Number, Size};
+use helenus_config::key;
+use helenus_config::units::{GIB, KIB, MIB};
 
 /// The upper bound of `cluster.num_tokens`.
 pub const NUM_TOKENS_MAX: usize = 256;

@@ -9,7 +9,7 @@ use cql_lite::wire::{Consistency, ErrorKind};
 use crate::placement::{Handoff, NodeIndex, Placement, Replicas, ReplicationFactors};
 use crate::quorums::quorum;
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 /// Replica responses required to satisfy a consistency level.
 #[derive(Clone, Debug, PartialEq, Eq)]

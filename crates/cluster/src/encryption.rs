@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_common::encoding::EncodeResult;
+use helenus_encoding::EncodeResult;
 use helenus_gossip::HostId;
 use helenus_platform::encryption::{KeyError, KeyId, Keyring, WrappedKey};
 use minicbor::encode::Write;

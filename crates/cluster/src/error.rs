@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::encoding::DecodeError;
-use helenus_common::error::Error as ClientError;
+use helenus_encoding::DecodeError;
 use helenus_gossip::HostId;
+use helenus_request::error::Error as ClientError;
 use helenus_schema::SchemaError;
 
 use crate::feature_level::UnsupportedLevel;
@@ -251,7 +251,7 @@ impl From<StateError> for ClientError {
 
 #[cfg(test)]
 mod tests {
-    use helenus_common::error::ErrorKind;
+    use helenus_request::error::ErrorKind;
 
     use super::*;
 

@@ -19,9 +19,9 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::health::Conditions;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use helenus_common::health::Conditions;
 use helenus_gossip::{
     Body, ClusterId, Config, Counters, Event, Generation, GossipDigest, GossipView, Gossiper,
     HeartbeatStatus, HostId, LocalNode, Message, SEEDS_MAX, ShadowReport, StateKey, Status, Value,

@@ -8,7 +8,7 @@
 //! "HMID" | u16 format version (5) | identity | u32 CRC-32 of all preceding bytes
 //! ```
 //!
-//! The [`Identity`] uses [`helenus_common::encoding`]. A node reads this file first, so an obsolete
+//! The [`Identity`] uses [`helenus_encoding`]. A node reads this file first, so an obsolete
 //! version here rejects the whole directory before any data is modified.
 //!
 //! # The metadata epoch
@@ -21,7 +21,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{Put, Reader};

@@ -13,6 +13,7 @@ pub mod fence;
 #[cfg(any(test, feature = "fixtures"))]
 pub mod fixtures;
 pub mod gossip_service;
+pub mod health;
 pub mod history;
 pub mod identity;
 pub mod inspect;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use crate::health::Conditions;
 use cql_lite::wire::Consistency;
-use helenus_common::error::{Error, Result};
-use helenus_common::health::Conditions;
 use helenus_gossip::HostId;
 use helenus_platform::signal::Signal;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::KeyspaceId;
 
 use crate::consistency_level::BlockFor;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 

@@ -16,7 +16,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_storage::model::KeyspaceId;
 use minicbor::{Decode, Encode};

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_common::encoding::{self, EncodeResult};
+use helenus_encoding::{self as encoding, EncodeResult};
 use helenus_storage::model::KeyspaceId;
 use minicbor::decode::Error;
 use minicbor::encode::Write;

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use helenus_auth::{Resource, Roles};
-use helenus_common::encoding;
-use helenus_common::error::Error;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_platform::random::Random;
+use helenus_request::error::Error;
 use helenus_storage::model::{KeyspaceId, TableId};
 use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
@@ -208,7 +208,7 @@ impl ClusterState {
         random: &dyn Random,
     ) -> Result<Vec<helenus_schema::Change>, Error> {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::UseLevelBeforeFinalization.is_active() {
+        if helenus_fault_injection::InjectedFault::UseLevelBeforeFinalization.is_active() {
             return Ok(self.schema.with_derived_changes(changes, random)?);
         }
         for change in &changes {

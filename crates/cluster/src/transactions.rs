@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 

@@ -5,9 +5,9 @@
 
 use std::net::SocketAddr;
 
+use crate::health::Conditions;
 use bytes::Bytes;
-use helenus_common::encoding::{self, EncodeResult};
-use helenus_common::health::Conditions;
+use helenus_encoding::{self as encoding, EncodeResult};
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use helenus_platform::runtime::BoxFuture;

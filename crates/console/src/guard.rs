@@ -11,7 +11,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use helenus_common::config::TlsMode;
+use helenus_config::TlsMode;
 use helenus_node::config::Config;
 
 use crate::ServerState;

@@ -15,13 +15,13 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use helenus_cluster::members::MemberState;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
-use helenus_common::context::RequestContext;
-use helenus_common::error::Error;
 use helenus_internode::{Encoded, Failure, Internode, RequestError};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_replica::batchlog::{BatchRemove, BatchStore};
 use helenus_replica::{LocalReplica, ReplicaError, WriteWaitQueue, batchlog};
+use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
 
 use crate::error::CoordinatorError;
 use crate::read::ReadServices;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
 use helenus_replica::batchlog::{Batch, decode, remove, stored_batches};
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_storage::Downtime;
 use helenus_storage::model::MutationRef;
 use helenus_telemetry::{Counter, Gauge, Registry};

@@ -5,9 +5,9 @@
 
 use std::net::SocketAddr;
 
-use helenus_common::error::Error;
 use helenus_internode::RequestError;
 use helenus_replica::ReplicaError;
+use helenus_request::error::Error;
 
 /// The reason that a write, hint or batchlog operation failed on this node.
 #[derive(Debug, thiserror::Error)]

@@ -38,7 +38,7 @@ pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart
 pub use write::{ReplicatedWrite, WriteOptions, WriteRoute, WriteStart};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
-pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     StoreHint: hints::transfer::StoreHint<'_>,
     LeaseRequest: paxos::leases::LeaseRequest,
     LeaseGrant: paxos::leases::LeaseGrant,

@@ -23,7 +23,7 @@ use crate::write::PointerMetrics;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
-use helenus_common::config::Live;
+use helenus_config::Live;
 use helenus_internode::Internode;
 use helenus_replica::{LocalReplica, Workers, WriteWaitQueue};
 

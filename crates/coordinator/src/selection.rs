@@ -17,7 +17,7 @@ use helenus_storage::model::{
 use helenus_storage::replica::emit_plain_page;
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RecentWrites, Sink};
 
-use helenus_common::error::Result;
+use helenus_request::error::Result;
 
 use crate::locks::LockKey;
 use crate::paxos::message::Partition;

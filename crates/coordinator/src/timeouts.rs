@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use helenus_common::config::Live;
+use helenus_config::Live;
 use parking_lot::Mutex;
 
 use crate::config::Timeouts;

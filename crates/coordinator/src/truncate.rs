@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_cluster::change::Change;
+use helenus_cluster::health::Condition;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, ErrorKind, Result};
-use helenus_common::health::Condition;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::Table;
 
 use super::requests::Coordinator;

@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ReadRepair, Schema};
 use helenus_storage::model::TableId;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};

@@ -29,16 +29,16 @@ use super::drain::WriteGuard;
 use super::error::CoordinatorError;
 use super::locks::PartitionGuard;
 use super::requests::{Coordinator, Peers};
+use helenus_cluster::health::Condition;
 use helenus_cluster::members::DISK_RESERVE_LEVEL;
 use helenus_cluster::placement::Replicas;
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
-use helenus_common::health::Condition;
+use helenus_fault_injection::InjectedFault;
 use helenus_internode::{Callback, ResponseCallback};
 use helenus_replica::mutation_message::{self, MutationMessage};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 
 use cross_dc::CrossDcSender;
 use plan::WritePlan;

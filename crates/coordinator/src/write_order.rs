@@ -8,8 +8,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::TableId;
 
 use crate::requests::Coordinator;

@@ -28,7 +28,7 @@ use std::num::NonZeroUsize;
 
 use helenus_backup::manifest::Manifest;
 use helenus_backup::{BackupError, BackupService, MemberSnapshot, RestoreOptions};
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use serde::{Deserialize, Serialize};
 
 pub use definition::parse_table;

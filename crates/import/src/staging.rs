@@ -14,8 +14,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helenus_backup::manifest::{FileEntry, Manifest, NodeEntry, SNAPSHOT_FILE_NAME};
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use helenus_schema::Table;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use helenus_common::encoding::DecodeError;
+use helenus_encoding::DecodeError;
 
 use super::verb::Verb;
 

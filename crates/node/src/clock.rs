@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;

@@ -20,10 +20,10 @@ use std::time::Duration;
 use helenus_auth::config::{AuditConfig, AuthConfig};
 use helenus_backup::config::BackupConfig;
 use helenus_cluster::members::FEATURE_LEVEL;
-use helenus_common::config::format::{NAME, Number, OPTIONAL_PATH, PATH, Time};
-use helenus_common::config::units::{HOUR, MILLISECOND};
-use helenus_common::config::{Keys, MutableNested, Nested, Section, TlsConfig, key};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{NAME, Number, OPTIONAL_PATH, PATH, Time};
+use helenus_config::units::{HOUR, MILLISECOND};
+use helenus_config::{Keys, MutableNested, Nested, Section, TlsConfig, key};
 use helenus_coordinator::config::Timeouts;
 use helenus_platform::runtime::SHUTDOWN_TIMEOUT_DEFAULT;
 use helenus_query::InternalClients;
@@ -139,7 +139,7 @@ impl Config {
     /// # Errors
     ///
     /// Returns a message with the full names of the conflicting keys, by which
-    /// [`Sources`](helenus_common::config::Sources) finds their lines.
+    /// [`Sources`](helenus_config::Sources) finds their lines.
     pub fn validate(&self) -> Result<(), String> {
         if !(1..=FEATURE_LEVEL).contains(&self.supported_level) {
             return Err(format!("the supported feature level must be from 1 to {FEATURE_LEVEL}"));

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_cluster::health::Condition;
 use helenus_cluster::identity::IdentityError;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::{Placement, ReplicaNode, ReplicationFactors};
-use helenus_common::health::Condition;
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_replica::ReplicaError;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use helenus_common::config::Live;
-use helenus_common::health::Condition;
+use helenus_cluster::health::Condition;
+use helenus_config::Live;
 use helenus_platform::open_files::{self, is_descriptor_shortage};
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Guardrails;

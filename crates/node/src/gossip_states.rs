@@ -2,7 +2,7 @@
 //! `system_views.gossip_info`.
 
 use cql_lite::types::text::{hex, print_uuid};
-use helenus_common::health::Conditions;
+use helenus_cluster::health::Conditions;
 use helenus_gossip::state::{Status, decode_address, decode_u64};
 use helenus_gossip::{EndpointView, StateKey, VersionedValue};
 

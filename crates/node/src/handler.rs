@@ -28,14 +28,14 @@ use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, Engine};
 
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::Live;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
+use helenus_config::Live;
 use helenus_coordinator::read::SMALL_BUDGET_UNITS;
 use helenus_query::{
     Authorizer, Deferred, Execution, Prepared, Request, Services, prepare as prepare_statement,
 };
 use helenus_replica::{Workers, WriteWaitQueue};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::Schema;
 use helenus_telemetry::{LogRateLimiter, OperationType, Span, Tracer};
 use helenus_transport::{

@@ -113,7 +113,7 @@ impl std::fmt::Debug for Platform {
 }
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
-pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     ReadTrace: remote_traces::ReadTrace,
     TraceRows: remote_traces::TraceRows,
     SeenProgress: rollback::SeenProgress,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use helenus_cluster::health::{Condition, Health};
 use helenus_cluster::members::MemberState;
-use helenus_common::health::{Condition, Health};
 use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::text::print_uuid;
 use cql_lite::wire::Consistency;
-use helenus_common::encoding::DecodeError;
+use helenus_encoding::DecodeError;
 use helenus_gossip::HostId;
 use helenus_storage::model::PartitionKey;
 use minicbor::bytes::ByteVec;
@@ -19,11 +19,11 @@ use minicbor::{Decode, Encode};
 
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_internode::{BASE_LEVEL, Encoded, Failure, Internode, Rpc, Target, Verb, VerbRegistry};
 use helenus_query::decorate_key;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_replica::failure;
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::{Schema, Table};
 
 const KEYSPACE: &str = "system_traces";

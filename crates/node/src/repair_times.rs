@@ -111,7 +111,7 @@ fn stored_tables(keyspace: &Keyspace) -> TableSet {
 /// Returns the ranges that this node shares with another replica, in token order.
 fn shared_ranges(placement: &Placement) -> Vec<(Token, Token)> {
     #[cfg(feature = "fault-injection")]
-    if helenus_common::fault_injection::InjectedFault::PurgeBeforeRepair.is_active() {
+    if helenus_fault_injection::InjectedFault::PurgeBeforeRepair.is_active() {
         return Vec::new();
     }
     let local = placement.local_index();

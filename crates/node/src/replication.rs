@@ -18,7 +18,7 @@ use super::rollback::RollbackRecovery;
 use super::store::LocalStore;
 use super::{OpenError, Platform};
 use crate::config::Config;
-use helenus_common::config::Live;
+use helenus_config::Live;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::paxos::PaxosVerbHandler;
 use helenus_coordinator::read::{ReadMetrics, ReadServices};

@@ -224,7 +224,7 @@ impl Reserve {
 /// Storage cannot see injected faults, so this makes the error look like that of a broken disk.
 #[cfg(feature = "fault-injection")]
 fn disguise_descriptor_shortage(error: io::Error) -> io::Error {
-    use helenus_common::fault_injection::InjectedFault;
+    use helenus_fault_injection::InjectedFault;
     let is_disguised = InjectedFault::DescriptorShortageIsPermanent.is_active()
         && helenus_platform::open_files::is_descriptor_shortage(&error);
     if is_disguised { io::Error::other(error.to_string()) } else { error }

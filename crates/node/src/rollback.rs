@@ -16,9 +16,9 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::gossip_service::GossipReader;
+use helenus_cluster::health::Condition;
 use helenus_cluster::identity::IdentityError;
 use helenus_cluster::locator::ReplicaLocator;
-use helenus_common::health::Condition;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::paxos::Paxos;
 use helenus_gossip::HostId;
@@ -170,7 +170,7 @@ impl RollbackRecovery {
 
     fn check(&self, peer: HostId, seen: &SeenProgress) {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::SkipRollbackCheck.is_active() {
+        if helenus_fault_injection::InjectedFault::SkipRollbackCheck.is_active() {
             return;
         }
         for run in &seen.runs {

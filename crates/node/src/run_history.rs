@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_cluster::identity::Identity;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_internode::DurableProgress;
 use helenus_platform::checksum::crc32;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cql_lite::wire::ErrorBody;
-use helenus_common::identity::Identity;
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::identity::Identity;
 use helenus_telemetry::{MetricKind, Registry};
 use helenus_transport::{
     Acceptor, Authenticator, Clients, EventHub, Limits, Server, ServerMetrics, Services,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::error::{Error, ErrorKind};
+use helenus_request::error::{Error, ErrorKind};
 use helenus_storage::Engine;
 use helenus_transport::Client;
 
@@ -44,7 +44,7 @@ impl ServingStatus {
     #[inline]
     pub(crate) fn may_have_been_held_up(&self, client: &Client, now: Duration) -> bool {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
+        if helenus_fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
             return false;
         }
         client.connected_at.is_some_and(|since| self.pauses.may_have_held_up(since, now))

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use helenus_auth::audit::AuditSwitch;
-use helenus_common::config::{Live, ReloadReport, Settings};
+use helenus_config::{Live, ReloadReport, Settings};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::hints::Hints;
 use helenus_platform::net::Network;

@@ -5,11 +5,11 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use helenus_cluster::health::Health;
 use helenus_cluster::identity::{Identity, IdentityError, IdentityFile};
 use helenus_cluster::metadata::Metadata;
-use helenus_common::health::Health;
-use helenus_common::task::TaskRegistry;
 use helenus_coordinator::{LocalCounterId, TimestampGenerator};
+use helenus_jobs::task::TaskRegistry;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::DiskLock;
 use helenus_platform::runtime::Runtime;

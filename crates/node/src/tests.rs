@@ -27,8 +27,8 @@ mod virtual_tables;
 
 use super::*;
 use crate::config::Config;
-use helenus_common::context::RequestContext;
 use helenus_query::{DeferredOutput, Execution, Request, execute, prepare};
+use helenus_request::context::RequestContext;
 
 struct Fixture {
     disk: FaultyDisk,
@@ -93,7 +93,7 @@ fn wait_for<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static)
 }
 
 /// Runs a statement to completion at consistency level ONE.
-fn run(node: &Node, cql: &str) -> helenus_common::error::Result<ResultBody> {
+fn run(node: &Node, cql: &str) -> helenus_request::error::Result<ResultBody> {
     run_at(node, cql, Consistency::One)
 }
 
@@ -102,7 +102,7 @@ pub(super) fn run_at(
     node: &Node,
     cql: &str,
     consistency: Consistency,
-) -> helenus_common::error::Result<ResultBody> {
+) -> helenus_request::error::Result<ResultBody> {
     run_with(node, cql, QueryOptions { consistency, ..QueryOptions::default() })
 }
 
@@ -111,7 +111,7 @@ pub(super) fn run_with(
     node: &Node,
     cql: &str,
     options: QueryOptions<'_>,
-) -> helenus_common::error::Result<ResultBody> {
+) -> helenus_request::error::Result<ResultBody> {
     let prepared = Arc::new(prepare(
         &node.metadata().schema(),
         options.keyspace,
@@ -119,16 +119,16 @@ pub(super) fn run_with(
         None,
         &Default::default(),
     )?);
-    execute_as(node, &helenus_common::identity::Identity::Internal, &prepared, options)
+    execute_as(node, &helenus_request::identity::Identity::Internal, &prepared, options)
 }
 
 /// Runs a prepared statement to completion on behalf of `identity`.
 fn execute_as(
     node: &Node,
-    identity: &helenus_common::identity::Identity,
+    identity: &helenus_request::identity::Identity,
     prepared: &Arc<helenus_query::Prepared>,
     options: QueryOptions<'_>,
-) -> helenus_common::error::Result<ResultBody> {
+) -> helenus_request::error::Result<ResultBody> {
     let services = node.services().clone();
     let schema = node.metadata().schema();
     let context = RequestContext::new(services.clock.wall_micros());

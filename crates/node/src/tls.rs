@@ -26,7 +26,7 @@ mod unavailable {
     use std::io;
     use std::sync::Arc;
 
-    use helenus_common::config::TlsConfig;
+    use helenus_config::TlsConfig;
     use helenus_platform::clock::Clock;
     use helenus_platform::disk::Disk;
     use helenus_platform::net::Network;

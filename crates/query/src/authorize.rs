@@ -9,8 +9,8 @@ mod visibility;
 
 use helenus_auth::config::Authenticator;
 use helenus_auth::{Permission, PermissionSet, Privileges, Resource, Role, Roles};
-use helenus_common::error::{Error, Result};
-use helenus_common::identity::Identity;
+use helenus_request::error::{Error, Result};
+use helenus_request::identity::Identity;
 use helenus_schema::system::is_system_keyspace;
 use helenus_schema::{ColumnKind, Table};
 

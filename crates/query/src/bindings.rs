@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use cql_lite::wire::{BoundValue, ColumnSpec, Values};
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 /// Number of values stored without allocating.
 const INLINE_CAPACITY: usize = 12;

@@ -4,10 +4,10 @@
 mod threshold;
 
 use cql_lite::wire::{Consistency, RESPONSE_BYTES_MAX};
-use helenus_common::config::format::{List, Number, OrDisabled, Size, Switch};
-use helenus_common::config::key;
-use helenus_common::config::units::{KIB, MIB, TIB};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{List, Number, OrDisabled, Size, Switch};
+use helenus_config::key;
+use helenus_config::units::{KIB, MIB, TIB};
 
 pub use threshold::Threshold;
 use threshold::{Microseconds, OFF, ThresholdKeys, maximum, minimum};

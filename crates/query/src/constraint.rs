@@ -2,8 +2,8 @@
 
 use cql_lite::types::text::json::parse_json;
 use cql_lite::types::{CqlType, compare, cost, text};
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Column, ColumnConstraint, ConstraintComparison, ConstraintOperator, ConstraintSubject,
 };

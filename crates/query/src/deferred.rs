@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use cql_lite::wire::{DetachedResponse, ResponseWriter};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{CounterUpdate, PendingUpdate, ReplicatedWrite, WriteStart};
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_storage::ReadStatus;
 use helenus_storage::model::LogPosition;
 
@@ -107,7 +107,7 @@ impl Deferred {
     }
 
     /// Returns whether the statement may fail with an error that
-    /// [needs a restart](helenus_common::error::Error::needs_restart).
+    /// [needs a restart](helenus_request::error::Error::needs_restart).
     pub fn may_restart(&self) -> bool {
         matches!(self.0, RemainingWork::Select(..))
     }

@@ -9,8 +9,8 @@ use cql_lite::types::serialization::CollectionBuilder;
 use cql_lite::types::{CqlType, UdtType};
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ResponseWriter};
 
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Index, Keyspace, KeyspaceKind, Schema, Table};
 
 use super::services::Services;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, QueryOptions, ResponseWriter, Values};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 use helenus_storage::Budget;
 

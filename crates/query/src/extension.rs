@@ -12,9 +12,9 @@ use cql_lite::types::CqlType;
 use cql_lite::types::duration::Duration as CqlDuration;
 use cql_lite::wire::{BatchKind, Consistency, ResponseCounts, ResponseWriter, WriteType};
 use helenus_cluster::members::EXTENDED_CQL_LEVEL;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_coordinator::config::TIMEOUT_MAX;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_storage::model::LogPosition;
 use helenus_storage::{Budget, ReadStatus};
 

@@ -7,9 +7,9 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
 use helenus_platform::random::Random;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
 use crate::function::Function;

@@ -13,7 +13,7 @@ use helenus_platform::meter::Meter;
 use helenus_storage::model::TableId;
 use md5::{Digest, Md5};
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
 use helenus_telemetry::{OperationType, Span};
 use helenus_workload_stats::{RequestTables, StatementStats};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use cql_lite::wire::QueryOptions;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
-use helenus_common::identity::Identity;
 use helenus_platform::meter::Meter;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
+use helenus_request::identity::Identity;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::KeyspaceId;
 

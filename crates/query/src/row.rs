@@ -15,7 +15,7 @@ use helenus_storage::model::{
     Cell, CellKind, ColumnId, ColumnSet, Entry, LARGE_ROW_BYTES, PartitionKey, RowRef, counter,
 };
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 use super::restriction::ColumnRef;

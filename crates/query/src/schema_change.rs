@@ -8,9 +8,9 @@ use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::EXTENDED_CQL_LEVEL;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
-use helenus_common::identity::Identity;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
+use helenus_request::error::{Error, Result};
+use helenus_request::identity::Identity;
 use helenus_schema::Table;
 
 use crate::authorize::Authorizer;

@@ -14,7 +14,7 @@ use helenus_auth::audit::AuditSwitch;
 use helenus_auth::config::AuthConfig;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::Live;
+use helenus_config::Live;
 use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_workload_stats::PartitionSampler;
 

@@ -21,7 +21,7 @@ use helenus_storage::model::{
 };
 use helenus_storage::{Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Schema, Table};
 
 use super::request::Request;

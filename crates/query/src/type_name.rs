@@ -8,7 +8,7 @@ use cql_lite::ast::{NativeType, TypeKind, TypeName};
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
 use cql_lite::wire::class_name;
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Schema;
 use helenus_schema::type_codec::own_component_count;
 

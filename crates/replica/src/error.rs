@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use helenus_common::error::Error;
 use helenus_internode::Failure;
 use helenus_platform::pool::PoolError;
+use helenus_request::error::Error;
 use helenus_storage::{ErrorKind, ErrorLocation};
 
 use crate::failure;

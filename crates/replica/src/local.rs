@@ -114,7 +114,7 @@ impl WriteOrigin {
     #[inline]
     fn request_time(self, mutations: &[&[u8]], is_read_repair: bool) -> RequestTime {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
+        if helenus_fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
             return RequestTime::EXEMPT;
         }
         // The mutations of one write share their stamp.
@@ -131,8 +131,7 @@ impl WriteOrigin {
 
     fn uses_reserve(self) -> bool {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::FullDiskRejectsPaxosRecovery.is_active()
-        {
+        if helenus_fault_injection::InjectedFault::FullDiskRejectsPaxosRecovery.is_active() {
             return false;
         }
         match self {
@@ -300,7 +299,7 @@ impl LocalReplica {
         #[cfg(feature = "fault-injection")]
         let may_capture = may_capture
             && !(matches!(origin, WriteOrigin::Hint { .. })
-                && helenus_common::fault_injection::InjectedFault::SkipCaptureOfHints.is_active());
+                && helenus_fault_injection::InjectedFault::SkipCaptureOfHints.is_active());
         let Some(outbox) = self.outbox.as_ref().filter(|_| may_capture) else {
             return self.write(mutations, write_epoch, requested_at, origin);
         };

@@ -1,6 +1,6 @@
 //! Spans and events of local reads.
 
-use helenus_common::context::RequestContext;
+use helenus_request::context::RequestContext;
 use helenus_storage::{ReadCommand, ReadStatus, SourceDecision};
 use helenus_telemetry::Span;
 

@@ -7,15 +7,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_internode::{
     Ack, Caller, Encoded, Failure, Payload, Position, Responder, Rpc, Served, Verb, VerbRegistry,
 };
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::Put;
 use helenus_platform::runtime::Runtime;
+use helenus_request::context::RequestContext;
 use helenus_storage::model::LogPosition;
 use helenus_storage::replica::{ReplicaRead, digest};
 use helenus_storage::{Budget, ReadStatus};

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::context::RequestContext;
 use helenus_platform::clock::Clock;
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::pool::{BlockingPool, PoolError, PoolStats};
 use helenus_platform::runtime::Runtime;
+use helenus_request::context::RequestContext;
 use helenus_storage::ReadStatus;
 use helenus_storage::replica::ReplicaRead;
 

@@ -6,7 +6,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, UdtType};
-use helenus_common::encoding::{self, EncodeResult};
+use helenus_encoding::{self as encoding, EncodeResult};
 use helenus_platform::codec::{CodecError, Reader};
 use minicbor::bytes::ByteSlice;
 use minicbor::decode::Error;

@@ -1,6 +1,6 @@
 //! Errors from validating table options and applying schema changes.
 
-use helenus_common::error::Error;
+use helenus_request::error::Error;
 
 /// An invalid property, option or schema change. A retry with the same input always fails.
 ///

@@ -12,7 +12,7 @@ mod speculative;
 use std::collections::BTreeMap;
 
 use cql_lite::wire::Consistency;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use minicbor::{Decode, Encode};
 
 use crate::cdc::CdcRole;

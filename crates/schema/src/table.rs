@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::ast::AnnotationKind;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_storage::model::{ColumnDrop, ColumnId, DroppedColumns, TableId};
 use minicbor::{Decode, Encode};
 

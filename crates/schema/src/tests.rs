@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::types::{CqlType, NESTING_DEPTH_MAX};
-use helenus_common::encoding::{decode, encode};
+use helenus_encoding::{decode, encode};
 use helenus_storage::model::{ColumnId, KeyspaceId, TableId};
 
 use super::fixtures::{sample_table, sample_type};

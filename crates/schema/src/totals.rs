@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use cql_lite::types::UdtType;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_storage::persistent_map::PersistentMap;
 use md5::{Digest, Md5};
 

@@ -22,8 +22,8 @@ use cql_lite::types::key::{KeyReader, decode_component, encode_component, needs_
 use cql_lite::types::names::maybe_quote;
 use cql_lite::types::order::{compare, equal};
 use cql_lite::types::{CqlType, partition_key, serialization};
-use helenus_common::encoding;
-use helenus_common::error::{Error, Result};
+use helenus_encoding as encoding;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::position::POSITION_BYTES_MAX;
 use helenus_storage::model::{ColumnId, TableId};
 use helenus_storage::persistent_map::PersistentMap;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use cql_lite::types::key::clustering::{self, KeyColumn};
-use helenus_common::encoding;
-use helenus_common::error::ErrorKind;
+use helenus_encoding as encoding;
+use helenus_request::error::ErrorKind;
 use helenus_storage::model::{ColumnId, TableId};
 
 use crate::{

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::config::{InternodeTlsMode, TlsConfig, TlsMode};
+use helenus_config::{InternodeTlsMode, TlsConfig, TlsMode};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::Network;

@@ -65,9 +65,9 @@ impl PemFile {
 
     fn decode(path: &Path, content: io::Result<Vec<u8>>) -> Result<PemFile, TlsError> {
         let normalize = |bytes: Vec<u8>| {
-            helenus_common::text::reject_wide_encoding(&bytes).map_err(io::Error::other)?;
+            helenus_config::text::reject_wide_encoding(&bytes).map_err(io::Error::other)?;
             // A byte order mark would hide the first section.
-            Ok(helenus_common::text::strip_byte_order_mark(&bytes).to_vec())
+            Ok(helenus_config::text::strip_byte_order_mark(&bytes).to_vec())
         };
         let path = path.to_owned();
         match content.and_then(normalize) {

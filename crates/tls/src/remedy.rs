@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use helenus_common::config::NODE_IDENTITY;
+use helenus_config::NODE_IDENTITY;
 use rustls::CertificateError;
 use rustls::pki_types::ServerName;
 

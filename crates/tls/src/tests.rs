@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use helenus_common::config::{InternodeTlsMode, NODE_IDENTITY, TlsConfig, TlsMode};
+use helenus_config::{InternodeTlsMode, NODE_IDENTITY, TlsConfig, TlsMode};
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::{Listener, MemoryNetwork, Network, Stream, write_all};

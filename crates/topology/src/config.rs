@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Rate, Size, Switch, Time};
-use helenus_common::config::key;
-use helenus_common::config::units::{DAY, MIB, MINUTE, SECOND, TIB};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Rate, Size, Switch, Time};
+use helenus_config::key;
+use helenus_config::units::{DAY, MIB, MINUTE, SECOND, TIB};
 
 config_section! {
     /// Settings of topology operations.

@@ -40,7 +40,7 @@ pub use transaction_mode::{TransactionModeContext, TransactionModeService};
 pub use weight::WeightPlanner;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
-pub const CODECS: &[helenus_common::encoding::Codec] = helenus_common::codecs![
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     GetDiskUsage: disk_usage::GetDiskUsage,
     NodeUsage: disk_usage::NodeUsage,
     PaxosRepairRequest: paxos_repair::Request,

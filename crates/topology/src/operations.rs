@@ -12,8 +12,8 @@ use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperatio
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
 use helenus_gossip::HostId;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::Token;
 
 use crate::completion::empty_target_data_center;

@@ -23,7 +23,6 @@ use helenus_cluster::change::Change;
 use helenus_cluster::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::ErrorKind;
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::paxos::message::Partition;
 use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
@@ -31,6 +30,7 @@ use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::signal::wait_for;
 use helenus_replica::{ReplicaError, Workers, failure, paxos_table};
+use helenus_request::error::ErrorKind;
 use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
 use minicbor::{Decode, Encode};
@@ -567,7 +567,7 @@ async fn purge(context: &PaxosRepairContext) -> Result<(), ReplicaError> {
 
 #[cfg(test)]
 mod tests {
-    use helenus_common::encoding::{decode, encode};
+    use helenus_encoding::{decode, encode};
     use helenus_storage::model::Slice;
 
     use super::*;

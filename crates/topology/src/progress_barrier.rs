@@ -6,7 +6,7 @@ use std::sync::Arc;
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
 
 use crate::context::TopologyContext;

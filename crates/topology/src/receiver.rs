@@ -22,9 +22,9 @@ use helenus_cluster::checkpoint::{CheckpointKey, StreamingCheckpoint, merge_toke
 use helenus_cluster::operation::TopologyOperation;
 use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
-use helenus_common::task::Task;
+use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
 use helenus_platform::signal::wait_for;
 use helenus_schema::{Keyspace, Table, TableSource};
 use helenus_storage::TableSpan;

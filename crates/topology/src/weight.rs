@@ -12,9 +12,9 @@ use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::ring::{TokenRequest, allocate_tokens};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::token_steps;
-use helenus_common::config::units::format_rounded_size;
-use helenus_common::error::Error;
+use helenus_config::units::format_rounded_size;
 use helenus_gossip::HostId;
+use helenus_request::error::Error;
 
 use crate::disk_usage::{ClusterUsage, DiskUsageService};
 use crate::operations::address;

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use cql_lite::wire::ErrorBody;
-use helenus_common::identity::Identity;
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::identity::Identity;
 
 /// Verifies the credentials of clients. Its methods run on the connection's task and must not
 /// block.

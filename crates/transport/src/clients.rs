@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use cql_lite::wire::ProtocolVersion;
-use helenus_common::identity::Identity;
 use helenus_platform::net::{ConnectionSlots, TlsSession};
+use helenus_request::identity::Identity;
 use parking_lot::{Mutex, MutexGuard};
 
 /// A snapshot of one client connection.

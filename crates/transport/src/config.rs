@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Auto, Number, Size, Time};
-use helenus_common::config::units::{GIB, HOUR, KIB, MIB, MILLISECOND, SECOND, TIB, format_size};
-use helenus_common::config::{AutoSize, key};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Auto, Number, Size, Time};
+use helenus_config::units::{GIB, HOUR, KIB, MIB, MILLISECOND, SECOND, TIB, format_size};
+use helenus_config::{AutoSize, key};
 
 /// Bytes of `limits.bytes_in_flight` reserved for each connection.
 pub const CONNECTION_BYTES: usize = 16 << 10;

@@ -19,12 +19,12 @@ use cql_lite::wire::{
     Batch, DetachedResponse, ErrorBody, Execute, FrameHeader, Opcode, Prepare, ProtocolVersion,
     Query, Request, ResponseWriter,
 };
-use helenus_common::identity::Identity;
 use helenus_platform::budget::Budget;
 use helenus_platform::codec::Reader;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
+use helenus_request::identity::Identity;
 
 use super::memory::{ResponseMemory, ResponseReservation};
 use super::metadata_refresh::MetadataRefresh;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use helenus_common::config::Live;
+use helenus_config::Live;
 
 use crate::config::LimitsConfig;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind, ViewScan};
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::Time;
-use helenus_common::config::key;
-use helenus_common::config::units::{DAY, MILLISECOND, SECOND};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::Time;
+use helenus_config::key;
+use helenus_config::units::{DAY, MILLISECOND, SECOND};
 
 config_section! {
     /// Settings of the upkeep of materialized views.

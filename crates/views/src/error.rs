@@ -21,7 +21,7 @@ pub enum ViewError {
     #[error("waiting for {0}")]
     Blocked(String),
     #[error(transparent)]
-    Request(#[from] helenus_common::error::Error),
+    Request(#[from] helenus_request::error::Error),
     #[error(transparent)]
     Replica(#[from] ReplicaError),
     #[error(transparent)]

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use cql_lite::wire::ErrorKind;
 use helenus_cluster::view_build::ViewScan;
-use helenus_common::context::RequestContext;
-use helenus_common::error::Error;
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, SMALL_BUDGET_UNITS};
 use helenus_coordinator::views::{ViewPosition, pointer_mutation};
 use helenus_platform::clock::Clock;
 use helenus_replica::storage_error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
 use helenus_schema::{ReadRepair, RowKey, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, PartitionKey, RowRef, Slice};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};

@@ -15,8 +15,8 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind};
-use helenus_common::task::TaskRegistry;
 use helenus_coordinator::Coordinator;
+use helenus_jobs::task::TaskRegistry;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use helenus_replica::LocalReplica;
@@ -160,7 +160,7 @@ impl ViewService {
     /// difference between the wall and monotonic times at the previous call.
     fn refill_if_clock_went_back(&self, state: &ClusterState, last_origin: &mut i64) {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::SweepByUnguardedClock.is_active() {
+        if helenus_fault_injection::InjectedFault::SweepByUnguardedClock.is_active() {
             return;
         }
         let ViewContext { clock, clock_skew_max, .. } = &self.context;

@@ -8,11 +8,11 @@ use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
-use helenus_common::context::RequestContext;
-#[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::WriteOptions;
 use helenus_coordinator::views::ViewPosition;
+#[cfg(feature = "fault-injection")]
+use helenus_fault_injection::InjectedFault;
+use helenus_request::context::RequestContext;
 use helenus_schema::ViewMapping;
 use helenus_storage::model::{KeyspaceId, LogPosition, TableId};
 use helenus_storage::{Downtime, Partitions};

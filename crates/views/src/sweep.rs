@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
-#[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::views::{ViewPosition, pointer_deletion};
+#[cfg(feature = "fault-injection")]
+use helenus_fault_injection::InjectedFault;
 use helenus_schema::RowKey;
 use helenus_storage::Partitions;
 use helenus_storage::model::{PartitionKey, TableId};

@@ -89,7 +89,7 @@ impl Embedded {
     ) -> Self {
         let client = Client {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
-            identity: helenus_common::identity::Identity::Internal,
+            identity: helenus_request::identity::Identity::Internal,
             version: VERSION,
             keyspace: None,
             options: Arc::default(),

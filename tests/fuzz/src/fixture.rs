@@ -154,7 +154,7 @@ impl Fixture {
     {
         let client = Client {
             address: SocketAddr::from(([127, 0, 0, 1], 0)),
-            identity: helenus_common::identity::Identity::Internal,
+            identity: helenus_request::identity::Identity::Internal,
             version: VERSION,
             keyspace: Some("f".into()),
             options: Arc::default(),

@@ -6,9 +6,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_common::task::Task;
 use helenus_import::sstable::{Descriptor, convert};
 use helenus_import::{Destination, parse_table};
+use helenus_jobs::task::Task;
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
 use helenus_platform::random::SeededRandom;

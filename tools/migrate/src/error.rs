@@ -163,7 +163,7 @@ pub enum Unsupported {
     #[error(transparent)]
     Syntax(#[from] SyntaxError),
     #[error("{}", .0.message)]
-    Rejected(Box<helenus_common::error::Error>),
+    Rejected(Box<helenus_request::error::Error>),
     #[error(transparent)]
     Schema(#[from] SchemaError),
     #[error("{0}; create it in the target first")]

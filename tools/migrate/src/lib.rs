@@ -25,7 +25,7 @@ use std::time::Duration;
 
 use clap::Args;
 use cql_lite::wire::Consistency;
-use helenus_common::config::Secret;
+use helenus_config::Secret;
 use helenus_platform::clock::{Clock, RealClock};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use helenus_storage::compaction::RateLimiter;

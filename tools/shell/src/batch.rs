@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
-use helenus_common::text::{BYTE_ORDER_MARK, EncodingError, decode};
+use helenus_config::text::{BYTE_ORDER_MARK, EncodingError, decode};
 
 use super::command::{self, Command};
 use super::commands;

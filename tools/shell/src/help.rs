@@ -35,7 +35,7 @@ pub(super) fn text(requested: &[String]) -> String {
         match topic(name) {
             Some(text) => out.push_str(&format!("\n{text}\n\n")),
             None => {
-                let suggestion = helenus_common::suggest::closest_match(name, topics());
+                let suggestion = helenus_config::suggest::closest_match(name, topics());
                 let suggestion = suggestion
                     .map_or(String::new(), |suggestion| format!(" Did you mean {suggestion}?"));
                 out.push_str(&format!(

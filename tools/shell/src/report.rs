@@ -9,7 +9,7 @@ use super::error::ShellError;
 use super::print::color::{Highlight, colored, width};
 use super::schema::Schema;
 use super::sql_advice::{advice_for_unknown_type, find_sql_habit, find_transaction_mistake};
-use helenus_common::suggest::closest_match;
+use helenus_config::suggest::closest_match;
 use helenus_schema::TableOptions;
 
 /// A byte range in a statement.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use clap::Args;
 use cql_lite::wire::Consistency;
 use helenus_client::{ConnectOptions, Endpoint};
-use helenus_common::config::Secret;
+use helenus_config::Secret;
 use helenus_platform::net::{Network, TokioNetwork};
 use helenus_tls::{ClientTls, TlsError};
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use helenus_common::text::{EncodingError, decode};
+use helenus_config::text::{EncodingError, decode};
 use helenus_platform::disk::{Disk, RealDisk};
 
 const FILE_BYTES_MAX: u64 = 1 << 20;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{ActiveCompaction, sstable_tasks};
 use helenus_schema::{Schema, Table};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::pending_build;
 use helenus_schema::Table;

@@ -8,11 +8,11 @@ use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{ChangeOutcome, Finalization};
 use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
-use helenus_common::PARTITIONER;
 use helenus_gossip::{EndpointView, HostId};
 use helenus_node::config::Config;
 use helenus_node::managed::{ClockSkews, LocalStore, ManagedServices, Membership};
 use helenus_node::reports::{application_states, schema_version_at};
+use helenus_request::PARTITIONER;
 use helenus_schema::{Keyspace, KeyspaceKind};
 use helenus_topology::RepairAge;
 use serde::{Deserialize, Serialize};
@@ -524,7 +524,7 @@ impl Command for FinalizeUpgrade {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let result = node.membership.metadata.finalize_upgrade().await;
         let Finalization { previous_level, level } =
-            result.map_err(helenus_common::error::Error::from)?;
+            result.map_err(helenus_request::error::Error::from)?;
         Ok(Reply::Done(FinalizedUpgrade { previous_level, level }))
     }
 }

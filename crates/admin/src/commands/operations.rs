@@ -11,11 +11,11 @@ use helenus_cluster::operation::{OperationId, OperationKind, OperationPhase, Top
 use helenus_cluster::operation_plan;
 use helenus_cluster::ring::Strategy;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Error;
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::signal::any_notified;
+use helenus_request::error::Error;
 use helenus_schema::{KeyspaceKind, Table};
 use helenus_topology::{OperationProgress, StreamStatus, plan_rebuild, plan_removal, subject};
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_node::managed::{LocalStore, ManagedServices, RecoveryError};
 use helenus_schema::Table;
 use helenus_storage::SalvageMode;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use helenus_auth::audit::Category;
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Error;
 use helenus_node::managed::ManagedServices;
+use helenus_request::error::Error;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;

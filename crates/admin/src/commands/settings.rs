@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use helenus_common::config::ReloadReport;
+use helenus_config::ReloadReport;
 use helenus_node::config::{Config, LogLevels};
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};

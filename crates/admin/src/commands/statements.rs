@@ -6,10 +6,10 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use cql_lite::types::text::parse_uuid;
-use helenus_common::error::Error;
 use helenus_node::managed::ManagedServices;
 use helenus_node::reports::{StatementSummary, statement_summaries};
 use helenus_query::owns_trace;
+use helenus_request::error::Error;
 use helenus_telemetry::SpanData;
 use serde::{Deserialize, Serialize};
 

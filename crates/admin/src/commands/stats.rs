@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use helenus_cluster::members::MemberState;
-use helenus_common::RELEASE_VERSION;
 use helenus_node::ResourceUsage;
 use helenus_node::managed::{LocalStore, ManagedServices};
 use helenus_platform::histogram::DecayedSnapshot;
+use helenus_request::RELEASE_VERSION;
 use helenus_schema::Table;
 use helenus_storage::model::LogPosition;
 use serde::{Deserialize, Serialize};

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::error::Error;
-use helenus_common::task::{Task, TaskId, TaskStatus};
+use helenus_jobs::task::{Task, TaskId, TaskStatus};
 use helenus_node::managed::ManagedServices;
+use helenus_request::error::Error;
 use helenus_schema::Table;
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
 
-use helenus_common::identity::Identity;
+use helenus_request::identity::Identity;
 use serde::Serialize;
 
 /// Maximum encoded length of [`AuditEvent::operation`]. The rest is truncated.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::Ingest;
 use helenus_storage::memtable::Memtable;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::feature_level::{RequiredLevel, describe_release};
 use helenus_cluster::state::ClusterState;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::checksum::Crc32;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;

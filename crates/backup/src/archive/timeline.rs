@@ -11,7 +11,7 @@ use cql_lite::types::text::{hex, parse_hex};
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::placement::SharedPlacements;
 use helenus_cluster::state::ClusterState;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use serde::{Deserialize, Serialize};
 

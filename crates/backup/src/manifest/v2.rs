@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_auth::{PermissionSet, Resource, RoleChange, RoleId, RoleOptions};
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_schema::cdc::CdcRole;
 use helenus_schema::type_codec::{read_count, read_text, read_type, read_udt};

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::Member;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_internode::{Failure, Internode, RequestError, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::backoff::Backoff;

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use helenus_common::error::Error as ClientError;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::wait_for;
+use helenus_request::error::Error as ClientError;
 
 use super::shared::{Applier, ApplyTask, Inner, Input, Result};
 use crate::change::decode_payload;

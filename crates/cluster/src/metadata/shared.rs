@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::health::Condition;
 use arc_swap::ArcSwap;
 use async_lock::Semaphore;
 use bytes::Bytes;
-use helenus_common::error::Error as ClientError;
-use helenus_common::health::Condition;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor};
 use helenus_platform::signal::Signal;
+use helenus_request::error::Error as ClientError;
 use parking_lot::Mutex;
 
 use super::write_gate::WriteGate;

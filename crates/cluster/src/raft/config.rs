@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use minicbor::{Decode, Decoder, Encode, decode};
 
 use super::{Config, Entry};

@@ -16,7 +16,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 

@@ -220,7 +220,7 @@ impl<'a> DataCenterPlacement<'a> {
     }
 }
 
-impl From<StrategyError> for helenus_common::error::Error {
+impl From<StrategyError> for helenus_request::error::Error {
     fn from(error: StrategyError) -> Self {
         Self::config(error.to_string())
     }

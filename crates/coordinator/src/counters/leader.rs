@@ -19,12 +19,12 @@ use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
 use crate::update::{Update, UpdateOutcome, UpdateParams, UpdateStart};
 use helenus_cluster::metadata::Metadata;
-use helenus_common::config::Live;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
+use helenus_config::Live;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_platform::clock::Clock;
 use helenus_replica::{ReplicaError, request_context, storage_error};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 
 /// Handles counter updates that peers forward to this node as their leader.
 pub struct CounterLeader {

@@ -19,9 +19,9 @@ use cql_lite::wire::{
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_storage::model::counter::CounterId;
 
-use helenus_common::encoding::DecodeError;
-use helenus_common::error::Error;
+use helenus_encoding::DecodeError;
 use helenus_internode::{BASE_LEVEL, Encoded, Payload, Rpc, Verb};
+use helenus_request::error::Error;
 
 const VERSION: u8 = 2;
 const HEADER_LEN: usize = 12;

@@ -32,10 +32,10 @@ use super::write::{
     CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, WriteStart, indeterminate_error,
 };
 use helenus_cluster::placement::ReplicaNode;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_internode::RequestError;
 use helenus_replica::failure;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 
 impl Coordinator {
     /// Applies single-partition mutations whose counter cells are unassigned shards

@@ -10,9 +10,9 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, WriteType};
 use futures_util::future::join_all;
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
 use helenus_gossip::HostId;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_storage::model::MutationRef;
 
 use super::service::Hints;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::encoding::{self, DecodeError};
+use helenus_encoding::{self as encoding, DecodeError};
 use helenus_gossip::HostId;
 use minicbor::{Decode, Encode};
 

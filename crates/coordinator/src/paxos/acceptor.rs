@@ -4,13 +4,13 @@
 use std::sync::{Arc, Weak};
 
 use futures_util::FutureExt;
-use helenus_common::context::RequestContext;
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served, VerbRegistry};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, failure, request_context};
+use helenus_request::context::RequestContext;
 use helenus_storage::model::{LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{Budget, ReadStatus, RequestTime};

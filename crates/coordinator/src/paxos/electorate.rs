@@ -18,14 +18,14 @@ use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_internode::{Call, Encoded, Failure, RequestError};
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::{ReplicaError, WriteSpace};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::TableId;
 
 use super::message::{Partition, Phase, Report, Request, Response, Vote};

@@ -16,14 +16,14 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, ErrorKind};
 use futures_util::FutureExt;
 use futures_util::future::{Either, Shared, WeakShared, select};
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::channel::{Receiver, Sender, bounded};
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::storage_error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationBuilder, MutationRef, TableId};
 use parking_lot::Mutex;
 

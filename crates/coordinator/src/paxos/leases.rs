@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use helenus_cluster::placement::ReplicaNode;
-use helenus_common::context::RequestContext;
 use helenus_gossip::HostId;
 use helenus_internode::{
     BASE_LEVEL, Failure, OneWay, RequestError, Rpc, Target, Verb, VerbRegistry,
@@ -20,6 +19,7 @@ use helenus_internode::{
 use helenus_platform::channel::bounded;
 use helenus_platform::stop::StopFlag;
 use helenus_replica::failure;
+use helenus_request::context::RequestContext;
 use helenus_storage::model::{TableId, Token};
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;

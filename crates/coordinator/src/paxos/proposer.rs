@@ -10,15 +10,15 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_
 use helenus_cluster::members::DISK_RESERVE_LEVEL;
 use helenus_cluster::placement::NodeIndex;
 use helenus_cluster::transactions::TransactionPhase;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::failure::{ReplicaFailure, describe_failures};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_replica::{WriteSpace, storage_error};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::ReadRepair;
 use helenus_storage::model::{ColumnSet, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Result;
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::storage_error;
+use helenus_request::error::Result;
 
 use super::electorate::RoundError;
 use super::message::{Partition, Phase, Proposal, Role};

@@ -20,14 +20,14 @@ use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, WriteType};
 use futures_util::future::join_all;
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_replica::storage_error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::{ColumnSet, KeyspaceId, LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaCommand;
 use parking_lot::Mutex;

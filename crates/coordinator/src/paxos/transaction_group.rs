@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ErrorKind, WriteType};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
 use parking_lot::Mutex;
 
 use super::group::{ConditionalUpdate, Group, MEMBERS_MAX, Member, Reply};

@@ -12,8 +12,8 @@ use helenus_storage::replica::{PagingPosition, ScanCounts};
 
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
 use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
-use helenus_common::context::RequestContext;
 use helenus_internode::{Callback, Encoded, Payload, Rpc};
+use helenus_request::context::RequestContext;
 
 /// The work of a replica's page per millisecond of the timeout. A unit takes well under a
 /// microsecond, which leaves a margin for slow disks and busy replicas.

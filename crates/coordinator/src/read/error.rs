@@ -2,9 +2,9 @@
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 
-use helenus_common::error::Error;
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::{ReplicaError, storage_error};
+use helenus_request::error::Error;
 
 /// Reason a replicated read failed. Counts follow Cassandra's conventions.
 #[derive(Debug)]

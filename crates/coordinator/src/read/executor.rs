@@ -399,7 +399,7 @@ impl ReadExecutor {
     /// token ranges, each of them may have replicas that were not candidates.
     pub(super) fn may_succeed_if_split(&self) -> bool {
         #[cfg(feature = "fault-injection")]
-        if helenus_common::fault_injection::InjectedFault::IgnoreSickReplicas.is_active() {
+        if helenus_fault_injection::InjectedFault::IgnoreSickReplicas.is_active() {
             return false;
         }
         self.storage_failure.is_some()

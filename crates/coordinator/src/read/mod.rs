@@ -70,9 +70,9 @@ use helenus_storage::model::{KeyspaceId, Token};
 use helenus_storage::replica::PagingPosition;
 use helenus_storage::{ReadCommand, ReadTracker};
 
-use helenus_common::context::RequestContext;
 use helenus_internode::{Internode, Target};
 use helenus_replica::{LocalReplica, Workers};
+use helenus_request::context::RequestContext;
 
 pub use error::ReadError;
 pub use latency::{LatencyTracker, ReplicaRank, SpeculativeRetryPolicy};
@@ -168,7 +168,7 @@ pub trait Planner: Send + Sync + std::fmt::Debug {
         keyspace: KeyspaceId,
         consistency: Consistency,
         commands: Vec<ReadCommand>,
-    ) -> helenus_common::error::Result<(Vec<Subread>, u64)>;
+    ) -> helenus_request::error::Result<(Vec<Subread>, u64)>;
 }
 
 /// Options shared by all subreads of a read.

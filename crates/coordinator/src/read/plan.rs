@@ -18,9 +18,9 @@ use super::{
     Subread,
 };
 use crate::requests::Coordinator;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
+use helenus_request::error::{Error, Result};
 
 /// Remote reads load the peer and the network, so the local replica's latency rank is lowered by
 /// this many steps (each a factor of two). Peers are preferred once local latency reaches 64 ms.

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_cluster::placement::{NodeIndexes, Placement, ReplicaNode};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
 use helenus_internode::Callback;
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadKind, ReadRequest, ReadResponse};
 use helenus_replica::storage_error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead, ScanCounts, digest, emit_plain_page};

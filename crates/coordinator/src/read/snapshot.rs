@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, WriteType};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey};
 use helenus_storage::{Budget, Flow, ReadCommand, ReadStatus, RowSelection, Sink};
 

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, Failures, ResponseCounts, failure_reason};
 use futures_util::future::try_join_all;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::failure::describe_failures;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId};
 use helenus_storage::replica::{PagingPosition, ReplicaCommand, ScanCounts};

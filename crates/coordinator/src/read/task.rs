@@ -9,12 +9,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::ErrorKind;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::meter::{LimitExceeded, WorkClass};
 use helenus_platform::pool::PoolError;
 use helenus_replica::Workers;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::{Budget, ReadStatus};
 
 use super::source::Read;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use helenus_common::error::Result;
 use helenus_platform::murmur3;
+use helenus_request::error::Result;
 use helenus_schema::ViewMapping;
 use helenus_storage::Partitions;
 use helenus_storage::model::{PartitionKey, Slice, Token};

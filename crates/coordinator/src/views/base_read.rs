@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use cql_lite::wire::{Consistency, ErrorKind};
-use helenus_common::error::{Error, Result};
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::storage_error;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::{ColumnId, ColumnSet, Entry, PartitionKey, RowBuilder, RowRef};
 use helenus_storage::read::{RowKey, RowList};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};

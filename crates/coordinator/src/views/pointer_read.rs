@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::ViewMapping;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use helenus_storage::read::RowKey;

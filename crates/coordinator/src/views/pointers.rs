@@ -4,8 +4,8 @@
 //! TTL may fail, and must not hide the row that it would have replaced.
 
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
 use helenus_replica::storage_error;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{RowKey, ViewMapping};
 use helenus_storage::model::{
     Deletion, Entry, KeyspaceId, Liveness, MutationBuilder, MutationRef, PartitionKeyRef,

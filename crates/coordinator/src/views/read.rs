@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::runtime::{BoxFuture, block_in_place};
 use helenus_replica::storage_error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::{
     ColumnSet, KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionKey, RowRef, Slice, TableId,
 };

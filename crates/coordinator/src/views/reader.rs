@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use cql_lite::wire::Consistency;
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::KeyspaceId;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};

@@ -6,8 +6,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, RowRef};
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};

@@ -12,7 +12,7 @@ use crate::requests::Coordinator;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndexes, Placement, Replicas};
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 /// A mutation's replicas and the responses that it requires.
 pub(super) struct WritePlan {

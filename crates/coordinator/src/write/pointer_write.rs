@@ -9,11 +9,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use helenus_cluster::state::ClusterState;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
 use helenus_telemetry::{Counter, MetricKind, Registry};
 use smallvec::SmallVec;

@@ -13,12 +13,12 @@ use crate::hints::{Hints, NewHint};
 use crate::read::ReadServices;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Error;
 use helenus_internode::{Encoded, RequestError, ResponseCallback};
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::mutation_message;
 use helenus_replica::mutation_message::Mutation;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
 
 /// Result of one internode request.
 pub(super) type RemoteResult = std::result::Result<Bytes, RequestError>;

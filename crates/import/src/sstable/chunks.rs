@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::codec::Reader;
 use helenus_platform::disk::{Disk, File};

@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 
 use cql_lite::types::CqlType;
 use helenus_backup::manifest::FileEntry;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::checksum::crc32;
 use helenus_platform::disk::Disk;
 use helenus_schema::Table;

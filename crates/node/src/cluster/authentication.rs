@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use helenus_auth::config::Authenticator;
-use helenus_common::config::format::show_secret_path;
-use helenus_common::config::{InternodeTlsMode, Secret};
+use helenus_config::format::show_secret_path;
+use helenus_config::{InternodeTlsMode, Secret};
 use helenus_internode::PeerAuthentication;
 use helenus_platform::disk::Disk;
 

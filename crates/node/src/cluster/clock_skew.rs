@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use helenus_common::config::Live;
-use helenus_common::health::Condition;
+use helenus_cluster::health::Condition;
+use helenus_config::Live;
 use helenus_coordinator::config::Timeouts;
 use helenus_gossip::HostId;
 use helenus_internode::{Internode, Ping, Target};

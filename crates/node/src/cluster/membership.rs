@@ -11,13 +11,13 @@ use helenus_cluster::internode_transport::register_metadata_verbs;
 use helenus_cluster::members::{MemberState, VOTERS_MAX};
 use helenus_cluster::metadata::{ChangeOutcome, Metadata};
 use helenus_cluster::transport::{AlwaysUp, Liveness, MetadataTransport, NoTransport};
-use helenus_common::error::Error;
 use helenus_gossip::state::{Status, encode_address, encode_u64};
 use helenus_gossip::{HostId, StateKey, Value};
 use helenus_internode::{Admission, BASE_LEVEL, Internode, RejectReason};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
+use helenus_request::error::Error;
 use helenus_topology::RangeMovementDriver;
 
 use super::{Addresses, Messaging};

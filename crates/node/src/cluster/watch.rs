@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_cluster::health::Conditions;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
-use helenus_common::health::Conditions;
 use helenus_gossip::StateKey;
 use helenus_gossip::state::encode_u64;
 use helenus_platform::runtime::Supervisor;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Switch, Time};
-use helenus_common::config::key;
-use helenus_common::config::units::{HOUR, SECOND};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Switch, Time};
+use helenus_config::key;
+use helenus_config::units::{HOUR, SECOND};
 
 /// The difference between two clocks that is assumed if `clock.max_offset` disables the checks.
 const UNCHECKED_SKEW: Duration = Duration::from_secs(60);

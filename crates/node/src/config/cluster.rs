@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use helenus_cluster::config::{MetadataConfig, TokenConfig};
-use helenus_common::config::format::{
+use helenus_config::config_section;
+use helenus_config::format::{
     Auto, Choice, Custom, List, Number, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
     list_items, parse_optional,
 };
-use helenus_common::config::units::{HOUR, SECOND, TIB};
-use helenus_common::config::{AutoSize, Nested, Secret, key};
-use helenus_common::config_section;
+use helenus_config::units::{HOUR, SECOND, TIB};
+use helenus_config::{AutoSize, Nested, Secret, key};
 use helenus_coordinator::config::HintConfig;
 use helenus_topology::config::{RangeMovementConfig, StreamConfig};
 use ipnet::IpNet;

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use helenus_common::config::format::{OPTIONAL_PATH, SECRET};
-use helenus_common::config::{Format, Secret, key};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{OPTIONAL_PATH, SECRET};
+use helenus_config::{Format, Secret, key};
 
 config_section! {
     /// The master keys of encryption at rest.

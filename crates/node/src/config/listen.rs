@@ -2,11 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use helenus_common::config::format::{
+use helenus_config::config_section;
+use helenus_config::format::{
     ADDRESS, Custom, List, Number, Switch, format_optional, list_items, parse_optional,
 };
-use helenus_common::config::key;
-use helenus_common::config_section;
+use helenus_config::key;
 
 config_section! {
     /// The addresses for clients and peers.

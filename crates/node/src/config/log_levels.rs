@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use helenus_common::config::format::{Custom, list_items};
+use helenus_config::format::{Custom, list_items};
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 const MODULES_MAX: usize = 256;

@@ -1,6 +1,6 @@
 //! The sizes of memtables, caches and network buffers, which a server derives from its memory.
 
-use helenus_common::config::units::{GIB, MIB};
+use helenus_config::units::{GIB, MIB};
 
 use super::Config;
 

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Auto, AutoTime, Choice, Number, Rate, Size, Switch, Time};
-use helenus_common::config::units::{GIB, HOUR, KIB, MIB, MILLISECOND, SECOND, TIB, format_size};
-use helenus_common::config::{AutoSize, Format, key};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Auto, AutoTime, Choice, Number, Rate, Size, Switch, Time};
+use helenus_config::units::{GIB, HOUR, KIB, MIB, MILLISECOND, SECOND, TIB, format_size};
+use helenus_config::{AutoSize, Format, key};
 
 config_section! {
     /// Commit log settings.

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{Custom, Fraction, Time};
-use helenus_common::config::key;
-use helenus_common::config::units::{HOUR, MILLISECOND};
-use helenus_common::config_section;
+use helenus_config::config_section;
+use helenus_config::format::{Custom, Fraction, Time};
+use helenus_config::key;
+use helenus_config::units::{HOUR, MILLISECOND};
 
 use super::log_levels::{LOG_LEVELS, LogLevels};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
-use helenus_common::config::units::{GIB, MIB};
-use helenus_common::config::{Section, Settings};
+use helenus_config::units::{GIB, MIB};
+use helenus_config::{Section, Settings};
 use parking_lot::Mutex;
 
 use super::{Config, Seed};

@@ -7,7 +7,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::{Duration, Instant};
 
-use helenus_common::config::format::REDACTED;
+use helenus_config::format::REDACTED;
 
 /// Applies to standard output and to standard error.
 const OUTPUT_BYTES_MAX: usize = 4096;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::config::Secret;
-use helenus_common::config::format::show_secret_path;
+use helenus_config::Secret;
+use helenus_config::format::show_secret_path;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{Keyring, KeyringDisk, MasterKey};
 use helenus_platform::random::Random;

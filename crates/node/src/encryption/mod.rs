@@ -17,13 +17,13 @@ use helenus_backup::BackupService;
 use helenus_cluster::encryption::{KeyStep, members_without, plan};
 use helenus_cluster::members::ENCRYPTION_LEVEL;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Error;
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{KeyError, KeyId, Keyring, active_key};
 use helenus_platform::runtime::Supervisor;
+use helenus_request::error::Error;
 use helenus_storage::ErrorKind;
 use helenus_telemetry::{MetricKind, Registry};
 

@@ -9,9 +9,9 @@ use std::task::{Context, Poll};
 use async_lock::SemaphoreGuardArc;
 use futures_util::FutureExt;
 use helenus_auth::audit::{AuditEvent, AuditLog, Category, OPERATION_BYTES_MAX, Outcome};
-use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::Execution;
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_transport::{Client, DeferredResponse};
 
 use super::normalize::{Literals, normalize};

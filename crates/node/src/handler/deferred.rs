@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use cql_lite::wire::{DetachedResponse, ErrorBody};
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::read::RequestMonitor;
 use helenus_query::DeferredOutput;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::LogPosition;
 use helenus_transport::{DeferredResponse, ResponseReservation, overloaded_error};
 

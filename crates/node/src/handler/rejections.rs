@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use cql_lite::wire::{Consistency, ErrorKind};
 
-use helenus_common::error::Error;
+use helenus_request::error::Error;
 use helenus_telemetry::Labels;
 
 /// Values of the `error` label.

@@ -11,8 +11,8 @@ use smallvec::SmallVec;
 
 use super::normalize::statement_text;
 use super::{RequestHandler, RequestSummary};
-use helenus_common::error::Error;
 use helenus_query::Prepared;
+use helenus_request::error::Error;
 use helenus_transport::ConnectionContext;
 
 /// Maximum number of bound values whose size is logged.
@@ -107,7 +107,7 @@ impl RequestHandler {
 
     /// Logs internal errors, such as corruption, which need an operator's attention.
     pub(super) fn log_failure(&self, error: &Error) {
-        let is_internal = matches!(*error.kind, helenus_common::error::ErrorKind::Server);
+        let is_internal = matches!(*error.kind, helenus_request::error::ErrorKind::Server);
         if is_internal
             && let Some(suppressed) =
                 self.shared.failure_log_limiter.admit(self.services().clock.monotonic())

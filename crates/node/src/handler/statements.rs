@@ -5,9 +5,9 @@ use std::sync::Arc;
 use quick_cache::sync::Cache;
 use quick_cache::{OptionsBuilder, Weighter};
 
-use helenus_common::error::{Error, Result};
-use helenus_common::identity::Identity;
 use helenus_query::Prepared;
+use helenus_request::error::{Error, Result};
+use helenus_request::identity::Identity;
 use helenus_transport::{Client, MetadataRefresh};
 
 /// Estimated size of a small plan and its statistics, excluding its text.

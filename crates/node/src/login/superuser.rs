@@ -9,12 +9,12 @@ use helenus_auth::config::{AuthConfig, Authenticator};
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
-use helenus_common::config::format::show_secret_path;
-use helenus_common::error::Error;
+use helenus_config::format::show_secret_path;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::disk::Disk;
 use helenus_platform::runtime::Supervisor;
 use helenus_query::Services;
+use helenus_request::error::Error;
 
 use crate::open::OpenError;
 
@@ -49,7 +49,7 @@ pub(crate) fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<Str
     let file = disk.open(path)?;
     let mut bytes = vec![0; file.len()?.min(PASSWORD_FILE_BYTES_MAX) as usize];
     file.read_exact_at(0, &mut bytes)?;
-    let text = helenus_common::text::decode(&bytes).map_err(std::io::Error::other)?;
+    let text = helenus_config::text::decode(&bytes).map_err(std::io::Error::other)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.contains(['\n', '\0']) {
         return Err(std::io::Error::other("expected one non-empty line of UTF-8 text"));

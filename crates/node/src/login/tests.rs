@@ -5,7 +5,7 @@ use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use helenus_auth::config::AuthConfig;
-use helenus_common::config::Secret;
+use helenus_config::Secret;
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::random::SeededRandom;

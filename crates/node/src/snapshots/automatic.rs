@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use helenus_backup::{Removal, RemovalKind};
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::Error;
 use helenus_platform::disk::Disk;
+use helenus_request::error::Error;
 use helenus_schema::{Change, Table, TableSource};
 use helenus_storage::model::{LogPosition, TableId};
 

@@ -6,9 +6,9 @@ use cql_lite::wire::DetachedResponse;
 use helenus_auth::config::{AuthConfig, Authenticator};
 use helenus_auth::{RoleChange, RoleOptions};
 use helenus_cluster::change::Change;
-use helenus_common::config::Secret;
-use helenus_common::error::{ErrorKind, Result};
-use helenus_common::identity::Identity;
+use helenus_config::Secret;
+use helenus_request::error::{ErrorKind, Result};
+use helenus_request::identity::Identity;
 
 use super::*;
 

@@ -2,7 +2,7 @@
 //! gives the file name, its version and the supported versions.
 
 use helenus_cluster::raft::Entry;
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_platform::checksum::{crc32, crc32_salted};
 
 use super::populated_directory::{

@@ -6,7 +6,7 @@ use super::*;
 use cql_lite::wire::ErrorKind;
 
 /// Inserts a value large enough that a few of them fill a commit log segment.
-fn insert(node: &Node, key: u32) -> helenus_common::error::Result<ResultBody> {
+fn insert(node: &Node, key: u32) -> helenus_request::error::Result<ResultBody> {
     let value = "f".repeat(4000);
     run(node, &format!("INSERT INTO k.v (k, v) VALUES ({key}, '{value}')"))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use helenus_backup::RestoreOptions;
 use helenus_cluster::metadata::Metadata;
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 
 use super::*;
 
@@ -54,7 +54,7 @@ pub(super) const TABLES: [&str; 5] = ["plain", "wide", "fresh", "mixed", "empty"
 pub(super) fn formatted_rows(
     node: &Node,
     table: &str,
-) -> helenus_common::error::Result<Vec<String>> {
+) -> helenus_request::error::Result<Vec<String>> {
     match run(node, &format!("SELECT * FROM k.{table}"))? {
         ResultBody::Rows(rows) => Ok(rows.iter().map(|row| format!("{row:?}")).collect()),
         other => panic!("{other:?}"),

@@ -9,7 +9,7 @@ use super::{NodeVirtualTables, token_set};
 use crate::cluster::visible_members;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::members::Member;
-use helenus_common::RELEASE_VERSION;
+use helenus_request::RELEASE_VERSION;
 use helenus_schema::Schema;
 use helenus_schema::system::values::{Cell, inet, int, text, uuid};
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{self, AlterView, AnnotationTarget, QualifiedName, Statement};
 use helenus_auth::{Permission, Resource};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
 
 use super::{Authorizer, with_authorizer};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use helenus_auth::Permission;
-use helenus_common::error::Result;
-use helenus_common::identity::Identity;
+use helenus_request::error::Result;
+use helenus_request::identity::Identity;
 use helenus_schema::Table;
 
 use super::with_authorizer;

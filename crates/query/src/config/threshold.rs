@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use helenus_common::config::format::{OrDisabled, Time};
-use helenus_common::config::units::DAY;
-use helenus_common::config::{Format, Keys, key};
+use helenus_config::format::{OrDisabled, Time};
+use helenus_config::units::DAY;
+use helenus_config::{Format, Keys, key};
 
 /// Sentinel for a disabled threshold.
 pub(super) const OFF: u64 = u64::MAX;

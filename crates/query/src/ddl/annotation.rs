@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{Annotate, AnnotationKind, AnnotationTarget, Identifier, QualifiedName};
 use cql_lite::wire::SchemaChangeKind;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Change, Keyspace, KeyspaceDefinition, KeyspaceOptions, Schema, Table, system,
 };

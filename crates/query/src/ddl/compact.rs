@@ -2,7 +2,7 @@
 
 use cql_lite::ast::{CreateTable, Statement, TableOption};
 use cql_lite::parser::parse_statements;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table, uncomment_compact_table};
 
 pub(super) fn is_requested(statement: &CreateTable) -> bool {

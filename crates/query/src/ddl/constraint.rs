@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::ast::{self, ColumnDefinition, CompareOperator, LiteralKind};
 use cql_lite::types::{CqlType, compare};
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Column, ColumnConstraint, ColumnKind, ConstraintComparison, ConstraintOperator,
     ConstraintSubject, Table,

@@ -1,6 +1,6 @@
 //! The rule that clients cannot change a derived table directly.
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 /// A statement that changes a table's rows or definition.

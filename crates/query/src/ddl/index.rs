@@ -8,7 +8,7 @@ use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::SchemaChangeKind;
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Index, IndexClass, IndexOperator, IndexTarget, KeyspaceKind,
     Schema, Table,

@@ -3,7 +3,7 @@
 use cql_lite::types::CqlType;
 use cql_lite::wire::class_name;
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::print::map_literal;
 use helenus_schema::{Column, ColumnKind, Index, IndexClass, IndexTarget, Table};
 

@@ -6,7 +6,7 @@ use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::{DefinitionGuard, check_drop_keyspace};
 use helenus_cluster::ring::StrategyError;
-use helenus_common::error::{Error, ErrorKind, Result};
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::{
     Change, KeyspaceDefinition, KeyspaceKind, KeyspaceOptions, NativeProperties, Properties,
     Schema, system,

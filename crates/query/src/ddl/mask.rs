@@ -2,8 +2,8 @@
 
 use cql_lite::ast;
 use cql_lite::types::functions::{Argument, ArgumentKind};
-use helenus_common::error::{Error, Result};
 use helenus_platform::random::SeededRandom;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnMask, Schema, Table};
 
 use super::DdlContext;

@@ -33,8 +33,8 @@ use cql_lite::ast::{self, QualifiedName, Statement};
 use cql_lite::types::{CqlType, cost};
 use cql_lite::wire::{SchemaChange, SchemaChangeKind, SchemaTarget};
 
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Change, Keyspace, KeyspaceKind, NativeProperties, Properties, Property, Schema,
 };

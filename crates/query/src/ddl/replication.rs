@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::guardrails::definition::DefinitionGuard;
 use helenus_cluster::ring::{STRATEGY_PACKAGE, StrategyError, parse_replication_factor};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::DdlContext;
 

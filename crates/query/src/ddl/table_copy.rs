@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cql_lite::ast::{AnnotationKind, CopiedPart, CreateTableLike};
 use cql_lite::types::{CqlType, UdtType, cost};
 use cql_lite::wire::SchemaChangeKind;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Index, IndexClass, Keyspace, KeyspaceKind, Schema, Table};
 
 use super::index::{check_index_name, default_name};

@@ -10,7 +10,7 @@ use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::DefinitionGuard;
 use crate::type_name::is_reversed;
-use helenus_common::error::{Error, ErrorKind, Result};
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Properties, Schema, Table, TableOptions, TableSource,
 };

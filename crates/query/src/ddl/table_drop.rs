@@ -5,7 +5,7 @@ use cql_lite::ast::Drop;
 use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::check_drop_table;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Schema};
 
 use super::derived::{DirectChange, check_not_derived};

@@ -4,7 +4,7 @@
 
 use cql_lite::ast::{QualifiedName, Statement};
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Schema;
 
 use super::{DdlContext, DdlPlan, check_modifiable, resolve_keyspace};

@@ -14,7 +14,7 @@ use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::DefinitionGuard;
 use crate::type_name;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Column, Keyspace, Schema, Table};
 
 use super::annotation::remove_type_annotations;

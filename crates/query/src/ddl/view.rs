@@ -9,8 +9,8 @@ use cql_lite::ast::{
     TableOption,
 };
 use cql_lite::wire::SchemaChangeKind;
-use helenus_common::error::{Error, ErrorKind, Result};
 use helenus_platform::random::SeededRandom;
+use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Keyspace, KeyspaceKind, Schema, Table, TableOptions, View,
 };

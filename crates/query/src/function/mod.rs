@@ -17,7 +17,7 @@ use helenus_platform::meter::Meter;
 use helenus_platform::murmur3;
 use helenus_platform::random::Random;
 
-use helenus_common::error::{Error, ErrorKind, Result};
+use helenus_request::error::{Error, ErrorKind, Result};
 
 /// Maximum length of an argument quoted in an error message.
 const ARGUMENT_TEXT_BYTES_MAX: usize = 1000;

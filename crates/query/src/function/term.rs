@@ -12,7 +12,7 @@ use cql_lite::types::functions::{Argument, ArgumentKind, common_type};
 use crate::term::{Receiver, Term, TermCompiler};
 use crate::transaction::first_operand_reference;
 use crate::type_name;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::{
     Call, Function, check_result, format_argument, native_name, operator_function, resolve,

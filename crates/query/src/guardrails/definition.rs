@@ -2,7 +2,7 @@
 
 use cql_lite::types::CqlType;
 
-use helenus_common::error::Result;
+use helenus_request::error::Result;
 use helenus_schema::{Properties, Schema, Table, TableOptions};
 
 use super::{Guardrail, Violation};

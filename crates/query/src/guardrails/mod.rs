@@ -12,7 +12,7 @@ pub(crate) mod read;
 pub(crate) mod statement;
 pub(crate) mod value;
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use crate::config::{GuardrailConfig, Threshold};
 

@@ -9,7 +9,7 @@ use cql_lite::wire::{Consistency, failure_reason};
 use helenus_storage::model::Token;
 
 use crate::services::Services;
-use helenus_common::error::Error;
+use helenus_request::error::Error;
 use helenus_schema::Table;
 
 /// Maximum length of a statement quoted in a warning, as in Cassandra.

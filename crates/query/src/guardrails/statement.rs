@@ -8,8 +8,8 @@ use crate::request::Request;
 use crate::select::SelectPlan;
 use crate::services::Services;
 use crate::term::Environment;
-use helenus_common::error::Result;
 use helenus_platform::meter::Meter;
+use helenus_request::error::Result;
 use helenus_schema::{Table, TableSource};
 
 use super::{Guardrail, Violation};

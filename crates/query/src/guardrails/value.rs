@@ -6,7 +6,7 @@ use std::cell::RefCell;
 
 use cql_lite::types::{CqlType, serialization};
 
-use helenus_common::error::Result;
+use helenus_request::error::Result;
 use helenus_schema::Column;
 
 use super::{Guardrail, Guardrails};

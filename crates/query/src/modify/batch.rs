@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use cql_lite::wire::BatchKind;
 
 use crate::services::Services;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
 use super::condition::Conditions;

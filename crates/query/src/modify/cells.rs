@@ -9,7 +9,7 @@ use helenus_storage::model::{Cell, RowBuilder};
 use crate::function::Function;
 use crate::number::to_i64;
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Column;
 
 use super::counters::CounterDeltas;

@@ -1,6 +1,6 @@
 //! The rules for writes to compact tables, which have no row markers.
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{CompactLayout, Table};
 
 use super::operation::{Action, Operation};

@@ -6,7 +6,7 @@ use cql_lite::types::{CqlType, serialization};
 
 use crate::restriction::{ColumnRef, InTerms, find_column};
 use crate::term::{Environment, Receiver, Term, TermCompiler, TermValue};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 /// The `IF` clause of a modification.

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::partition_key;
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnConstraint, Table};
 use helenus_storage::model::{ColumnId, Entry, LARGE_ROW_BYTES, RowRef};
 

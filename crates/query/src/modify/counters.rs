@@ -9,8 +9,8 @@ use helenus_replica::storage_error;
 use helenus_storage::model::counter::{SHARD_BYTES, Shard};
 use helenus_storage::model::{Cell, ColumnId, KeyspaceId, PartitionKey, RowBuilder, TableId};
 
-use helenus_common::error::Result;
 use helenus_coordinator::unassigned_counter_id;
+use helenus_request::error::Result;
 
 use super::read::RowScope;
 use super::write::MutationSet;

@@ -6,7 +6,7 @@ use cql_lite::ast::{Delete, DeleteTarget};
 
 use crate::restriction::{PartitionRestriction, RestrictionsBuilder, StatementKind, find_column};
 use crate::term::TermCompiler;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Table};
 
 use super::compact;

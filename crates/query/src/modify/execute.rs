@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ReadSelection, UpdateParams, UpdateStart, WriteOptions};
+use helenus_request::error::{Error, Result};
 use helenus_storage::Budget;
 
 use super::plan::ModifyPlan;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
-use helenus_common::error::Result;
 use helenus_coordinator::paxos::message::Partition;
 use helenus_coordinator::{
     ReadSelection, TRANSACTION_PARTITIONS_MAX, WriteOptions, transaction_commit_level,
 };
 use helenus_replica::storage_error;
+use helenus_request::error::Result;
 use helenus_schema::Table;
 use helenus_storage::model::{KeyspaceId, MutationRef, PartitionKey};
 

@@ -8,7 +8,7 @@ use cql_lite::types::{CqlType, cost};
 
 use crate::restriction::{ClusteringRestriction, ColumnRef, KeyComponentRestriction, find_column};
 use crate::term::{JsonColumn, JsonSource, Receiver, Term, TermCompiler};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, CompactLayout, Table};
 
 use super::compact;

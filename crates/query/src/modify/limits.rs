@@ -10,7 +10,7 @@ use helenus_storage::model::{RowBuilder, RowRef};
 
 use crate::guardrails::value::ValueGuard;
 use crate::restriction::{LEGACY_VALUE_BYTES_MAX, check_vector};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, Index, IndexClass, IndexTarget, Table};
 
 /// Maximum length of a partition key quoted in an error, in bytes of text.

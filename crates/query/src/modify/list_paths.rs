@@ -7,7 +7,7 @@ use cql_lite::types::functions::time::timeuuid_at;
 use cql_lite::types::key::path;
 
 use super::write::WriteContext;
-use helenus_common::error::Result;
+use helenus_request::error::Result;
 
 /// Generates cell paths for the elements of one append or prepend.
 pub(super) struct ListPaths {

@@ -6,7 +6,7 @@ use cql_lite::types::functions::arithmetic::{self, Operator};
 
 use crate::function::Function;
 use crate::term::{Receiver, Term, TermCompiler};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Table};
 
 /// An action applied to one column.

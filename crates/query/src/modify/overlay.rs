@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use helenus_common::error::Result;
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
+use helenus_request::error::Result;
 use helenus_storage::model::mutation::TableUpdateBuilder;
 use helenus_storage::model::{
     Cell, CellKind, ColumnId, Deletion, Entry, Liveness, PositionRange, RowBuilder, RowRef, Slice,

@@ -7,7 +7,7 @@ use cql_lite::types::CqlType;
 
 use crate::restriction::{ClusteringRestriction, KeyComponentRestriction};
 use crate::term::{Receiver, Term, TermCompiler, TermSize};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::condition::Conditions;

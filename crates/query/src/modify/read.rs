@@ -1,8 +1,8 @@
 //! Access to stored cells for the operations that depend on them, such as list index updates.
 
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::SelectedRows;
 use helenus_replica::storage_error;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::{
     Cell, ColumnId, Entry, KeyspaceId, PartitionKey, RowBuilder, RowRef, TableId,
 };

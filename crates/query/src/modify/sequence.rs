@@ -6,10 +6,10 @@ use std::slice;
 use std::sync::Arc;
 
 use cql_lite::types::CqlType;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ReadSelection, SelectedRows};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 use helenus_storage::model::{
     ColumnId, KeyspaceId, MutationRef, PartitionKey, RowRef, TableId, TableUpdateRef,

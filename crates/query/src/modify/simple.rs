@@ -16,7 +16,7 @@ use helenus_storage::model::{
 
 use crate::restriction::{KeyComponentRestriction, null_value_error, unset_value_error};
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::limits::{
     CLUSTERING_BYTES_MAX, check_clustering_size, check_indexed_values, check_mutation_size,

@@ -6,8 +6,8 @@ use helenus_storage::model::{PartitionKey, RowRef, Slice};
 
 use crate::restriction::ColumnRef;
 use crate::row::{CurrentRow, RowProjection};
-use helenus_common::error::Result;
 use helenus_coordinator::SelectedRows;
+use helenus_request::error::Result;
 use helenus_schema::Table;
 
 /// The approximate memory for one decoded column, without its value.

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter, WriteType};
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::{
     Coordinator, ReadSelection, SelectedRows, TransactionAccess, TransactionRequest, Update,
     UpdateOutcome, UpdateParams, WriteOptions, transaction_commit_level,
 };
 use helenus_replica::storage_error;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 use helenus_storage::Budget;
 use helenus_storage::model::{KeyspaceId, MutationRef, PartitionKey, TableId};

@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use cql_lite::types::CqlType;
 use cql_lite::wire::{BatchKind, ColumnSpec, EncodedColumns, ResponseWriter};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Result;
 use helenus_coordinator::{SelectedRows, Update, UpdateOutcome, WriteStart};
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 use helenus_schema::{Column, ColumnKind, Table};
 use helenus_storage::model::{KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionKey};
 

@@ -15,8 +15,8 @@ use crate::guardrails::value::ValueGuard;
 use crate::restriction::{partition_keys, row_keys, slices};
 use crate::services::Services;
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ReadSelection, TimestampGenerator};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{MAX_TTL_SECONDS, Table};
 
 use super::batch::check_size;

@@ -10,8 +10,8 @@ mod program;
 #[cfg(test)]
 mod tests;
 
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
+use helenus_request::error::{Error, Result};
 
 use class::{CaseFolding, is_line_terminator};
 use parse::Anchor;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use cql_lite::ast;
 
 use crate::term::TermCompiler;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, IndexOperator, IndexTarget, Table};
 
 use super::filter::{Filter, FilterPredicate};

@@ -10,7 +10,7 @@ use helenus_storage::index::IndexId;
 use helenus_storage::read::RowFilter;
 
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     BoundFilter, Column, ColumnReader, Condition, Index, IndexClass, IndexOperator, IndexTarget,
     LikeKind, PATTERN_TOKENS_MAX, Predicate, Table,

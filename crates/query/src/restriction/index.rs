@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use cql_lite::ast::{QualifiedName, Select};
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Index, IndexClass, IndexOperator, Table};
 
 use super::Restrictions;

@@ -9,9 +9,9 @@ use helenus_platform::murmur3;
 use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
 
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
 #[cfg(feature = "fault-injection")]
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::{

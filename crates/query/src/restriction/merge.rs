@@ -1,7 +1,7 @@
 //! Merges the relations on one column or one group of clustering columns.
 
 use crate::term::Term;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::IndexTarget;
 
 use super::InTerms;

@@ -20,7 +20,7 @@ use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost};
 
 use super::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
 
 pub(crate) use build::{ALLOW_FILTERING, RestrictionsBuilder, StatementKind};

@@ -5,7 +5,7 @@ use cql_lite::types::CqlType;
 use helenus_storage::index::{IndexId, Similarity};
 
 use crate::term::{Environment, Receiver, Term, TermCompiler};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::filter::evaluate_operand;

@@ -5,7 +5,7 @@ use cql_lite::types::CqlType;
 use cql_lite::types::names::maybe_quote;
 
 use crate::term::{Receiver, Term, TermCompiler};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget, Table};
 
 use super::index::custom_expression_error;

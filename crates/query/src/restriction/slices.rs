@@ -16,7 +16,7 @@ use helenus_storage::model::position::{AFTER, BEFORE};
 use helenus_storage::model::{PositionRange, Slice};
 
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget};
 
 use super::relation::TupleTerm;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use cql_lite::ast::{self, CompareOperator, Identifier, InValues, Predicate, RelationTarget};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, LikeKind, Table, ViewOperator, ViewRestriction};
 
 use super::filter::parse_pattern;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{self, PermissionGrant, Permissions, RoleGrant};
 use helenus_auth::{Permission, PermissionSet, Resource, Role, RoleChange};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::KeyspaceKind;
 
 use super::{Planner, RolePlan};

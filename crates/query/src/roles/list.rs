@@ -6,7 +6,7 @@ use cql_lite::ast::{ListPermissions, ListRoles};
 use cql_lite::types::CqlType;
 use cql_lite::wire::{ColumnSpec, EncodedColumns};
 use helenus_auth::{Permission, Resource, Role};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::system::values::{Cell, boolean, map, text};
 
 use super::grant::permission_set;

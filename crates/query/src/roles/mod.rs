@@ -15,8 +15,8 @@ use helenus_auth::{Permission, Resource, Role, RoleChange, Roles};
 use helenus_cluster::change::Change;
 use helenus_cluster::metadata::ChangeOutcome;
 use helenus_cluster::state::ClusterState;
-use helenus_common::error::{Error, Result};
-use helenus_common::identity::Identity;
+use helenus_request::error::{Error, Result};
+use helenus_request::identity::Identity;
 
 use crate::authorize::Authorizer;
 use crate::deferred::DeferredOutput;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{AddIdentity, DropIdentity, DropRole, RoleOption, UserPassword};
 use helenus_auth::{Permission, Resource, Role, RoleChange, RoleOptions, password};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::{Planner, RolePlan};
 

@@ -7,7 +7,7 @@ use cql_lite::types::CqlType;
 use cql_lite::types::functions::aggregates::{Accumulator, AggregateFunction};
 
 use crate::restriction::{ColumnRef, Restrictions};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::ColumnKind;
 use helenus_storage::model::ColumnId;
 

@@ -6,7 +6,7 @@ use cql_lite::types::{CqlType, serialization};
 use helenus_platform::codec::Put;
 
 use crate::row::CellMetadata;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::evaluate::{Evaluator, SelectorValue, collection_element, collection_slice, udt_field};
 use super::selector::Selector;

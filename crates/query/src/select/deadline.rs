@@ -7,10 +7,10 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind};
-use helenus_common::context::RequestContext;
-use helenus_common::error::Error;
 use helenus_coordinator::read::{Read, ReadError};
 use helenus_platform::clock::Clock;
+use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
 
 use crate::services::Services;
 

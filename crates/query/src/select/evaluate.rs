@@ -13,7 +13,7 @@ use helenus_platform::random::Random;
 use crate::masks::ColumnMasks;
 use crate::row::{CurrentRow, RowProjection};
 use crate::term::{Environment, Term, TermValue, charge_composite, serialize_components};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::selector::Selector;
 

@@ -33,10 +33,10 @@ use crate::row::PooledRow;
 use crate::services::Services;
 use crate::source::{RemoteRows, VirtualTableRead, virtual_rows};
 use crate::term::{Environment, Term, TermValue};
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, is_finished};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{BoundFilter, TableSource};
 use helenus_workload_stats::{PartitionAccess, RowCounts};
 
@@ -642,7 +642,7 @@ fn push_down_filter(command: &mut ReadCommand, progress: &mut SelectProgress) {
         command.selection = RowSelection::Filter(filter.clone());
     }
     #[cfg(feature = "fault-injection")]
-    if helenus_common::fault_injection::InjectedFault::SkipPostFilter.is_active() {
+    if helenus_fault_injection::InjectedFault::SkipPostFilter.is_active() {
         progress.filter = None;
     }
 }

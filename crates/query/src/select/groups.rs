@@ -3,9 +3,9 @@
 use std::collections::HashMap;
 
 use cql_lite::types::functions::aggregates::Accumulator;
-use helenus_common::error::{Error, Result};
 use helenus_platform::codec::{Put, Reader};
 use helenus_platform::runtime::block_in_place;
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::aggregate::{Aggregates, Grouping};

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter};
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::{ReadSelection, SelectedRows, TRANSACTION_PARTITIONS_MAX};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
+use helenus_request::error::{Error, Result};
 use helenus_storage::index::IndexedRow;
 use helenus_storage::model::{PartitionKey, RowRef, position};
 use helenus_storage::read::RowFilter;

@@ -9,7 +9,7 @@ use cql_lite::types::{CqlType, UdtType};
 use super::selector::{Selector, SelectorCompiler, type_inference_error};
 use crate::function::{Call, Function};
 use crate::term::Term;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 impl SelectorCompiler<'_, '_> {
     /// Compiles `(a, b)`, or parentheses around a single expression.

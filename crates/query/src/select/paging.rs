@@ -24,7 +24,7 @@ use helenus_platform::checksum::crc32_salted;
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::{MAX_KEY_BYTES, TableId, Token};
 
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 const VERSION: u8 = 2;
 const SALT: u32 = 0x7061_6765;

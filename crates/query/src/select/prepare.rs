@@ -12,7 +12,7 @@ use crate::restriction::{
 };
 use crate::row::RowProjection;
 use crate::term::{Receiver, Term, TermCompiler};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{ColumnKind, KeyspaceKind, Table, TableSource};
 
 use super::aggregate::{Aggregates, Grouping, has_alias};

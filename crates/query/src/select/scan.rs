@@ -14,14 +14,14 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
 use helenus_gossip::HostId;
 use helenus_internode::Encoded;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::Partitions;
 use helenus_storage::model::{LogPosition, PartitionBound, Token};
 
@@ -542,8 +542,7 @@ impl Attempts {
                         format!("Partial aggregate failed on /{}, retrying", peer.target.address)
                     });
                     #[cfg(feature = "fault-injection")]
-                    if helenus_common::fault_injection::InjectedFault::SkipFailedAggregateRange
-                        .is_active()
+                    if helenus_fault_injection::InjectedFault::SkipFailedAggregateRange.is_active()
                     {
                         let groups = Groups::new(self.step.query.aggregates.grouping);
                         let empty = Partial {

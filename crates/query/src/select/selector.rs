@@ -14,7 +14,7 @@ use crate::function::{Call, cast_function, format_argument, native_name, operato
 use crate::restriction::{ColumnRef, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
 use crate::type_name;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 /// A compiled expression over columns.

@@ -18,7 +18,7 @@ use cql_lite::types::text::json::JsonWriter;
 use crate::masks::ColumnMasks;
 use crate::restriction::{decorate_key, vector_components};
 use crate::row::{CurrentRow, PooledRow};
-use helenus_common::error::Result;
+use helenus_request::error::Result;
 use helenus_schema::BoundFilter;
 
 use super::SelectPlan;
@@ -85,7 +85,7 @@ pub(super) struct SelectProgress {
     pub(super) rows_read: u64,
     /// The size limit that the response exceeds, in bytes.
     pub(super) exceeded_bytes_max: Option<u64>,
-    pub(super) failure: Option<helenus_common::error::Error>,
+    pub(super) failure: Option<helenus_request::error::Error>,
 }
 
 impl SelectProgress {

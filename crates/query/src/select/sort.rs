@@ -7,7 +7,7 @@ use cql_lite::types::CqlType;
 use cql_lite::types::order::compare_nullable;
 
 use crate::restriction::ColumnRef;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::SelectPlan;
 

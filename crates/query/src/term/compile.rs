@@ -13,7 +13,7 @@ use helenus_platform::meter::Meter;
 
 use crate::transaction::Variables;
 use crate::{function, type_name};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Schema, Table};
 
 use super::Term;

@@ -14,7 +14,7 @@ use helenus_platform::random::Random;
 use helenus_storage::model::PartitionKey;
 
 use crate::bindings::Bindings;
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::{JsonColumn, JsonSource, Term};
 

@@ -10,7 +10,7 @@ use cql_lite::wire::{
 use super::harness::TestNode;
 use crate::Guardrails;
 use crate::config::GuardrailConfig;
-use helenus_common::config::Section;
+use helenus_config::Section;
 
 /// Returns a node with a keyspace and the given `[guardrails]` settings.
 fn node(settings: &[(&str, &str)]) -> TestNode {

@@ -28,14 +28,14 @@ use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::views::ViewReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_replica::{Workers, WriteWaitQueue, storage_error};
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Schema, Table};
 
 /// 2024-01-01 00:00:00 UTC, in microseconds.
@@ -231,7 +231,7 @@ impl TestNode {
             data_center: "datacenter1".to_owned(),
             memory: helenus_platform::memory::MemoryPool::new(256 << 20),
             page_bytes_max: 1 << 20,
-            guardrails: helenus_common::config::Live::new(Guardrails::new(limits)),
+            guardrails: helenus_config::Live::new(Guardrails::new(limits)),
             aggregate_metrics: crate::AggregateMetrics::new(&Default::default()),
         };
         TestNode { services: Arc::new(services), runtime, keyspace: Mutex::new(None) }
@@ -313,7 +313,7 @@ impl TestNode {
             schema: &schema,
             context: &context,
             meter: &context.meter(),
-            identity: &helenus_common::identity::Identity::Anonymous,
+            identity: &helenus_request::identity::Identity::Anonymous,
             options,
             keyspace: keyspace.as_deref(),
             metadata_id: None,

@@ -1,9 +1,9 @@
 //! Result paging.
 
 use cql_lite::wire::QueryOptions;
-use helenus_common::context::RequestContext;
 use helenus_platform::memory::MemoryPool;
 use helenus_platform::meter::ClientAccount;
+use helenus_request::context::RequestContext;
 
 use super::harness::TestNode;
 

@@ -1,8 +1,8 @@
 //! `BEGIN TRANSACTION`, where it extends or corrects Cassandra 6. `tests/conformance/` has the rest.
 
 use cql_lite::wire::{BoundValue, Consistency, ErrorKind, QueryOptions, ValuesBuilder};
-use helenus_common::error::Result;
 use helenus_platform::random::{Random, SeededRandom};
+use helenus_request::error::Result;
 
 use super::harness::{QueryResult, TestNode};
 

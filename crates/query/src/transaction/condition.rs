@@ -7,7 +7,7 @@ use cql_lite::ast::{self, CompareOperator};
 use cql_lite::types::functions::arithmetic::{self, Operator};
 use cql_lite::types::functions::common_type;
 use cql_lite::types::{CqlType, cost};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 
 use super::reference::first_reference;
 use crate::function::format_argument;

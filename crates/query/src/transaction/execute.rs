@@ -11,14 +11,14 @@ use cql_lite::wire::{
     BoundValue, EncodedColumns, ProtocolVersion, RESPONSE_BYTES_MAX, ResponseWriter, WriteType,
 };
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
-use helenus_common::context::RequestContext;
-use helenus_common::error::{Error, Result};
 use helenus_coordinator::{
     Coordinator, ReadSelection, SelectedRows, TransactionAccess, TransactionRequest, Update,
     UpdateOutcome, UpdateParams, WriteStart,
 };
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
+use helenus_request::context::RequestContext;
+use helenus_request::error::{Error, Result};
 use helenus_storage::model::LogPosition;
 use helenus_workload_stats::RowCounts;
 

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter};
-use helenus_common::error::Result;
 use helenus_coordinator::paxos::message::Partition;
 use helenus_coordinator::{TRANSACTION_PARTITIONS_MAX, transaction_commit_level};
+use helenus_request::error::Result;
 use helenus_schema::Table;
 use helenus_storage::model::{PartitionKey, TableId};
 

@@ -8,8 +8,8 @@ use cql_lite::ast::{self, InsertSource, Modification, Selection, TransactionCond
 use cql_lite::lexer::{Lexer, TokenKind};
 use cql_lite::types::CqlType;
 use cql_lite::wire::ColumnSpec;
-use helenus_common::error::{Error, Result};
 use helenus_platform::meter::Meter;
+use helenus_request::error::{Error, Result};
 use helenus_schema::{Schema, Table, TableSource};
 
 use super::condition::{Condition, compile_comparison, compile_null_test};

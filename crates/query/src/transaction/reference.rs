@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use cql_lite::ast::{self, PathStep};
 use cql_lite::types::{CqlType, cost, serialization};
-use helenus_common::error::{Error, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use crate::function::format_argument;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_common::config::{InternodeTlsMode, NODE_IDENTITY, TlsConfig};
+use helenus_config::{InternodeTlsMode, NODE_IDENTITY, TlsConfig};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use rustls::client::Resumption;

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use helenus_common::config::TlsMode;
+use helenus_config::TlsMode;
 use helenus_platform::net::{Listener, Network, Stream};
 use helenus_platform::runtime::BoxFuture;
 

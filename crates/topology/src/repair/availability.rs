@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::future::{Either, join_all, select};
-use helenus_common::health::Condition;
+use helenus_cluster::health::Condition;
 use helenus_gossip::HostId;
 use helenus_internode::RequestError;
 use helenus_platform::signal::Signal;

@@ -20,8 +20,8 @@ use std::time::Duration;
 
 use futures_util::future::{join, try_join_all};
 use helenus_cluster::checkpoint::merge_tokens;
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
 use parking_lot::Mutex;

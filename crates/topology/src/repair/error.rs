@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use helenus_cluster::error::MetadataError;
-use helenus_common::encoding::DecodeError;
+use helenus_encoding::DecodeError;
 use helenus_internode::RequestError;
 use helenus_platform::pool::PoolError;
 use helenus_platform::runtime::Stopped;

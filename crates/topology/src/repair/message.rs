@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use helenus_cluster::table_set::TableSet;
-use helenus_common::encoding::{self, EncodeResult};
+use helenus_encoding::{self as encoding, EncodeResult};
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_storage::model::TableId;
 use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan, UnrepairedData};

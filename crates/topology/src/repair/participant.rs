@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::placement::PlacedRange;
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
+use helenus_jobs::task::Task;
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;
 use helenus_storage::model::{Deletion, PartitionHeader, TableId, Token};
@@ -163,7 +163,7 @@ impl RepairService {
                 }
             }
             #[cfg(feature = "fault-injection")]
-            if helenus_common::fault_injection::InjectedFault::RepairSkipsLateWrite.is_active() {
+            if helenus_fault_injection::InjectedFault::RepairSkipsLateWrite.is_active() {
                 prepared.unrepaired.late.clear();
             }
             if prepared != PreparedTable::default() {

@@ -1,6 +1,6 @@
 //! Payloads of the stream verbs; see `docs/format/stream.md`. Decoders treat input as untrusted.
 
-use helenus_common::encoding;
+use helenus_encoding as encoding;
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
 use helenus_storage::{ExportedFile, SpanBound, TableSpan};

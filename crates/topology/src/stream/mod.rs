@@ -25,9 +25,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join;
-use helenus_common::task::Task;
 use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
+use helenus_jobs::task::Task;
 use helenus_platform::pool::BlockingPool;
 use helenus_storage::TableSpan;
 use helenus_storage::model::{KeyspaceId, TableId, Token};

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
-use helenus_common::encoding;
-use helenus_common::task::Task;
+use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
+use helenus_jobs::task::Task;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};

@@ -5,9 +5,9 @@
 use std::task::{Context, Poll};
 
 use cql_lite::wire::{ErrorBody, Response};
-use helenus_common::identity::Identity;
 use helenus_platform::net::TlsSession;
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::identity::Identity;
 
 use super::{Connection, ConnectionStage};
 

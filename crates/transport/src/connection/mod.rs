@@ -230,7 +230,7 @@ impl Connection {
             services,
             client: Client {
                 address,
-                identity: helenus_common::identity::Identity::Anonymous,
+                identity: helenus_request::identity::Identity::Anonymous,
                 version,
                 keyspace: None,
                 options: Arc::new([]),

@@ -36,7 +36,7 @@ use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
 use helenus_admin::protocol::{Request, Response, StartedTask, read_line};
 use helenus_admin::{AdminSocket, Command, WaitTask};
 use helenus_cluster::members::MemberState;
-use helenus_common::task::TaskStatus;
+use helenus_jobs::task::TaskStatus;
 use helenus_node::Node;
 use helenus_node::config::Config;
 use helenus_platform::clock::{Clock, ManualClock};

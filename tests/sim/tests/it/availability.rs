@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::net::Latency;
 use helenus_platform::random::{Random, SeededRandom};

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_sim::cluster::{
     Fault, FaultKind, GC_GRACE, Incident, IncidentKind, InjectedBug, Options, Report, Workload,
     run_plan,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_sim::cluster::{Fault, FaultKind, Mix, Options, TransactionalMode, Workload, run};
 
 use crate::cluster::assert_passes;

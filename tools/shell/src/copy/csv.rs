@@ -10,7 +10,7 @@
 //! while cqlsh also writes it in unquoted fields.
 
 use cql_lite::types::CqlType;
-use helenus_common::text::{BYTE_ORDER_MARK, strip_byte_order_mark};
+use helenus_config::text::{BYTE_ORDER_MARK, strip_byte_order_mark};
 
 use crate::print::value::ValueStyle;
 

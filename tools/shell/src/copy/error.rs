@@ -6,8 +6,8 @@ use std::{fmt, io};
 
 use cql_lite::types::ValueError;
 use cql_lite::wire::{ErrorBody, WireError};
-use helenus_common::suggest::closest_match;
-use helenus_common::text::EncodingError;
+use helenus_config::suggest::closest_match;
+use helenus_config::text::EncodingError;
 use helenus_terminal::counted;
 
 use super::format::FORMAT_NAMES;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use helenus_common::text::reject_wide_encoding;
+use helenus_config::text::reject_wide_encoding;
 
 use super::error::{CopyUsageError, InputError, OptionError};
 

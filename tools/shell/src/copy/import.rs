@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use cql_lite::types::names::maybe_quote;
 use flate2::read::MultiGzDecoder;
-use helenus_common::text::strip_byte_order_mark;
+use helenus_config::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
 use helenus_platform::runtime::Runtime;
 use helenus_terminal::{Progress, counted};

@@ -12,7 +12,7 @@ use cql_lite::wire::{
     ProtocolVersion, QueryOptions, Request, Response, StatementSource, ValuesBuilder,
 };
 use helenus_client::{Connection, Pool, execute_request};
-use helenus_common::text::strip_byte_order_mark;
+use helenus_config::text::strip_byte_order_mark;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::Receiver;
 use parking_lot::Mutex;

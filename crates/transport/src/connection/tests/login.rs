@@ -4,9 +4,9 @@ use std::sync::atomic::AtomicBool;
 use std::task::Context;
 
 use cql_lite::wire::ErrorKind;
-use helenus_common::identity::{Identity, RoleId};
 use helenus_platform::net::TlsSession;
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::identity::{Identity, RoleId};
 
 use super::super::login::{LOGIN_ATTEMPTS_MAX, LOGIN_FRAMES_MAX};
 use super::*;

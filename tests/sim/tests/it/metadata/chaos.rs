@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::Node;
 use helenus_platform::disk::PowerLossOptions;
 use helenus_platform::net::Latency;

@@ -17,13 +17,13 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{
     MemberAddress, MetadataTransport, Request, Response, TransportError,
 };
-use helenus_common::error::Error;
-use helenus_common::fault_injection::VOTER_DEMOTION_TIMEOUT;
+use helenus_fault_injection::VOTER_DEMOTION_TIMEOUT;
 use helenus_gossip::HostId;
 use helenus_node::Node;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
 use helenus_platform::runtime::BoxFuture;
+use helenus_request::error::Error;
 use helenus_schema::{KeyspaceDefinition, KeyspaceKind, KeyspaceOptions};
 use helenus_sim::SimCluster;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, ErrorKind, QueryOptions, Rows};
 use helenus_cluster::members::PARTIAL_AGGREGATES_LEVEL;
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::murmur3;
 use helenus_platform::net::Latency;
 use helenus_platform::random::Random;

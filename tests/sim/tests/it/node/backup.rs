@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
 use helenus_admin::{Backup, BackupAction, DisableHandoff, Restore, RestoreOptions, Snapshot};
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;

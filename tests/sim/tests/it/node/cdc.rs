@@ -5,7 +5,7 @@ use std::time::Duration;
 use cql_lite::types::text::to_literal;
 use cql_lite::wire::Consistency;
 use helenus_admin::{RemoveNode, Repair};
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::config::DurabilityMode;
 use helenus_sim::SimCluster;
 

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions};
-use helenus_common::fault_injection::InjectedFault;
-use helenus_common::health::Condition;
+use helenus_cluster::health::Condition;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
 use helenus_sim::SimCluster;

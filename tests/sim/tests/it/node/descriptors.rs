@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{self, NodeLocal, One, Quorum};
 use helenus_admin::Ready;
+use helenus_cluster::health::Condition;
 use helenus_cluster::members::MemberState;
-use helenus_common::fault_injection::InjectedFault;
-use helenus_common::health::Condition;
+use helenus_fault_injection::InjectedFault;
 use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;
 

@@ -8,8 +8,8 @@ use cql_lite::wire::Consistency;
 use helenus_admin::{
     AbortOperation, ClearSnapshot, Decommission, Ready, Repair, SetStreamThroughput,
 };
-use helenus_common::fault_injection::InjectedFault;
-use helenus_common::health::Condition;
+use helenus_cluster::health::Condition;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;

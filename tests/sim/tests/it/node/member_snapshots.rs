@@ -6,7 +6,7 @@ use cql_lite::wire::Consistency::{All, One};
 use helenus_admin::{RestoreOptions, Snapshot};
 use helenus_backup::manifest::Manifest;
 use helenus_backup::{MemberSnapshot, RestoreSummary};
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;
 

@@ -12,7 +12,7 @@ use helenus_admin::{
     Operations, Quarantine, Rebuild, RemoveNode, ResumeOperation, TableSelection,
 };
 use helenus_cluster::operation::OperationPhase;
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_sim::SimCluster;
 
 use super::flush;

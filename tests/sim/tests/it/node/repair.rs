@@ -10,7 +10,7 @@ use cql_lite::wire::Consistency;
 use helenus_admin::{DisableHandoff, NodeStatus, RemoveNode, Repair, RepairSummary, Status};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
-use helenus_common::task::TaskState;
+use helenus_jobs::task::TaskState;
 use helenus_node::config::{Config, DurabilityMode};
 use helenus_platform::disk::Disk;
 use helenus_platform::murmur3;

@@ -12,7 +12,7 @@ use cql_lite::wire::{ColumnSpec, Query, QueryOptions, Request, Response, ResultB
 use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions};
 use helenus_auth::config::Authenticator;
 use helenus_client::{ClientError, ConnectOptions, Connection};
-use helenus_common::config::Secret;
+use helenus_config::Secret;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_sim::SimCluster;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, NodeLocal, One, Quorum};
 use helenus_admin::{Scrub, TableSelection};
-use helenus_common::fault_injection::InjectedFault;
-use helenus_common::health::Condition;
+use helenus_cluster::health::Condition;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::config::DurabilityMode;
 use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{One, Quorum};
 use cql_lite::wire::ErrorKind;
+use helenus_cluster::health::{Condition, Conditions};
 use helenus_cluster::raft::Role;
-use helenus_common::health::{Condition, Conditions};
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_sim::SimCluster;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_admin::{GetStreamThroughput, SetStreamThroughput};
-use helenus_common::task::Task;
+use helenus_jobs::task::Task;
 use helenus_platform::disk::Disk;
 use helenus_platform::random::{Random, SeededRandom};
 use helenus_sim::SimCluster;

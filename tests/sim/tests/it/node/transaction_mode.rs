@@ -7,13 +7,13 @@ use std::time::Duration;
 use cql_lite::wire::Consistency::{All, Any, One, Quorum};
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions, WriteType};
 use helenus_admin::{DisableHandoff, Undrop, UndropOptions};
-use helenus_common::context::RequestContext;
 use helenus_coordinator::WriteOptions;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_node::config::Config;
 use helenus_platform::runtime::Runtime;
 use helenus_replica::{ReplicaError, WriteOrigin, failure};
+use helenus_request::context::RequestContext;
 use helenus_sim::{Client, SimCluster};
 
 use super::streaming::local_rows;

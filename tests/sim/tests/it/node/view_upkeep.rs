@@ -12,7 +12,7 @@ use helenus_admin::{
 };
 use helenus_backup::RestoreSummary;
 use helenus_cluster::view_build::ScanKind;
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;

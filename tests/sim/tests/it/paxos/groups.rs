@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, ErrorKind, QueryOptions, Rows};
-use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::config::Timeouts;
+use helenus_fault_injection::InjectedFault;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_platform::clock::Clock;

@@ -20,8 +20,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
-use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::paxos::message::{Phase, Request};
+use helenus_fault_injection::InjectedFault;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_internode::{IncomingMessage, Verb};
 use helenus_node::config::Config;

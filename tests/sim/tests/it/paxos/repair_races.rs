@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_cluster::raft::Role;
-use helenus_common::fault_injection::InjectedFault;
+use helenus_fault_injection::InjectedFault;
 use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
 
 use super::Message::{Commit, Metadata, PaxosRepair, Prepare, Propose};

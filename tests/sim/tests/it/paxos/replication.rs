@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{NodeLocal, One, Quorum, Serial};
 use cql_lite::wire::{ErrorKind, QueryOptions};
-use helenus_common::fault_injection::InjectedFault;
 use helenus_coordinator::config::Timeouts;
+use helenus_fault_injection::InjectedFault;
 
 use super::Script;
 use crate::node::{compact, flush};

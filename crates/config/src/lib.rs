@@ -13,6 +13,8 @@ pub mod format;
 mod key;
 mod live;
 mod settings;
+pub mod suggest;
+pub mod text;
 mod tls;
 pub mod units;
 
@@ -56,9 +58,9 @@ macro_rules! config_section {
             }
         }
 
-        impl $crate::config::Section for $section {
-            fn keys(&mut self) -> $crate::config::Keys<'_> {
-                let mut keys = $crate::config::Keys::default();
+        impl $crate::Section for $section {
+            fn keys(&mut self) -> $crate::Keys<'_> {
+                let mut keys = $crate::Keys::default();
                 $($declaration.bind(concat!($($help),+), &mut self.$field, &mut keys);)+
                 keys
             }

@@ -1,6 +1,6 @@
 //! Deliberate bugs that prove the simulator's checks can fail.
 //!
-//! This module and its call sites exist only with the `fault-injection` feature, which the
+//! This crate and its call sites are compiled only with the `fault-injection` feature, which the
 //! simulator enables as a dev-dependency. A simulated cluster runs on one thread, so a fault
 //! affects all of its nodes and no concurrent test.
 

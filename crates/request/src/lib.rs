@@ -1,16 +1,10 @@
-//! Configuration, client-visible errors, tasks and version constants shared by all layers.
+//! What every layer knows of a request: its context, its client's identity, and its errors.
+//!
+//! The constants are the versions that a node reports to its clients.
 
-pub mod config;
 pub mod context;
-pub mod encoding;
 pub mod error;
-#[cfg(feature = "fault-injection")]
-pub mod fault_injection;
-pub mod health;
 pub mod identity;
-pub mod suggest;
-pub mod task;
-pub mod text;
 
 /// The Cassandra release reported to clients. Drivers use it to select their schema queries.
 pub const RELEASE_VERSION: &str = "5.0.9";

@@ -253,11 +253,11 @@ pub struct Codec {
 #[macro_export]
 macro_rules! codecs {
     ($($name:ident: $type:ty),* $(,)?) => {
-        &[$($crate::encoding::Codec {
+        &[$($crate::Codec {
             name: stringify!($name),
             reencode: |bytes| {
-                let value: $type = $crate::encoding::decode(bytes).ok()?;
-                Some($crate::encoding::encode(&value))
+                let value: $type = $crate::decode(bytes).ok()?;
+                Some($crate::encode(&value))
             },
         }),*]
     };

@@ -4,10 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::config::format::{Choice, List, OPTIONAL_PATH, Switch, Time, list_items};
-use crate::config::key;
-use crate::config::units::{DAY, MINUTE};
 use crate::config_section;
+use crate::format::{Choice, List, OPTIONAL_PATH, Switch, Time, list_items};
+use crate::key;
+use crate::units::{DAY, MINUTE};
 
 config_section! {
     /// TLS settings. All files are in PEM format.

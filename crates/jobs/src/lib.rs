@@ -1,0 +1,3 @@
+//! The long-running work of a node: its progress and cancellation.
+
+pub mod task;
