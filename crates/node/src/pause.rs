@@ -42,7 +42,7 @@ impl PauseDetector {
     }
 
     /// Records that the process is running. It counts as paused unless the next tick follows within
-    /// `pause_max`, if there is such a limit.
+    /// `pause_max`, if there is such a limit. The same limit applies to a client that reads slowly.
     pub(crate) fn tick(&self, now: Duration, pause_max: Option<Duration>) {
         if micros(now) > self.next_tick_due.load(Ordering::Acquire) {
             tracing::warn!("the process was paused: closing all client connections");
@@ -54,6 +54,7 @@ impl PauseDetector {
             self.stale_until.store(micros(now), Ordering::Relaxed);
             self.clients.disconnect_all();
         }
+        self.clients.set_delay_max(pause_max);
         let due = pause_max.map_or(u64::MAX, |pause_max| micros(now + pause_max));
         self.next_tick_due.store(due, Ordering::Release);
     }

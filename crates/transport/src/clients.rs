@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use cql_lite::wire::ProtocolVersion;
 use helenus_platform::net::{ConnectionSlots, TlsSession};
@@ -54,6 +55,7 @@ pub struct Clients {
     pub(super) sockets: ConnectionSlots,
     /// The in-process connections, from an [`Acceptor`](crate::Acceptor).
     pub(super) in_process: ConnectionSlots,
+    delay_max: Mutex<Option<Duration>>,
 }
 
 #[derive(Debug, Default)]
@@ -76,6 +78,17 @@ impl Clients {
             ..entry.lock().clone()
         };
         entries.into_iter().map(state).collect()
+    }
+
+    /// Sets how long a write may wait behind responses that its client has not read. An older one is
+    /// rejected, and its connection closed. There is no limit by default.
+    pub fn set_delay_max(&self, delay_max: Option<Duration>) {
+        *self.delay_max.lock() = delay_max;
+    }
+
+    #[inline]
+    pub(super) fn is_held_up(&self, delay: Duration) -> bool {
+        !delay.is_zero() && self.delay_max.lock().is_some_and(|delay_max| delay > delay_max)
     }
 
     /// Closes every connection, abandons its requests in flight, and returns how many there were.

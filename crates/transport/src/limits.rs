@@ -6,11 +6,6 @@ use helenus_config::Live;
 
 use crate::config::LimitsConfig;
 
-/// How long a request may be held up by its client's network, or behind responses that its client
-/// has not read. That is longer than drivers wait. A write that is held for longer could arrive after
-/// a purge has removed the tombstones that shadow it.
-pub(crate) const CLIENT_DELAY_MAX: Duration = Duration::from_secs(30);
-
 /// Server limits. All are finite, so that no client can exhaust the node's memory.
 #[derive(Debug, Clone)]
 pub struct Limits {

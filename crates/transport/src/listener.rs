@@ -12,12 +12,16 @@ use parking_lot::Mutex;
 
 use super::admission::{Admission, Rejection};
 use super::connection::{Connection, Services};
-use super::limits::CLIENT_DELAY_MAX;
 use super::socket::ConnectionTask;
 use helenus_telemetry::LogRateLimiter;
 
 /// How often the server checks whether storage needs descriptors that connections hold.
 const DESCRIPTOR_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A client's connection is reset once its network has been down for this long, which is longer than
+/// drivers wait. Its retransmitted writes could otherwise arrive after a purge has removed the
+/// tombstones that shadow them.
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running native protocol server.
 pub struct Server {
@@ -143,7 +147,7 @@ impl Drop for Server {
 }
 
 fn spawn_listener(mut listener: Box<dyn Listener>, shared: &Arc<Shared>) -> Supervisor {
-    listener.set_outage_timeout(CLIENT_DELAY_MAX);
+    listener.set_outage_timeout(OUTAGE_TIMEOUT);
     let tasks = Supervisor::nested(shared.tasks.runtime().clone());
     tasks.spawn("accept", accept(listener, shared.clone(), tasks.clone()));
     if open_files::is_rationed() {

@@ -2,6 +2,9 @@
 //!
 //! Socket buffers can hold seconds of work and do not reveal its age. A connection that falls
 //! behind therefore reads ahead into timestamped chunks. One that keeps up never does.
+//!
+//! A connection is *suspended* while its client does not read its responses. That holds up its
+//! requests too, here and in the sockets at both ends, and a write can become too old to execute.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -15,6 +18,10 @@ use super::{Connection, TurnOutcome};
 const READ_AHEAD_INTERVAL: Duration = Duration::from_millis(50);
 const CHUNK_BYTES: usize = 64 << 10;
 const CHUNKS_PER_TURN_MAX: usize = 16;
+/// An empty socket may only be waiting for a round trip. If less than any TCP window arrives in an
+/// interval that is longer than that, nothing is waiting in the client's socket either.
+const QUIET_INTERVAL: Duration = Duration::from_secs(1);
+const QUIET_BYTES_MAX: usize = 32 << 10;
 
 #[derive(Debug, Default, Clone, Copy)]
 struct Arrival {
@@ -39,8 +46,18 @@ pub(super) struct Backlog {
     drained_at: Option<Duration>,
     suspended_at: Option<Duration>,
     suspended_for: Duration,
-    /// The value of `suspended_for` when the socket was last empty.
-    suspended_before_drain: Duration,
+    /// The part of `suspended_for` that has not held up the input that is still to be read.
+    suspended_before_unread: Duration,
+    /// Meaningful while those two differ.
+    interval: InputInterval,
+}
+
+/// The input since some time, which shows whether the client's socket holds more.
+#[derive(Debug, Default)]
+struct InputInterval {
+    started_at: Duration,
+    suspended_before: Duration,
+    bytes: usize,
 }
 
 impl Backlog {
@@ -50,7 +67,40 @@ impl Backlog {
 
     /// Stops the clock until [`Backlog::resume`].
     pub(super) fn suspend(&mut self, now: Duration) {
+        if !self.may_hold_up_unread() {
+            self.start_interval(now);
+        }
+        self.drained_at.get_or_insert(self.time(now));
         self.suspended_at.get_or_insert(now);
+    }
+
+    fn may_hold_up_unread(&self) -> bool {
+        self.suspended_before_unread < self.suspended_for
+    }
+
+    fn start_interval(&mut self, now: Duration) {
+        let suspended_before = self.suspended_for;
+        self.interval = InputInterval { started_at: now, suspended_before, bytes: 0 };
+    }
+
+    /// Records that the socket is empty, which lowers the delay of the input that follows.
+    fn record_empty_socket(&mut self, now: Duration) {
+        if !self.may_hold_up_unread() {
+            return;
+        }
+        let elapsed = now.saturating_sub(self.interval.started_at);
+        if elapsed < QUIET_INTERVAL {
+            return;
+        }
+        self.suspended_before_unread = if self.interval.bytes < QUIET_BYTES_MAX {
+            self.suspended_for
+        } else {
+            // A busy client makes up for its suspensions in the time between them.
+            let suspended = self.suspended_for - self.interval.suspended_before;
+            let running = elapsed.saturating_sub(suspended);
+            self.suspended_for.min(self.suspended_before_unread + running)
+        };
+        self.start_interval(now);
     }
 
     pub(super) fn resume(&mut self, now: Duration) {
@@ -63,15 +113,19 @@ impl Backlog {
         now.saturating_sub(self.suspended_for)
     }
 
-    fn arrival(&mut self, now: Duration) -> Arrival {
+    fn arrival(&mut self, now: Duration, bytes: usize) -> Arrival {
+        if self.drained_at.is_none() {
+            self.record_empty_socket(now);
+        }
+        self.interval.bytes = self.interval.bytes.saturating_add(bytes);
         let read_at = self.time(now);
         let socket_delay_max = read_at.saturating_sub(*self.drained_at.get_or_insert(read_at));
-        Arrival { read_at, socket_delay_max, suspended_before: self.suspended_before_drain }
+        Arrival { read_at, socket_delay_max, suspended_before: self.suspended_before_unread }
     }
 
     /// Records a read from the socket directly into the decoder.
-    pub(super) fn record_read(&mut self, now: Duration) {
-        self.current = self.arrival(now);
+    pub(super) fn record_read(&mut self, now: Duration, bytes: usize) {
+        self.current = self.arrival(now, bytes);
     }
 
     /// Estimates the queue delay of the request being decoded.
@@ -84,8 +138,8 @@ impl Backlog {
         age + age.min(self.current.socket_delay_max)
     }
 
-    /// Returns an upper bound on the time for which the request being decoded has waited for the
-    /// client to read earlier responses.
+    /// Returns the time for which the request being decoded may have waited for the client
+    /// to read earlier responses.
     #[inline]
     pub(super) fn delay_by_client(&self) -> Duration {
         self.suspended_for.saturating_sub(self.current.suspended_before)
@@ -93,12 +147,12 @@ impl Backlog {
 
     fn is_behind(&self, now: Duration) -> bool {
         self.drained_at.is_some_and(|at| self.time(now) >= at + READ_AHEAD_INTERVAL)
-            || self.suspended_for != self.suspended_before_drain
+            || self.may_hold_up_unread()
     }
 
     fn push(&mut self, now: Duration, chunk: BytesMut) {
         let chunk = if chunk.len() < CHUNK_BYTES / 2 { BytesMut::from(&chunk[..]) } else { chunk };
-        let arrival = self.arrival(now);
+        let arrival = self.arrival(now, chunk.len());
         self.buffer_bytes += chunk.capacity();
         self.chunks.push_back((chunk, arrival));
     }
@@ -132,7 +186,7 @@ impl Connection {
             }
             if is_drained {
                 self.backlog.drained_at = Some(self.backlog.time(self.now));
-                self.backlog.suspended_before_drain = self.backlog.suspended_for;
+                self.backlog.record_empty_socket(self.now);
             }
         }
         Ok(())
@@ -162,6 +216,5 @@ impl Connection {
     /// Records that the socket is empty and no complete request is buffered.
     pub(crate) fn record_drained(&mut self) {
         self.backlog.drained_at = None;
-        self.backlog.suspended_before_drain = self.backlog.suspended_for;
     }
 }

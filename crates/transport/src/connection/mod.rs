@@ -55,7 +55,7 @@ use crate::authenticator::Authenticator;
 use crate::clients::{ClientRegistration, Clients};
 use crate::events::{EventHub, Subscription};
 use crate::handler::{Client, Handler, Position, error_code};
-use crate::limits::{CLIENT_DELAY_MAX, Limits};
+use crate::limits::Limits;
 use crate::memory::{
     BASE_BYTES, ConnectionReservation, ResponseMemory, SMALL_RESPONSE_BYTES, overloaded_error,
 };
@@ -501,7 +501,7 @@ impl Connection {
 
     /// Records that `bytes` were appended to [`Connection::input`].
     pub fn record_received(&mut self, bytes: usize) {
-        self.backlog.record_read(self.now);
+        self.backlog.record_read(self.now, bytes);
         self.count_received(bytes);
     }
 
@@ -952,8 +952,13 @@ impl Connection {
         }
         self.statement_count = self.statement_count.wrapping_add(1);
         let is_read = || services.handler.is_read(client, request);
-        let is_stale = self.backlog.delay_by_client() > CLIENT_DELAY_MAX && !is_read();
-        if is_stale || !self.shedder.admit(&services.limits, now, delay, is_read) {
+        if services.clients.is_held_up(self.backlog.delay_by_client()) && !is_read() {
+            services.metrics.shed.increment();
+            // The age of its further requests is unknown too, until the client reconnects.
+            self.drain();
+            return Err(shedding::error());
+        }
+        if !self.shedder.admit(&services.limits, now, delay, is_read) {
             services.metrics.shed.increment();
             return Err(shedding::error());
         }

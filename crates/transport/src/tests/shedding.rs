@@ -1,5 +1,7 @@
 //! Queue delay: standing backlogs are shed, and clients that are merely slowed down are not.
 
+use futures_util::FutureExt;
+
 use super::*;
 
 async fn connect(fixture: &Fixture, server: &Server, throws_on_overload: bool) -> TestClient {
@@ -94,38 +96,85 @@ fn delay_caused_by_a_slow_reader_is_not_shed() {
     });
 }
 
+/// Runs `scenario` with a client whose writes may wait for 30 seconds.
+fn with_slow_reader<F>(scenario: impl FnOnce(Arc<Fixture>, TestClient) -> F + Send + 'static)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    simulate(3, Limits { output_bytes_max: 64 << 10, ..Limits::default() }, |fixture| async move {
+        fixture.services.clients.set_delay_max(Some(Duration::from_secs(30)));
+        let server = fixture.start().await;
+        let client = connect(&fixture, &server, false).await;
+        scenario(fixture, client).await;
+    });
+}
+
 /// Receives one response after half a second, and returns whether it is a result.
 async fn receive_slowly(fixture: &Fixture, client: &mut TestClient) -> bool {
     fixture.runtime.sleep(Duration::from_millis(500)).await;
     matches!(client.receive().await.unwrap(), Some((_, Response::Result(_))))
 }
 
+fn large_write() -> String {
+    format!("write 0 void {}", "x".repeat(40_000))
+}
+
 #[test]
 fn write_that_waited_behind_unread_responses_is_rejected() {
-    simulate(3, Limits { output_bytes_max: 64 << 10, ..Limits::default() }, |fixture| async move {
-        let server = fixture.start().await;
-        let mut client = connect(&fixture, &server, false).await;
+    with_slow_reader(|fixture, mut client| async move {
         client.pipeline(&["read 0 rows 50000"; 150]).await;
         client.query(150, "write 0 void").await;
         for _ in 0..150 {
             assert!(receive_slowly(&fixture, &mut client).await);
         }
-        assert!(!receive_slowly(&fixture, &mut client).await, "the write is over a minute old");
+        let (_, response) = client.receive().await.unwrap().unwrap();
+        assert!(error_message(&response).contains("queued for too long"));
+        assert_eq!(client.receive().await.unwrap(), None);
+    });
+}
 
-        client.query(0, "write 0 void").await;
-        assert!(receive_slowly(&fixture, &mut client).await, "the connection has caught up");
+/// The requests arrive a round trip after the node has emptied its socket, as old ones would.
+#[test]
+fn write_that_may_have_waited_in_the_clients_socket_is_rejected() {
+    with_slow_reader(|fixture, mut client| async move {
+        client.pipeline(&["read 0 rows 50000"; 10]).await;
+        for stream in 10..110 {
+            fixture.runtime.sleep(Duration::from_millis(20)).await;
+            if fixture.services.metrics.shed.get() > 0 {
+                return;
+            }
+            // What the socket does not take is sent with the next request.
+            client.query(stream, "read 0 rows 50000").now_or_never();
+            client.query(stream + 100, &large_write()).now_or_never();
+            fixture.runtime.sleep(Duration::from_millis(500)).await;
+            // Skips the responses to the writes.
+            while let Some((110.., _)) = client.receive().await.unwrap() {}
+        }
+        panic!("all writes were executed");
     });
 }
 
 #[test]
 fn slow_reader_with_a_short_queue_keeps_writing() {
-    simulate(3, Limits { output_bytes_max: 64 << 10, ..Limits::default() }, |fixture| async move {
-        let server = fixture.start().await;
-        let mut client = connect(&fixture, &server, false).await;
+    with_slow_reader(|fixture, mut client| async move {
         client.pipeline(&["write 0 rows 50000"; 40]).await;
         for stream in 40..400 {
             assert!(receive_slowly(&fixture, &mut client).await);
             client.query(stream, "write 0 rows 50000").await;
+        }
+    });
+}
+
+#[test]
+fn busy_client_that_often_falls_behind_briefly_keeps_writing() {
+    with_slow_reader(|fixture, mut client| async move {
+        for _ in 0..100 {
+            client.query(0, "read 0 rows 200000").await;
+            assert!(receive_slowly(&fixture, &mut client).await);
+            for _ in 0..2 {
+                client.query(0, &large_write()).await;
+                assert!(receive_slowly(&fixture, &mut client).await);
+            }
         }
     });
 }
