@@ -107,6 +107,8 @@ const LAYERS: &[&[&str]] = &[
     &["crates/cluster", "tools/terminal"],
     &["crates/replica", "tools/shell"],
     &["crates/coordinator"],
+    &["crates/streaming"],
+    &["crates/repair"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc", "crates/views"],
     &["crates/node", "tools/migrate", "crates/import"],
     &["crates/admin"],

@@ -73,7 +73,7 @@ pub enum AdminError {
     )]
     RepairExcludesLocalNode,
     #[error(transparent)]
-    Repair(#[from] helenus_topology::RepairError),
+    Repair(#[from] helenus_repair::RepairError),
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
     #[error("cannot remove hints: {0}")]

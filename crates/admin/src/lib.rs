@@ -29,7 +29,7 @@ pub use error::{AdminError, OperationError};
 pub use helenus_backup::{RestoreOptions, UndropOptions};
 pub use helenus_node::reports::{RequestSample, StatementSummary};
 pub use helenus_node::{ListedSnapshot, ResourceUsage};
-pub use helenus_topology::RepairSummary;
+pub use helenus_repair::RepairSummary;
 pub use remote::serve_remote;
 pub use selection::TableSelection;
 pub use socket::AdminSocket;

@@ -15,7 +15,7 @@ use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::File;
 use helenus_platform::signal::wait_for;
-use helenus_schema::{Keyspace, KeyspaceKind, Table};
+use helenus_schema::{Table};
 use helenus_storage::model::Token;
 use helenus_storage::sstable::{BlockCache, SsTable, salvage};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
@@ -65,13 +65,9 @@ pub struct BackupSummary {
     pub corrupt_files: Vec<String>,
 }
 
-pub(crate) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
-    state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
-}
-
 /// Returns the tables to back up. A restored table starts a new change log, and rebuilds its views.
 pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
-    let tables = user_keyspaces(state).flat_map(|keyspace| keyspace.tables.values());
+    let tables = state.user_keyspaces().flat_map(|keyspace| keyspace.tables.values());
     tables.filter(|table| !table.is_derived()).cloned().collect()
 }
 
@@ -129,7 +125,7 @@ async fn coordinate_with_lease(
         let tables = user_tables(&state);
         let mut manifest = Manifest::new(&name, started_at, cluster, &state);
         let definitions = with_views(&state, &tables);
-        for keyspace in user_keyspaces(&state) {
+        for keyspace in state.user_keyspaces() {
             manifest.add_keyspace(&state, keyspace, &definitions);
         }
         manifest.set_roles(&state.roles);

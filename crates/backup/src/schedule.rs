@@ -14,7 +14,7 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::Archiver;
 use crate::archive::timeline::Timeline;
-use crate::backup::{self, user_keyspaces};
+use crate::backup::{self};
 use crate::context::BackupContext;
 use crate::error::Result;
 use crate::repository::{self, BackupKind, cluster_of, cluster_tag};
@@ -68,7 +68,7 @@ pub(crate) async fn run(
         context.tasks.runtime().sleep(POLL_INTERVAL).await;
         let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
-        let has_tables = user_keyspaces(&state).any(|keyspace| !keyspace.tables.is_empty());
+        let has_tables = state.user_keyspaces().any(|keyspace| !keyspace.tables.is_empty());
         if !has_tables
             || !is_scheduler(context)
             || is_restoring(context)

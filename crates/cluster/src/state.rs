@@ -32,7 +32,7 @@ use super::topology_snapshot::TopologySnapshot;
 use super::transactions::{TransactionState, TransactionStates};
 use super::view_build::ViewBuilds;
 use super::views::{ViewState, ViewStates};
-use helenus_schema::{Schema, Table, TableSource, system};
+use helenus_schema::{Keyspace, KeyspaceKind, Schema, Table, TableSource, system};
 
 const STATE_VERSION: u8 = 5;
 /// Number of recent proposal ids retained, so that proposers can learn their outcome.
@@ -189,6 +189,11 @@ impl ClusterState {
             Resource::Role(name) => self.roles.get(name).is_some(),
             _ => resource.keyspace().is_none_or(|name| self.schema.keyspace(name).is_some()),
         }
+    }
+
+    /// Returns the keyspaces that users have created.
+    pub fn user_keyspaces(&self) -> impl Iterator<Item = &Arc<Keyspace>> {
+        self.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
     }
 
     /// Returns the epoch of the table's last truncation, or 0 if it was never truncated.

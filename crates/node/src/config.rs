@@ -28,7 +28,7 @@ use helenus_coordinator::config::Timeouts;
 use helenus_platform::runtime::SHUTDOWN_TIMEOUT_DEFAULT;
 use helenus_query::InternalClients;
 use helenus_query::config::GuardrailConfig;
-use helenus_topology::config::RepairConfig;
+use helenus_repair::config::RepairConfig;
 use helenus_transport::config::LimitsConfig;
 use helenus_views::config::ViewConfig;
 

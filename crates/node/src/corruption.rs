@@ -14,6 +14,7 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::Supervisor;
+use helenus_repair::{RepairError, RepairService};
 use helenus_replica::ReplicaError;
 use helenus_replica::local_tables::{self, CorruptionPolicy};
 use helenus_replica::outbox::QueueId;
@@ -22,7 +23,7 @@ use helenus_storage::model::{TableId, Token};
 use helenus_storage::{
     CorruptSsTable, ErrorKind, Quarantine, QuarantineReport, SalvageMode, TableSpan,
 };
-use helenus_topology::{RepairError, RepairService, StreamService};
+use helenus_streaming::StreamService;
 use serde_json::Value;
 
 use crate::config::DiskFailurePolicy;

@@ -18,8 +18,9 @@ use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_gossip::HostId;
 use helenus_internode::{Channel, ConnectionInfo, Direction};
+use helenus_repair::RepairAge;
 use helenus_telemetry::{Labels, MetricKind, Registry};
-use helenus_topology::{RepairAge, StreamingStats};
+use helenus_topology::StreamingStats;
 use parking_lot::Mutex;
 
 pub use resources::ResourceUsage;

@@ -27,10 +27,10 @@ use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::wait_for;
 use helenus_query::{Guardrails, Services};
-use helenus_replica::{LocalReplica, WriteWaitQueue};
+use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
-use helenus_topology::{TopologyServices, TransactionModeContext, TransactionModeService};
+use helenus_topology::{TransactionModeContext, TransactionModeService};
 use helenus_transport::{EventHub, ServerMetrics};
 use helenus_workload_stats::{PartitionSampler, TableLatencies};
 
@@ -315,7 +315,7 @@ impl Node {
 
         coordinator.register_pointer_metrics(&registry);
         let transaction_mode = TransactionModeService::new(TransactionModeContext {
-            services: TopologyServices {
+            services: ClusterContext {
                 replica: replica.clone(),
                 locator: locator.clone(),
                 internode: internode.clone(),
@@ -921,7 +921,7 @@ impl Node {
 
     /// Returns the stream transport, or `None` if internode messaging is disabled.
     #[must_use]
-    pub fn stream_service(&self) -> Option<&Arc<helenus_topology::StreamService>> {
+    pub fn stream_service(&self) -> Option<&Arc<helenus_streaming::StreamService>> {
         Some(&self.shared.replication.as_ref()?.streams)
     }
 

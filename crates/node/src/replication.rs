@@ -26,12 +26,11 @@ use helenus_coordinator::{
     BatchlogReplayer, Coordinator, CoordinatorServices, CounterLeader, Peers,
 };
 use helenus_internode::VerbRegistry;
-use helenus_replica::ReplicaVerbHandler;
+use helenus_repair::{RepairContext, RepairService};
+use helenus_replica::{ClusterContext, ReplicaVerbHandler};
+use helenus_streaming::StreamService;
 use helenus_telemetry::Registry;
-use helenus_topology::{
-    RangeMovementContext, RangeMovementDriver, RepairContext, RepairService, StreamService,
-    TopologyServices,
-};
+use helenus_topology::{RangeMovementContext, RangeMovementDriver};
 
 /// The services of a node that replicates data with peers.
 pub struct Replication {
@@ -97,7 +96,7 @@ impl Replication {
         let replica = services.replica.clone();
         let locator = services.locator.clone();
         let paxos = services.paxos.clone();
-        let topology = TopologyServices {
+        let topology = ClusterContext {
             replica: replica.clone(),
             locator: locator.clone(),
             internode: Some(internode.clone()),

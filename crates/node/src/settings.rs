@@ -10,8 +10,8 @@ use helenus_coordinator::hints::Hints;
 use helenus_platform::net::Network;
 use helenus_query::Guardrails;
 use helenus_storage::Engine;
+use helenus_streaming::StreamService;
 use helenus_telemetry::Tracer;
-use helenus_topology::StreamService;
 use helenus_transport::Limits;
 
 use crate::Platform;

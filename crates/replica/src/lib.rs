@@ -7,6 +7,7 @@
 
 mod backpressure;
 pub mod batchlog;
+mod cluster_context;
 mod error;
 pub mod failure;
 mod local;
@@ -22,6 +23,7 @@ mod verb_handler;
 mod workers;
 
 pub use backpressure::WriteWaitQueue;
+pub use cluster_context::ClusterContext;
 pub use error::{ReplicaError, is_sealed, storage_error};
 pub use local::{LocalReplica, WriteOrigin, WriteSpace};
 pub use trace::trace_resume;

@@ -19,12 +19,11 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
-use helenus_replica::ReplicaError;
+use helenus_replica::{ClusterContext, ReplicaError};
 use helenus_schema::{Table, TableSource};
 use helenus_storage::model::{TableId, Token};
 use parking_lot::Mutex;
 
-use crate::context::TopologyContext;
 use crate::error::{Result, TopologyError};
 
 /// Detecting or quarantining a corrupt SSTable affects cleanup, but notifies no signal.
@@ -40,14 +39,14 @@ fn placement_version(state: &ClusterState) -> PlacementVersion {
 
 /// Removes the data that this node no longer replicates.
 pub(crate) struct Cleanup {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     coordinator: Arc<Coordinator>,
     /// The latest placement, and the monotonic time at which it was first observed.
     observed: Mutex<Option<(PlacementVersion, Duration)>>,
 }
 
 impl Cleanup {
-    pub(crate) fn new(context: Arc<TopologyContext>, coordinator: Arc<Coordinator>) -> Cleanup {
+    pub(crate) fn new(context: Arc<ClusterContext>, coordinator: Arc<Coordinator>) -> Cleanup {
         Cleanup { context, coordinator, observed: Mutex::new(None) }
     }
 
@@ -179,7 +178,7 @@ fn unowned_tokens(
 }
 
 /// Waits until the engine has finished every cleanup of the table.
-pub(crate) async fn wait_for_cleanup(context: &TopologyContext, table: TableId) -> Result<()> {
+pub(crate) async fn wait_for_cleanup(context: &ClusterContext, table: TableId) -> Result<()> {
     let engine = context.replica.engine();
     loop {
         // Dropping or truncating the table also ends its cleanup.

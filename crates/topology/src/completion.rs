@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::coverage::{new_replicas_have_data, user_keyspaces};
+use crate::coverage::new_replicas_have_data;
 use crate::error::Result;
 use crate::skipped_ranges;
 use helenus_cluster::change::Change;
@@ -126,7 +126,7 @@ pub(crate) fn empty_target_data_center(
     operation: &TopologyOperation,
 ) -> Option<String> {
     let OperationKind::ReplicationChange { keyspace: id } = &operation.kind else { return None };
-    let keyspace = user_keyspaces(state).find(|keyspace| keyspace.id == *id)?;
+    let keyspace = state.user_keyspaces().find(|keyspace| keyspace.id == *id)?;
     let strategy = Strategy::parse(&keyspace.options.replication);
     let Ok(Strategy::NetworkTopology { factors }) = strategy else { return None };
     let has_nodes =

@@ -1,9 +1,9 @@
-//! The configuration keys of range movements, streaming and repair.
+//! The configuration keys of range movements.
 
 use std::time::Duration;
 
 use helenus_config::config_section;
-use helenus_config::format::{Rate, Size, Switch, Time};
+use helenus_config::format::{Size, Time};
 use helenus_config::key;
 use helenus_config::units::{DAY, MIB, MINUTE, SECOND, TIB};
 
@@ -21,37 +21,5 @@ config_section! {
         /// A join or weight change of this node takes one more step, up to five, for each such
         /// amount of data that it moves. A joining node serves requests after its first step.
         step_size: u64 = 8 * MIB => key("cluster.stream_step_size", Size(0, TIB)),
-    }
-}
-
-config_section! {
-    /// Streaming settings.
-    pub struct StreamConfig {
-        /// Fixed inbound streaming rate for topology changes and repair. With 0, the rate is
-        /// unlimited on idle nodes and adapts to the latency of client requests on others.
-        throughput: u64 = 0 => key("cluster.stream_throughput", Rate(0, TIB)).mutable(),
-    }
-}
-
-config_section! {
-    /// Anti-entropy repair settings.
-    pub struct RepairConfig {
-        /// Repairs the ranges for which this node is the primary replica, periodically and after a
-        /// replica has missed writes. If false, run `helenus repair` yourself: tombstones are
-        /// purged only after a repair.
-        enabled: bool = true => key("repair.enabled", Switch),
-        /// Maximum time between scheduled repairs of a range. A table with a short gc_grace_seconds
-        /// is repaired more often: three times per grace period.
-        interval: Duration = DAY => key("repair.interval", Time(5 * SECOND, 365 * DAY)),
-        /// Time after which the next repair of a range compares all data, instead of only what has
-        /// arrived since the last repair; 0 makes every repair a full repair.
-        full_interval: Duration = 14 * DAY
-            => key("repair.full_interval", Time(Duration::ZERO, 365 * DAY)),
-        /// Maximum rate at which this node's scheduled repairs compare and transfer data. Does not
-        /// limit `helenus repair`.
-        throughput: u64 = 16 * MIB => key("repair.throughput", Rate(MIB, TIB)),
-        /// Starts a node whose data directory predates its last recorded repair, such as one
-        /// restored from a disk image. Deleted data may reappear. Prefer replacing the node.
-        allow_stale_directory: bool = false => key("repair.allow_stale_directory", Switch),
     }
 }

@@ -2,7 +2,6 @@
 //! former replicas no longer serve reads.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use helenus_gossip::HostId;
 use helenus_storage::model::{KeyspaceId, Token};
@@ -13,12 +12,6 @@ use helenus_cluster::placement::{
 };
 use helenus_cluster::quorums::{quorum, stale_replicas};
 use helenus_cluster::state::ClusterState;
-use helenus_schema::{Keyspace, KeyspaceKind};
-
-/// Iterates over the keyspaces that are replicated.
-pub(crate) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
-    state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
-}
 
 /// Returns whether every replica in `after` is either an up-to-date replica in `before` or has
 /// finished streaming the range. A receiver that may have streamed from the giver alone must displace
@@ -32,7 +25,7 @@ pub(crate) fn new_replicas_have_data(
     skipped: &BTreeSet<HostId>,
 ) -> bool {
     let local_host = HostId::NIL;
-    user_keyspaces(after).all(|keyspace| {
+    after.user_keyspaces().all(|keyspace| {
         let Some(old_keyspace) = before.schema.keyspace(&keyspace.name) else { return true };
         let old = Placement::new(before, old_keyspace, &local_host);
         let new = Placement::new(after, keyspace, &local_host);
@@ -99,7 +92,7 @@ pub fn regained_ranges(
     let before = before.filter(|before| after.epoch <= before.epoch + 1);
     let mut old_placements = before.map(|before| SharedPlacements::new(before, *local_host));
     let mut new_placements = SharedPlacements::new(after, *local_host);
-    let ranges = user_keyspaces(after).filter_map(|keyspace| {
+    let ranges = after.user_keyspaces().filter_map(|keyspace| {
         let old_keyspace = before.and_then(|before| before.schema.keyspace(&keyspace.name));
         let old = old_keyspace.and_then(|keyspace| Some(old_placements.as_mut()?.get(keyspace)));
         let new = new_placements.get(keyspace);
@@ -161,7 +154,7 @@ pub(crate) fn is_transition_complete(
     }
     let local_host = HostId::NIL;
     // A keyspace without tables is never read.
-    user_keyspaces(state).filter(|keyspace| !keyspace.tables.is_empty()).all(|keyspace| {
+    state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty()).all(|keyspace| {
         let old = Placement::new(&before, keyspace, &local_host);
         let new = Placement::new(state, keyspace, &local_host);
         let nodes = |numbers: &[NodeIndex]| old.resolve_nodes(numbers);

@@ -16,12 +16,9 @@ use helenus_cluster::ring::Ring;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
-use helenus_replica::failure;
+use helenus_replica::{ClusterContext, failure};
 use helenus_storage::model::{KeyspaceId, Token};
 use minicbor::{Decode, Encode};
-
-use crate::context::TopologyContext;
-use crate::coverage::user_keyspaces;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -46,7 +43,7 @@ pub(crate) struct NodeUsage {
 
 /// Reports this node's disk usage, and collects that of all members.
 pub(crate) struct DiskUsageService {
-    pub(crate) context: Arc<TopologyContext>,
+    pub(crate) context: Arc<ClusterContext>,
     pub(crate) available_bytes: Arc<AtomicU64>,
 }
 
@@ -64,7 +61,7 @@ impl DiskUsageService {
         let state = self.context.metadata().state();
         let engine = self.context.replica.engine();
         let mut keyspace_bytes = BTreeMap::new();
-        for keyspace in user_keyspaces(&state) {
+        for keyspace in state.user_keyspaces() {
             let stats = keyspace.tables.values().filter_map(|table| engine.table_stats(table.id));
             let bytes = stats.map(|stats| stats.disk_bytes() + stats.memtable_bytes).sum();
             if bytes > 0 {
@@ -140,7 +137,7 @@ impl ClusterUsage {
         in_one_step.suspended = Arc::default();
         in_one_step.transition = None;
         let mut incoming = BTreeMap::<HostId, u64>::new();
-        for keyspace in user_keyspaces(state) {
+        for keyspace in state.user_keyspaces() {
             if !self.0.values().any(|usage| usage.keyspace_bytes.contains_key(&keyspace.id)) {
                 continue;
             }

@@ -16,16 +16,16 @@ use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
+use helenus_replica::ClusterContext;
 
 use crate::completion::completion_changes;
-use crate::context::TopologyContext;
 use crate::error::{Result, TopologyError};
 use crate::paxos_repair::PaxosRepairContext;
 use crate::progress_barrier;
 
 /// Drives all operations while this node is the metadata leader, until stopped.
 pub(crate) async fn run(
-    context: &TopologyContext,
+    context: &ClusterContext,
     paxos: &PaxosRepairContext,
     bootstrap_timeout: Duration,
 ) {
@@ -72,7 +72,7 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
 }
 
 struct Leader<'a> {
-    context: &'a TopologyContext,
+    context: &'a ClusterContext,
     paxos: &'a PaxosRepairContext,
     bootstrap_timeout: Duration,
     /// The time since which each joining member has been down, as observed by this leader.

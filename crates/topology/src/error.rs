@@ -7,10 +7,11 @@ use helenus_cluster::operation::OperationId;
 use helenus_coordinator::CoordinatorError;
 use helenus_gossip::HostId;
 use helenus_platform::runtime::Stopped;
+use helenus_repair::RepairError;
 use helenus_replica::{ReplicaError, failure};
+use helenus_streaming::StreamError;
 
-use crate::repair::RepairError;
-use crate::stream::StreamError;
+use crate::paxos_repair::PaxosRepairError;
 
 pub(crate) type Result<T, E = TopologyError> = std::result::Result<T, E>;
 
@@ -41,18 +42,10 @@ pub enum TopologyError {
          cluster.bootstrap_timeout"
     )]
     GiverDown(SocketAddr),
-    #[error(
-        "the Paxos repair of keyspace {keyspace} needs a quorum of every range (unavailable \
-         nodes: {unavailable:?}): start or remove them"
-    )]
-    PaxosRepair { keyspace: String, unavailable: Vec<SocketAddr> },
-    #[error(
-        "the Paxos repair of keyspace {keyspace} did not finish on {nodes:?}, which are up: try \
-         again, and look for a fault of their disks or links in `helenus status` and their logs"
-    )]
-    PaxosRepairFailed { keyspace: String, nodes: Vec<SocketAddr> },
     #[error("streaming source has lost data to corruption: {source}")]
     IncompleteSource { host: HostId, source: StreamError },
+    #[error(transparent)]
+    PaxosRepair(#[from] PaxosRepairError),
     #[error(transparent)]
     Repair(#[from] RepairError),
     #[error(transparent)]
@@ -81,9 +74,8 @@ impl TopologyError {
             Self::TooFewSources { .. }
             | Self::SourceDown(_)
             | Self::GiverDown(_)
-            | Self::PaxosRepair { .. }
-            | Self::PaxosRepairFailed { .. }
             | Self::IncompleteSource { .. } => true,
+            Self::PaxosRepair(error) => error.is_retryable(),
             Self::Repair(error) => error.is_retryable(),
             Self::Metadata(error) => error.is_retryable(),
             Self::Stopping => false,

@@ -1,11 +1,10 @@
 //! Topology operations (bootstrap, decommission, removal, replacement, rebuild, and changes of
-//! weight or replication), the streaming that they require, cleanup, repair of data and of
-//! Paxos state, and changes of `transactional_mode`.
+//! weight or replication), the range movements that they require, cleanup, repair of Paxos
+//! state, and changes of `transactional_mode`.
 
 mod cleanup;
 mod completion;
 pub mod config;
-mod context;
 mod coverage;
 mod disk_usage;
 mod driver;
@@ -16,26 +15,19 @@ mod progress_barrier;
 mod range_movement;
 mod receiver;
 mod receiver_monitor;
-mod repair;
 mod skipped_ranges;
 mod sources;
-mod stream;
 #[cfg(test)]
 mod tests;
 mod transaction_mode;
 mod weight;
 
-pub use context::TopologyServices;
 pub use coverage::regained_ranges;
 pub use error::TopologyError;
 pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
+pub use paxos_repair::PaxosRepairError;
 pub use range_movement::{RangeMovementContext, RangeMovementDriver, StreamStatus};
 pub use receiver::{StreamingProgress, StreamingStats};
-pub use repair::{
-    RepairAge, RepairContext, RepairError, RepairRequest, RepairResponse, RepairScope,
-    RepairService, RepairSummary,
-};
-pub use stream::{Chunk as StreamChunk, StreamError, StreamRequest, StreamService};
 pub use transaction_mode::{TransactionModeContext, TransactionModeService};
 pub use weight::WeightPlanner;
 
@@ -47,11 +39,6 @@ pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     PaxosRepairResponse: paxos_repair::Response,
     GetStreamStatus: range_movement::GetStreamStatus,
     StreamStatus: StreamStatus,
-    ExchangeSequences: repair::message::ExchangeSequences,
-    SequenceHeader: repair::message::Header,
-    LocalRepairState: repair::state_file::LocalRepairState,
-    EstimateRequest: stream::message::EstimateRequest,
-    Estimates: stream::message::Estimates,
     TransactionModeRequest: transaction_mode::member::StepRequest,
     TransactionModeResponse: transaction_mode::member::StepResponse,
 ];

@@ -17,7 +17,6 @@ use helenus_request::error::{Error, Result};
 use helenus_storage::model::Token;
 
 use crate::completion::empty_target_data_center;
-use crate::coverage::user_keyspaces;
 use crate::sources::RangeReplicas;
 
 /// Returns the changes that remove the dead member `host`. They are empty if its removal is in
@@ -83,7 +82,7 @@ fn check_removal(
 ) -> Result<()> {
     let mut lost = BTreeSet::new();
     let mut without_quorum = BTreeSet::new();
-    for keyspace in user_keyspaces(state) {
+    for keyspace in state.user_keyspaces() {
         let placement = &Placement::new(state, keyspace, &member.host_id);
         for replicas in placement.end_tokens().map(|token| placement.replicas(token)) {
             let range = RangeReplicas { state, keyspace, placement, replicas };
@@ -134,7 +133,7 @@ pub fn plan_rebuild(
         return Err(Error::invalid("only a normal member can be rebuilt"));
     }
     let is_selected = |name: &str| keyspace_name.is_none_or(|selected| selected == name);
-    let keyspaces: Vec<_> = user_keyspaces(state).filter(|k| is_selected(&k.name)).collect();
+    let keyspaces: Vec<_> = state.user_keyspaces().filter(|k| is_selected(&k.name)).collect();
     if let Some(name) = keyspace_name.filter(|_| keyspaces.is_empty()) {
         return Err(Error::invalid(format!("keyspace {name} does not exist or is not replicated")));
     }
@@ -277,7 +276,7 @@ impl OperationProgress {
     ) {
         let rebuild = Some(operation).filter(|op| matches!(op.kind, OperationKind::Rebuild { .. }));
         let is_up = |host: &HostId| locator.is_member_up(host);
-        for keyspace in user_keyspaces(state) {
+        for keyspace in state.user_keyspaces() {
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
             for token in placement.end_tokens() {
                 let replicas = placement.replicas(token);

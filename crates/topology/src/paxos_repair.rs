@@ -14,12 +14,14 @@
 //! was chosen below the bound, and no further one can be chosen there.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use helenus_cluster::change::Change;
+use helenus_cluster::error::MetadataError;
 use helenus_cluster::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
@@ -29,15 +31,11 @@ use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::signal::wait_for;
-use helenus_replica::{ReplicaError, Workers, failure, paxos_table};
+use helenus_replica::{ClusterContext, ReplicaError, Workers, failure, paxos_table};
 use helenus_request::error::ErrorKind;
 use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
 use minicbor::{Decode, Encode};
-
-use crate::context::TopologyContext;
-use crate::coverage::user_keyspaces;
-use crate::error::{Result, TopologyError};
 
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 /// A stalled repair is logged after this many consecutive failures, and again after as many more.
@@ -95,9 +93,39 @@ pub(crate) struct Response {
     last_key: Option<PartitionKey>,
 }
 
+type Result<T, E = PaxosRepairError> = std::result::Result<T, E>;
+
+/// The reason that a Paxos repair was not recorded.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum PaxosRepairError {
+    #[error(
+        "the Paxos repair of keyspace {keyspace} needs a quorum of every range (unavailable \
+         nodes: {unavailable:?}): start or remove them"
+    )]
+    NoQuorum { keyspace: String, unavailable: Vec<SocketAddr> },
+    #[error(
+        "the Paxos repair of keyspace {keyspace} did not finish on {nodes:?}, which are up: try \
+         again, and look for a fault of their disks or links in `helenus status` and their logs"
+    )]
+    Unfinished { keyspace: String, nodes: Vec<SocketAddr> },
+    #[error(transparent)]
+    Metadata(#[from] MetadataError),
+}
+
+impl PaxosRepairError {
+    /// Returns whether the repair may succeed later without a restart or an upgrade.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::NoQuorum { .. } | Self::Unfinished { .. } => true,
+            Self::Metadata(error) => error.is_retryable(),
+        }
+    }
+}
+
 /// The services that Paxos repair and purging use.
 pub(crate) struct PaxosRepairContext {
-    pub(crate) topology: Arc<TopologyContext>,
+    pub(crate) cluster: Arc<ClusterContext>,
     /// Completes unresolved rounds.
     pub(crate) coordinator: Arc<Coordinator>,
     pub(crate) paxos: Arc<Paxos>,
@@ -115,12 +143,12 @@ pub(crate) fn register_verbs(context: &Arc<PaxosRepairContext>, verbs: &VerbRegi
 }
 
 async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Response, ReplicaError> {
-    context.topology.replica.catch_up(request.epoch, STATUS_TIMEOUT).await?;
-    let state = context.topology.metadata().state();
+    context.cluster.replica.catch_up(request.epoch, STATUS_TIMEOUT).await?;
+    let state = context.cluster.metadata().state();
     let store = &context.paxos.store;
     let mut response =
-        Response { now_micros: context.topology.clock.wall_micros(), ..Response::default() };
-    for keyspace in user_keyspaces(&state).map(|keyspace| keyspace.id) {
+        Response { now_micros: context.cluster.clock.wall_micros(), ..Response::default() };
+    for keyspace in state.user_keyspaces().map(|keyspace| keyspace.id) {
         let bounds = store.bounds(&state, keyspace);
         response.ceilings.extend(bounds.oldest_unrepaired().map(|_| (keyspace, bounds.ceiling)));
         response.incomplete.extend(bounds.is_incomplete().then_some(keyspace));
@@ -132,7 +160,7 @@ async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Respons
         store.raise_floor(*keyspace, *bound).await?;
     }
     let paxos = context.paxos.clone();
-    let locator = context.topology.locator.clone();
+    let locator = context.cluster.locator.clone();
     let scan = move || {
         let mut rounds = Vec::new();
         let mut rows = 0;
@@ -156,7 +184,7 @@ async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Respons
     let (rounds, (last_key, position)) =
         context.workers.disk().run(scan).await.map_err(ReplicaError::Pool)??;
     // The commits that the scan saw must survive a power loss.
-    context.topology.replica.wait_until_durable(position).await?;
+    context.cluster.replica.wait_until_durable(position).await?;
     let run_round = |(partition, scope, bound): (Partition, Scope, Ballot)| async move {
         (partition.keyspace, context.coordinator.resolve_paxos(partition, scope, bound).await)
     };
@@ -216,7 +244,7 @@ impl<'a> Session<'a> {
             is_forced,
         };
         let hosts = state.members.active().map(|member| member.host_id);
-        let hosts: Vec<HostId> = hosts.filter(|host| context.topology.is_up(host)).collect();
+        let hosts: Vec<HostId> = hosts.filter(|host| context.cluster.is_up(host)).collect();
         let request = Request { epoch: state.required_epoch(), ..Request::default() };
         let responses = join_all(hosts.iter().map(|host| session.call(*host, &request))).await;
         let responses = hosts.into_iter().zip(responses);
@@ -228,16 +256,16 @@ impl<'a> Session<'a> {
     async fn call(&self, host: HostId, request: &Request) -> Option<Response> {
         let timeout = if request.bounds.is_empty() { STATUS_TIMEOUT } else { RESOLVE_TIMEOUT };
         let address = self.state.members.get(&host)?.internode_address;
-        let result = if host == self.context.topology.metadata().host_id() {
+        let result = if host == self.context.cluster.metadata().host_id() {
             let serve = self
                 .context
-                .topology
+                .cluster
                 .tasks
                 .runtime()
                 .timeout(timeout, serve(self.context, request.clone()));
             serve.await?.map_err(|error| error.to_string())
         } else {
-            let internode = self.context.topology.internode.as_ref()?;
+            let internode = self.context.cluster.internode.as_ref()?;
             let target = Target { address, host_id: Some(host) };
             let response =
                 internode.call(&target, request.clone(), internode.deadline(timeout), None);
@@ -265,7 +293,7 @@ impl<'a> Session<'a> {
     /// Returns whether the participants intersect every quorum of a keyspace, globally and in each
     /// data center. With `only_moved`, considers only the quorums that the transition changes.
     fn covers(&self, keyspace: KeyspaceId, only_moved: bool) -> bool {
-        let Ok(placement) = self.context.topology.locator.placement(self.state, keyspace) else {
+        let Ok(placement) = self.context.cluster.locator.placement(self.state, keyspace) else {
             return true;
         };
         let group_is_covered = |factor: usize,
@@ -275,7 +303,7 @@ impl<'a> Session<'a> {
             nodes.retain(|node| {
                 data_center.is_none_or(|name| node.data_center == *name)
                     && !self.state.members.is_being_removed(&node.host_id)
-                    && (!self.is_forced || self.context.topology.is_up(&node.host_id))
+                    && (!self.is_forced || self.context.cluster.is_up(&node.host_id))
             });
             let statuses = || nodes.iter().filter_map(|node| self.participants.get(&node.host_id));
             let complete = statuses().filter(|status| !status.incomplete.contains(&keyspace));
@@ -395,7 +423,7 @@ impl<'a> Session<'a> {
                 ballot: bound.0,
             };
             let changes = |_: &ClusterState| bounds.iter().map(change).collect();
-            self.context.topology.commit_if_ring_unchanged(self.state.ring_epoch, changes).await?;
+            self.context.cluster.commit_if_ring_unchanged(self.state.ring_epoch, changes).await?;
             self.context.paxos.metrics.repairs.increment();
         }
         self.check(requested.into_keys().find(|keyspace| !bounds.contains_key(keyspace)))
@@ -403,7 +431,7 @@ impl<'a> Session<'a> {
 
     fn check(&self, failed: Option<KeyspaceId>) -> Result<()> {
         let Some(keyspace) =
-            user_keyspaces(self.state).find(|keyspace| Some(keyspace.id) == failed)
+            self.state.user_keyspaces().find(|keyspace| Some(keyspace.id) == failed)
         else {
             return Ok(());
         };
@@ -411,7 +439,7 @@ impl<'a> Session<'a> {
         let mut nodes = Vec::new();
         for member in self.state.members.active() {
             let host = &member.host_id;
-            if !self.context.topology.is_up(host) {
+            if !self.context.cluster.is_up(host) {
                 unavailable.push(member.internode_address);
             } else if !self.participants.contains_key(host) || self.failed_hosts.contains(host) {
                 nodes.push(member.internode_address);
@@ -419,9 +447,9 @@ impl<'a> Session<'a> {
         }
         let keyspace = keyspace.name.clone();
         if unavailable.is_empty() {
-            return Err(TopologyError::PaxosRepairFailed { keyspace, nodes });
+            return Err(PaxosRepairError::Unfinished { keyspace, nodes });
         }
-        Err(TopologyError::PaxosRepair { keyspace, unavailable })
+        Err(PaxosRepairError::NoQuorum { keyspace, unavailable })
     }
 }
 
@@ -434,16 +462,16 @@ pub(crate) async fn repair_before_transition_ends(
     state: &Arc<ClusterState>,
 ) -> Result<()> {
     let session = Session::begin(context, state).await;
-    let keyspaces = user_keyspaces(state).filter(|keyspace| !keyspace.tables.is_empty());
+    let keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
     session.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !session.covers(*id, true)))?;
     let mut bounds = session.ceilings();
     bounds.retain(|keyspace, _| {
-        let placement = context.topology.locator.placement(state, *keyspace);
+        let placement = context.cluster.locator.placement(state, *keyspace);
         placement.is_ok_and(|placement| {
             placement.ranges().iter().any(|range| range.replicas.previous.is_some())
         })
     });
-    let now = context.topology.clock.wall_micros();
+    let now = context.cluster.clock.wall_micros();
     let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
     if let Some(seconds) = lead.filter(|seconds| *seconds > SKEW_WARNING_SECONDS) {
         tracing::warn!(
@@ -480,7 +508,7 @@ pub(crate) async fn repair_all_old_ballots(
     state: &Arc<ClusterState>,
 ) -> Result<()> {
     let session = Session::begin(context, state).await;
-    let keyspaces = user_keyspaces(state).filter(|keyspace| !keyspace.tables.is_empty());
+    let keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
     session.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !session.covers(*id, false)))?;
     repair_old_ballots_in(session).await
 }
@@ -511,15 +539,15 @@ async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
 
 /// Runs periodic repairs while this node is the metadata leader, until stopped.
 pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
-    let metadata = context.topology.metadata();
+    let metadata = context.cluster.metadata();
     let mut failures = 0_u32;
-    while context.topology.tasks.sleep(REPAIR_INTERVAL).await.is_ok() {
+    while context.cluster.tasks.sleep(REPAIR_INTERVAL).await.is_ok() {
         let state = metadata.state();
         if metadata.raft_status().role != Role::Leader || state.transition.is_some() {
             continue;
         }
         let Ok(result) =
-            context.topology.tasks.unless_stopped(repair_old_ballots(context, &state)).await
+            context.cluster.tasks.unless_stopped(repair_old_ballots(context, &state)).await
         else {
             return;
         };
@@ -535,27 +563,27 @@ pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
 /// Purges this node's Paxos state after each repair, until stopped. Blocks on disk I/O.
 pub(crate) async fn run_purge(context: &PaxosRepairContext) {
     loop {
-        let metadata = context.topology.metadata();
+        let metadata = context.cluster.metadata();
         let state = metadata.state();
         let changed =
             metadata.signal().wait_until(|| metadata.state().has_paxos_repairs_since(&state));
-        let Ok(result) = context.topology.tasks.unless_stopped(purge(context)).await else {
+        let Ok(result) = context.cluster.tasks.unless_stopped(purge(context)).await else {
             return;
         };
         if let Err(error) = result {
             tracing::debug!(%error, "cannot purge Paxos state, retrying");
         }
-        if context.topology.tasks.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
+        if context.cluster.tasks.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
             return;
         }
     }
 }
 
 async fn purge(context: &PaxosRepairContext) -> Result<(), ReplicaError> {
-    let engine = context.topology.replica.engine();
+    let engine = context.cluster.replica.engine();
     let store = &context.paxos.store;
-    store.recover_from_corruption(context.topology.clock.wall_micros()).await?;
-    if !store.purge(&context.topology.metadata().state()).await? {
+    store.recover_from_corruption(context.cluster.clock.wall_micros()).await?;
+    if !store.purge(&context.cluster.metadata().state()).await? {
         return Ok(());
     }
     let table = Some(paxos_table::TABLE);

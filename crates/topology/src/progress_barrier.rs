@@ -8,15 +8,15 @@ use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
+use helenus_replica::ClusterContext;
 
-use crate::context::TopologyContext;
 use crate::coverage::is_transition_complete;
 use crate::error::Result;
 use crate::paxos_repair::{self, PaxosRepairContext};
 
 /// Ends the transition that began at `start_epoch`, if enough previous replicas have observed it.
 pub(crate) async fn try_complete(
-    context: &TopologyContext,
+    context: &ClusterContext,
     paxos: &PaxosRepairContext,
     state: &Arc<ClusterState>,
     start_epoch: u64,

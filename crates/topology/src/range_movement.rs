@@ -33,6 +33,8 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use futures_util::future::{Either, join_all, select};
+use helenus_streaming::StreamService;
+use helenus_repair::RepairService;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
@@ -48,7 +50,7 @@ use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
-use helenus_replica::Workers;
+use helenus_replica::{ClusterContext, Workers};
 use helenus_schema::Keyspace;
 use helenus_schema::Table;
 use minicbor::{Decode, Encode};
@@ -56,14 +58,10 @@ use parking_lot::Mutex;
 
 use crate::cleanup::Cleanup;
 use crate::config::RangeMovementConfig;
-use crate::context::{TopologyContext, TopologyServices};
-use crate::coverage::user_keyspaces;
 use crate::disk_usage::DiskUsageService;
 use crate::error::{Result, TopologyError};
 use crate::paxos_repair::PaxosRepairContext;
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
-use crate::repair::RepairService;
-use crate::stream::StreamService;
 use crate::weight::WeightPlanner;
 
 const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -117,7 +115,7 @@ const GOSSIP_SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Dependencies of the [`RangeMovementDriver`].
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct RangeMovementContext {
-    pub services: TopologyServices,
+    pub services: ClusterContext,
     pub coordinator: Arc<Coordinator>,
     pub hints: Arc<Hints>,
     pub paxos: Arc<Paxos>,
@@ -130,7 +128,7 @@ pub struct RangeMovementContext {
 
 /// Drives the range movements that involve this node.
 pub struct RangeMovementDriver {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     /// Closed and drained before this node leaves.
     coordinator: Arc<Coordinator>,
     hints: Arc<Hints>,
@@ -206,9 +204,9 @@ impl RangeMovementDriver {
             repair,
             available_bytes,
         } = context;
-        let context = Arc::new(TopologyContext::new(services));
+        let context = Arc::new(services);
         let paxos_repair = PaxosRepairContext {
-            topology: context.clone(),
+            cluster: context.clone(),
             coordinator: coordinator.clone(),
             paxos,
             workers,
@@ -515,7 +513,7 @@ impl RangeMovementDriver {
         }
         let locator = &self.context.locator;
         let mut placements =
-            user_keyspaces(state).filter_map(|k| locator.placement(state, k.id).ok());
+            state.user_keyspaces().filter_map(|k| locator.placement(state, k.id).ok());
         placements.any(|placement| placement.is_local_receiver())
     }
 
@@ -559,7 +557,7 @@ impl RangeMovementDriver {
             };
             self.wait_until(|state| {
                 self.is_forced(state)
-                    || user_keyspaces(state).any(|keyspace| lacks_quorum(state, keyspace))
+                    || state.user_keyspaces().any(|keyspace| lacks_quorum(state, keyspace))
             })
             .await;
             context.tasks.runtime().sleep(FORCED_OUTBOX_DRAIN_TIMEOUT).await;
@@ -601,7 +599,7 @@ impl RangeMovementDriver {
 /// Stops coordinating writes and waits for those in flight, so that any hints they create can be
 /// transferred.
 pub(crate) async fn drain_writes(
-    context: &TopologyContext,
+    context: &ClusterContext,
     coordinator: &Coordinator,
 ) -> Result<()> {
     let Some(drain_time) = coordinator.close() else { return Ok(()) };

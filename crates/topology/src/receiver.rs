@@ -25,19 +25,19 @@ use helenus_cluster::state::ClusterState;
 use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
+use helenus_repair::RepairService;
+use helenus_replica::ClusterContext;
 use helenus_schema::{Keyspace, Table, TableSource};
 use helenus_storage::TableSpan;
 use helenus_storage::model::{TableId, Token};
+use helenus_streaming::StreamService;
 use parking_lot::Mutex;
 
 use crate::cleanup::wait_for_cleanup;
-use crate::context::TopologyContext;
-use crate::coverage::user_keyspaces;
 use crate::error::{Result, TopologyError};
-use crate::repair::RepairService;
 use crate::sources::RangeReplicas;
-use crate::stream::StreamService;
 
 /// Larger batches yield fewer SSTables, but more is repeated after a failure.
 const BATCH_RANGES_MAX: usize = 8;
@@ -140,7 +140,7 @@ fn stored_tables(keyspace: &Keyspace) -> impl Iterator<Item = &Arc<Table>> {
 
 /// Streams the ranges that this node gains or rebuilds.
 pub(crate) struct RangeReceiver {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     streams: Arc<StreamService>,
     repair: Arc<RepairService>,
     /// How long to wait for a giver that is down.
@@ -154,7 +154,7 @@ pub(crate) struct RangeReceiver {
 
 impl RangeReceiver {
     pub(crate) fn new(
-        context: Arc<TopologyContext>,
+        context: Arc<ClusterContext>,
         streams: Arc<StreamService>,
         repair: Arc<RepairService>,
         giver_timeout: Duration,
@@ -227,7 +227,7 @@ impl RangeReceiver {
         let is_up = |h: &HostId| self.context.is_up(h);
         let mut plan = Plan::default();
         let mut assigned_widths = BTreeMap::<HostId, u128>::new();
-        for keyspace in user_keyspaces(state).filter(|k| stored_tables(k).next().is_some()) {
+        for keyspace in state.user_keyspaces().filter(|k| stored_tables(k).next().is_some()) {
             let locator = &self.context.locator;
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
             let key =
@@ -337,7 +337,27 @@ impl RangeReceiver {
         if changes.is_empty() {
             return Ok(());
         }
-        self.context.commit_with_retry(*ring_epoch, task, |_| changes.clone()).await
+        self.commit_with_retry(*ring_epoch, task, |_| changes.clone()).await
+    }
+
+    /// Like [`ClusterContext::commit_if_ring_unchanged`], but waits for a metadata majority.
+    async fn commit_with_retry(
+        &self,
+        ring_epoch: u64,
+        task: &Task,
+        changes: impl Fn(&ClusterState) -> Vec<Change> + Send + Sync,
+    ) -> Result<()> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.context.commit_if_ring_unchanged(ring_epoch, &changes).await {
+                Err(error) if error.is_retryable() => task.set_waiting(Some(error.to_string())),
+                outcome => {
+                    task.set_waiting(None);
+                    return Ok(outcome?);
+                }
+            }
+            self.context.tasks.sleep(backoff.next_delay()).await?;
+        }
     }
 
     /// Runs `transfer`, and fails as soon as one of the sources is marked down.

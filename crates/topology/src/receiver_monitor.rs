@@ -13,8 +13,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::suspension;
 use helenus_gossip::HostId;
 use helenus_platform::signal::wait_for;
+use helenus_replica::ClusterContext;
 
-use crate::context::TopologyContext;
 use crate::error::Result;
 use crate::operations::address;
 
@@ -23,7 +23,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const ADMISSION_DELAY: Duration = Duration::from_secs(3);
 
 /// Monitors the receivers while this node is the metadata leader. Never returns.
-pub(crate) async fn run(context: &TopologyContext, timeout: Duration) {
+pub(crate) async fn run(context: &ClusterContext, timeout: Duration) {
     let metadata = context.metadata();
     let moving_state = || {
         let state = metadata.state();
@@ -53,7 +53,7 @@ pub(crate) async fn run(context: &TopologyContext, timeout: Duration) {
 
 /// One leader's observations. Times are monotonic.
 struct ReceiverMonitor<'a> {
-    context: &'a TopologyContext,
+    context: &'a ClusterContext,
     timeout: Duration,
     /// The receivers at `epoch`.
     receivers: BTreeSet<HostId>,

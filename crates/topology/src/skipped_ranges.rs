@@ -12,9 +12,8 @@ use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::suspension::SkippedRanges;
 use helenus_gossip::HostId;
+use helenus_replica::ClusterContext;
 
-use crate::context::TopologyContext;
-use crate::coverage::user_keyspaces;
 use crate::error::TopologyError;
 
 /// Completing a range notifies no signal.
@@ -24,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// streaming in `before`.
 pub(crate) fn plan(before: &ClusterState, after: &ClusterState, host: HostId) -> Vec<Change> {
     let mut changes = Vec::new();
-    for keyspace in user_keyspaces(after) {
+    for keyspace in after.user_keyspaces() {
         let old = Placement::new(before, keyspace, &host);
         let new = Placement::new(after, keyspace, &host);
         let (Some(old_index), Some(new_index)) = (old.local_index(), new.local_index()) else {
@@ -62,14 +61,14 @@ pub(crate) fn plan(before: &ClusterState, after: &ClusterState, host: HostId) ->
 }
 
 /// Removes the records of this node's skipped ranges once it has repaired them. Never returns.
-pub(crate) async fn report_repairs(context: &TopologyContext) {
+pub(crate) async fn report_repairs(context: &ClusterContext) {
     let metadata = context.metadata();
     let host = metadata.host_id();
     let engine = context.replica.engine();
     let plan = |state: &ClusterState| {
         let mut changes = Vec::new();
         for ranges in state.skipped_since(host, 0) {
-            let keyspace = user_keyspaces(state).filter(|keyspace| keyspace.id == ranges.keyspace);
+            let keyspace = state.user_keyspaces().filter(|keyspace| keyspace.id == ranges.keyspace);
             let mut tables = keyspace.flat_map(|keyspace| keyspace.tables.values());
             if tables.all(|table| engine.incomplete_ranges(table.id).is_empty()) {
                 changes.push(Change::SkippedRangesRepaired(ranges.clone()));

@@ -11,7 +11,6 @@ use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime, Supervisor};
 use helenus_storage::{Engine, Options};
 
-use crate::context::{TopologyContext, TopologyServices};
 use crate::error::TopologyError;
 use crate::range_movement::{RetryState, drain_writes};
 use helenus_cluster::fixtures::member;
@@ -23,13 +22,13 @@ use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::{CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_internode::RequestError;
-use helenus_replica::{Workers, WriteWaitQueue};
+use helenus_replica::{ClusterContext, Workers, WriteWaitQueue};
 use helenus_storage::model::counter::CounterId;
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a single node's context and its simulated clock, whose monotonic time starts at zero.
-fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>, Coordinator) {
+fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<ClusterContext>, Coordinator) {
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let (disk, random) = (Arc::new(MemoryDisk::default()), Arc::new(SeededRandom::new(1)));
@@ -63,13 +62,13 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<TopologyContext>, Coordin
         view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(&Default::default()),
     };
     let coordinator = Coordinator::new(services, Timeouts::default(), None);
-    let context = TopologyContext::new(TopologyServices {
+    let context = ClusterContext {
         replica,
         locator,
         internode: None,
         clock: clock.clone(),
         tasks: Supervisor::nested(Arc::new(runtime.clone())),
-    });
+    };
     (clock, runtime, Arc::new(context), coordinator)
 }
 
@@ -102,12 +101,14 @@ fn stop_interrupts_drain_at_any_point() {
 #[test]
 fn transient_failures_back_off_and_permanent_ones_use_fixed_delay() {
     let peer = ([10, 0, 0, 2], 7000).into();
-    let transient =
-        TopologyError::Stream(crate::StreamError::Request { peer, source: RequestError::Timeout });
+    let transient = TopologyError::Stream(helenus_streaming::StreamError::Request {
+        peer,
+        source: RequestError::Timeout,
+    });
     let mut backoff = RetryState::default();
     let delays = [(); 5].map(|()| backoff.on_failure(&transient, None).as_secs());
     assert_eq!(delays, [1, 2, 4, 8, 8]);
-    let permanent = TopologyError::Stream(crate::StreamError::InvalidResponse {
+    let permanent = TopologyError::Stream(helenus_streaming::StreamError::InvalidResponse {
         peer,
         reason: "no progress".to_owned(),
     });

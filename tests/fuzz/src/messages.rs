@@ -16,10 +16,11 @@ use helenus_encoding::{self as encoding, Codec};
 use helenus_internode::{Payload, Verb};
 use helenus_platform::meter::Meter;
 use helenus_query::{AggregateRequest, AggregateResponse, Prepared, validate_partial_aggregate};
+use helenus_repair::{RepairRequest, RepairResponse};
 use helenus_replica::outbox::OutboxEntry;
 use helenus_replica::read_message::{self, ReadRequest, ReadResponse};
 use helenus_replica::{batchlog, mutation_message};
-use helenus_topology::{RepairRequest, RepairResponse, StreamChunk, StreamRequest};
+use helenus_streaming::{StreamChunk, StreamRequest};
 
 use crate::fixture::Fixture;
 use crate::pages::parse_hex_example;
@@ -117,6 +118,8 @@ static TYPES: LazyLock<Vec<Codec>> = LazyLock::new(|| {
         helenus_backup::CODECS,
         helenus_coordinator::CODECS,
         helenus_node::CODECS,
+        helenus_repair::CODECS,
+        helenus_streaming::CODECS,
         helenus_topology::CODECS,
     ];
     [DERIVED, &private.concat()].concat()

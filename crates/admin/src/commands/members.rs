@@ -12,9 +12,9 @@ use helenus_gossip::{EndpointView, HostId};
 use helenus_node::config::Config;
 use helenus_node::managed::{ClockSkews, LocalStore, ManagedServices, Membership};
 use helenus_node::reports::{application_states, schema_version_at};
+use helenus_repair::RepairAge;
 use helenus_request::PARTITIONER;
 use helenus_schema::{Keyspace, KeyspaceKind};
-use helenus_topology::RepairAge;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use helenus_gossip::HostId;
 use helenus_node::managed::ManagedServices;
-use helenus_topology::{RepairAge, RepairScope, RepairSummary};
+use helenus_repair::{RepairAge, RepairScope, RepairSummary};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;

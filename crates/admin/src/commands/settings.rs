@@ -27,15 +27,24 @@ const ROOT_LOGGER: &str = "ROOT";
 
 /// nodetool's components, and the modules that correspond to them.
 const COMPONENTS: &[(&str, &[&str])] = &[
-    ("bootstrap", &["helenus_cluster", "helenus_node::cluster", "helenus_topology"]),
+    (
+        "bootstrap",
+        &[
+            "helenus_cluster",
+            "helenus_node::cluster",
+            "helenus_repair",
+            "helenus_streaming",
+            "helenus_topology",
+        ],
+    ),
     ("compaction", &["helenus_storage", "helenus_node::maintenance"]),
     (
         "cql",
         &["helenus_coordinator", "helenus_node::handler", "helenus_query", "helenus_transport"],
     ),
-    ("repair", &["helenus_topology::repair"]),
+    ("repair", &["helenus_repair"]),
     ("ring", &["helenus_cluster", "helenus_gossip", "helenus_node::cluster"]),
-    ("streaming", &["helenus_topology"]),
+    ("streaming", &["helenus_repair", "helenus_streaming", "helenus_topology"]),
 ];
 
 /// Reads the configuration again and applies its mutable keys.

@@ -468,6 +468,6 @@ impl Command for SetStreamThroughput {
     }
 }
 
-fn require_streams(node: &ManagedServices) -> Result<&helenus_topology::StreamService> {
+fn require_streams(node: &ManagedServices) -> Result<&helenus_streaming::StreamService> {
     Ok(&node.replication.as_ref().ok_or(AdminError::StreamingUnavailable)?.streams)
 }

@@ -14,7 +14,7 @@ use minicbor::{Decode, Encode};
 
 use super::replay;
 use super::timeline::{ArchiveBase, Chunk, Timeline, Window, apply_event};
-use crate::backup::{user_keyspaces, user_tables};
+use crate::backup::{user_tables};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::manifest::{Manifest, with_views};
@@ -303,7 +303,7 @@ impl Source {
 fn advance_manifest(manifest: &mut Manifest, state: &ClusterState, base_epoch: u64) {
     let backed_up = std::mem::take(&mut manifest.keyspaces);
     let tables = with_views(state, &user_tables(state));
-    for keyspace in user_keyspaces(state) {
+    for keyspace in state.user_keyspaces() {
         manifest.add_keyspace(state, keyspace, &tables);
     }
     // The SSTables were replicated as at the time of the backup.

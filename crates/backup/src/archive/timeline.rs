@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName};
 use super::{micros, object};
-use crate::backup::user_keyspaces;
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::manifest::{Manifest, has_required_replicas};
@@ -322,7 +321,7 @@ impl Timeline {
             return true;
         }
         let mut placements = SharedPlacements::new(state, HostId::NIL);
-        let mut keyspaces = user_keyspaces(state).filter(|keyspace| !keyspace.tables.is_empty());
+        let mut keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
         keyspaces.all(|keyspace| has_required_replicas(&placements.get(keyspace), &archived))
     }
 }

@@ -13,7 +13,8 @@ use helenus_config::format::{
 use helenus_config::units::{HOUR, SECOND, TIB};
 use helenus_config::{AutoSize, Nested, Secret, key};
 use helenus_coordinator::config::HintConfig;
-use helenus_topology::config::{RangeMovementConfig, StreamConfig};
+use helenus_streaming::config::StreamConfig;
+use helenus_topology::config::RangeMovementConfig;
 use ipnet::IpNet;
 
 use super::memory::SEND_QUEUE_BYTES_MIN;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use helenus_repair::{RepairScope, RepairService};
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
@@ -19,7 +20,6 @@ use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 
 use super::{Progress, TransactionModeService};
-use crate::repair::{RepairScope, RepairService};
 
 /// The longest wait within one request, so that a slow table hardly delays the others.
 const WAIT_MAX: Duration = Duration::from_millis(500);

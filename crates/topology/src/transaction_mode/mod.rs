@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
+use helenus_repair::RepairService;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::raft::Role;
@@ -32,14 +33,12 @@ use helenus_internode::Target;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::Signal;
-use helenus_replica::Workers;
+use helenus_replica::{ClusterContext, Workers};
 use helenus_storage::model::{KeyspaceId, TableId};
 use parking_lot::Mutex;
 
 use self::member::{RepairRun, Step, StepRequest};
-use crate::context::{TopologyContext, TopologyServices};
 use crate::paxos_repair::{self, PaxosRepairContext};
-use crate::repair::RepairService;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(2));
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -55,7 +54,7 @@ type Progress<T = ()> = Result<T, String>;
 /// Dependencies of the [`TransactionModeService`]. Without peers, `repair` is `None`.
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct TransactionModeContext {
-    pub services: TopologyServices,
+    pub services: ClusterContext,
     pub coordinator: Arc<Coordinator>,
     pub paxos: Arc<Paxos>,
     pub workers: Arc<Workers>,
@@ -65,7 +64,7 @@ pub struct TransactionModeContext {
 
 /// Enables and disables transactions on tables, and resolves them before a table is dropped.
 pub struct TransactionModeService {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     paxos_repair: PaxosRepairContext,
     repair: Option<Arc<RepairService>>,
     task_registry: Arc<TaskRegistry>,
@@ -99,10 +98,10 @@ impl TransactionModeService {
     /// Creates the service.
     pub fn new(context: TransactionModeContext) -> Arc<TransactionModeService> {
         let TransactionModeContext { coordinator, paxos, workers, .. } = context;
-        let topology = Arc::new(TopologyContext::new(context.services));
+        let cluster = Arc::new(context.services);
         Arc::new(TransactionModeService {
-            context: topology.clone(),
-            paxos_repair: PaxosRepairContext { topology, coordinator, paxos, workers },
+            context: cluster.clone(),
+            paxos_repair: PaxosRepairContext { cluster, coordinator, paxos, workers },
             repair: context.repair,
             task_registry: context.task_registry,
             repair_runs: Mutex::default(),

@@ -19,14 +19,15 @@
 
 mod availability;
 mod comparison;
+pub mod config;
 mod error;
 mod job;
-pub(crate) mod message;
+mod message;
 mod missed_writes;
 mod participant;
 mod scheduler;
 mod session;
-pub(crate) mod state_file;
+mod state_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -54,6 +55,7 @@ use helenus_replica::LocalReplica;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{TableId, Token};
 use helenus_storage::{Engine, ScanOptions, TableSpan};
+use helenus_streaming::StreamService;
 use helenus_telemetry::{Counter, Registry};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -64,15 +66,21 @@ pub use self::error::RepairError;
 use self::error::Result;
 use self::job::{
     RepairJob, RepairKind, ReplicatedRange, Tokens, intersection, replicated_ranges, stored_tables,
-    table_name, user_keyspaces,
+    table_name,
 };
 use self::message::{ExchangeSequences, Header, Request, Response};
 pub use self::message::{RepairRequest, RepairResponse};
 use self::scheduler::Scheduler;
 use self::session::RepairSession;
 use self::state_file::RepairStateFile;
-use crate::StreamService;
 use crate::config::RepairConfig;
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
+    ExchangeSequences: message::ExchangeSequences,
+    SequenceHeader: message::Header,
+    LocalRepairState: state_file::LocalRepairState,
+];
 
 const SCAN_THREADS: usize = 2;
 const SCAN_QUEUE_CAPACITY: usize = 256;
@@ -307,7 +315,7 @@ impl RepairService {
         let state = self.metadata().state();
         let mut jobs = Vec::new();
         let selected: TableSet = scope.tables.iter().map(|table| table.id).collect();
-        for keyspace in user_keyspaces(&state) {
+        for keyspace in state.user_keyspaces() {
             let ranges = self.select_ranges(replicated_ranges(self, &state, keyspace), scope);
             let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
             jobs.extend(job::jobs(self, &tables.intersection(&selected), &ranges));
@@ -422,7 +430,7 @@ impl RepairService {
     pub fn repair_ages(&self, member: Option<HostId>) -> BTreeMap<HostId, RepairAge> {
         let state = self.metadata().state();
         let mut ages: BTreeMap<HostId, RepairAge> = BTreeMap::new();
-        for keyspace in user_keyspaces(&state) {
+        for keyspace in state.user_keyspaces() {
             let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
             for mut range in replicated_ranges(self, &state, keyspace) {
                 range.natural.retain(|host| member.is_none_or(|member| member == *host));
@@ -455,7 +463,7 @@ impl RepairService {
     pub fn table_repair_ages(&self) -> Vec<RepairAge> {
         let state = self.metadata().state();
         let mut ages = BTreeMap::new();
-        for keyspace in user_keyspaces(&state) {
+        for keyspace in state.user_keyspaces() {
             let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
             let ranges = replicated_ranges(self, &state, keyspace);
             let tokens: Vec<Tokens> = ranges.iter().map(|range| range.tokens).collect();

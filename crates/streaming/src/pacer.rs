@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_platform::histogram::{BUCKETS, Histogram, bucket_index, bucket_upper_bound};
+use helenus_replica::ClusterContext;
 use helenus_telemetry::LatencyHistogram;
 use parking_lot::Mutex;
 
 use super::message::CHUNK_BYTES_MAX;
-use crate::context::TopologyContext;
 
 const MIB: f64 = 1_048_576.0;
 /// Rates are in bytes per second. The minimum guarantees progress under any load. A receiver
@@ -54,12 +54,12 @@ const BASELINE_SAMPLES_MAX: u64 = 2_000;
 const REQUESTS_PER_SECOND_MIN: f64 = 50.0;
 
 pub(super) struct Pacer {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     controller: Mutex<Controller>,
 }
 
 impl Pacer {
-    pub(super) fn new(context: Arc<TopologyContext>) -> Pacer {
+    pub(super) fn new(context: Arc<ClusterContext>) -> Pacer {
         Pacer { context, controller: Mutex::new(Controller::new()) }
     }
 

@@ -15,8 +15,9 @@
 //!
 //! The messages are specified in `docs/format/stream.md`.
 
+pub mod config;
 mod ingest_guard;
-pub(crate) mod message;
+mod message;
 mod pacer;
 mod receiver;
 mod sender;
@@ -29,18 +30,24 @@ use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
 use helenus_platform::pool::BlockingPool;
+use helenus_replica::ClusterContext;
 use helenus_storage::TableSpan;
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_telemetry::{LatencyHistogram, Registry};
 
 use crate::config::StreamConfig;
-use crate::context::{TopologyContext, TopologyServices};
-pub use message::{Chunk, StreamRequest};
 use message::{EstimateRequest, Purpose};
+pub use message::{StreamChunk, StreamRequest};
 use pacer::Pacer;
 pub use receiver::StreamError;
 use receiver::StreamReceiver;
 use sender::StreamSender;
+
+/// The codecs of this crate's private messages and records, for their pinned examples.
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
+    EstimateRequest: message::EstimateRequest,
+    Estimates: message::Estimates,
+];
 
 /// Threads that scan, write and verify streamed files. Reads keep their own pools.
 const WORKER_THREADS: usize = 4;
@@ -64,20 +71,20 @@ impl std::fmt::Debug for StreamService {
 impl StreamService {
     /// Creates the service.
     pub fn new(
-        services: TopologyServices,
+        context: ClusterContext,
         config: &StreamConfig,
         registry: &Registry,
     ) -> Arc<StreamService> {
-        let runtime = services.tasks.runtime().clone();
+        let runtime = context.tasks.runtime().clone();
         let workers = BlockingPool::new(
             &*runtime,
-            services.clock.clone(),
+            context.clock.clone(),
             "helenus-sstable",
             WORKER_THREADS,
             WORKER_QUEUE_CAPACITY,
         );
         let workers = Arc::new(workers);
-        let context = Arc::new(TopologyContext::new(services));
+        let context = Arc::new(context);
         let pacer = Arc::new(Pacer::new(context.clone()));
         let sender = StreamSender::new(
             context.clone(),
@@ -116,7 +123,7 @@ impl StreamService {
 
     /// Returns the estimated bytes of each table that `source`, a natural replica, has in ascending,
     /// disjoint token ranges. A fetch of any other table of the keyspace would find nothing.
-    pub(crate) async fn estimate(
+    pub async fn estimate(
         &self,
         source: HostId,
         keyspace: KeyspaceId,
@@ -126,7 +133,7 @@ impl StreamService {
     }
 
     /// Returns the usual size of a session under the current limit, in bytes.
-    pub(crate) fn session_bytes(&self) -> u64 {
+    pub fn session_bytes(&self) -> u64 {
         self.receiver.session_bytes()
     }
 
@@ -170,7 +177,7 @@ impl StreamService {
 
     /// Like [`StreamService::fetch_for_repair`], for a repair that will be recorded; see
     /// [`helenus_storage::Ingest::mark_as_repair`].
-    pub(crate) async fn fetch_for_recorded_repair(
+    pub async fn fetch_for_recorded_repair(
         &self,
         source: HostId,
         table: TableId,

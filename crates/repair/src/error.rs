@@ -8,8 +8,7 @@ use helenus_internode::RequestError;
 use helenus_platform::pool::PoolError;
 use helenus_platform::runtime::Stopped;
 use helenus_replica::ReplicaError;
-
-use crate::StreamError;
+use helenus_streaming::StreamError;
 
 pub(super) type Result<T> = std::result::Result<T, RepairError>;
 

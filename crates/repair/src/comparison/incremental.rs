@@ -11,9 +11,9 @@ use helenus_storage::model::Token;
 use helenus_storage::{ScanOptions, SpanBound, TableSpan, UnrepairedData};
 
 use super::{BATCH_SPANS, Comparison, LEVEL_BYTES, LevelCursor, Mismatch, token_spans};
-use crate::repair::error::{RepairError, Result};
-use crate::repair::job::{Tokens, intersection};
-use crate::repair::message::{Request, Response};
+use crate::error::{RepairError, Result};
+use crate::job::{Tokens, intersection};
+use crate::message::{Request, Response};
 
 /// Reading this much data between two partitions costs about as much as seeking past it.
 const SEEK_BYTES: f64 = 32_768.0;
@@ -21,7 +21,7 @@ const SEEK_BYTES: f64 = 32_768.0;
 impl Comparison<'_> {
     /// Compares the part of the ranges that some replica has reported as unrepaired. Calls
     /// `on_progress` with each number of ranges that it has passed.
-    pub(in crate::repair) async fn run_unrepaired(
+    pub(crate) async fn run_unrepaired(
         &self,
         tokens: &[Tokens],
         unrepaired: &UnrepairedData,

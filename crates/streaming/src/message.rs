@@ -44,7 +44,7 @@ pub struct StreamRequest {
 impl Rpc for StreamRequest {
     const VERB: Verb = Verb::StreamRange;
     const FEATURE_LEVEL: u32 = BASE_LEVEL;
-    type Response = Encoded<Chunk<'static>>;
+    type Response = Encoded<StreamChunk<'static>>;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -112,7 +112,7 @@ pub(super) struct SessionOptions {
 
 /// The next bytes of a session's current file.
 #[derive(Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Chunk<'a> {
+pub struct StreamChunk<'a> {
     #[cbor(n(0), decode_with = "encoding::bounded::<CHUNK_BYTES_MAX, _>")]
     pub(super) data: &'a ByteSlice,
     /// Set if the file ends with this chunk.
@@ -142,12 +142,13 @@ fn decode_chunk_bytes(
     Ok(decoder.u64()?.clamp(1, CHUNK_BYTES_MAX as u64) as usize)
 }
 
-/// Encodes a [`Chunk`] in two steps, so that its data is copied once, before its status is known.
+/// Encodes a [`StreamChunk`] in two steps, so that its data is copied once, before its status is
+/// known.
 pub(super) struct ChunkBuilder(Vec<u8>);
 
 impl ChunkBuilder {
     pub(super) fn new(data: &[u8], file_end: Option<ExportedFile>) -> ChunkBuilder {
-        let chunk = Chunk { data: data.into(), file_end, status: SessionStatus::More };
+        let chunk = StreamChunk { data: data.into(), file_end, status: SessionStatus::More };
         let mut out = Vec::with_capacity(data.len() + 64);
         encoding::encode_into(&chunk, &mut out);
         // The status is the last field.
@@ -155,7 +156,7 @@ impl ChunkBuilder {
         ChunkBuilder(out)
     }
 
-    pub(super) fn finish(mut self, status: &SessionStatus) -> Encoded<Chunk<'static>> {
+    pub(super) fn finish(mut self, status: &SessionStatus) -> Encoded<StreamChunk<'static>> {
         encoding::encode_into(status, &mut self.0);
         Encoded::from_bytes(self.0)
     }
@@ -186,7 +187,7 @@ mod tests {
         assert!(decode(1, SPANS_MAX + 1).is_err());
         let oversized =
             ChunkBuilder::new(&vec![0; CHUNK_BYTES_MAX + 1], None).finish(&SessionStatus::More);
-        assert!(encoding::decode::<Chunk<'_>>(&oversized).is_err());
+        assert!(encoding::decode::<StreamChunk<'_>>(&oversized).is_err());
     }
 
     #[test]
@@ -219,11 +220,12 @@ mod tests {
             let file_end = Some(ExportedFile::Whole);
             let bytes = ChunkBuilder::new(b"data", file_end).finish(&status);
             assert_eq!(
-                encoding::decode::<Chunk<'_>>(&bytes),
-                Ok(Chunk { data: b"data".as_slice().into(), file_end, status })
+                encoding::decode::<StreamChunk<'_>>(&bytes),
+                Ok(StreamChunk { data: b"data".as_slice().into(), file_end, status })
             );
             assert!(
-                (0..bytes.len()).all(|end| encoding::decode::<Chunk<'_>>(&bytes[..end]).is_err())
+                (0..bytes.len())
+                    .all(|end| encoding::decode::<StreamChunk<'_>>(&bytes[..end]).is_err())
             );
         }
     }

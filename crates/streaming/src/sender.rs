@@ -9,7 +9,7 @@ use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
-use helenus_replica::{ReplicaError, failure};
+use helenus_replica::{ClusterContext, ReplicaError, failure};
 use helenus_schema::TableSource;
 use helenus_storage::model::{SsTableId, TableId, Token};
 use helenus_storage::{ErrorKind, ExportMode, RangeExport, TableSpan};
@@ -17,11 +17,10 @@ use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
 use super::message::{
-    Chunk, ChunkBuilder, EstimateRequest, Estimates, Purpose, RequestKind, SessionOptions,
-    SessionStatus, StreamRequest, WINDOW,
+    ChunkBuilder, EstimateRequest, Estimates, Purpose, RequestKind, SessionOptions, SessionStatus,
+    StreamChunk, StreamRequest, WINDOW,
 };
 use super::pacer::Pacer;
-use crate::context::TopologyContext;
 
 /// Each session holds its memtables, a block of each overlapping SSTable and a window of chunks.
 const SESSIONS_MAX: usize = 32;
@@ -35,10 +34,10 @@ pub(super) const UNKNOWN_SESSION: u16 = Failure::FIRST_VERB_CODE + 21;
 
 /// The receiver, and the id that it chose for the first file.
 type SessionId = (HostId, SsTableId);
-type EncodedChunk = Encoded<Chunk<'static>>;
+type EncodedChunk = Encoded<StreamChunk<'static>>;
 
 pub(super) struct StreamSender {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
     pacer: Arc<Pacer>,
@@ -96,7 +95,7 @@ impl Drop for Turn {
 
 impl StreamSender {
     pub(super) fn new(
-        context: Arc<TopologyContext>,
+        context: Arc<ClusterContext>,
         runtime: Arc<dyn Runtime>,
         workers: Arc<BlockingPool>,
         pacer: Arc<Pacer>,

@@ -7,7 +7,7 @@ use helenus_cluster::repair_history::FullRepair;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
-use helenus_schema::{Keyspace, KeyspaceKind, Table, TableSource};
+use helenus_schema::{Keyspace, Table, TableSource};
 use helenus_storage::model::{TableId, Token};
 
 use super::RepairService;
@@ -118,10 +118,6 @@ impl RepairJob {
 
 pub(super) fn table_name(table: &Table) -> String {
     format!("{}.{}", table.keyspace, table.name)
-}
-
-pub(super) fn user_keyspaces(state: &ClusterState) -> impl Iterator<Item = &Arc<Keyspace>> {
-    state.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)
 }
 
 pub(super) fn stored_tables(keyspace: &Keyspace) -> impl Iterator<Item = &Arc<Table>> {

@@ -22,7 +22,7 @@ use helenus_storage::model::Token;
 use super::RepairService;
 use super::comparison::Mode;
 use super::error::Result;
-use super::job::{RepairJob, RepairKind, jobs, replicated_ranges, stored_tables, user_keyspaces};
+use super::job::{RepairJob, RepairKind, jobs, replicated_ranges, stored_tables};
 use super::session::RepairSession;
 
 const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -196,7 +196,7 @@ impl<'a> Scheduler<'a> {
         let service = self.service;
         let local_host = service.host_id();
         let mut coordinated = Vec::new();
-        for keyspace in user_keyspaces(state) {
+        for keyspace in state.user_keyspaces() {
             let mut ranges = replicated_ranges(service, state, keyspace);
             // Repairing a pending replica would duplicate its streams.
             ranges.retain(|range| {

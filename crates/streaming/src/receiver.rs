@@ -15,7 +15,7 @@ use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_replica::outbox::QueueId;
-use helenus_replica::{ReplicaError, failure};
+use helenus_replica::{ClusterContext, ReplicaError, failure};
 use helenus_storage::compaction::RateLimiter;
 use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
 use helenus_storage::{
@@ -25,12 +25,11 @@ use helenus_telemetry::{Counter, Registry};
 
 use super::ingest_guard::IngestGuard;
 use super::message::{
-    CHUNK_BYTES_MAX, Chunk, EstimateRequest, Purpose, RequestKind, SPANS_BYTES_TARGET,
-    SessionOptions, SessionStatus, StreamRequest, WINDOW,
+    CHUNK_BYTES_MAX, EstimateRequest, Purpose, RequestKind, SPANS_BYTES_TARGET, SessionOptions,
+    SessionStatus, StreamChunk, StreamRequest, WINDOW,
 };
 use super::pacer::Pacer;
 use super::sender::UNKNOWN_SESSION;
-use crate::context::TopologyContext;
 
 /// Includes the wait for the earlier requests of the window.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -149,7 +148,7 @@ impl StreamError {
 }
 
 pub(super) struct StreamReceiver {
-    context: Arc<TopologyContext>,
+    context: Arc<ClusterContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
     pacer: Arc<Pacer>,
@@ -198,7 +197,7 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn request(&self, kind: RequestKind) -> Call<Encoded<Chunk<'static>>> {
+    fn request(&self, kind: RequestKind) -> Call<Encoded<StreamChunk<'static>>> {
         let deadline = self.internode.deadline(REQUEST_TIMEOUT);
         self.internode.call(&self.target, StreamRequest { file: self.file, kind }, deadline, None)
     }
@@ -220,7 +219,7 @@ impl Drop for Session<'_> {
 
 impl StreamReceiver {
     pub(super) fn new(
-        context: Arc<TopologyContext>,
+        context: Arc<ClusterContext>,
         runtime: Arc<dyn Runtime>,
         workers: Arc<BlockingPool>,
         pacer: Arc<Pacer>,
@@ -459,7 +458,7 @@ impl Fetch<'_> {
         {
             let response =
                 response.await.map_err(|source| StreamError::Request { peer, source })?;
-            let chunk: Chunk<'_> =
+            let chunk: StreamChunk<'_> =
                 encoding::decode(&response).map_err(|error| invalid(error.to_string()))?;
             if requested == 0 {
                 self.task.set_waiting(None);
