@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 #![expect(clippy::disallowed_methods, reason = "reads the source tree, not the database's files")]
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// The rustfmt line width. Unbreakable text, such as a URL or an error message, may reach the hard
@@ -143,6 +144,46 @@ fn crates_depend_on_lower_layers_only() {
         }
     }
     assert_no_problems(&problems);
+}
+
+/// Returns the top-level modules that `text` names after `crate::`, outside comments and unit tests.
+fn imported_modules(text: &str) -> BTreeSet<String> {
+    let production = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let code: String = production.lines().filter_map(|line| line.split("//").next()).collect();
+    let mut modules = BTreeSet::new();
+    for path in code.split("crate::").skip(1) {
+        let items = match path.strip_prefix('{') {
+            Some(group) => group.split(';').next().unwrap().split(',').collect(),
+            None => vec![path],
+        };
+        for item in items {
+            let name = item.trim().split(|c: char| !c.is_alphanumeric() && c != '_').next();
+            modules.insert(name.unwrap().to_owned());
+        }
+    }
+    modules
+}
+
+#[test]
+fn top_level_modules_have_no_import_cycles() {
+    let sources = read_files("rs");
+    for dir in ["crates/admin/src/", "crates/backup/src/"] {
+        let mut imports: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
+        for (name, text) in sources.iter().filter(|(name, _)| !name.ends_with("/tests.rs")) {
+            let Some(path) = name.strip_prefix(dir) else { continue };
+            let module = path.split(['/', '.']).next().unwrap();
+            let others = imported_modules(text).into_iter().filter(|other| other != module);
+            imports.entry(module).or_default().extend(others);
+        }
+        // Removes the modules that import none of the remaining ones, or that none of them imports.
+        while let Some(module) = imports.keys().copied().find(|module| {
+            !imports[module].iter().any(|other| imports.contains_key(other.as_str()))
+                || !imports.values().any(|others| others.contains(*module))
+        }) {
+            imports.remove(module);
+        }
+        assert!(imports.is_empty(), "import cycle in {dir}: {imports:#?}");
+    }
 }
 
 #[test]

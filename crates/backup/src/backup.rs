@@ -15,26 +15,24 @@ use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::File;
 use helenus_platform::signal::wait_for;
-use helenus_schema::{Table};
+use helenus_schema::Table;
 use helenus_storage::model::Token;
 use helenus_storage::sstable::{BlockCache, SsTable, salvage};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::archive::timeline::ArchiveBase;
-use crate::context::{BackupContext, check_cancelled};
+use crate::context::{BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{FileEntry, Manifest, NodeEntry, with_views};
-use crate::message::{Step, StepOutput};
+use crate::manifest::{ArchiveBase, FileEntry, Manifest, NodeEntry, user_tables, with_views};
+use crate::message::{BackupStep, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
 
 /// Number of snapshots attempted while the schema or the ring changes.
 const ATTEMPTS_MAX: usize = 5;
-pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: u64 = 1 << 20;
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// Number of corrupt files that a node names in its result. It logs all of them.
@@ -63,12 +61,6 @@ pub struct BackupSummary {
     pub skipped_nodes: Vec<String>,
     /// The errors in SSTables whose unreadable ranges the backup has only from other replicas.
     pub corrupt_files: Vec<String>,
-}
-
-/// Returns the tables to back up. A restored table starts a new change log, and rebuilds its views.
-pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
-    let tables = state.user_keyspaces().flat_map(|keyspace| keyspace.tables.values());
-    tables.filter(|table| !table.is_derived()).cloned().collect()
 }
 
 /// Backs up the whole cluster to `url`, unless `task` is cancelled.
@@ -113,7 +105,7 @@ async fn coordinate_with_lease(
     let name = repository::backup_name(started_at, kind, cluster);
     let mut uploaded_bytes = 0;
     for _ in 0..ATTEMPTS_MAX {
-        let flush = Step::Flush { url: url.to_owned(), lease: lease.key.clone() };
+        let flush = BackupStep::Flush { url: url.to_owned(), lease: lease.key.clone() };
         let members = steps::participants(&metadata.state());
         let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
         let snapshots_started_at = context.clock.wall_micros();
@@ -137,7 +129,7 @@ async fn coordinate_with_lease(
             members.iter().map(|m| NodeEntry::new(&state, m.host_id, &tables)).collect();
         check_coverage(&manifest, &tables, &skipped_nodes, &[])?;
 
-        let upload = Step::Upload { url: url.to_owned(), epoch: state.required_epoch() };
+        let upload = BackupStep::Upload { url: url.to_owned(), epoch: state.required_epoch() };
         let uploads = steps::run(runner, &members, |_| upload.clone(), Some(lease), task).await?;
         skipped_nodes.extend(uploads.failures);
         manifest.nodes.clear();
@@ -415,15 +407,6 @@ pub(crate) fn is_unchanged(old: &ClusterState, new: &ClusterState, tables: &[Arc
             new.schema.table_by_id(table.id) == Some(table)
                 && new.truncated_at(table.id) == old.truncated_at(table.id)
         })
-}
-
-/// Returns this node's state once it has applied `epoch`.
-pub(crate) async fn catch_up(context: &BackupContext, epoch: u64) -> Result<Arc<ClusterState>> {
-    if context.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await < epoch {
-        let message = format!("the node has not applied metadata epoch {epoch}; check its log");
-        return Err(BackupError::Rejected(message));
-    }
-    Ok(context.metadata.state())
 }
 
 async fn await_links(

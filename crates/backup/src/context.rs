@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
+use helenus_cluster::state::ClusterState;
 use helenus_internode::Internode;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::clock::Clock;
@@ -22,6 +23,7 @@ use crate::error::{BackupError, Result};
 
 /// Time for a cancelled operation to clean up before it is dropped.
 const CANCELLATION_GRACE: Duration = Duration::from_secs(5);
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What backup and restore need from the node.
 pub trait BackupHost: Send + Sync {
@@ -127,6 +129,20 @@ impl BackupContext {
         let result = self.disk.create_dir_all(path);
         result.map_err(|error| BackupError::store("create", path.display(), error))
     }
+}
+
+/// Returns this node's state once it has applied `epoch`.
+pub(crate) async fn catch_up(context: &BackupContext, epoch: u64) -> Result<Arc<ClusterState>> {
+    if context.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await < epoch {
+        let message = format!("the node has not applied metadata epoch {epoch}; check its log");
+        return Err(BackupError::Rejected(message));
+    }
+    Ok(context.metadata.state())
+}
+
+/// Converts a duration for arithmetic with times in microseconds.
+pub(crate) fn micros(duration: Duration) -> i64 {
+    i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
 pub(crate) fn check_cancelled(task: &Task) -> Result<()> {

@@ -19,11 +19,10 @@ pub enum BackupError {
     #[error("{0} is missing")]
     Missing(String),
     #[error(
-        "{location} has format version {version}, but this program reads {}: use a matching \
-         version",
-        crate::manifest::VERSION
+        "{location} has format version {version}, but this program reads {supported}: use a \
+         matching version"
     )]
-    UnsupportedVersion { location: String, version: u32 },
+    UnsupportedVersion { location: String, version: u32, supported: u32 },
     #[error("{location} {cause}")]
     UnsupportedLevel { location: String, cause: UnsupportedLevel },
     #[error("{0} contains neither a complete backup nor the manifest.json of a snapshot")]

@@ -4,26 +4,36 @@
 //! node runs on its own data (`steps.rs`). SSTables move directly between the nodes and the
 //! repository. docs/format/backup.md specifies the repository and the messages.
 //!
+//! A module imports only from those below it, or to its right.
+//!
 //! | Module | Responsibility |
 //! | --- | --- |
-//! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
-//! | `archive` | Archives the commit log, and restores to a moment with it |
-//! | `restore`, `restore_plan` | Verifies a source, creates the schema and imports the SSTables |
-//! | `purge_check` | Rejects a merge that could undo purged deletes |
-//! | `restore_roles` | Merges the roles of a backup into the cluster's |
-//! | `source` | Opens and verifies a backup or a set of snapshots |
-//! | `member_source` | Combines snapshots that stay in the members' data directories |
-//! | `undrop` | Finds and restores the automatic snapshots of a DROP or TRUNCATE |
-//! | `repository`, `lease` | Lists and prunes backups, excluding concurrent operations |
+//! | `service` | The commands, and the dispatch of steps |
 //! | `schedule` | Periodic backups with retention |
 //! | `status` | A cached summary of the repository, for the console |
-//! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
-//! | [`keys`] | The wrapped data keys of encrypted backups and snapshots |
+//! | `undrop` | Restores the automatic snapshots of a DROP or TRUNCATE |
+//! | `restore`, `bulk_load` | Creates the schema and imports the SSTables |
+//! | `restore_roles` | Merges the roles of a backup into the cluster's |
+//! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
+//! | `verify` | Checks the files of a source, and that its target tables are empty |
+//! | `restore_point` | Selects the backup, the schema and the archived chunks for a moment |
+//! | `replay` | Stages the chunks' mutations as SSTables, without splitting a transaction |
+//! | `member_source`, `member_store` | Reads snapshots that stay in the members' data directories |
+//! | `auto_snapshot` | Matches the automatic snapshots of different nodes |
+//! | `source` | Opens a backup or a set of snapshots |
+//! | `repository` | Lists and prunes backups |
+//! | `archive` | Archives the commit log, and finds the moments that it can restore |
 //! | `steps`, `message` | Starts and polls the steps on each node |
+//! | `restore_plan` | Maps the tables of a source to those of the cluster |
+//! | `purge_check` | Rejects a merge that could undo purged deletes |
+//! | `lease` | Excludes concurrent operations on a repository |
+//! | [`keys`] | The wrapped data keys of encrypted backups and snapshots |
+//! | [`manifest`] | The contents of a backup or snapshot, and its quorum coverage |
+//! | `store` | Object storage: a directory or S3 |
 //! | `context` | The node's services, and cancellation |
-//! | `store` | Object storage: a directory, S3, or the snapshots of members |
 
 mod archive;
+mod auto_snapshot;
 mod backup;
 mod bulk_load;
 pub mod config;
@@ -33,12 +43,15 @@ pub mod keys;
 mod lease;
 pub mod manifest;
 mod member_source;
+mod member_store;
 mod message;
 mod purge_check;
 mod ranges;
+mod replay;
 mod repository;
 mod restore;
 mod restore_plan;
+mod restore_point;
 mod restore_roles;
 mod schedule;
 mod service;
@@ -47,24 +60,25 @@ mod status;
 mod steps;
 mod store;
 mod undrop;
+mod verify;
 
 pub use backup::BackupSummary;
 pub use context::{BackupContext, BackupHost};
 pub use error::BackupError;
+pub use manifest::removal::{Removal, RemovalKind};
 pub use member_source::MemberSnapshot;
 pub use repository::{ListedBackup, PruneSummary, restorable_windows};
 pub use restore::RestoreSummary;
 pub use restore_plan::{RestoreOptions, check_columns};
 pub use service::BackupService;
 pub use status::RepositoryStatus;
-pub use undrop::removal::{Removal, RemovalKind};
 pub use undrop::{ListedRemoval, RemovalList, UndropOptions, UndropSummary};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     StepRequest: message::StepRequest,
     StepStatus: message::StepStatus,
-    SnapshotRequest: store::members::SnapshotRequest,
-    SnapshotResponse: store::members::SnapshotResponse,
+    SnapshotRequest: member_store::SnapshotRequest,
+    SnapshotResponse: member_store::SnapshotResponse,
     ArchivedPoint: archive::archiver::ArchivedPoint,
 ];

@@ -8,6 +8,8 @@
 //! node.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
+mod archive_base;
+pub(crate) mod removal;
 mod v2;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,10 +36,10 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::archive::timeline::ArchiveBase;
+pub(crate) use self::archive_base::{ArchiveBase, lookback_micros};
+use self::removal::Removal;
 use crate::error::{BackupError, Result};
 use crate::ranges;
-use crate::undrop::removal::Removal;
 
 /// The format version.
 pub const VERSION: u32 = 3;
@@ -339,7 +341,8 @@ impl Manifest {
             return Err(BackupError::UnsupportedLevel { location: location.to_owned(), cause });
         }
         if version != VERSION && version != v2::VERSION {
-            return Err(BackupError::UnsupportedVersion { location: location.to_owned(), version });
+            let location = location.to_owned();
+            return Err(BackupError::UnsupportedVersion { location, version, supported: VERSION });
         }
         let mut manifest: Manifest = serde_json::from_str(body).map_err(corrupt)?;
         if version == v2::VERSION {
@@ -392,6 +395,17 @@ impl Manifest {
         let bytes = read().map_err(|error| BackupError::store("read", &location, error))?;
         Manifest::decode(&bytes, &location)
     }
+}
+
+/// Returns the tables to back up. A restored table starts a new change log, and rebuilds its views.
+pub(crate) fn user_tables(state: &ClusterState) -> Vec<Arc<Table>> {
+    let tables = state.user_keyspaces().flat_map(|keyspace| keyspace.tables.values());
+    tables.filter(|table| !table.is_derived()).cloned().collect()
+}
+
+/// Returns the part of a backup's name that identifies its cluster.
+pub(crate) fn cluster_tag(cluster: ClusterId) -> String {
+    hex(&cluster.0[..4])
 }
 
 /// Returns `tables` and their materialized views. A manifest has the definitions of those views, but

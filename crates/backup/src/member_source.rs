@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use helenus_gossip::HostId;
 use helenus_platform::checksum::crc32;
 use helenus_storage::model::{TableId, Token};
-use minicbor::{Decode, Encode};
 
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::manifest::{self, Manifest, SNAPSHOT_FILE_NAME};
-use crate::message::SourceId;
+use crate::member_store::MemberStore;
+use crate::message::{SnapshotPart, SourceId};
 use crate::ranges::WHOLE_RING;
-use crate::source::Source;
-use crate::store::{MemberStore, Store};
+use crate::source::RestoreSource;
+use crate::store::Store;
 
 /// A snapshot in the data directory of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,18 +24,6 @@ pub struct MemberSnapshot {
     pub tag: String,
 }
 
-/// The tables that a restore reads from a member's snapshot.
-#[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct SnapshotPart {
-    #[n(0)]
-    pub(crate) host: HostId,
-    #[n(1)]
-    pub(crate) tag: String,
-    /// The ids of the tables, or `None` for all.
-    #[n(2)]
-    pub(crate) tables: Option<Vec<u32>>,
-}
-
 impl From<&MemberSnapshot> for SnapshotPart {
     fn from(snapshot: &MemberSnapshot) -> SnapshotPart {
         SnapshotPart { host: snapshot.host, tag: snapshot.tag.clone(), tables: None }
@@ -43,7 +31,7 @@ impl From<&MemberSnapshot> for SnapshotPart {
 }
 
 /// Reads the manifests of `parts` and combines them. The first that has a keyspace defines it.
-pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Result<Source> {
+pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Result<RestoreSource> {
     let store: Box<dyn Store> = Box::new(MemberStore::new(context));
     let mut manifests = Vec::new();
     for part in parts {
@@ -60,7 +48,14 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
         members: Some(parts.to_vec()),
         point: None,
     };
-    Ok(Source { id, disk: context.disk.clone(), store, manifest, taken_at_micros, log: None })
+    Ok(RestoreSource {
+        id,
+        disk: context.disk.clone(),
+        store,
+        manifest,
+        taken_at_micros,
+        log: None,
+    })
 }
 
 /// Opens the source that the coordinator has opened.
@@ -68,7 +63,7 @@ pub(crate) async fn reopen(
     context: &BackupContext,
     parts: &[SnapshotPart],
     fingerprint: u32,
-) -> Result<Source> {
+) -> Result<RestoreSource> {
     let source = open(context, parts).await?;
     if source.id.fingerprint != fingerprint {
         let message = "a snapshot was replaced during the restore; repeat the command";

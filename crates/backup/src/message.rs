@@ -1,12 +1,13 @@
 //! The steps that the coordinator of a backup or restore sends to nodes (docs/format/backup.md).
 
+use std::collections::BTreeMap;
+
 use helenus_encoding as encoding;
+use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
 use minicbor::{Decode, Encode};
 
-use crate::archive::restore_point::RestorePoint;
 use crate::manifest::NodeEntry;
-use crate::member_source::SnapshotPart;
 use crate::purge_check::PurgeCheck;
 use crate::restore_plan::TableMapping;
 
@@ -17,7 +18,7 @@ pub(crate) struct StepRequest {
     pub(crate) id: u64,
     /// `None` cancels the step if it is still running, and forgets it.
     #[cbor(n(1), decode_with = "encoding::strict")]
-    pub(crate) step: Option<Step>,
+    pub(crate) step: Option<BackupStep>,
 }
 
 impl Rpc for StepRequest {
@@ -49,7 +50,7 @@ pub(crate) struct StepProgress {
     pub(crate) waiting: Option<String>,
 }
 
-/// A node's result of a [`Step`].
+/// A node's result of a [`BackupStep`].
 #[derive(Clone, Encode, Decode)]
 #[cbor(flat)]
 pub(crate) enum StepOutput {
@@ -90,7 +91,7 @@ pub(crate) enum StepOutput {
 
 #[derive(Clone, Debug, Encode, Decode)]
 #[cbor(flat)]
-pub(crate) enum Step {
+pub(crate) enum BackupStep {
     #[n(0)]
     Flush {
         #[n(0)]
@@ -114,20 +115,20 @@ pub(crate) enum Step {
     Archive(#[n(0)] i64),
 }
 
-impl Step {
+impl BackupStep {
     pub(crate) fn description(&self) -> &'static str {
         match self {
-            Step::Flush { .. } => "flushing memtables",
-            Step::Upload { .. } => "uploading SSTables",
-            Step::Verify(_) => "verifying the source",
-            Step::Load(_) => "loading SSTables",
-            Step::Archive(_) => "archiving the latest writes",
+            BackupStep::Flush { .. } => "flushing memtables",
+            BackupStep::Upload { .. } => "uploading SSTables",
+            BackupStep::Verify(_) => "verifying the source",
+            BackupStep::Load(_) => "loading SSTables",
+            BackupStep::Archive(_) => "archiving the latest writes",
         }
     }
 
     /// A backup tolerates failed nodes, but a restore needs all of them.
     pub(crate) fn needs_every_node(&self) -> bool {
-        matches!(self, Step::Verify(_) | Step::Load(_))
+        matches!(self, BackupStep::Verify(_) | BackupStep::Load(_))
     }
 }
 
@@ -148,6 +149,38 @@ pub(crate) struct SourceId {
     /// The moment to which the archive advances the backup.
     #[n(4)]
     pub(crate) point: Option<RestorePoint>,
+}
+
+/// The tables that a restore reads from a member's snapshot.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct SnapshotPart {
+    #[n(0)]
+    pub(crate) host: HostId,
+    #[n(1)]
+    pub(crate) tag: String,
+    /// The ids of the tables, or `None` for all.
+    #[n(2)]
+    pub(crate) tables: Option<Vec<u32>>,
+}
+
+/// Identifies the archive's part of a source, so that all nodes read the same while it grows.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct RestorePoint {
+    /// The moment, in microseconds since the Unix epoch.
+    #[n(0)]
+    pub(crate) at_micros: i64,
+    /// The metadata epoch at that moment.
+    #[n(1)]
+    pub(crate) epoch: u64,
+    /// The last round of each host.
+    #[n(2)]
+    pub(crate) last_rounds: BTreeMap<String, i64>,
+    /// The keys of the chunks that proved to be corrupt.
+    #[n(3)]
+    pub(crate) excluded: Vec<String>,
+    /// The checksum of the keys of the chunks.
+    #[n(4)]
+    pub(crate) fingerprint: u32,
 }
 
 #[derive(Clone, Debug, Encode, Decode)]

@@ -10,8 +10,7 @@ use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 
-use crate::archive::micros;
-use crate::context::BackupContext;
+use crate::context::{BackupContext, micros};
 use crate::error::{BackupError, Result};
 
 const MICROS_PER_SECOND: i64 = 1_000_000;

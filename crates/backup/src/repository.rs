@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cql_lite::types::text::{hex, print_timestamp_iso};
+use cql_lite::types::text::print_timestamp_iso;
 use helenus_gossip::ClusterId;
 use helenus_jobs::task::Task;
 use helenus_storage::Downtime;
@@ -19,7 +19,7 @@ use crate::archive::timeline::{self, Timeline};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{self, Manifest};
+use crate::manifest::{self, Manifest, cluster_tag};
 use crate::store::{self, Store};
 
 const BACKUPS: &str = "backups";
@@ -117,11 +117,6 @@ pub struct PruneSummary {
     pub deleted_archive_bytes: u64,
     /// Whether all SSTables were kept because a backup is running.
     pub files_deferred: bool,
-}
-
-/// Returns the part of a backup's name that identifies its cluster.
-pub(crate) fn cluster_tag(cluster: ClusterId) -> String {
-    hex(&cluster.0[..4])
 }
 
 /// Returns a name such as `20261225T213000.123Z-9f3a01c4`. Names sort by time.

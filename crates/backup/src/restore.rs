@@ -19,23 +19,24 @@ use helenus_storage::model::TableId;
 use helenus_storage::{Ingest, IngestOutcome};
 use serde::{Deserialize, Serialize};
 
-use crate::archive::micros;
-use crate::archive::replay::{self, TableLoad};
-use crate::archive::restore_point::{self, format_time};
-use crate::backup::{catch_up, is_unchanged};
+use crate::archive::timeline::format_time;
+use crate::backup::is_unchanged;
 use crate::bulk_load::BulkLoads;
 use crate::config::BackupUrl;
-use crate::context::{BackupContext, check_cancelled};
+use crate::context::{BackupContext, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
 use crate::manifest::FileEntry;
-use crate::message::{CorruptCopy, LoadStep, Step, StepOutput, VerifyStep};
+use crate::message::{BackupStep, CorruptCopy, LoadStep, StepOutput, VerifyStep};
 use crate::purge_check::{self, MergedCopy, PurgeCheck};
 use crate::ranges::{self, Ranges, WHOLE_RING};
+use crate::replay::{self, TableLoad};
 use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
+use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
-use crate::source::Source;
+use crate::source::RestoreSource;
 use crate::steps::{self, StepRunner};
+use crate::verify::reopen_source;
 
 /// Number of loads attempted while the ring changes.
 const ATTEMPTS_MAX: usize = 3;
@@ -71,7 +72,7 @@ pub(crate) async fn coordinate(
         return restore_to_moment(runner, options, at_micros, task).await;
     }
     let context = &runner.context;
-    let source = Source::open(context, &options.urls, options.backup.as_deref()).await?;
+    let source = RestoreSource::open(context, &options.urls, options.backup.as_deref()).await?;
     restore_source(runner, &source, options, task).await
 }
 
@@ -133,7 +134,7 @@ async fn archive_recent_writes(
     let now = context.clock.wall_micros();
     let delay = micros(2 * config.archive_interval + (context.write_timeout)());
     if (now.saturating_sub(delay)..=now).contains(&at_micros) {
-        let step = Step::Archive(at_micros + micros((context.write_timeout)()) + 1);
+        let step = BackupStep::Archive(at_micros + micros((context.write_timeout)()) + 1);
         let members = steps::participants(&context.metadata.state());
         // The window shows whether enough of them succeeded.
         steps::run(runner, &members, |_| step.clone(), None, task).await?;
@@ -159,7 +160,7 @@ fn retained_grants(state: &ClusterState, changes: &[helenus_schema::Change]) -> 
 /// Restores a source that is already open. `options.urls` and `options.backup` are ignored.
 pub(crate) async fn restore_source(
     runner: &Arc<StepRunner>,
-    source: &Source,
+    source: &RestoreSource,
     options: &RestoreOptions,
     task: &Task,
 ) -> Result<RestoreSummary> {
@@ -178,7 +179,7 @@ pub(crate) async fn restore_source(
 struct Restore<'a> {
     runner: &'a Arc<StepRunner>,
     options: &'a RestoreOptions,
-    source: &'a Source,
+    source: &'a RestoreSource,
     /// The source's schema.
     schema: Schema,
     lease: Option<Lease<'a>>,
@@ -459,8 +460,9 @@ impl Restore<'_> {
             tolerates_corruption: true,
             purge_checks: self.purge_checks_for_nodes(state),
         };
-        let step =
-            |index| Step::Verify(VerifyStep { share: (index, members.len()), ..step.clone() });
+        let step = |index| {
+            BackupStep::Verify(VerifyStep { share: (index, members.len()), ..step.clone() })
+        };
         let results = steps::run(self.runner, &members, step, self.lease.as_mut(), self.task);
         let outputs = results.await?.require_all()?;
         let mut corrupt = BTreeMap::new();
@@ -499,7 +501,7 @@ impl Restore<'_> {
             let skipped = skipped.to_vec();
             let purge_checks = self.purge_checks_for_nodes(&state);
             let tables = plan.mappings;
-            let step = Step::Load(LoadStep { source, tables, skipped, epoch, purge_checks });
+            let step = BackupStep::Load(LoadStep { source, tables, skipped, epoch, purge_checks });
             let lease = self.lease.as_mut();
             let results =
                 steps::run(self.runner, &members, |_| step.clone(), lease, self.task).await;
@@ -551,7 +553,7 @@ pub(crate) async fn load(
     task: &Task,
 ) -> Result<u64> {
     let state = catch_up(context, step.epoch).await?;
-    let mut source = Source::reopen(context, &step.source).await?;
+    let mut source = reopen_source(context, &step.source).await?;
     for copy in &step.skipped {
         source.manifest.remove_copy(&copy.host_id, copy.table);
     }
@@ -617,7 +619,7 @@ fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) ->
 /// A range that a node lost to corruption may hold rows whose tombstone was in the lost block, so
 /// it is imported only if no node has a complete copy.
 fn needed_files<'a>(
-    source: &'a Source,
+    source: &'a RestoreSource,
     table: &Table,
     local: &[(i64, i64)],
 ) -> Vec<(&'a FileEntry, Ranges)> {
@@ -640,7 +642,7 @@ fn needed_files<'a>(
 
 struct Importer<'a> {
     context: &'a BackupContext,
-    source: &'a Source,
+    source: &'a RestoreSource,
     mapping: &'a TableMapping,
     original: &'a Table,
     task: &'a Task,

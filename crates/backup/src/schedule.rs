@@ -14,10 +14,11 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::Archiver;
 use crate::archive::timeline::Timeline;
-use crate::backup::{self};
+use crate::backup;
 use crate::context::BackupContext;
 use crate::error::Result;
-use crate::repository::{self, BackupKind, cluster_of, cluster_tag};
+use crate::manifest::cluster_tag;
+use crate::repository::{self, BackupKind, cluster_of};
 use crate::steps::{RESTORE_STEP, StepRunner};
 use crate::store;
 

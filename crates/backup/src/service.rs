@@ -13,17 +13,18 @@ use crate::backup::{self, BackupSummary, UploadThrottle};
 use crate::bulk_load::BulkLoads;
 use crate::context::BackupContext;
 use crate::error::Result;
-use crate::member_source::{self, MemberSnapshot, SnapshotPart};
-use crate::message::{Step, StepOutput};
+use crate::member_source::{self, MemberSnapshot};
+use crate::member_store;
+use crate::message::{BackupStep, SnapshotPart, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
 use crate::schedule::{self, ScheduleMetrics};
-use crate::source;
 use crate::status::{RepositoryStatus, StatusCache};
 use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
 use crate::undrop::{self, RemovalList, UndropOptions, UndropSummary};
+use crate::verify;
 
 /// Time that a stop or a rewrite allows for archiving the rest of the commit log.
 const ARCHIVE_NOW_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,7 +102,7 @@ impl BackupService {
     /// Registers the handlers for the steps and snapshot files that other nodes request.
     pub fn register_verbs(&self, verbs: &VerbRegistry) {
         crate::steps::register_verbs(&self.runner, verbs);
-        store::members::register_verbs(&self.runner, verbs);
+        member_store::register_verbs(&self.runner, verbs);
     }
 
     /// Backs up the whole cluster to the repository at `url`.
@@ -198,7 +199,7 @@ impl BackupService {
         name: Option<String>,
         task: &Task,
     ) -> Result<ListedBackup> {
-        let verify = Box::pin(source::verify_backup(&self.runner, url, name, task));
+        let verify = Box::pin(verify::verify_backup(&self.runner, url, name, task));
         self.runner.context.with_cancellation(task, verify).await
     }
 
@@ -235,24 +236,24 @@ impl StepExecutor for LocalExecutor {
     fn execute<'a>(
         &'a self,
         context: &'a BackupContext,
-        step: Step,
+        step: BackupStep,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<StepOutput>> {
         Box::pin(async move {
             Ok(match step {
-                Step::Flush { url, lease } => {
+                BackupStep::Flush { url, lease } => {
                     backup::flush(context, &url, &lease, task).await?;
                     StepOutput::Flushed
                 }
-                Step::Upload { url, epoch } => {
+                BackupStep::Upload { url, epoch } => {
                     backup::upload(context, &self.throttle, &url, epoch, task).await?
                 }
-                Step::Verify(step) => source::verify(context, &step, task).await?,
-                Step::Archive(until_micros) => {
+                BackupStep::Verify(step) => verify::verify(context, &step, task).await?,
+                BackupStep::Archive(until_micros) => {
                     self.archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;
                     StepOutput::Archived
                 }
-                Step::Load(step) => StepOutput::Loaded {
+                BackupStep::Load(step) => StepOutput::Loaded {
                     bytes: restore::load(context, &self.loads, &step, task).await?,
                 },
             })

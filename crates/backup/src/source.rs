@@ -1,32 +1,27 @@
-//! The source of a restore, either a backup or a set of snapshots, and its verification.
+//! The source of a restore: either a backup or a set of snapshots.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::Disk;
-use helenus_storage::model::{LogPosition, TableId};
 
-use crate::archive::replay;
-use crate::archive::restore_point::ArchivedLog;
-use crate::backup::catch_up;
+use crate::archive::timeline::Chunk;
 use crate::config::BackupUrl;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::keys::{self, DirectoryKeys};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{FileEntry, Manifest, SNAPSHOT_FILE_NAME};
-use crate::member_source;
-use crate::message::{CorruptCopy, SourceId, Step, StepOutput, VerifyStep};
-use crate::purge_check;
-use crate::repository::{self, ListedBackup};
-use crate::steps::{self, StepRunner};
+use crate::manifest::{ArchiveBase, FileEntry, Manifest, SNAPSHOT_FILE_NAME};
+use crate::message::SourceId;
+use crate::repository;
 use crate::store::{self, DirectoryStore, Store};
 
 const CHUNK_BYTES: u64 = 8 << 20;
 
-pub(crate) struct Source {
+pub(crate) struct RestoreSource {
     pub(crate) id: SourceId,
     /// Carries the keys of encrypted objects.
     pub(crate) disk: Arc<dyn Disk>,
@@ -38,13 +33,22 @@ pub(crate) struct Source {
     pub(crate) log: Option<ArchivedLog>,
 }
 
-impl Source {
+/// The mutations that a restore replays onto its backup.
+pub(crate) struct ArchivedLog {
+    pub(crate) at_micros: i64,
+    /// The metadata at that moment.
+    pub(crate) state: ClusterState,
+    pub(crate) base: ArchiveBase,
+    pub(crate) chunks: Vec<Chunk>,
+}
+
+impl RestoreSource {
     /// Opens the snapshots at `urls`, or else the named or latest backup of one repository.
     pub(crate) async fn open(
         context: &BackupContext,
         urls: &[String],
         name: Option<&str>,
-    ) -> Result<Source> {
+    ) -> Result<RestoreSource> {
         let is_snapshot = |url: &String| {
             snapshot_dir(url).is_ok_and(|dir| {
                 context.disk.exists(&dir.join(SNAPSHOT_FILE_NAME)).unwrap_or(false)
@@ -81,26 +85,14 @@ impl Source {
         };
         let fingerprint = crc32(&manifest.encode()?);
         let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None, point: None };
-        Ok(Source { id, disk: context.disk.clone(), store, manifest, taken_at_micros, log: None })
-    }
-
-    /// Opens the source that the coordinator has opened.
-    pub(crate) async fn reopen(context: &BackupContext, id: &SourceId) -> Result<Source> {
-        if let Some(parts) = &id.members {
-            return member_source::reopen(context, parts, id.fingerprint).await;
-        }
-        match Source::open(context, &id.urls, id.name.as_deref()).await {
-            Ok(mut source) if source.id.fingerprint == id.fingerprint => {
-                if let Some(point) = &id.point {
-                    source.reopen_archive(point).await?;
-                }
-                Ok(source)
-            }
-            Ok(_) | Err(BackupError::NoBackup(_) | BackupError::UnknownBackup { .. }) => {
-                Err(BackupError::NotShared(id.urls.join(" ")))
-            }
-            Err(error) => Err(error),
-        }
+        Ok(RestoreSource {
+            id,
+            disk: context.disk.clone(),
+            store,
+            manifest,
+            taken_at_micros,
+            log: None,
+        })
     }
 
     /// Protects a backup from pruning. A read-only repository is read without that protection.
@@ -135,7 +127,7 @@ impl Source {
         Ok(())
     }
 
-    async fn verify_file(
+    pub(crate) async fn verify_file(
         &self,
         context: &BackupContext,
         file: &FileEntry,
@@ -204,103 +196,4 @@ fn merge_snapshots(context: &BackupContext, urls: &[String]) -> Result<(Manifest
         }
     }
     Ok((merged.ok_or(BackupError::InvalidUrl("none was given"))?, earliest_micros))
-}
-
-pub(crate) async fn verify(
-    context: &BackupContext,
-    step: &VerifyStep,
-    task: &Task,
-) -> Result<StepOutput> {
-    let state = catch_up(context, step.epoch).await?;
-    for table in step.empty_tables.iter().filter_map(|id| state.schema.table_by_id(TableId(*id))) {
-        // Tombstones count as data, since they would shadow restored rows.
-        if !context.engine.is_flushed(Some(table.id), LogPosition(u64::MAX))
-            || !context.engine.table_files(table.id).is_empty()
-        {
-            // Only `helenus restore` has that flag.
-            let clear =
-                if step.source.members.is_none() { "pass --replace" } else { "truncate it" };
-            return Err(BackupError::Rejected(format!(
-                "{}.{} is not empty: {clear}, restore under another name with --as, or merge into \
-                 its rows with --force",
-                table.keyspace, table.name
-            )));
-        }
-    }
-    let purge_checks = step.purge_checks.as_deref().unwrap_or_default();
-    purge_check::run(context, purge_checks)?;
-    let source = Source::reopen(context, &step.source).await?;
-    let mut files: Vec<(&str, u32, &FileEntry)> = Vec::new();
-    for node in &source.manifest.nodes {
-        for table in node.tables.iter().filter(|table| step.tables.contains(&table.id)) {
-            files.extend(table.files.iter().map(|file| (node.host_id.as_str(), table.id, file)));
-        }
-    }
-    if source.id.members.is_some() {
-        files.retain(|(_, _, file)| source.store.local_path(&file.path).is_some());
-    }
-    // Each node may have its own copy of a snapshot.
-    let (index, count) = if source.id.name.is_some() { step.share } else { (0, 1) };
-    let files: Vec<_> = files.into_iter().skip(index).step_by(count.max(1)).collect();
-    let chunks: Vec<_> = source.chunks().iter().skip(index).step_by(count.max(1)).collect();
-    let sizes = files.iter().map(|(_, _, file)| file.bytes).chain(chunks.iter().map(|c| c.bytes));
-    task.set_total(sizes.fold(0, u64::saturating_add), "bytes");
-    let lost_chunks = replay::verify(&source, &chunks, task).await?;
-    let mut corrupt = Vec::new();
-    for (host_id, table, file) in files {
-        if let Err(error) = source.verify_file(context, file, task).await {
-            if step.tolerates_corruption && error.is_lost() {
-                let host_id = host_id.to_owned();
-                let error = error.to_string();
-                corrupt.push(CorruptCopy { host_id, table, error });
-            } else if error.is_corruption() {
-                return Err(BackupError::Rejected(format!(
-                    "{error}; take a new backup with backup.verify_reused enabled"
-                )));
-            } else {
-                return Err(error);
-            }
-        }
-        task.advance(file.bytes);
-    }
-    // The verification may have taken hours.
-    purge_check::run(context, purge_checks)?;
-    Ok(StepOutput::Verified { corrupt, lost_chunks })
-}
-
-/// Verifies a whole backup on this node.
-pub(crate) async fn verify_backup(
-    runner: &Arc<StepRunner>,
-    url: &str,
-    name: Option<String>,
-    task: &Task,
-) -> Result<ListedBackup> {
-    let context = &runner.context;
-    let source = Source::open(context, &[url.to_owned()], name.as_deref()).await?;
-    let tables: Vec<_> = source.manifest.schema()?.tables().values().cloned().collect();
-    source.manifest.check_coverage(&tables, "It can only be restored with --partial")?;
-    let step = Step::Verify(VerifyStep {
-        source: source.id.clone(),
-        tables: tables.iter().map(|table| table.id.0).collect(),
-        share: (0, 1),
-        empty_tables: Vec::new(),
-        epoch: 0,
-        tolerates_corruption: false,
-        purge_checks: None,
-    });
-    let state = context.metadata.state();
-    let host = context.metadata.host_id();
-    let local = state.members.get(&host).cloned().ok_or(BackupError::ClusterChanged)?;
-    let mut lease = source.lease(context).await;
-    let results = steps::run(runner, &[local], |_| step.clone(), lease.as_mut(), task).await;
-    if let Some(lease) = lease {
-        lease.release().await;
-    }
-    results?.require_all()?;
-    if source.id.name.is_some() {
-        let files = source.manifest.files().collect();
-        keys::check_stored(&*context.disk, &*source.store, files).await?;
-    }
-    source.verify_archive(task).await?;
-    Ok(ListedBackup::from(&source.manifest))
 }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::context::BackupContext;
 use crate::error::Result;
-use crate::repository::{self, ListedBackup, cluster_of, cluster_tag, restorable_windows};
+use crate::manifest::cluster_tag;
+use crate::repository::{self, ListedBackup, cluster_of, restorable_windows};
 use crate::steps::StepRunner;
 use crate::store;
 

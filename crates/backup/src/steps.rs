@@ -24,7 +24,7 @@ use serde_json::Value;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::message::{Step, StepOutput, StepProgress, StepRequest, StepStatus};
+use crate::message::{BackupStep, StepOutput, StepProgress, StepRequest, StepStatus};
 
 /// A node delays its response by this long unless the step finishes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ pub(crate) trait StepExecutor: Send + Sync {
     fn execute<'a>(
         &'a self,
         context: &'a BackupContext,
-        step: Step,
+        step: BackupStep,
         task: &'a Task,
     ) -> BoxFuture<'a, Result<StepOutput>>;
 }
@@ -119,7 +119,7 @@ async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<StepSt
 }
 
 /// Returns the task of a step, starting it if it is new.
-fn start(runner: &Arc<StepRunner>, id: u64, step: Step) -> Result<TaskId> {
+fn start(runner: &Arc<StepRunner>, id: u64, step: BackupStep) -> Result<TaskId> {
     let context = &runner.context;
     let now = context.clock.monotonic();
     let mut steps = runner.steps.lock();
@@ -140,7 +140,7 @@ fn start(runner: &Arc<StepRunner>, id: u64, step: Step) -> Result<TaskId> {
     Ok(task_id)
 }
 
-async fn run_locally(runner: Arc<StepRunner>, id: u64, step: Step, task: Task) {
+async fn run_locally(runner: Arc<StepRunner>, id: u64, step: BackupStep, task: Task) {
     let context = &runner.context;
     let cancel_when_abandoned = async {
         let is_polled = |step: &RunningStep| {
@@ -209,7 +209,7 @@ impl ProgressWatch {
         &mut self,
         context: &BackupContext,
         member: &Member,
-        step: &Step,
+        step: &BackupStep,
         completed: u64,
     ) -> Option<&'static str> {
         let now = context.clock.monotonic();
@@ -247,7 +247,7 @@ struct StepDriver<'a> {
 pub(crate) async fn run(
     runner: &Arc<StepRunner>,
     members: &[Arc<Member>],
-    step_for: impl Fn(usize) -> Step,
+    step_for: impl Fn(usize) -> BackupStep,
     lease: Option<&mut Lease<'_>>,
     task: &Task,
 ) -> Result<StepResults> {
@@ -299,7 +299,7 @@ impl StepDriver<'_> {
     async fn run_on(
         &self,
         member: &Member,
-        step: Step,
+        step: BackupStep,
     ) -> Option<std::result::Result<StepOutput, String>> {
         let context = &self.runner.context;
         let mut responded_at = context.clock.monotonic();
@@ -351,7 +351,7 @@ impl StepDriver<'_> {
     async fn request(
         &self,
         member: &Member,
-        step: Option<Step>,
+        step: Option<BackupStep>,
     ) -> std::result::Result<StepStatus, String> {
         let context = &self.runner.context;
         let request = StepRequest { id: self.id, step };

@@ -1,7 +1,6 @@
-//! The [`Store`] trait: objects in a directory, an S3 bucket or the snapshots of members.
+//! The [`Store`] trait: objects in a directory or an S3 bucket.
 
 mod directory;
-pub(crate) mod members;
 #[cfg(feature = "s3")]
 mod s3;
 
@@ -14,7 +13,6 @@ use futures_util::stream::{self, BoxStream};
 use helenus_platform::runtime::BoxFuture;
 
 pub(crate) use directory::DirectoryStore;
-pub(crate) use members::MemberStore;
 
 use crate::config::BackupUrl;
 use crate::context::BackupContext;

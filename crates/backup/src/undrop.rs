@@ -1,7 +1,5 @@
 //! Undoing a DROP or TRUNCATE: finds its automatic snapshots on the members, and restores them.
 
-pub(crate) mod removal;
-
 use std::sync::Arc;
 
 use cql_lite::types::text::print_timestamp_iso;
@@ -12,15 +10,15 @@ use helenus_schema::Table;
 use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
-use self::removal::{Candidate, HeldSnapshot, RemovalKind, candidates};
-use crate::backup::catch_up;
-use crate::context::BackupContext;
+use crate::auto_snapshot::{Candidate, HeldSnapshot, candidates};
+use crate::context::{BackupContext, catch_up};
 use crate::error::{BackupError, Result};
+use crate::manifest::removal::RemovalKind;
 use crate::member_source;
+use crate::member_store::MemberStore;
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::{RestoreOptions, split_name};
 use crate::steps::{self, StepRunner};
-use crate::store::MemberStore;
 
 /// Which DROP or TRUNCATE to undo, and where to put the data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,12 +30,11 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 use minicbor::{Decode, Encode};
 
 use super::chunk::{ChunkKind, ChunkName, HistoryName, RoundEnd};
+use super::object;
 use super::proposal::ArchivedProposal;
-use super::timeline::lookback_micros;
-use super::{micros, object};
-use crate::context::BackupContext;
+use crate::context::{BackupContext, micros};
 use crate::error::{BackupError, Result};
-use crate::repository::cluster_tag;
+use crate::manifest::{cluster_tag, lookback_micros};
 use crate::store::{self, DirectoryStore, Store};
 
 const FILE_NAME: &str = "ARCHIVE";

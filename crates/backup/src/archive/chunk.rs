@@ -12,7 +12,7 @@ pub(super) const HISTORY: &str = "history";
 
 /// The kind of the records in a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ChunkKind {
+pub(crate) enum ChunkKind {
     /// Stamped mutations.
     Mutations,
     /// The locks and decisions of transactions. Release 0.9 does not recognize the name.
@@ -29,7 +29,7 @@ impl ChunkKind {
 }
 
 /// Passes each record of a chunk's body to `visit`, with its index.
-pub(super) fn for_each_record(
+pub(crate) fn for_each_record(
     body: &[u8],
     mut visit: impl FnMut(usize, &[u8]) -> Result<()>,
 ) -> Result<()> {
@@ -43,7 +43,7 @@ pub(super) fn for_each_record(
 }
 
 /// Splits a record of [`ChunkKind::Mutations`] into its stamp and its mutation.
-pub(super) fn split_stamp(record: &[u8]) -> Result<(RequestStamp, &[u8])> {
+pub(crate) fn split_stamp(record: &[u8]) -> Result<(RequestStamp, &[u8])> {
     match RequestStamp::split(record) {
         (Some(stamp), mutation) => Ok((stamp, mutation)),
         (None, _) => Err(Error::invalid("a mutation has no request stamp")),
@@ -54,29 +54,29 @@ pub(super) fn split_stamp(record: &[u8]) -> Result<(RequestStamp, &[u8])> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkName {
     /// The time at which its round began, which identifies the round.
-    pub(super) until: i64,
+    pub(crate) until: i64,
     /// The index in its round.
-    pub(super) part: u64,
-    pub(super) kind: ChunkKind,
+    pub(crate) part: u64,
+    pub(crate) kind: ChunkKind,
     /// The earliest request stamp in it, unless it is empty.
-    pub(super) oldest: Option<i64>,
+    pub(crate) oldest: Option<i64>,
     /// Set in the last chunk of a round.
-    pub(super) end: Option<RoundEnd>,
+    pub(crate) end: Option<RoundEnd>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RoundEnd {
     /// The round holds every mutation that the node logged from this time to just before `until`.
-    pub(super) from: i64,
+    pub(crate) from: i64,
     /// The epoch of the last history event that the node had applied.
-    pub(super) epoch: u64,
+    pub(crate) epoch: u64,
     /// The last earlier round that the node's data directory knew of. If the repository has a later
     /// one, the directory has been rolled back or copied.
-    pub(super) previous: i64,
+    pub(crate) previous: i64,
 }
 
 impl ChunkName {
-    pub(super) fn key(&self, cluster: &str, host: &str) -> String {
+    pub(crate) fn key(&self, cluster: &str, host: &str) -> String {
         let ChunkName { until, part, .. } = self;
         let oldest = self.oldest.map_or_else(|| "none".to_owned(), |time| time.max(0).to_string());
         let mut key = format!("{ARCHIVE}/{cluster}/{host}/{until}-{part}-{oldest}");
@@ -86,7 +86,7 @@ impl ChunkName {
         key + self.kind.suffix()
     }
 
-    pub(super) fn parse(name: &str) -> Option<ChunkName> {
+    pub(crate) fn parse(name: &str) -> Option<ChunkName> {
         let has_proposals = name.ends_with(ChunkKind::Proposals.suffix());
         let kind = if has_proposals { ChunkKind::Proposals } else { ChunkKind::Mutations };
         let fields: Vec<&str> = name.strip_suffix(kind.suffix())?.split('-').collect();
@@ -116,12 +116,12 @@ pub(super) struct HistoryName {
 }
 
 impl HistoryName {
-    pub(super) fn key(&self, cluster: &str) -> String {
+    pub(crate) fn key(&self, cluster: &str) -> String {
         let HistoryName { previous_epoch, last_epoch, last_micros } = self;
         format!("{ARCHIVE}/{cluster}/{HISTORY}/{previous_epoch}-{last_epoch}-{last_micros}.events")
     }
 
-    pub(super) fn parse(name: &str) -> Option<HistoryName> {
+    pub(crate) fn parse(name: &str) -> Option<HistoryName> {
         let mut fields = name.strip_suffix(".events")?.splitn(3, '-');
         Some(HistoryName {
             previous_epoch: fields.next()?.parse().ok()?,

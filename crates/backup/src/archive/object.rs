@@ -25,7 +25,7 @@ const ENCRYPTED_OVERHEAD_BYTES: usize = MAGIC.len() + 1 + EncryptionHeader::BYTE
 /// A chunk ends after the commit log group that fills it, and a group fits in a segment.
 const BYTES_MAX: u64 = helenus_storage::log::SEGMENT_BYTES_MAX;
 
-pub(super) fn encode(key: &str, body: &[u8]) -> Vec<u8> {
+pub(crate) fn encode(key: &str, body: &[u8]) -> Vec<u8> {
     encode_into(Vec::new(), key, body)
 }
 
@@ -59,7 +59,7 @@ fn with_checksum(key: &str, mut bytes: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns the body of the object that was read from `location`. A chunk needs the keys of `disk`.
-pub(super) fn decode(
+pub(crate) fn decode(
     disk: Option<&dyn Disk>,
     key: &str,
     bytes: &Bytes,
@@ -96,13 +96,13 @@ fn decrypt(disk: &dyn Disk, key: &str, body: &[u8], location: &str) -> Result<By
 }
 
 /// Downloads and decodes a chunk.
-pub(super) async fn load_chunk(disk: &dyn Disk, store: &dyn Store, key: &str) -> Result<Bytes> {
+pub(crate) async fn load_chunk(disk: &dyn Disk, store: &dyn Store, key: &str) -> Result<Bytes> {
     let bytes = store.get_all(key, BYTES_MAX).await?;
     decode(Some(disk), key, &bytes, &store.location(key))
 }
 
 /// Downloads and decodes any other object.
-pub(super) async fn load(store: &dyn Store, key: &str) -> Result<Bytes> {
+pub(crate) async fn load(store: &dyn Store, key: &str) -> Result<Bytes> {
     let bytes = store.get_all(key, BYTES_MAX).await?;
     decode(None, key, &bytes, &store.location(key))
 }

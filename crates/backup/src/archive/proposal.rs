@@ -12,18 +12,18 @@ const DECISION: u8 = 2;
 
 /// A lock or a decision that a node has accepted. It may never have been chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ArchivedProposal<'a> {
+pub(crate) struct ArchivedProposal<'a> {
     /// The stamp of the transaction's commits, whose time is its ballot.
-    pub(super) stamp: RequestStamp,
+    pub(crate) stamp: RequestStamp,
     /// The table and key of the primary partition for a lock, and `None` for a decision.
-    pub(super) primary: Option<(TableId, PartitionKeyRef<'a>)>,
+    pub(crate) primary: Option<(TableId, PartitionKeyRef<'a>)>,
     /// The mutation of a lock, or the whole write set of a decision. They have no stamps.
-    pub(super) mutations: Vec<&'a [u8]>,
+    pub(crate) mutations: Vec<&'a [u8]>,
 }
 
 impl<'a> ArchivedProposal<'a> {
     /// Returns `None` for a value that involves no other partition.
-    pub(super) fn new(proposal: &'a Proposal) -> Option<ArchivedProposal<'a>> {
+    pub(crate) fn new(proposal: &'a Proposal) -> Option<ArchivedProposal<'a>> {
         let mut mutations: Vec<&[u8]> = Vec::new();
         let primary = match &proposal.role {
             Role::Single => return None,
@@ -38,7 +38,7 @@ impl<'a> ArchivedProposal<'a> {
         Some(ArchivedProposal { stamp, primary, mutations })
     }
 
-    pub(super) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.put_u8(if self.primary.is_some() { LOCK } else { DECISION });
         out.put_i64_le(self.stamp.micros);
@@ -54,7 +54,7 @@ impl<'a> ArchivedProposal<'a> {
         out
     }
 
-    pub(super) fn decode(bytes: &'a [u8]) -> Result<ArchivedProposal<'a>> {
+    pub(crate) fn decode(bytes: &'a [u8]) -> Result<ArchivedProposal<'a>> {
         let mut reader = Reader::new(bytes);
         let kind = reader.u8()?;
         let micros = reader.i64_le()?;

@@ -5,80 +5,21 @@
 //! covered, or earlier at a bulk load or a break in the history.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use cql_lite::types::text::{hex, parse_hex};
+use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::placement::SharedPlacements;
 use helenus_cluster::state::ClusterState;
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
-use serde::{Deserialize, Serialize};
 
 use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName};
-use super::{micros, object};
-use crate::context::BackupContext;
+use super::object;
 use crate::error::{BackupError, Result};
-use crate::manifest::{Manifest, has_required_replicas};
+use crate::manifest::{ArchiveBase, Manifest, has_required_replicas, lookback_micros};
 use crate::store::Store;
 
-/// A logged batch waits this many write timeouts at most: for the batchlog, for memtable space and
-/// for its replicas.
-const WRITE_TIMEOUTS_MAX: i64 = 3;
 const UNARCHIVED_LOOKBACK_MICROS: i64 = 3_600_000_000;
-
-/// Returns how long before a backup the archive must be covered.
-pub(super) fn lookback_micros(write_timeout_micros: i64) -> i64 {
-    write_timeout_micros.saturating_mul(WRITE_TIMEOUTS_MAX)
-}
-
-/// The part of a manifest that connects the backup to the archive. Times are in microseconds since
-/// the Unix epoch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ArchiveBase {
-    /// The metadata epoch of the snapshots.
-    pub(super) epoch: u64,
-    /// The encoded cluster state at that epoch, in hex.
-    state: String,
-    /// A time before every node's snapshot.
-    started_at_micros: i64,
-    /// A time after every node's snapshot.
-    pub(super) finished_at_micros: i64,
-    write_timeout_micros: i64,
-}
-
-impl ArchiveBase {
-    /// Describes a backup whose snapshots of `state` have just been uploaded, which took `elapsed`.
-    pub(crate) fn new(
-        context: &BackupContext,
-        state: &ClusterState,
-        started_at_micros: i64,
-        elapsed: Duration,
-    ) -> ArchiveBase {
-        let finished_at_micros = context.clock.wall_micros();
-        // The clock may have been set back meanwhile.
-        let started_at_micros = started_at_micros.min(finished_at_micros - micros(elapsed));
-        ArchiveBase {
-            epoch: state.epoch,
-            state: hex(&state.without_keys().encode()),
-            started_at_micros,
-            finished_at_micros,
-            write_timeout_micros: micros((context.write_timeout)()),
-        }
-    }
-
-    /// Returns the earliest request time of a write that the snapshots may lack although a quorum
-    /// acknowledged it.
-    pub(super) fn replay_from_micros(&self) -> i64 {
-        self.started_at_micros.saturating_sub(lookback_micros(self.write_timeout_micros))
-    }
-
-    pub(super) fn state(&self, backup: &str) -> Result<ClusterState> {
-        let corrupt = |detail: String| BackupError::corrupt(format!("{backup}'s metadata"), detail);
-        let bytes = parse_hex(&self.state).ok_or_else(|| corrupt("invalid hex".to_owned()))?;
-        ClusterState::decode(&bytes, self.epoch).map_err(|error| corrupt(error.to_string()))
-    }
-}
 
 /// The moments to which one backup can be restored, in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug)]
@@ -90,29 +31,42 @@ pub(crate) struct Window {
     pub(crate) is_closed: bool,
 }
 
+/// Formats a time in microseconds since the Unix epoch, rounded down to a millisecond.
+pub(crate) fn format_time(micros: i64) -> String {
+    print_timestamp_iso(micros.div_euclid(1000))
+}
+
+impl Window {
+    /// Returns the first and last restorable millisecond, unless there is none.
+    pub(crate) fn format(&self) -> Option<(String, String)> {
+        let first = self.first.saturating_add(999).div_euclid(1000) * 1000;
+        (first <= self.last).then(|| (format_time(first), format_time(self.last)))
+    }
+}
+
 /// One object with mutations or proposals.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) key: String,
     pub(crate) bytes: u64,
-    pub(super) kind: ChunkKind,
-    pub(super) oldest: Option<i64>,
+    pub(crate) kind: ChunkKind,
+    pub(crate) oldest: Option<i64>,
 }
 
 /// A round of which the repository has every chunk.
-pub(super) struct Round {
+pub(crate) struct Round {
     from: i64,
-    pub(super) until: i64,
+    pub(crate) until: i64,
     epoch: u64,
     previous: i64,
-    pub(super) chunks: Vec<Chunk>,
+    pub(crate) chunks: Vec<Chunk>,
 }
 
 /// The archive of one cluster.
 #[derive(Default)]
 pub(crate) struct Timeline {
     /// By host id, oldest first.
-    pub(super) rounds: BTreeMap<String, Vec<Round>>,
+    pub(crate) rounds: BTreeMap<String, Vec<Round>>,
     /// The disjoint, ascending, half-open intervals that each host has archived.
     intervals: BTreeMap<String, Vec<(i64, i64)>>,
     /// The ends of all those intervals. Only there can a moment stop being covered.
@@ -219,7 +173,7 @@ impl Timeline {
     }
 
     /// Returns the events that follow `base` without a break.
-    pub(super) fn events_after(&self, base: &ArchiveBase) -> Vec<&HistoryEvent> {
+    pub(crate) fn events_after(&self, base: &ArchiveBase) -> Vec<&HistoryEvent> {
         let mut successors = BTreeMap::<u64, &HistoryEvent>::new();
         for event in self.events_above(base, base.epoch) {
             let successor = successors.entry(event.previous_epoch.max(base.epoch)).or_insert(event);
@@ -326,7 +280,7 @@ impl Timeline {
     }
 }
 
-pub(super) fn apply_event(state: &ClusterState, event: &HistoryEvent) -> Result<ClusterState> {
+pub(crate) fn apply_event(state: &ClusterState, event: &HistoryEvent) -> Result<ClusterState> {
     state.apply_event(event).map_err(|error| {
         BackupError::corrupt(format!("the archived metadata of epoch {}", event.epoch), error)
     })

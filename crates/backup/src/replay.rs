@@ -3,6 +3,8 @@
 //! Mutations commute and are idempotent, so the chunks of all replicas are merged in any order.
 //! [`Unfinished`] adds or removes the few that would split a transaction.
 
+mod unfinished;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -12,17 +14,16 @@ use helenus_storage::Ingest;
 use helenus_storage::memtable::Memtable;
 use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
 
-use super::chunk::{ChunkKind, for_each_record, split_stamp};
-use super::object;
-use super::proposal::ArchivedProposal;
-use super::restore_point::ArchivedLog;
-use super::timeline::Chunk;
-use super::unfinished::{PARTS_MAX, Search, Unfinished};
+use self::unfinished::{PARTS_MAX, Search, Unfinished};
+use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
+use crate::archive::object;
+use crate::archive::proposal::ArchivedProposal;
+use crate::archive::timeline::Chunk;
 use crate::context::check_cancelled;
 use crate::error::{BackupError, Result};
 use crate::ranges::{self, Ranges};
 use crate::restore_plan::TableMapping;
-use crate::source::Source;
+use crate::source::{ArchivedLog, RestoreSource};
 
 /// Limit on the mutations that are held in memory, in addition to one chunk's.
 const MEMTABLE_BYTES_MAX: usize = 32 << 20;
@@ -67,7 +68,7 @@ impl ArchivedLog {
 
 /// Stages the archived mutations of `tables` in their ingests, and returns the bytes staged.
 pub(crate) async fn stage(
-    source: &Source,
+    source: &RestoreSource,
     tables: &mut [TableLoad<'_>],
     task: &Task,
 ) -> Result<u64> {
@@ -130,7 +131,11 @@ pub(crate) async fn stage(
 /// Finds the transactions up to the moment that the archive has only in part.
 ///
 /// The backup has all of an older transaction than the first that is replayed, or none of it.
-async fn find_unfinished(source: &Source, log: &ArchivedLog, task: &Task) -> Result<Unfinished> {
+async fn find_unfinished(
+    source: &RestoreSource,
+    log: &ArchivedLog,
+    task: &Task,
+) -> Result<Unfinished> {
     let ballots = log.base.replay_from_micros()..=log.at_micros;
     let mut search = Search::new(&log.chunks, ballots, PARTS_MAX);
     let rejected = |error: helenus_storage::Error| {
@@ -158,21 +163,21 @@ fn flush(buffer: &mut TableBuffer, tables: &mut [TableLoad<'_>]) -> Result<u64> 
     Ok(ingest.import_memtable(memtable, &spans, &mapping.column_ids(), &dropped)?)
 }
 
-async fn download(source: &Source, chunk: &Chunk, task: &Task) -> Result<Bytes> {
+async fn download(source: &RestoreSource, chunk: &Chunk, task: &Task) -> Result<Bytes> {
     check_cancelled(task)?;
     let body = object::load_chunk(&*source.disk, &*source.store, &chunk.key).await?;
     task.add_bytes(chunk.bytes);
     Ok(body)
 }
 
-fn corrupt(source: &Source, chunk: &Chunk, error: &helenus_storage::Error) -> BackupError {
+fn corrupt(source: &RestoreSource, chunk: &Chunk, error: &helenus_storage::Error) -> BackupError {
     BackupError::corrupt(source.store.location(&chunk.key), error)
 }
 
 /// Downloads a chunk and passes each of its mutations to `visit`, after the index of its record and
 /// its stamp.
 async fn read_chunk(
-    source: &Source,
+    source: &RestoreSource,
     chunk: &Chunk,
     task: &Task,
     mut visit: impl FnMut(usize, RequestStamp, &[u8]) -> helenus_storage::Result<()>,
@@ -200,7 +205,7 @@ fn validate(_: usize, _: RequestStamp, mutation: &[u8]) -> helenus_storage::Resu
 
 /// Reads `chunks`, and returns the key and the error of each that is missing or corrupt.
 pub(crate) async fn verify(
-    source: &Source,
+    source: &RestoreSource,
     chunks: &[&Chunk],
     task: &Task,
 ) -> Result<Vec<(String, String)>> {

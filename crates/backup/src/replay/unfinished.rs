@@ -24,9 +24,9 @@ use helenus_storage::model::{
 };
 use helenus_storage::{Error, Result};
 
-use super::chunk::{ChunkKind, for_each_record, split_stamp};
-use super::proposal::ArchivedProposal;
-use super::timeline::Chunk;
+use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
+use crate::archive::proposal::ArchivedProposal;
+use crate::archive::timeline::Chunk;
 
 /// Limit on the parts in a batch, and on the size of the result. A part takes about 100 bytes.
 pub(super) const PARTS_MAX: usize = 300_000;

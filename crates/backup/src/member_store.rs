@@ -22,11 +22,11 @@ use helenus_platform::disk::Disk;
 use helenus_platform::runtime::{BoxFuture, Runtime};
 use minicbor::{Decode, Encode};
 
-use super::{Chunks, Store};
+use crate::auto_snapshot::{self, AutoSnapshot};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::steps::{self, StepRunner};
-use crate::undrop::removal::{self, AutoSnapshot};
+use crate::store::{Chunks, Store};
 
 /// The most that one request reads.
 const CHUNK_BYTES_MAX: usize = 2 << 20;
@@ -143,7 +143,8 @@ impl LocalSnapshots {
                 Ok(SnapshotResponse::Chunk(chunk.into()))
             }
             SnapshotRequest::ListAutomatic { name } => {
-                let snapshots = removal::list_local(&*self.disk, &self.root, name.as_deref())?;
+                let snapshots =
+                    auto_snapshot::list_local(&*self.disk, &self.root, name.as_deref())?;
                 Ok(SnapshotResponse::Automatic { epoch: self.epoch, snapshots })
             }
         }

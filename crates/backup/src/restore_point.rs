@@ -3,66 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::feature_level::{RequiredLevel, describe_release};
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::Crc32;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
-use minicbor::{Decode, Encode};
 
-use super::replay;
-use super::timeline::{ArchiveBase, Chunk, Timeline, Window, apply_event};
-use crate::backup::{user_tables};
+use crate::archive::timeline::{Chunk, Timeline, Window, apply_event, format_time};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::manifest::{Manifest, with_views};
-use crate::repository::{self, cluster_of, cluster_tag};
-use crate::source::Source;
+use crate::manifest::{Manifest, cluster_tag, user_tables, with_views};
+use crate::message::RestorePoint;
+use crate::replay;
+use crate::repository::{self, cluster_of};
+use crate::source::{ArchivedLog, RestoreSource};
 use crate::store;
-
-/// Identifies the archive's part of a source, so that all nodes read the same while it grows.
-#[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct RestorePoint {
-    /// The moment, in microseconds since the Unix epoch.
-    #[n(0)]
-    pub(crate) at_micros: i64,
-    /// The metadata epoch at that moment.
-    #[n(1)]
-    epoch: u64,
-    /// The last round of each host.
-    #[n(2)]
-    last_rounds: BTreeMap<String, i64>,
-    /// The keys of the chunks that proved to be corrupt.
-    #[n(3)]
-    excluded: Vec<String>,
-    /// The checksum of the keys of the chunks.
-    #[n(4)]
-    fingerprint: u32,
-}
-
-/// The mutations that a restore replays onto its backup.
-pub(crate) struct ArchivedLog {
-    pub(super) at_micros: i64,
-    /// The metadata at that moment.
-    pub(super) state: ClusterState,
-    pub(super) base: ArchiveBase,
-    pub(super) chunks: Vec<Chunk>,
-}
-
-/// Formats a time in microseconds since the Unix epoch, rounded down to a millisecond.
-pub(crate) fn format_time(micros: i64) -> String {
-    print_timestamp_iso(micros.div_euclid(1000))
-}
-
-impl Window {
-    /// Returns the first and last restorable millisecond, unless there is none.
-    pub(crate) fn format(&self) -> Option<(String, String)> {
-        let first = self.first.saturating_add(999).div_euclid(1000) * 1000;
-        (first <= self.last).then(|| (format_time(first), format_time(self.last)))
-    }
-}
 
 /// Opens the latest backup at `url` whose window contains `at_micros`, advanced to that moment.
 ///
@@ -73,7 +29,7 @@ pub(crate) async fn open(
     name: Option<&str>,
     at_micros: i64,
     excluded: &[String],
-) -> Result<Source> {
+) -> Result<RestoreSource> {
     let store = store::open(context, url)?;
     let mut names = repository::names(&*store).await?;
     if names.is_empty() {
@@ -115,7 +71,7 @@ pub(crate) async fn open(
             windows.push(window);
             continue;
         }
-        let mut source = Source::open(context, &[url.to_owned()], Some(name)).await?;
+        let mut source = RestoreSource::open(context, &[url.to_owned()], Some(name)).await?;
         let mut point = RestorePoint::new(timeline, &source.manifest, at_micros, excluded);
         source.advance(timeline, &point)?;
         point.fingerprint = source.chunk_fingerprint();
@@ -211,7 +167,7 @@ impl RestorePoint {
     }
 }
 
-impl Source {
+impl RestoreSource {
     /// Advances a backup to the point that the coordinator has chosen.
     pub(crate) async fn reopen_archive(&mut self, point: &RestorePoint) -> Result<()> {
         let cluster = cluster_of(&self.manifest.name);
