@@ -33,8 +33,6 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use futures_util::future::{Either, join_all, select};
-use helenus_streaming::StreamService;
-use helenus_repair::RepairService;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::MemberState;
@@ -50,9 +48,11 @@ use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
+use helenus_repair::RepairService;
 use helenus_replica::{ClusterContext, Workers};
 use helenus_schema::Keyspace;
 use helenus_schema::Table;
+use helenus_streaming::StreamService;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
@@ -152,7 +152,7 @@ impl std::fmt::Debug for RangeMovementDriver {
 }
 
 /// Result of one driver iteration.
-enum Step {
+enum IterationOutcome {
     /// The state changed; iterate again.
     Progressed,
     /// Nothing to do until the metadata changes.
@@ -410,8 +410,8 @@ impl RangeMovementDriver {
                 Ok(step) => {
                     retries = RetryState::default();
                     match step {
-                        Step::Progressed => continue,
-                        Step::Idle => context.tasks.wait(metadata_changed, None).await,
+                        IterationOutcome::Progressed => continue,
+                        IterationOutcome::Idle => context.tasks.wait(metadata_changed, None).await,
                     }
                 }
                 Err(_) if context.tasks.is_stopping() || metadata.has_left() => continue,
@@ -443,13 +443,13 @@ impl RangeMovementDriver {
         metadata.signal().wait_until(move || condition(&metadata.state())).await;
     }
 
-    async fn step(&self, state: &Arc<ClusterState>) -> Result<Step> {
+    async fn step(&self, state: &Arc<ClusterState>) -> Result<IterationOutcome> {
         let context = &*self.context;
         let metadata = self.context.metadata();
         let host = metadata.host_id();
         let ring_epoch = state.ring_epoch;
         let Some(member) = state.members.get(&host).filter(|_| !metadata.has_left()) else {
-            return Ok(Step::Idle);
+            return Ok(IterationOutcome::Idle);
         };
         let is_moving = match member.state {
             MemberState::Joining => !state.suspended.contains(&host),
@@ -465,7 +465,7 @@ impl RangeMovementDriver {
                 let change = Change::StreamingComplete { host, ring_epoch };
                 context.commit_if_ring_unchanged(ring_epoch, |_| vec![change.clone()]).await?;
             }
-            return Ok(Step::Progressed);
+            return Ok(IterationOutcome::Progressed);
         }
         let is_own_rebuild = |operation: &&TopologyOperation| {
             matches!(operation.kind, OperationKind::Rebuild { .. })
@@ -482,7 +482,7 @@ impl RangeMovementDriver {
                 };
                 context.commit_if_ring_unchanged(ring_epoch, complete).await?;
             }
-            return Ok(Step::Progressed);
+            return Ok(IterationOutcome::Progressed);
         }
         // The progress covers all steps.
         if state.members.active().all(|member| member.token_steps.is_empty()) {
@@ -490,7 +490,7 @@ impl RangeMovementDriver {
             *self.estimate.lock() = None;
         }
         if member.state != MemberState::LeftRing || state.transition.is_some() {
-            return Ok(Step::Idle);
+            return Ok(IterationOutcome::Idle);
         }
         // The node owns no ranges, and no peer still treats it as a replica.
         self.drain_outbox().await?;
@@ -503,7 +503,7 @@ impl RangeMovementDriver {
         };
         metadata.change(leave).await?;
         tracing::info!("this node has left the cluster");
-        Ok(Step::Progressed)
+        Ok(IterationOutcome::Progressed)
     }
 
     /// Returns whether a range movement requires this node to stream.

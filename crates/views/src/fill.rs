@@ -18,14 +18,14 @@ use helenus_storage::model::{ColumnSet, Entry, PartitionKey, RowRef, Slice};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use crate::error::{Result, ViewError};
-use crate::step::{Step, StepOutcome};
+use crate::step::{StepOutcome, ViewScanStep};
 
 /// The base rows of one step.
 const PAGE_ROWS_MAX: u64 = 1024;
 /// The size of the pointers' keys at which a step ends.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
-impl Step<'_> {
+impl ViewScanStep<'_> {
     /// Writes the pointers of the next base rows in `partitions`.
     ///
     /// The read repairs the replicas, so none keeps an older version of a row that would need

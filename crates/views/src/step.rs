@@ -34,7 +34,7 @@ pub(crate) struct StepOutcome {
 }
 
 /// One step on one view, planned against one state.
-pub(crate) struct Step<'a> {
+pub(crate) struct ViewScanStep<'a> {
     pub(crate) service: &'a ViewService,
     pub(crate) state: Arc<ClusterState>,
     pub(crate) mapping: Arc<ViewMapping>,
@@ -61,7 +61,7 @@ impl ViewService {
     /// # Errors
     ///
     /// [`ViewError::Blocked`] unless every replica can take part, and the replicas are stable.
-    pub(crate) fn plan_step(&self, view: TableId) -> Result<Step<'_>> {
+    pub(crate) fn plan_step(&self, view: TableId) -> Result<ViewScanStep<'_>> {
         let state = self.context.metadata.state();
         let mapping = state.schema.view_mapping(view).ok_or(ViewError::Dropped)?.clone();
         let (keyspace, placement) = self.placement(&state, view)?;
@@ -85,7 +85,7 @@ impl ViewService {
         let has_one_replica = placement.replicas(0).natural.len() == 1;
         let consistency = if has_one_replica { Consistency::One } else { Consistency::All };
         let request = RequestContext::new(self.context.clock.wall_micros());
-        Ok(Step { service: self, state, mapping, keyspace, consistency, request })
+        Ok(ViewScanStep { service: self, state, mapping, keyspace, consistency, request })
     }
 
     /// Returns the addresses of the keyspace's replicas that are down.
@@ -139,7 +139,7 @@ impl ViewService {
     }
 }
 
-impl Step<'_> {
+impl ViewScanStep<'_> {
     /// Returns the time at which TTLs are evaluated, in seconds since the Unix epoch. A reader with
     /// a slower clock must find the pointer of every row that it considers live, also once a jump of
     /// this node's clock has been corrected.

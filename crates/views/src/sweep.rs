@@ -15,12 +15,12 @@ use helenus_storage::model::{PartitionKey, TableId};
 use crate::error::{Result, ViewError};
 use crate::schedule::time_since;
 use crate::service::ViewService;
-use crate::step::{Step, StepOutcome};
+use crate::step::{StepOutcome, ViewScanStep};
 
 /// A pointer that is further ahead of the clock is not left to wait for its time.
 const POINTER_LEAD_MAX_MICROS: i64 = 60_000_000;
 
-impl Step<'_> {
+impl ViewScanStep<'_> {
     /// Deletes the stale ones among the next pointers in `partitions`.
     ///
     /// The write of a pointer that is older than the fence is either visible to the read of its base
@@ -32,7 +32,7 @@ impl Step<'_> {
         from: Option<&ViewPosition>,
     ) -> Result<StepOutcome> {
         let coordinator = &self.service.context.coordinator;
-        let Step { request, mapping, consistency, .. } = self;
+        let ViewScanStep { request, mapping, consistency, .. } = self;
         let view = mapping.view.id;
         let page = coordinator.read_pointers(request, mapping, partitions, from, *consistency);
         let page = page.await?;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use helenus_repair::{RepairScope, RepairService};
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
@@ -14,6 +13,7 @@ use helenus_coordinator::Undrained;
 use helenus_internode::{Failure, Rpc, Verb, VerbRegistry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
+use helenus_repair::{RepairScope, RepairService};
 use helenus_replica::failure;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
@@ -28,7 +28,7 @@ const CONCURRENT_REPAIRS_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
-pub(crate) enum Step {
+pub(crate) enum ModeChangeStep {
     /// Finish the requests that started before the fence.
     #[n(0)]
     DrainRequests,
@@ -48,7 +48,7 @@ pub(crate) struct StepRequest {
     #[n(1)]
     pub(super) table: TableId,
     #[n(2)]
-    pub(super) step: Step,
+    pub(super) step: ModeChangeStep,
 }
 
 impl Rpc for StepRequest {
@@ -100,9 +100,11 @@ impl TransactionModeService {
         let state = self.context.metadata().state();
         let fence_epoch = state.transaction_fence(request.table);
         match request.step {
-            Step::DrainRequests => self.drain_requests(fence_epoch).await,
-            Step::DrainStored => self.check_stored(&state, request.table, fence_epoch).await,
-            Step::Repair => self.poll_repair(&state, request.table).await,
+            ModeChangeStep::DrainRequests => self.drain_requests(fence_epoch).await,
+            ModeChangeStep::DrainStored => {
+                self.check_stored(&state, request.table, fence_epoch).await
+            }
+            ModeChangeStep::Repair => self.poll_repair(&state, request.table).await,
         }
     }
 

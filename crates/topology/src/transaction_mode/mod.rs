@@ -19,7 +19,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
-use helenus_repair::RepairService;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::raft::Role;
@@ -33,11 +32,12 @@ use helenus_internode::Target;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::Signal;
+use helenus_repair::RepairService;
 use helenus_replica::{ClusterContext, Workers};
 use helenus_storage::model::{KeyspaceId, TableId};
 use parking_lot::Mutex;
 
-use self::member::{RepairRun, Step, StepRequest};
+use self::member::{ModeChangeStep, RepairRun, StepRequest};
 use crate::paxos_repair::{self, PaxosRepairContext};
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(2));
@@ -225,9 +225,9 @@ impl TransactionModeService {
         let request = |step| StepRequest { epoch: state.epoch, table: table.id, step };
         if table.transactions.phase == TransactionPhase::Repairing {
             self.check_repairable(state, table.keyspace)?;
-            return self.call_all(&members, request(Step::Repair)).await;
+            return self.call_all(&members, request(ModeChangeStep::Repair)).await;
         }
-        self.call_all(&members, request(Step::DrainRequests)).await?;
+        self.call_all(&members, request(ModeChangeStep::DrainRequests)).await?;
         if table.transactions.phase == TransactionPhase::Disabling {
             return Ok(());
         }
@@ -236,8 +236,8 @@ impl TransactionModeService {
             members.into_iter().partition(|member| {
                 matches!(member.state, MemberState::Leaving | MemberState::LeftRing)
             });
-        self.call_all(&leaving, request(Step::DrainStored)).await?;
-        self.call_all(&staying, request(Step::DrainStored)).await
+        self.call_all(&leaving, request(ModeChangeStep::DrainStored)).await?;
+        self.call_all(&staying, request(ModeChangeStep::DrainStored)).await
     }
 
     /// Returns the members that may hold a plain write, if all of them are up.
