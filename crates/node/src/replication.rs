@@ -131,7 +131,12 @@ impl Replication {
             data_dir: &config.data_dir,
             replica: replica.clone(),
             locator: locator.clone(),
-            paxos: paxos.clone(),
+            paxos_tombstone_bound: {
+                let paxos = paxos.clone();
+                Box::new(move |state, keyspace| {
+                    paxos.store.bounds(state, keyspace).earliest_needed_tombstone()
+                })
+            },
             clock: clock.clone(),
             internode: internode.clone(),
             hints: hints.clone(),

@@ -42,7 +42,6 @@ use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::paxos::Paxos;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_jobs::task::{Task, TaskRegistry};
@@ -53,7 +52,7 @@ use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
 use helenus_replica::LocalReplica;
 use helenus_schema::{Schema, Table};
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, ScanOptions, TableSpan};
 use helenus_streaming::StreamService;
 use helenus_telemetry::{Counter, Registry};
@@ -164,12 +163,16 @@ pub struct RepairAge {
     pub ranges_never_repaired: u64,
 }
 
+/// Returns the deletion time, in seconds, from which a tombstone of the keyspace may shadow a Paxos
+/// value that can still be committed again, or `None` if there is no such value.
+pub type PaxosTombstoneBound = Box<dyn Fn(&ClusterState, KeyspaceId) -> Option<i64> + Send + Sync>;
+
 /// Dependencies of the [`RepairService`].
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct RepairContext<'a> {
     pub replica: LocalReplica,
     pub locator: Arc<ReplicaLocator>,
-    pub paxos: Arc<Paxos>,
+    pub paxos_tombstone_bound: PaxosTombstoneBound,
     pub clock: Arc<dyn Clock>,
     pub internode: Arc<Internode>,
     pub hints: Arc<Hints>,
@@ -207,7 +210,7 @@ pub struct RepairService {
     // Immutable.
     replica: LocalReplica,
     locator: Arc<ReplicaLocator>,
-    paxos: Arc<Paxos>,
+    paxos_tombstone_bound: PaxosTombstoneBound,
     clock: Arc<dyn Clock>,
     internode: Arc<Internode>,
     hints: Arc<Hints>,
@@ -254,7 +257,7 @@ impl RepairService {
         let service = RepairService {
             replica: context.replica,
             locator: context.locator,
-            paxos: context.paxos,
+            paxos_tombstone_bound: context.paxos_tombstone_bound,
             clock: context.clock,
             internode,
             hints,

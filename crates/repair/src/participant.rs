@@ -173,8 +173,7 @@ impl RepairService {
         // A Paxos value may be committed again until a Paxos repair covers it. The tombstones that
         // shadow it must stay until then.
         for keyspace in keyspaces.into_iter().filter_map(|name| state.schema.keyspace(name)) {
-            let bounds = self.paxos.store.bounds(&state, keyspace.id);
-            if let Some(seconds) = bounds.earliest_needed_tombstone() {
+            if let Some(seconds) = (self.paxos_tombstone_bound)(&state, keyspace.id) {
                 started_at = started_at.min(seconds);
             }
         }
