@@ -1,6 +1,8 @@
 //! Sets of characters.
 
-use unicode_normalization::char::is_combining_mark;
+use std::sync::Arc;
+
+use regex_syntax::hir::ClassUnicode;
 
 /// How letters of different case compare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +37,7 @@ pub(super) enum CharClass {
     /// An inclusive range of code points.
     Range(u32, u32, CaseFolding),
     Predicate(fn(char) -> bool),
+    Table(Arc<ClassUnicode>),
     Union(Vec<CharClass>),
     Intersection(Vec<CharClass>),
     Not(Box<CharClass>),
@@ -50,6 +53,13 @@ impl CharClass {
                 folding.variants(c).iter().any(is_in_range)
             }
             CharClass::Predicate(predicate) => predicate(c),
+            CharClass::Table(table) => {
+                // The search takes about as long as another step.
+                *steps += 1;
+                let ranges = table.ranges();
+                let index = ranges.partition_point(|range| range.end() < c);
+                ranges.get(index).is_some_and(|range| range.start() <= c)
+            }
             CharClass::Union(classes) => classes.iter().any(|class| class.contains(c, steps)),
             CharClass::Intersection(classes) => {
                 classes.iter().all(|class| class.contains(c, steps))
@@ -74,40 +84,6 @@ impl CharClass {
         };
         Some(CharClass::Predicate(predicate).negated_if(letter.is_ascii_uppercase()))
     }
-
-    /// Returns the class `\p{name}`, if it is supported.
-    pub(super) fn of_property(name: &str, folding: CaseFolding) -> Option<CharClass> {
-        let ignores_case = folding != CaseFolding::None;
-        let predicate: fn(char) -> bool = match name {
-            "Lower" | "Upper" if ignores_case => |c| c.is_ascii_alphabetic(),
-            "Lower" => |c| c.is_ascii_lowercase(),
-            "Upper" => |c| c.is_ascii_uppercase(),
-            "ASCII" => |c| c.is_ascii(),
-            "Alpha" => |c| c.is_ascii_alphabetic(),
-            "Digit" => |c| c.is_ascii_digit(),
-            "Alnum" => |c| c.is_ascii_alphanumeric(),
-            "Punct" => |c| c.is_ascii_punctuation(),
-            "Graph" => |c| c.is_ascii_graphic(),
-            "Print" => |c| c.is_ascii_graphic() || c == ' ',
-            "Blank" => |c| c == ' ' || c == '\t',
-            "Cntrl" => |c| c.is_ascii_control(),
-            "XDigit" => |c| c.is_ascii_hexdigit(),
-            "Space" => is_ascii_space,
-            "L" | "IsL" | "IsLetter" => is_letter,
-            "Lu" | "IsLu" | "Ll" | "IsLl" if ignores_case => {
-                |c| is_uppercase_letter(c) || is_lowercase_letter(c)
-            }
-            "Lu" | "IsLu" => is_uppercase_letter,
-            "Ll" | "IsLl" => is_lowercase_letter,
-            "M" | "IsM" => is_combining_mark,
-            "N" | "IsN" => char::is_numeric,
-            "Cc" | "IsCc" | "IsControl" => char::is_control,
-            "IsAlphabetic" => char::is_alphabetic,
-            "IsWhite_Space" | "IsWhiteSpace" => char::is_whitespace,
-            _ => return None,
-        };
-        Some(CharClass::Predicate(predicate))
-    }
 }
 
 pub(super) fn is_line_terminator(c: char) -> bool {
@@ -118,32 +94,6 @@ pub(super) fn is_vertical_space(c: char) -> bool {
     is_line_terminator(c) || matches!(c, '\u{b}' | '\u{c}')
 }
 
-fn is_ascii_space(c: char) -> bool {
+pub(super) fn is_ascii_space(c: char) -> bool {
     matches!(c, ' ' | '\t'..='\r')
-}
-
-/// Unicode's Alphabetic property also covers some marks, numerals and enclosed letters.
-fn is_letter(c: char) -> bool {
-    let is_enclosed = matches!(c, '\u{24b6}'..='\u{24e9}' | '\u{1f130}'..='\u{1f189}');
-    c.is_alphabetic() && !is_combining_mark(c) && !c.is_numeric() && !is_enclosed
-}
-
-fn is_uppercase_letter(c: char) -> bool {
-    c.is_uppercase() && is_letter(c)
-}
-
-/// Unicode's Lowercase property also covers superscript and subscript letters.
-fn is_lowercase_letter(c: char) -> bool {
-    let is_raised_or_lowered = matches!(
-        c,
-        '\u{aa}'
-            | '\u{ba}'
-            | '\u{2b0}'..='\u{2e4}'
-            | '\u{37a}'
-            | '\u{1d2c}'..='\u{1d6a}'
-            | '\u{1d78}'
-            | '\u{1d9b}'..='\u{1dbf}'
-            | '\u{2071}'..='\u{209c}'
-    );
-    c.is_lowercase() && is_letter(c) && !is_raised_or_lowered
 }

@@ -3,10 +3,14 @@
 //!
 //! Patterns from Cassandra use lookarounds and backreferences, which need backtracking. A match may
 //! therefore take only a number of steps that is linear in the length of the text.
+//!
+//! No library does that. `regex` has neither feature. `fancy-regex` limits how often it backtracks,
+//! but not the work in between, and cannot charge a [`Meter`] or be interrupted by one.
 
 mod class;
 mod parse;
 mod program;
+mod property;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +33,10 @@ const CHARGE_INTERVAL_STEPS: usize = 4096;
 const COMPILE_COST: usize = 50;
 /// The memory of a compiled byte or node.
 const COMPILED_BYTES: usize = 96;
+/// The cost of building a Unicode table, in nanoseconds.
+const TABLE_COST: usize = 50_000;
+/// The memory of a Unicode table.
+const TABLE_BYTES: usize = 32 << 10;
 
 /// A compiled regular expression.
 #[derive(Debug)]
@@ -48,8 +56,8 @@ impl Regexp {
                 "String '{pattern:.200}' is not a valid regular expression: {reason}"
             ))
         })?;
-        meter.charge(COMPILE_COST * program.size)?;
-        meter.allocate(COMPILED_BYTES * program.size)?;
+        meter.charge(COMPILE_COST * program.size + TABLE_COST * program.table_count)?;
+        meter.allocate(COMPILED_BYTES * program.size + TABLE_BYTES * program.table_count)?;
         Ok(Regexp(program))
     }
 
@@ -278,8 +286,6 @@ impl<'a> Matcher<'a> {
 
     fn is_at(&self, anchor: Anchor, position: usize) -> bool {
         let (before, after) = self.split_text(position);
-        let is_word = |c: char| c.is_alphanumeric() || c == '_';
-        let is_boundary = before.ends_with(is_word) != after.starts_with(is_word);
         let splits_terminator = before.ends_with('\r') && after.starts_with('\n');
         match anchor {
             Anchor::TextStart => before.is_empty(),
@@ -296,8 +302,13 @@ impl<'a> Matcher<'a> {
             Anchor::LineEnd => {
                 after.is_empty() || (after.starts_with(is_line_terminator) && !splits_terminator)
             }
-            Anchor::WordBoundary => is_boundary,
-            Anchor::NoWordBoundary => !is_boundary,
+            Anchor::WordBoundary { word, is_negated } => {
+                let word = self.program.classes.get(word);
+                // The test counts as one step, like those of the other anchors.
+                let is_word = |c| word.is_some_and(|word| word.contains(c, &mut 0));
+                let is_boundary = before.ends_with(is_word) != after.starts_with(is_word);
+                is_boundary != is_negated
+            }
         }
     }
 }

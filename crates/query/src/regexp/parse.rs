@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::class::{CaseFolding, CharClass, is_line_terminator, is_vertical_space};
+use super::class::{CaseFolding, CharClass, is_ascii_space, is_line_terminator, is_vertical_space};
+use super::property::{Property, TABLES_MAX, Tables};
 
 /// Maximum nesting of groups and of classes. Bounds the recursion of every later step.
 const NESTING_MAX: usize = 32;
@@ -19,8 +20,11 @@ pub(super) enum Anchor {
     LastLineEnd,
     LineStart,
     LineEnd,
-    WordBoundary,
-    NoWordBoundary,
+    /// `word` is the index of the class of the characters in words.
+    WordBoundary {
+        word: usize,
+        is_negated: bool,
+    },
 }
 
 /// A part of a pattern.
@@ -54,6 +58,7 @@ pub(super) struct Syntax {
     pub(super) root: Node,
     pub(super) classes: Vec<CharClass>,
     pub(super) group_count: usize,
+    pub(super) table_count: usize,
 }
 
 /// The inline flags in effect.
@@ -65,6 +70,8 @@ impl Flags {
     const UNICODE_CASE: u8 = 2;
     const DOT_ALL: u8 = 4;
     const MULTILINE: u8 = 8;
+    const UNICODE_CLASSES: u8 = 16;
+    const COMMENTS: u8 = 32;
 
     fn has(self, flag: u8) -> bool {
         self.0 & flag != 0
@@ -90,6 +97,7 @@ struct Parser<'a> {
     flags: Flags,
     depth: usize,
     classes: Vec<CharClass>,
+    tables: Tables,
     group_count: usize,
     group_names: BTreeMap<&'a str, usize>,
 }
@@ -101,6 +109,7 @@ pub(super) fn parse(pattern: &str) -> Result<Syntax> {
         flags: Flags::default(),
         depth: 0,
         classes: Vec::new(),
+        tables: Tables::default(),
         group_count: 0,
         group_names: BTreeMap::new(),
     };
@@ -108,7 +117,8 @@ pub(super) fn parse(pattern: &str) -> Result<Syntax> {
     if !parser.rest.is_empty() {
         return Err("unmatched ')'".to_owned());
     }
-    Ok(Syntax { root, classes: parser.classes, group_count: parser.group_count })
+    let Parser { classes, tables, group_count, .. } = parser;
+    Ok(Syntax { root, classes, group_count, table_count: tables.count() })
 }
 
 /// Replaces each `\Q…\E` with an escape for each of its characters.
@@ -136,6 +146,18 @@ impl<'a> Parser<'a> {
         let Some(rest) = self.rest.strip_prefix(prefix) else { return false };
         self.rest = rest;
         true
+    }
+
+    /// Consumes white space and comments, if the flag `x` is set.
+    fn skip_comments(&mut self) {
+        if !self.flags.has(Flags::COMMENTS) {
+            return;
+        }
+        self.rest = self.rest.trim_start_matches(is_ascii_space);
+        while self.eat("#") {
+            self.rest = self.rest.trim_start_matches(|c| !is_line_terminator(c));
+            self.rest = self.rest.trim_start_matches(is_ascii_space);
+        }
     }
 
     fn next_char(&mut self) -> Result<char> {
@@ -193,9 +215,12 @@ impl<'a> Parser<'a> {
 
     fn sequence(&mut self) -> Result<Node> {
         let mut nodes = Vec::new();
+        self.skip_comments();
         while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
             let atom = self.atom()?;
+            self.skip_comments();
             nodes.push(self.quantified(atom)?);
+            self.skip_comments();
         }
         Ok(Node::Sequence(nodes))
     }
@@ -212,6 +237,7 @@ impl<'a> Parser<'a> {
         } else {
             return Ok(node);
         };
+        self.skip_comments();
         let is_greedy = !self.eat("?");
         let repeat = Node::Repeat { node: Box::new(node), min, max, is_greedy };
         if is_greedy && self.eat("+") {
@@ -309,11 +335,13 @@ impl<'a> Parser<'a> {
                 'u' => Flags::UNICODE_CASE,
                 's' => Flags::DOT_ALL,
                 'm' => Flags::MULTILINE,
+                'U' => Flags::UNICODE_CLASSES | Flags::UNICODE_CASE,
+                'x' => Flags::COMMENTS,
                 '-' if is_enabling => {
                     is_enabling = false;
                     continue;
                 }
-                c => return Err(format!("unsupported flag '{c}'; the flags are i, m, s and u")),
+                c => return Err(format!("unsupported flag '{c}'; use i, m, s, u, x or U")),
             };
             self.flags.0 = if is_enabling { self.flags.0 | flag } else { self.flags.0 & !flag };
         }
@@ -327,13 +355,17 @@ impl<'a> Parser<'a> {
             ("G", Anchor::TextStart),
             ("z", Anchor::TextEnd),
             ("Z", Anchor::LastLineEnd),
-            ("b", Anchor::WordBoundary),
-            ("B", Anchor::NoWordBoundary),
         ];
         for (letter, anchor) in anchors {
             if self.eat(letter) {
                 return Ok(Node::Anchor(anchor));
             }
+        }
+        if self.eat("b") {
+            return self.word_boundary(false);
+        }
+        if self.eat("B") {
+            return self.word_boundary(true);
         }
         if self.eat("R") {
             let pair = Node::Sequence(vec![self.char_node('\r'), self.char_node('\n')]);
@@ -350,8 +382,10 @@ impl<'a> Parser<'a> {
             // Further digits belong to the number as long as that group exists.
             let mut number = first_digit as usize;
             let group_count = self.group_count;
+            self.skip_comments();
             while let Some(digit) = self.digit(10, |d| 10 * number + d as usize <= group_count) {
                 number = 10 * number + digit as usize;
+                self.skip_comments();
             }
             return Ok(Node::Backreference(number, self.flags.folding()));
         }
@@ -362,9 +396,33 @@ impl<'a> Parser<'a> {
         Ok(self.class_node(class))
     }
 
+    fn word_boundary(&mut self, is_negated: bool) -> Result<Node> {
+        let class = if self.flags.has(Flags::UNICODE_CLASSES) {
+            self.named_class("IsWord")?
+        } else {
+            // Unlike `\w`, this is not limited to ASCII before Java 19.
+            CharClass::Predicate(|c| c.is_alphanumeric() || c == '_')
+        };
+        let word = self.classes.len();
+        self.classes.push(class);
+        Ok(Node::Anchor(Anchor::WordBoundary { word, is_negated }))
+    }
+
     /// Parses what follows `\` if it stands for one character.
     fn class_escape(&mut self) -> Result<ClassItem> {
         let letter = self.next_char()?;
+        let unicode_name = match letter.to_ascii_lowercase() {
+            'd' => Some("IsDigit"),
+            's' => Some("IsSpace"),
+            'w' => Some("IsWord"),
+            _ => None,
+        };
+        if let Some(name) = unicode_name
+            && self.flags.has(Flags::UNICODE_CLASSES)
+        {
+            let class = self.named_class(name)?;
+            return Ok(ClassItem::Class(class.negated_if(letter.is_ascii_uppercase())));
+        }
         if let Some(class) = CharClass::of_escape(letter) {
             return Ok(ClassItem::Class(class));
         }
@@ -391,13 +449,25 @@ impl<'a> Parser<'a> {
         } else {
             self.next_char()?.to_string()
         };
-        CharClass::of_property(&name, self.flags.folding())
-            .ok_or_else(|| format!("unsupported character property {{{name:.40}}}"))
+        self.named_class(&name)
+    }
+
+    fn named_class(&mut self, name: &str) -> Result<CharClass> {
+        let ignores_case = self.flags.has(Flags::IGNORE_CASE);
+        let is_unicode = self.flags.has(Flags::UNICODE_CLASSES);
+        let class = Property::named(name, ignores_case, is_unicode)
+            .and_then(|property| self.tables.class(property))
+            .ok_or_else(|| format!("unsupported character property {{{name:.40}}}"))?;
+        if self.tables.count() > TABLES_MAX {
+            return Err(format!("more than {TABLES_MAX} different character properties"));
+        }
+        Ok(class)
     }
 
     fn octal(&mut self) -> Result<u32> {
         let mut value = self.digit(8, |_| true).ok_or("invalid octal escape")?;
         for _ in 0..2 {
+            self.skip_comments();
             if let Some(digit) = self.digit(8, |digit| 8 * value + digit <= 0o377) {
                 value = 8 * value + digit;
             }
@@ -441,6 +511,7 @@ impl<'a> Parser<'a> {
         let is_negated = self.eat("^");
         let mut unions = Vec::new();
         let mut members = Vec::new();
+        self.skip_comments();
         // A bracket that would close an empty class is an ordinary character.
         while (unions.is_empty() && members.is_empty()) || !self.eat("]") {
             if self.eat("[") {
@@ -450,6 +521,7 @@ impl<'a> Parser<'a> {
             } else if !members.is_empty() {
                 unions.push(CharClass::Union(std::mem::take(&mut members)));
             }
+            self.skip_comments();
         }
         if !members.is_empty() {
             unions.push(CharClass::Union(members));
@@ -463,9 +535,11 @@ impl<'a> Parser<'a> {
             ClassItem::CodePoint(first) => first,
             ClassItem::Class(class) => return Ok(class),
         };
+        self.skip_comments();
         if self.rest.starts_with("-]") || self.rest.starts_with("-[") || !self.eat("-") {
             return Ok(self.single(first));
         }
+        self.skip_comments();
         match self.class_item()? {
             ClassItem::CodePoint(last) if first <= last => {
                 Ok(CharClass::Range(first, last, self.flags.folding()))

@@ -45,6 +45,8 @@ pub(super) struct Program {
     /// Group `n` uses the slots `2 * n` and `2 * n + 1`. Loops use those after the groups'.
     pub(super) slot_count: usize,
     pub(super) group_count: usize,
+    /// The number of Unicode tables that `classes` share.
+    pub(super) table_count: usize,
     /// The number of nodes that were compiled.
     pub(super) size: usize,
 }
@@ -52,10 +54,16 @@ pub(super) struct Program {
 impl Program {
     /// Compiles `syntax`, or returns the reason why it is too large.
     pub(super) fn new(syntax: Syntax) -> Result<Program, String> {
-        let Syntax { root, classes, group_count } = syntax;
+        let Syntax { root, classes, group_count, table_count } = syntax;
         let slot_count = 2 * (group_count + 1);
-        let mut program =
-            Program { instructions: Vec::new(), classes, slot_count, group_count, size: 0 };
+        let mut program = Program {
+            instructions: Vec::new(),
+            classes,
+            slot_count,
+            group_count,
+            table_count,
+            size: 0,
+        };
         program.add(&root)?;
         program.push(Instruction::Accept);
         Ok(program)
