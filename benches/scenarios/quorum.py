@@ -1,18 +1,14 @@
-"""Measures the CPU of requests on three nodes at QUORUM, against one node, a baseline and the floor.
+"""Measures the CPU of requests on three nodes at QUORUM, against one node and a baseline.
 
-The floor (benches/floor) does only the storage operations, system calls and copies of a request.
 Rounds are short and alternate, because the speed of a shared machine drifts. Every round of writes
 ends with a flush, which it pays for. Needs Linux and an idle machine.
 """
 
 import argparse
 import contextlib
-import os
 import signal
-import subprocess
 import time
 
-import launcher
 from harness import report, systems
 from harness.common import (
     IN_FLIGHT, BenchmarkError, add_binary_option, alternate, existing_path, process_cpu_seconds,
@@ -23,8 +19,6 @@ from harness.pipeline import query
 
 BASELINE = "Baseline"
 HELENUS = "Helenus"
-FLOOR = "Floor"
-FLOOR_PORT = 9043
 # Row size: the bytes in each of the five columns. The key has 10.
 VALUE_BYTES = {"180 B": 34, "1 KiB": 203}
 COUNTED_TABLES = ["key_value", "time_series"]
@@ -68,44 +62,6 @@ class Helenus(systems.Helenus):
             raise BenchmarkError(f"{self.title} has {count} rows in {source}, expected {expected}")
 
 
-class Floor(Helenus):
-    """Stubs in front of idle nodes, which serve the driver's metadata. Only the stubs are measured."""
-
-    client_port = FLOOR_PORT
-
-    def start(self):
-        super().start()
-        self.stubs = [self.start_stub(node) for node in range(self.size)]
-        self.pids = [stub.pid for stub in self.stubs]
-        wait_until(self.is_listening, "the stubs")
-
-    def start_stub(self, node):
-        addresses = self.addresses[node:] + self.addresses[:node]
-        stub = subprocess.Popen(
-            [self.options.floor, self.data / f"stub-{node}", *addresses], bufsize=0,
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, preexec_fn=os.setpgrp,
-        )
-        self.children.append(stub)
-        return stub
-
-    def is_listening(self):
-        self.process_stats()
-        return all(launcher.is_listening(address, FLOOR_PORT) for address in self.addresses)
-
-    def flush(self):
-        for stub in self.stubs:
-            stub.stdin.write(b"flush\n")
-            if not stub.stdout.readline():
-                raise BenchmarkError("a stub exited")
-        # A row in the idle nodes would mean that the driver has bypassed the stubs.
-        self.check_count("key_value", 0)
-
-    def kill(self):
-        # Otherwise the remaining stubs report the exit of the first.
-        self.send_signal(signal.SIGSTOP)
-        super().kill()
-
-
 def label(nodes, workload, unit="µs CPU"):
     return f"{'One node' if nodes == 1 else 'QUORUM'}, {workload}, {unit}"
 
@@ -131,20 +87,6 @@ class Results(report.Results):
             medians = [self.median(HELENUS, count_label(nodes, table)) for nodes in (3, 1)]
             yield f"{count_label(3, table)} ÷ one node", *medians, "at most", 4
 
-    def table(self):
-        rows = []
-        for name in self.values:
-            floor = self.median(FLOOR, name)
-            if floor and name.endswith("CPU"):
-                costs = [self.median(column, name) for column in (BASELINE, HELENUS)]
-                cells = [report.format_number(cost / floor) if cost else "" for cost in costs]
-                rows.append([name, *cells])
-        text = super().table()
-        if rows:
-            header = ["Multiple of the floor", BASELINE, HELENUS]
-            text += "\n" + report.markdown_table([header, *rows])
-        return text
-
 
 class Benchmark:
     def __init__(self, options):
@@ -159,9 +101,8 @@ class Benchmark:
     def run(self):
         with self.start_clusters(3, 1) as clusters:
             self.measure_writes_and_reads(clusters, "180 B")
-            servers = [cluster for cluster in clusters if cluster.title != FLOOR]
-            self.measure_counts(servers)
-            self.measure_updates([cluster for cluster in servers if cluster.size == 3])
+            self.measure_counts(clusters)
+            self.measure_updates([cluster for cluster in clusters if cluster.size == 3])
         with self.start_clusters(3) as clusters:
             self.measure_writes_and_reads(clusters, "1 KiB")
         return self.results
@@ -172,20 +113,18 @@ class Benchmark:
         clusters = []
         with contextlib.ExitStack() as stack:
 
-            def start(kind, size, title, binary):
+            def start(size, title, binary):
                 first_host = 220 + 3 * len(clusters)
                 name = f"{title.lower()}-{size}"
-                cluster = kind(options, first_host, self.rows, size, name, title, binary=binary)
+                cluster = Helenus(options, first_host, self.rows, size, name, title, binary=binary)
                 stack.callback(cluster.discard)
                 cluster.start()
                 clusters.append(cluster)
 
             for size in sizes:
                 if options.baseline:
-                    start(Helenus, size, BASELINE, options.baseline)
-                start(Helenus, size, HELENUS, options.binary)
-                if options.floor and size == 3:
-                    start(Floor, size, FLOOR, options.binary)
+                    start(size, BASELINE, options.baseline)
+                start(size, HELENUS, options.binary)
             yield clusters
 
     def record(self, cluster, workload, cpu_before, result):
@@ -248,8 +187,6 @@ def main():
     add = parser.add_argument
     add_binary_option(parser)
     add("--baseline", type=existing_path, metavar="PATH", help="another Helenus binary")
-    add("--floor", type=existing_path, metavar="PATH",
-        help="the result of `cargo build --profile dist -p helenus-floor`")
     add("--rounds", type=int, default=7, help="default: %(default)s")
     add("--writes", type=int, default=30_000,
         help="per round; scales the other workloads too (default: %(default)s)")
