@@ -39,7 +39,7 @@ pub(crate) struct ImportPlan {
 
 /// The directories that have the same original name.
 #[derive(Default)]
-struct Group {
+struct TableDirectories {
     /// The id that the paths give the table, and the first directory that has it.
     table_id: Option<(String, PathBuf)>,
     /// The scripts, each with its directory.
@@ -101,8 +101,8 @@ impl ImportPlan {
         dirs: Vec<TableDirectory>,
         cluster: &Schema,
         options: &ImportOptions,
-    ) -> Result<BTreeMap<Name, Group>> {
-        let mut groups: BTreeMap<Name, Group> = BTreeMap::new();
+    ) -> Result<BTreeMap<Name, TableDirectories>> {
+        let mut groups: BTreeMap<Name, TableDirectories> = BTreeMap::new();
         for TableDirectory { path, name, table_id, schema, sstables } in dirs {
             let script = schema.as_deref().map(Script::parse).transpose();
             let script = script.map_err(|reason| invalid_script(&path, &reason))?;
@@ -151,7 +151,7 @@ impl ImportPlan {
         &mut self,
         disk: &dyn Disk,
         cluster: &Schema,
-        groups: &BTreeMap<Name, Group>,
+        groups: &BTreeMap<Name, TableDirectories>,
         options: &ImportOptions,
     ) -> Result<BTreeMap<String, Schema>> {
         let mut collected: BTreeMap<&String, UserTypes> = BTreeMap::new();

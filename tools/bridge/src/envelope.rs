@@ -35,13 +35,13 @@ pub(super) type Field<'a> = (&'a str, Box<RawValue>);
 struct Event<'a> {
     op: &'static str,
     ts_ms: i64,
-    source: Source<'a>,
+    source: EventSource<'a>,
     #[serde(flatten)]
     body: Body<'a>,
 }
 
 #[derive(Serialize)]
-struct Source<'a> {
+struct EventSource<'a> {
     connector: &'static str,
     keyspace: &'a str,
     table: &'a str,
@@ -181,7 +181,7 @@ impl Envelope {
         body: Body<'_>,
     ) -> serde_json::Result<String> {
         let TableName { keyspace, table } = &self.name;
-        let source = Source { connector: "helenus", keyspace, table, origin };
+        let source = EventSource { connector: "helenus", keyspace, table, origin };
         serialize(&Event { op, ts_ms: self.clock.wall_micros() / 1000, source, body })
     }
 

@@ -25,7 +25,7 @@ use super::SelectPlan;
 use super::aggregate::{Aggregates, Grouping};
 use super::evaluate::{BoundTerms, Evaluator};
 use super::filter_cost::FilterCost;
-use super::groups::{FirstRow, Group, Groups};
+use super::groups::{AggregateGroup, FirstRow, Groups};
 use super::selector::Selector;
 
 /// Column values up to this size bypass the evaluator.
@@ -371,7 +371,7 @@ impl Aggregator {
         let static_row = &self.shown_cells(&self.static_row)?;
         let row = &self.shown_cells(row)?;
         let first_row = FirstRow { partition_key, static_row, position, row };
-        Ok(self.groups.push(Group {
+        Ok(self.groups.push(AggregateGroup {
             key: self.group_key.clone(),
             first_row: first_row.encode(),
             last_position: Vec::new(),

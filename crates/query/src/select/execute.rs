@@ -50,7 +50,7 @@ use super::read_stats::{AGGREGATE_PAGE_ROWS, InternalPages, ReadStats};
 use super::scan::{RangeScan, ScanLimit};
 use super::sink::{RowSink, SelectLimits, SelectProgress, uncharged_bytes};
 use super::sort::Sorter;
-use super::step::Step;
+use super::step::AggregateStep;
 use super::{ScanLimitTerm, SelectPlan};
 
 /// Maximum `LIMIT` of an `ANN OF` query, as in Cassandra.
@@ -212,7 +212,7 @@ impl SelectExecution {
         let source = match (plan.table.source, scan) {
             (TableSource::Virtual, _) => open_virtual_table(request, plan, command, &progress)?,
             (TableSource::Stored, Some((query, resume))) => {
-                let template = Step {
+                let template = AggregateStep {
                     query,
                     keyspace: request.keyspace_id(&plan.table)?,
                     command,

@@ -48,7 +48,7 @@ impl<'a> FirstRow<'a> {
 
 /// The state of one group.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct AggregateGroup {
     /// Equal for all rows of the group. Hash groups are returned in the order of their keys.
     pub(super) key: Vec<u8>,
     /// An encoded [`FirstRow`].
@@ -60,16 +60,16 @@ pub(super) struct Group {
     pub(super) accumulators: Vec<Accumulator>,
 }
 
-impl Group {
+impl AggregateGroup {
     /// Returns the approximate memory of the group, including an entry in a hash index.
     #[inline]
     pub(super) fn bytes(&self) -> usize {
         let values = 2 * self.key.len() + self.first_row.len() + self.last_position.len();
         let accumulators: usize = self.accumulators.iter().map(Accumulator::bytes).sum();
-        2 * size_of::<Group>() + values + accumulators
+        2 * size_of::<AggregateGroup>() + values + accumulators
     }
 
-    fn merge(&mut self, later: Group) -> Result<()> {
+    fn merge(&mut self, later: AggregateGroup) -> Result<()> {
         self.last_position = later.last_position;
         let mut pairs = self.accumulators.iter_mut().zip(later.accumulators);
         Ok(pairs.try_for_each(|(accumulator, later)| accumulator.merge(later))?)
@@ -79,7 +79,7 @@ impl Group {
 /// The groups of consecutive rows, in the order of their first rows.
 #[derive(Debug)]
 pub(super) struct Groups {
-    list: Vec<Group>,
+    list: Vec<AggregateGroup>,
     /// Maps keys to indexes in `list`. `None` if the rows of a group are adjacent.
     index: Option<HashMap<Vec<u8>, usize, foldhash::fast::RandomState>>,
     bytes: usize,
@@ -121,13 +121,13 @@ impl Groups {
         }
     }
 
-    pub(super) fn last(&self) -> Option<&Group> {
+    pub(super) fn last(&self) -> Option<&AggregateGroup> {
         self.list.last()
     }
 
     /// Returns the group of a query without `GROUP BY`. Its size needs no tracking.
     #[inline]
-    pub(super) fn only_mut(&mut self) -> Option<&mut Group> {
+    pub(super) fn only_mut(&mut self) -> Option<&mut AggregateGroup> {
         self.list.first_mut()
     }
 
@@ -141,7 +141,7 @@ impl Groups {
     }
 
     /// Appends a group and returns its index.
-    pub(super) fn push(&mut self, group: Group) -> usize {
+    pub(super) fn push(&mut self, group: AggregateGroup) -> usize {
         if let Some(index) = &mut self.index {
             index.insert(group.key.clone(), self.list.len());
         }
@@ -155,7 +155,7 @@ impl Groups {
     pub(super) fn update(
         &mut self,
         index: usize,
-        update: impl FnOnce(&mut Group) -> Result<()>,
+        update: impl FnOnce(&mut AggregateGroup) -> Result<()>,
     ) -> Result<()> {
         let Some(group) = self.list.get_mut(index) else {
             debug_assert!(false, "the index refers to an existing group");
@@ -186,7 +186,7 @@ impl Groups {
 
     /// Removes the groups that no following row can belong to, in result order. If `is_final`, no
     /// row follows.
-    pub(super) fn take_complete(&mut self, is_final: bool) -> Vec<Group> {
+    pub(super) fn take_complete(&mut self, is_final: bool) -> Vec<AggregateGroup> {
         let is_hashed = self.index.is_some();
         if is_final {
             let mut list = std::mem::take(&mut self.take().list);
@@ -237,7 +237,7 @@ impl Groups {
     pub(super) fn decode(aggregates: &Aggregates, reader: &mut Reader<'_>) -> Result<Groups> {
         let mut groups = Groups::new(aggregates.grouping);
         for _ in 0..reader.varint().map_err(malformed)? {
-            let group = Group {
+            let group = AggregateGroup {
                 key: read_bytes(reader)?.to_vec(),
                 first_row: read_bytes(reader)?.to_vec(),
                 last_position: read_bytes(reader)?.to_vec(),

@@ -1,9 +1,10 @@
 //! Parallel aggregation over a token range.
 //!
 //! The range is cut into *splits*, each within one replica set. A split is read in consecutive
-//! [`Step`]s, and different splits run concurrently, on their least busy replicas. Only a completed
-//! step advances its split, so a retry cannot count a row twice. Partial groups are merged in split
-//! order, which makes the result independent of timing and of the nodes that computed it.
+//! [`AggregateStep`]s, and different splits run concurrently, on their least busy replicas. Only a
+//! completed step advances its split, so a retry cannot count a row twice. Partial groups are
+//! merged in split order, which makes the result independent of timing and of the nodes that
+//! computed it.
 //!
 //! A scan starts with one split per replica set, and divides one only once it proves to be large.
 
@@ -31,7 +32,7 @@ use super::aggregate::Grouping;
 use super::aggregator::Checkpoint;
 use super::groups::Groups;
 use super::read_stats::ReadStats;
-use super::step::{Partial, STEP_DURATION, Step};
+use super::step::{AggregateStep, Partial, STEP_DURATION};
 use super::step_message::AggregateResponse;
 
 /// The number of equal slices of the token range from which a sample is drawn.
@@ -100,7 +101,7 @@ struct StepOutcome {
 /// The coordinator's state of an aggregate over a token range.
 pub(super) struct RangeScan {
     /// The inputs that all steps share. `rows_max` grows, and `groups_max` is what the page lacks.
-    template: Step,
+    template: AggregateStep,
     splits: VecDeque<Split>,
     next_split_id: u64,
     steps: FuturesUnordered<BoxFuture<'static, StepOutcome>>,
@@ -133,7 +134,7 @@ impl RangeScan {
     pub(super) fn new(
         services: &Services,
         context: &RequestContext,
-        mut template: Step,
+        mut template: AggregateStep,
         limit: Option<ScanLimit>,
     ) -> Result<RangeScan> {
         let coordinator = &services.coordinator;
@@ -335,7 +336,7 @@ impl RangeScan {
             }
             busy_nodes.push(peer_id(first_node));
             split.state = SplitState::Running(peer_id(first_node));
-            let mut step = Step { resume: split.resume.clone(), ..self.template.clone() };
+            let mut step = AggregateStep { resume: split.resume.clone(), ..self.template.clone() };
             step.command.partitions = Partitions::Range { start: start.clone(), end: end.clone() };
             if step.groups_max != u64::MAX {
                 step.groups_max = step.groups_max.saturating_sub(split.groups.len() as u64);
@@ -508,7 +509,7 @@ fn peer_id(node: &Node) -> Option<HostId> {
 struct Attempts {
     services: Arc<Services>,
     context: RequestContext,
-    step: Step,
+    step: AggregateStep,
     schema_epoch: u64,
     /// Whether this node is a replica of the step's range.
     is_replica: bool,

@@ -25,7 +25,7 @@ use super::SelectPlan;
 use super::aggregate::Grouping;
 use super::evaluate::{BoundTerms, Evaluator};
 use super::filter_cost::FilterCost;
-use super::groups::{FirstRow, Group};
+use super::groups::{AggregateGroup, FirstRow};
 use super::sort::{SortColumn, SortKey, Sorter};
 
 /// The limits of an executing `SELECT`. `u64::MAX` means unlimited.
@@ -272,7 +272,11 @@ impl RowSink<'_, '_> {
     }
 
     /// Emits complete groups until a limit is reached. Returns whether the page can take more.
-    pub(super) fn emit_groups(&mut self, groups: Vec<Group>, fraction: f64) -> Result<bool> {
+    pub(super) fn emit_groups(
+        &mut self,
+        groups: Vec<AggregateGroup>,
+        fraction: f64,
+    ) -> Result<bool> {
         for mut group in groups {
             if self.check_limits().is_some() {
                 return Ok(false);

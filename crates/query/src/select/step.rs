@@ -87,9 +87,9 @@ impl AggregateMetrics {
     }
 }
 
-/// The inputs of a step.
+/// A bounded part of an aggregate over a token range, which one node executes.
 #[derive(Clone)]
-pub(super) struct Step {
+pub(super) struct AggregateStep {
     pub(super) query: Arc<AggregateQuery>,
     pub(super) keyspace: KeyspaceId,
     pub(super) command: ReadCommand,
@@ -106,14 +106,14 @@ pub(super) struct Step {
 /// The result of a step.
 pub(super) struct Partial {
     pub(super) groups: Groups,
-    /// `None` if the step reached the end of its range or [`Step::groups_max`].
+    /// `None` if the step reached the end of its range or [`AggregateStep::groups_max`].
     pub(super) checkpoint: Option<Checkpoint>,
     pub(super) stats: ReadStats,
     /// Covers the groups of a step that ran on this node.
     pub(super) _memory: Option<MemoryPermit>,
 }
 
-impl Step {
+impl AggregateStep {
     fn read_params(&self) -> ReadParams<'_> {
         ReadParams {
             consistency: self.consistency,
@@ -207,7 +207,7 @@ impl Step {
         services: &Services,
         payload: &[u8],
         timeout: Duration,
-    ) -> Result<(Step, ClientId)> {
+    ) -> Result<(AggregateStep, ClientId)> {
         let request: AggregateRequest<'_> = encoding::decode(payload).map_err(malformed)?;
         let AggregateRequest { schema_epoch, keyspace, statement, .. } = request;
         services.replica.catch_up(schema_epoch, timeout).await?;
@@ -244,7 +244,7 @@ impl Step {
             per_partition: request.per_partition,
             is_partial: true,
         });
-        let step = Step {
+        let step = AggregateStep {
             query,
             keyspace,
             command,
@@ -299,7 +299,7 @@ fn not_an_aggregate() -> Error {
 
 /// A running step, which moves between worker threads.
 struct StepTask {
-    step: Step,
+    step: AggregateStep,
     read: Read,
     aggregator: Aggregator,
     pages: InternalPages,
@@ -381,7 +381,7 @@ async fn respond(
     let Services { runtime, workers, .. } = &*services;
     let timeout = context.deadline.saturating_sub(services.clock.monotonic());
     let response = runtime.timeout(timeout, async {
-        let (step, client) = Step::decode(&services, payload, timeout).await?;
+        let (step, client) = AggregateStep::decode(&services, payload, timeout).await?;
         // The sender has chosen the timeout, which may be that of the statement.
         let context = &RequestContext { client, timeout: Some(timeout), ..context.clone() };
         let (partial, position) = step.run(&services, context, true).await?;

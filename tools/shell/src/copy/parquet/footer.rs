@@ -63,11 +63,11 @@ pub(super) fn read(file: &File) -> Result<ParquetMetaData> {
 
 /// Checks the list of schema elements, which is a tree in depth-first order.
 fn check_schema(reader: &mut Reader<'_>) -> Result<()> {
-    struct Group {
+    struct SchemaAncestor {
         children_left: i64,
         path_bytes: usize,
     }
-    let mut ancestors: Vec<Group> = Vec::new();
+    let mut ancestors: Vec<SchemaAncestor> = Vec::new();
     let mut total_path_bytes = 0;
     let (length, _) = list_header(reader)?;
     for _ in 0..length {
@@ -91,7 +91,7 @@ fn check_schema(reader: &mut Reader<'_>) -> Result<()> {
             parent.children_left -= 1;
             path_bytes += parent.path_bytes;
         }
-        ancestors.push(Group { children_left: children, path_bytes });
+        ancestors.push(SchemaAncestor { children_left: children, path_bytes });
         total_path_bytes += path_bytes;
         if ancestors.len() > SCHEMA_DEPTH_MAX || total_path_bytes > PATH_BYTES_MAX {
             return Err(FileError::Corrupt("the schema is too deep or too large"));
