@@ -138,7 +138,7 @@ fn authorize(
     identity: &Identity,
     command: &dyn AnyCommand,
 ) -> Result<()> {
-    let state = services.metadata.state();
+    let state = services.replica.metadata().state();
     command.check_access(node, &RemoteClient::new(services, &state, identity)?)
 }
 
@@ -153,7 +153,7 @@ fn visible_result(
     if !command.properties().is_filtered {
         return Ok(result);
     }
-    let state = services.metadata.state();
+    let state = services.replica.metadata().state();
     let client = RemoteClient::new(services, &state, identity)?;
     if client.is_superuser() {
         return Ok(result);

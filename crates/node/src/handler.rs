@@ -658,7 +658,7 @@ impl RequestHandler {
     }
 
     fn metadata(&self) -> &Metadata {
-        &self.shared.services.metadata
+        self.shared.services.replica.metadata()
     }
 
     fn workers(&self) -> &Workers {

@@ -405,7 +405,6 @@ impl Node {
             workers: store.workers.clone(),
         };
         let services = Services {
-            metadata: store.metadata.clone(),
             coordinator: coordinator.clone(),
             replica: replica.clone(),
             locator: locator.clone(),

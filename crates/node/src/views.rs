@@ -35,7 +35,7 @@ pub(crate) fn service(
         compact: Box::new(compact),
         coordinator: services.coordinator.clone(),
         replica: services.replica.clone(),
-        metadata: services.metadata.clone(),
+        metadata: services.replica.metadata().clone(),
         locator: services.locator.clone(),
         task_registry: store.task_registry.clone(),
         clock: services.clock.clone(),

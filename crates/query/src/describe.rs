@@ -413,7 +413,7 @@ fn describe_cluster(
 
 /// Returns a serialized map from each range's end token to its replicas' addresses.
 fn range_ownership(services: &Services, keyspace: &Keyspace) -> Result<Vec<u8>> {
-    let state = services.metadata.state();
+    let state = services.replica.metadata().state();
     let placement = services.locator.placement(&state, keyspace.id)?;
     // The keys are text, so they sort lexicographically.
     let end_tokens: BTreeMap<String, i64> =

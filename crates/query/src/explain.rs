@@ -215,7 +215,7 @@ pub(crate) fn table_name(table: &Table) -> String {
 /// Returns the replica placement of the keyspace of `table`.
 pub(crate) fn placement(request: &Request<'_>, table: &Table) -> Result<Arc<Placement>> {
     let services = request.services;
-    services.locator.placement(&services.metadata.state(), request.keyspace_id(table)?)
+    services.locator.placement(&services.replica.metadata().state(), request.keyspace_id(table)?)
 }
 
 /// Returns a node's IP address, with its internode port if other nodes have the same address.

@@ -63,7 +63,7 @@ impl TermCompiler<'_> {
 
 /// Checks that the cluster may use `feature` of the extended CQL.
 pub(crate) fn require_level(services: &Services, feature: &str) -> Result<()> {
-    services.metadata.borrow_state().require_level(EXTENDED_CQL_LEVEL, feature)
+    services.replica.metadata().borrow_state().require_level(EXTENDED_CQL_LEVEL, feature)
 }
 
 pub(crate) fn batch_member_timeout_error() -> Error {

@@ -79,10 +79,12 @@ impl SchemaChange {
                 check_drop_table(limits)?;
                 services.coordinator.truncate(table, self.timeout, plan).await?
             }
-            _ => services.metadata.change_with_drops(plan).await?,
+            _ => services.replica.metadata().change_with_drops(plan).await?,
         };
         if let Some(table) = ddl_plan.enables_transactions {
-            ddl_plan.warnings.extend(services.metadata.wait_for_transactions(&[table]).await);
+            ddl_plan
+                .warnings
+                .extend(services.replica.metadata().wait_for_transactions(&[table]).await);
         }
         response.with_writer(|writer| {
             match &ddl_plan.event {

@@ -13,7 +13,6 @@ use helenus_auth::HashPool;
 use helenus_auth::audit::AuditSwitch;
 use helenus_auth::config::AuthConfig;
 use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::metadata::Metadata;
 use helenus_config::Live;
 use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_workload_stats::PartitionSampler;
@@ -24,26 +23,18 @@ use super::source::VirtualTableProvider;
 use crate::InternalClients;
 
 /// The node services that statement execution depends on.
+#[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Services {
-    /// The cluster metadata, including the schema.
-    pub metadata: Arc<Metadata>,
-    /// Executes reads and writes against replicas.
     pub coordinator: Arc<Coordinator>,
-    /// The local replica.
+    /// Also provides the cluster metadata, including the schema.
     pub replica: LocalReplica,
-    /// Replica placement and liveness.
     pub locator: Arc<ReplicaLocator>,
     /// Sends aggregate steps to replicas. `None` on a standalone node.
     pub internode: Option<Arc<Internode>>,
-    /// Thread pools for long computations.
     pub workers: Arc<Workers>,
-    /// Timers.
     pub runtime: Arc<dyn Runtime>,
-    /// The provider of virtual table rows.
     pub virtual_tables: Arc<dyn VirtualTableProvider>,
-    /// The time source.
     pub clock: Arc<dyn Clock>,
-    /// The source of randomness for UUIDs.
     pub random: Arc<dyn Random>,
     /// Generates timestamps for writes without a client timestamp.
     pub timestamps: Arc<TimestampGenerator>,
@@ -55,17 +46,13 @@ pub struct Services {
     pub data_center: String,
     /// The clients that are given the internode addresses of nodes.
     pub internal_clients: InternalClients,
-    /// The authentication settings.
     pub auth: AuthConfig,
     /// Hashes and checks passwords.
     pub hash_pool: HashPool,
-    /// The audit log.
     pub audit: Arc<AuditSwitch>,
     /// Detects hot partitions.
     pub partitions: Arc<PartitionSampler>,
-    /// The guardrails in effect.
     pub guardrails: Live<Guardrails>,
-    /// Metrics of aggregates over token ranges.
     pub aggregate_metrics: AggregateMetrics,
 }
 

@@ -224,6 +224,7 @@ impl LocalReplica {
     }
 
     /// Returns the cluster metadata against which requests are validated.
+    #[inline]
     pub fn metadata(&self) -> &Arc<Metadata> {
         &self.metadata
     }

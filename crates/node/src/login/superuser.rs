@@ -73,7 +73,7 @@ pub(crate) fn create(services: &Arc<Services>, tasks: &Supervisor, password: Str
                 let changes = is_created.then(|| state.roles.plan_superuser(name, &hash));
                 Ok::<_, Error>(changes.into_iter().flatten().map(Change::Role).collect())
             };
-            match services.metadata.change(plan).await {
+            match services.replica.metadata().change(plan).await {
                 Ok(_) if is_created => return record_creation(&services),
                 Ok(_) => return,
                 Err(error) => tracing::warn!(%error, "cannot create the first superuser, retrying"),
@@ -96,8 +96,8 @@ fn record_creation(services: &Services) {
 
 /// Waits a bounded time until the cluster has a role, if it needs one.
 pub(crate) async fn await_roles(services: &Services, tasks: &Supervisor) {
-    let has_roles = || !needs_superuser(&services.auth, &services.metadata);
-    let created = services.metadata.signal().wait_until(has_roles);
+    let has_roles = || !needs_superuser(&services.auth, services.replica.metadata());
+    let created = services.replica.metadata().signal().wait_until(has_roles);
     if tasks.wait(created, Some(SUPERUSER_WAIT)).await.is_ok() && !has_roles() {
         tracing::warn!("the cluster has no roles yet, so no client can log in");
     }
@@ -109,7 +109,8 @@ pub(crate) async fn ensure(
     tasks: &Supervisor,
     disk: &dyn Disk,
 ) -> Result<(), OpenError> {
-    let Services { auth, metadata, .. } = &**services;
+    let auth = &services.auth;
+    let metadata = services.replica.metadata();
     let has_password = auth.superuser_password.is_some() || auth.superuser_password_file.is_some();
     // A peer may be creating the superuser, or this node may not have applied that change yet.
     if !has_password && metadata.state().members.active().count() > 1 {

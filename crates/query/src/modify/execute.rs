@@ -47,7 +47,7 @@ impl WriteRequest<'_> {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
         let Request { services, context, .. } = *self.request;
-        let epoch = services.metadata.epoch();
+        let epoch = services.replica.metadata().epoch();
         if let ([statement], None) = (self.statements, self.batch)
             && statement.plan.is_simple
         {

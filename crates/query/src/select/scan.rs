@@ -295,7 +295,7 @@ impl RangeScan {
         let horizon = self.horizon();
         let has_memory = self.lookahead_bytes() < LOOKAHEAD_BYTES && !services.memory.is_low();
         let plan = &self.template.query.plan;
-        let schema = services.metadata.schema();
+        let schema = services.replica.metadata().schema();
         // Peers would plan the statement differently once the table has been altered.
         // They also cannot tell when the client of an expensive statement leaves.
         let can_delegate = !context.is_expensive()

@@ -211,7 +211,7 @@ impl AggregateStep {
         let request: AggregateRequest<'_> = encoding::decode(payload).map_err(malformed)?;
         let AggregateRequest { schema_epoch, keyspace, statement, .. } = request;
         services.replica.catch_up(schema_epoch, timeout).await?;
-        let schema = services.metadata.schema();
+        let schema = services.replica.metadata().schema();
         if schema.epoch != schema_epoch {
             return Err(Error::server("the schema has changed"));
         }

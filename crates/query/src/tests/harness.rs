@@ -215,7 +215,6 @@ impl TestNode {
             partitions: Arc::new(helenus_workload_stats::PartitionSampler::new(
                 shared_clock.clone(),
             )),
-            metadata,
             coordinator: Arc::new(coordinator),
             replica,
             locator,
@@ -253,7 +252,7 @@ impl TestNode {
 
     pub(super) fn prepare(&self, cql: &str) -> Result<Arc<Prepared>> {
         let keyspace = self.keyspace.lock().clone();
-        let schema = self.services.metadata.schema();
+        let schema = self.services.replica.metadata().schema();
         prepare(&schema, keyspace.as_deref(), cql, None, &Default::default()).map(Arc::new)
     }
 
@@ -307,7 +306,8 @@ impl TestNode {
         context: RequestContext,
     ) -> Result<StartedStatement> {
         let services = &self.services;
-        let (schema, keyspace) = (services.metadata.schema(), self.keyspace.lock().clone());
+        let (schema, keyspace) =
+            (services.replica.metadata().schema(), self.keyspace.lock().clone());
         let request = Request {
             services,
             schema: &schema,

@@ -178,7 +178,11 @@ impl BoundTransaction {
         writer: &mut ResponseWriter<'_>,
     ) -> Result<(BoundTransaction, ReadSelection)> {
         let Request { services, context, meter, .. } = *request;
-        services.metadata.borrow_state().require_level(TRANSACTIONS_LEVEL, "BEGIN TRANSACTION")?;
+        services
+            .replica
+            .metadata()
+            .borrow_state()
+            .require_level(TRANSACTIONS_LEVEL, "BEGIN TRANSACTION")?;
         check_guardrails(request, plan, writer)?;
         let environment = request.environment(bindings);
         let mut selection = ReadSelection::default();

@@ -106,7 +106,7 @@ fn push_partitions(
         return Ok(());
     }
 
-    let state = request.services.metadata.state();
+    let state = request.services.replica.metadata().state();
     let mut quorums = Vec::new();
     for ((id, key), (table, _)) in partitions {
         request.meter.charge(ROUTING_COST)?;

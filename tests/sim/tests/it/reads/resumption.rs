@@ -48,7 +48,7 @@ impl Sink for Transcript {
 fn open_scan(cluster: &ReadCluster, yield_per_page: bool) -> Read {
     let services = cluster.node(0).services().clone();
     let coordinator = services.coordinator.clone();
-    let schema = services.metadata.schema();
+    let schema = services.replica.metadata().schema();
     let (keyspace, table) = (schema.keyspace("k").unwrap().id, schema.table("k", "t").unwrap().id);
     let ring = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
     // Evaluate TTLs at the same instant in every scan.
