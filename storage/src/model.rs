@@ -18,6 +18,7 @@ pub mod row;
 mod slice;
 mod span;
 mod stream;
+mod token_ranges;
 pub(crate) mod tree;
 
 pub use cell::{Cell, CellKind, Liveness};
@@ -40,6 +41,7 @@ pub use slice::Slice;
 pub use span::{SpanBound, TableSpan};
 pub(crate) use stream::UnfilteredRef;
 pub use stream::{PartitionHeader, Unfiltered};
+pub use token_ranges::TokenRanges;
 
 /// The encoded size from which a row, or the block that holds it, counts as large.
 ///

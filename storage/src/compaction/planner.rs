@@ -141,7 +141,7 @@ impl<'a> CompactionPlanner<'a> {
     fn is_unowned(&self, file: &SsTable) -> bool {
         let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(file);
         let ranges = self.manifest.state().cleanup_ranges_in_sstable(self.table.id, file.id());
-        ranges.iter().any(|(first, last)| *first <= token_min && token_max <= *last)
+        ranges.covers((token_min, token_max))
     }
 
     /// Returns the cleanup plan for the smallest affected file and its error, if it does not fit on

@@ -6,11 +6,10 @@ use super::output::ShardedWriter;
 use super::purge::PurgePolicy;
 use super::shadowed::ShadowedData;
 use crate::error::{Error, Result};
-use crate::manifest::TokenRanges;
 use crate::memtable::{MemPartition, Memtable};
 use crate::model::{
     Deletion, DroppedColumns, PartitionBound, PartitionHeader, PartitionKey, PositionRange, RowRef,
-    Slice, SsTableId, Token, UnfilteredRef, is_permanently_live, memory,
+    Slice, SsTableId, Token, TokenRanges, UnfilteredRef, is_permanently_live, memory,
 };
 use crate::read::{
     BlockList, Budget, MergeStep, PartitionScanner, RowMerger, ScanStatus, Source, SourceAccess,
@@ -324,8 +323,7 @@ impl Rewriter {
 }
 
 fn in_cleanup_range(cleanup_ranges: &[TokenRanges], source: usize, token: Token) -> bool {
-    let mut ranges = cleanup_ranges.get(source).into_iter().flatten();
-    ranges.any(|(first, last)| *first <= token && token <= *last)
+    cleanup_ranges.get(source).is_some_and(|ranges| ranges.contains(token))
 }
 
 /// Should be unreachable. Reported as an error so that it cannot be mistaken for the end of the

@@ -26,10 +26,9 @@ use super::scan::{PinnedSources, STEP_UNITS, SpanScanner};
 use super::{Engine, EngineInner, Table, sstable_added_edits};
 use crate::error::{Error, Result};
 use crate::index::{DIRECTORY_NAME, IndexFile, create_directory};
-use crate::manifest::TokenRanges;
 use crate::memtable::Memtable;
 use crate::model::{
-    ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token,
+    ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token, TokenRanges,
 };
 use crate::read::{BlockList, Budget, Source, SourceAccess};
 use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, adopt, file_name};
@@ -54,8 +53,10 @@ impl OpenIngests {
 
     /// Requires the table's view lock.
     pub(super) fn record_cleanup(&self, tokens: &[(Token, Token)]) {
+        let tokens = TokenRanges::new(tokens);
         for cleaned_up in self.0.lock().iter() {
-            cleaned_up.lock().extend_from_slice(tokens);
+            let mut cleaned_up = cleaned_up.lock();
+            *cleaned_up = cleaned_up.union(&tokens);
         }
     }
 }
@@ -107,7 +108,7 @@ impl Engine {
         let cleaned_up = Arc::default();
         table.ingests.0.lock().push(Arc::clone(&cleaned_up));
         let inner = self.inner.clone();
-        let tokens = Vec::new();
+        let tokens = TokenRanges::default();
         let staged = Vec::new();
         Ok(Ingest {
             inner,
@@ -346,10 +347,7 @@ impl Ingest {
             if table.truncated_at.load(Ordering::SeqCst) > as_of {
                 return Ok(IngestOutcome::Truncated);
             }
-            let is_ingested = |(first, last): &(Token, Token)| {
-                ingest.tokens.iter().any(|(start, end)| start <= last && first <= end)
-            };
-            if ingest.cleaned_up.lock().iter().any(is_ingested) {
+            if !ingest.cleaned_up.lock().intersection(&ingest.tokens).is_empty() {
                 return Ok(IngestOutcome::CleanedUp);
             }
             // The source may have purged tombstones, also if that left nothing to send.
@@ -398,9 +396,8 @@ impl Ingest {
     /// Records `spans` as ingested and returns them normalized.
     fn add_spans(&mut self, spans: &[TableSpan]) -> Vec<TableSpan> {
         let spans = TableSpan::normalize(spans.iter().cloned());
-        self.tokens.extend(spans.iter().filter_map(TableSpan::token_range));
-        self.tokens.sort_unstable();
-        self.tokens.dedup();
+        let added: TokenRanges = spans.iter().filter_map(TableSpan::token_range).collect();
+        self.tokens = self.tokens.union(&added);
         spans
     }
 

@@ -20,12 +20,11 @@ use parking_lot::Mutex;
 use super::{Engine, EngineInner, Table};
 use crate::error::Result;
 use crate::manifest::LateWrites;
-use crate::model::{RepairTimes, TableId, Token};
+use crate::model::{RepairTimes, TableId, Token, TokenRanges};
 use crate::sstable::SsTable;
 
 /// Maximum number of records per table.
 const LATE_WRITES_MAX: usize = 256;
-const ALL_TOKENS: (Token, Token) = (Token(i64::MIN), Token(i64::MAX));
 
 /// Converts a repair time in seconds to a write timestamp.
 pub(super) fn to_timestamp(seconds: i64) -> i64 {
@@ -80,7 +79,7 @@ struct TrackerState {
 
 impl TrackerState {
     fn late_before(&self) -> i64 {
-        let recorded = self.records.get(&(self.started_at, ALL_TOKENS));
+        let recorded = self.records.get(&(self.started_at, TokenRanges::WHOLE_RING));
         recorded.copied().unwrap_or(i64::MAX).min(to_timestamp(self.started_at))
     }
 
@@ -95,7 +94,7 @@ impl TrackerState {
         let merged = self.records.iter().filter(|(_, timestamp)| **timestamp >= median);
         let latest_start = merged.map(|((start, _), _)| *start).fold(i64::MIN, i64::max);
         self.records.retain(|_, timestamp| *timestamp < median);
-        self.add(latest_start, ALL_TOKENS, median);
+        self.add(latest_start, TokenRanges::WHOLE_RING, median);
     }
 }
 
@@ -187,7 +186,9 @@ impl EngineInner {
                 continue;
             }
             let tracker = &table.late_writes;
-            tracker.update(|state| state.add(state.started_at.max(now), ALL_TOKENS, i64::MIN));
+            tracker.update(|state| {
+                state.add(state.started_at.max(now), TokenRanges::WHOLE_RING, i64::MIN)
+            });
             let edits = table.late_arrival_edits(&self.manifest.state());
             self.commit(edits)?;
         }
@@ -237,7 +238,7 @@ impl Engine {
             if timestamp >= to_timestamp(repaired_at) || !tokens.iter().any(is_unrepaired) {
                 continue;
             }
-            if range == ALL_TOKENS {
+            if range == TokenRanges::WHOLE_RING {
                 unrepaired.include_since(timestamp);
             } else {
                 unrepaired.late.push((range.0, range.1, timestamp));
@@ -294,7 +295,7 @@ mod tests {
         for token in (0..1000).map(Token) {
             tracker.record((token, token), to_timestamp(99));
         }
-        let expected = [((100, old), 5), ((100, ALL_TOKENS), to_timestamp(99))];
+        let expected = [((100, old), 5), ((100, TokenRanges::WHOLE_RING), to_timestamp(99))];
         assert_eq!(tracker.records(), LateWrites::from(expected));
     }
 }

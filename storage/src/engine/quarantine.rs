@@ -19,8 +19,8 @@ use parking_lot::MutexGuard;
 use super::{Engine, EngineInner, Table, TableView, sstable_added_edits};
 use crate::compaction::{DataBounds, ShardedWriter};
 use crate::error::{Error, ErrorKind, Result};
-use crate::manifest::{Edit, TokenRanges};
-use crate::model::{LogPosition, SsTableId, TableId, Token};
+use crate::manifest::Edit;
+use crate::model::{LogPosition, SsTableId, TableId, Token, TokenRanges};
 use crate::read::Partitions;
 use crate::sstable::{SalvageReader, Salvaged, SsTable, Verification, file_name};
 
@@ -37,7 +37,7 @@ pub enum SalvageMode {
     SkipUnreadable,
 }
 
-/// The result of [`Quarantine::commit`]. Token ranges are inclusive and ascending.
+/// The result of [`Quarantine::commit`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuarantineReport {
     /// The path at which the original file is preserved.
@@ -47,9 +47,9 @@ pub struct QuarantineReport {
     /// Rows that were not salvaged, unless the file could not be opened.
     pub rows_lost: Option<u64>,
     /// The ranges in which data was lost.
-    pub lost: Vec<(Token, Token)>,
+    pub lost: TokenRanges,
     /// The part of `lost` that was marked incomplete.
-    pub incomplete: Vec<(Token, Token)>,
+    pub incomplete: TokenRanges,
 }
 
 /// A quarantine in progress. The table is unchanged until [`Quarantine::commit`]. All methods block
@@ -99,11 +99,10 @@ impl Engine {
         Ok(quarantine.commit(&[], i64::MIN)?.path)
     }
 
-    /// Returns the inclusive token ranges of a table that lost data to corruption, in ascending
-    /// order.
-    pub fn incomplete_ranges(&self, table: TableId) -> Vec<(Token, Token)> {
+    /// Returns the token ranges of a table that lost data to corruption.
+    pub fn incomplete_ranges(&self, table: TableId) -> TokenRanges {
         let table = self.inner.tables.get(table);
-        table.map_or_else(|_| Vec::new(), |table| table.view.load().incomplete.to_vec())
+        table.map(|table| table.view.load().incomplete.clone()).unwrap_or_default()
     }
 
     /// Returns whether a read of `partitions` would fail because they are incomplete.
@@ -128,7 +127,7 @@ impl Engine {
     /// Durably rejects all reads of a table until [`Engine::mark_complete`] or a truncation. Blocks
     /// on disk I/O, unless the whole table is incomplete already.
     pub fn mark_incomplete(&self, table: TableId) -> Result<()> {
-        self.mark_ranges_incomplete(table, &[(Token(i64::MIN), Token(i64::MAX))])
+        self.mark_ranges_incomplete(table, &[TokenRanges::WHOLE_RING])
     }
 
     /// Allows reads of the inclusive ranges `tokens` again. Blocks on disk I/O.
@@ -150,9 +149,9 @@ impl Engine {
         if self.quarantined_count(table.id) != quarantined_count {
             return Ok(false);
         }
-        let tokens = subtract(&table.view.load().incomplete, tokens);
-        inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.clone() }])?;
-        table.set_incomplete(&change_guard, &tokens);
+        let tokens = table.view.load().incomplete.difference(&TokenRanges::new(tokens));
+        inner.commit(vec![Edit::IncompleteRanges { table: table.id, tokens: tokens.to_vec() }])?;
+        table.set_incomplete(&change_guard, tokens);
         Ok(true)
     }
 
@@ -165,16 +164,16 @@ impl Engine {
         let table = inner.tables.get(table)?;
         let change_guard = table.lock_view();
         let current = table.view.load().incomplete.clone();
-        let tokens = coalesce([&current[..], tokens].concat());
-        if current[..] == tokens[..] {
+        let tokens = current.union(&TokenRanges::new(tokens));
+        if current == tokens {
             return Ok(());
         }
         table.record_loss(&tokens);
         let mut edits = table.late_arrival_edits(&inner.manifest.state());
-        edits.push(Edit::IncompleteRanges { table: table.id, tokens: tokens.clone() });
+        edits.push(Edit::IncompleteRanges { table: table.id, tokens: tokens.to_vec() });
         inner.commit(edits)?;
         inner.has_had_incomplete.store(true, Ordering::Release);
-        table.set_incomplete(&change_guard, &tokens);
+        table.set_incomplete(&change_guard, tokens);
         Ok(())
     }
 }
@@ -276,11 +275,11 @@ impl Quarantine {
             Err(Error::new(ErrorKind::NotFound, message).in_table(table.name()))
         };
         let (old_path, path) = paths.inspect_err(|_| drop(inner.remove_files(&files)))?;
-        let incomplete = subtract(&lost, &subtract(&lost, replicated));
-        let all_incomplete = coalesce([&view.incomplete, &incomplete[..]].concat());
+        let incomplete = lost.intersection(&TokenRanges::new(replicated));
+        let all_incomplete = view.incomplete.union(&incomplete);
         let mut edits = vec![
             Edit::Quarantine { table: table.id, id: self.id },
-            Edit::IncompleteRanges { table: table.id, tokens: all_incomplete.clone() },
+            Edit::IncompleteRanges { table: table.id, tokens: all_incomplete.to_vec() },
         ];
         edits.extend(files.iter().flat_map(|file| sstable_added_edits(table.id, file)));
         table.record_loss(&lost);
@@ -290,7 +289,8 @@ impl Quarantine {
         if !inherited.is_empty() && !files.is_empty() {
             let position = LogPosition::START;
             let sstables = files.iter().map(|file| file.id()).collect();
-            edits.push(Edit::Cleanup { table: table.id, position, tokens: inherited, sstables });
+            let tokens = inherited.to_vec();
+            edits.push(Edit::Cleanup { table: table.id, position, tokens, sstables });
         }
         // The ranges may stay incomplete for longer than any grace period. No repair that starts in
         // that time covers them, so only the earlier ones let other replicas purge.
@@ -298,11 +298,11 @@ impl Quarantine {
         // No reader may see the table without the file and without the mark, and no old write may
         // follow the cleanup.
         inner.has_had_incomplete.fetch_or(!incomplete.is_empty(), Ordering::AcqRel);
-        table.set_incomplete(&change_guard, &all_incomplete);
+        table.set_incomplete(&change_guard, all_incomplete);
         edits.extend(self.shadowed_data_cleanup(&change_guard, &incomplete, purge_horizon));
         let has_cleanup = edits.iter().any(|edit| matches!(edit, Edit::Cleanup { .. }));
         if let Err(error) = inner.commit_files(edits, &files) {
-            table.set_incomplete(&change_guard, &view.incomplete);
+            table.set_incomplete(&change_guard, view.incomplete.clone());
             return Err(error);
         }
         table.cleanup_count.fetch_add(u64::from(has_cleanup), Ordering::SeqCst);
@@ -330,7 +330,7 @@ impl Quarantine {
         match self.take_stage() {
             Stage::Copied(copy) => {
                 let (reader, mut output) = *copy;
-                Ok((output.finish()?, coalesce(reader.lost)))
+                Ok((output.finish()?, TokenRanges::new(&reader.lost)))
             }
             Stage::Discarded => {
                 let view = self.table.view.load();
@@ -409,7 +409,7 @@ impl Table {
     #[cold]
     pub(super) fn may_lack_tombstone(&self, token: Token, timestamp: i64) -> bool {
         timestamp < self.repairs.latest_start().saturating_mul(MICROS_PER_SECOND)
-            && self.view.load().incomplete_range((token, token)).is_some()
+            && self.view.load().incomplete.contains(token)
     }
 }
 
@@ -423,23 +423,15 @@ impl TableView {
         self.find_incomplete(partitions)
     }
 
-    /// Returns the first incomplete range that overlaps an inclusive range.
-    fn incomplete_range(&self, (first, last): (Token, Token)) -> Option<&(Token, Token)> {
-        let index = self.incomplete.partition_point(|(_, end)| *end < first);
-        self.incomplete.get(index).filter(|(start, _)| *start <= last)
-    }
-
     #[cold]
     fn find_incomplete(&self, partitions: &Partitions) -> Result<()> {
         if self.is_withheld {
             return Err(super::withhold::withheld_error());
         }
+        let first_incomplete = |range| self.incomplete.overlapping(range).first();
         let range = match partitions {
-            Partitions::Range { .. } => self.incomplete_range(partitions.token_bounds()),
-            _ => partitions
-                .keys()
-                .iter()
-                .find_map(|key| self.incomplete_range((key.token, key.token))),
+            Partitions::Range { .. } => first_incomplete(partitions.token_bounds()),
+            _ => partitions.keys().iter().find_map(|key| first_incomplete((key.token, key.token))),
         };
         let Some((first, last)) = range else { return Ok(()) };
         let message = format!(
@@ -474,28 +466,4 @@ impl EngineInner {
         }
         Ok((from, to))
     }
-}
-
-/// Sorts inclusive ranges and merges those that overlap.
-fn coalesce(mut ranges: TokenRanges) -> TokenRanges {
-    ranges.sort_unstable();
-    ranges.dedup_by(|next, previous| {
-        let overlaps = next.0 <= previous.1;
-        if overlaps {
-            previous.1 = previous.1.max(next.1);
-        }
-        overlaps
-    });
-    ranges
-}
-
-/// Returns the parts of the inclusive `ranges` that are not in `removed`.
-fn subtract(ranges: &[(Token, Token)], removed: &[(Token, Token)]) -> TokenRanges {
-    removed.iter().fold(ranges.to_vec(), |ranges, &(start, end)| {
-        let remainders = ranges.into_iter().flat_map(|(first, last)| {
-            let below = (first < start).then(|| (first, last.min(Token(start.0 - 1))));
-            below.into_iter().chain((end < last).then(|| (first.max(Token(end.0 + 1)), last)))
-        });
-        remainders.collect()
-    })
 }

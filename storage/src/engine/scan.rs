@@ -17,7 +17,7 @@ use crate::memtable::Memtable;
 use crate::model::{
     Cell, ColumnId, ColumnSet, Deletion, DroppedColumns, Entry, LogPosition, PartitionBound,
     PartitionHeader, PositionRange, ReadTime, RowBuilder, RowRef, Slice, SpanBound, TableId,
-    TableSpan, Token, UnfilteredRef, canonical_row, is_permanently_live,
+    TableSpan, TokenRanges, UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
     BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus,
@@ -96,7 +96,7 @@ pub struct SpanScanner {
     /// the memory pool, and so stall writes.
     view: Weak<TableView>,
     /// The table's incomplete ranges when the scan started.
-    incomplete: Arc<[(Token, Token)]>,
+    incomplete: TokenRanges,
     partitions: PartitionScanner,
     merger: RowMerger,
     full_slice: PositionRange,
@@ -228,7 +228,7 @@ impl SpanScanner {
         TableSpan::validate(spans)?;
         let incomplete = match &input {
             ScanInput::Table(table) => table.view.load().incomplete.clone(),
-            ScanInput::Pinned(..) | ScanInput::Foreign(_) => Arc::default(),
+            ScanInput::Pinned(..) | ScanInput::Foreign(_) => TokenRanges::default(),
         };
         Ok(SpanScanner {
             incomplete,

@@ -27,7 +27,9 @@ use crate::error::{Error, Result};
 use crate::index::{IndexId, IndexOptions};
 use crate::manifest::ManifestState;
 use crate::memtable::Memtable;
-use crate::model::{DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, Token};
+use crate::model::{
+    DroppedColumns, KeyspaceId, LogPosition, SsTableId, TableId, Token, TokenRanges,
+};
 use crate::options::TableOptions;
 use crate::read::Partitions;
 use crate::sstable::SsTable;
@@ -44,8 +46,8 @@ pub(crate) struct TableView {
     pub(crate) sstables: Arc<SsTableSet>,
     /// SSTables that could not be opened.
     pub(crate) unreadable: Arc<[Arc<UnreadableSsTable>]>,
-    /// Inclusive token ranges that lost data to corruption. Ascending and disjoint.
-    pub(crate) incomplete: Arc<[(Token, Token)]>,
+    /// Token ranges that lost data to corruption.
+    pub(crate) incomplete: TokenRanges,
     /// Whether the data has been truncated or dropped, but is kept for a snapshot (see `withhold`).
     pub(crate) is_withheld: bool,
     /// Copied from the table options, so that a read loads only one snapshot.
@@ -202,7 +204,7 @@ impl Table {
         let sstables = Arc::new(SsTableSet::new(sstables));
         let unreadable = unreadable.into();
         let dropped_columns = options.dropped_columns.clone();
-        let incomplete = stored.map(|table| table.incomplete[..].into()).unwrap_or_default();
+        let incomplete = stored.map(|table| table.incomplete.clone()).unwrap_or_default();
         let flushing = Vec::new();
         let indexes = sorted_indexes(&options);
         let view = TableView {
@@ -311,9 +313,9 @@ impl Table {
         self.options.store(Arc::new(options));
     }
 
-    pub(super) fn set_incomplete(&self, _: &MutexGuard<'_, ()>, tokens: &[(Token, Token)]) {
+    pub(super) fn set_incomplete(&self, _: &MutexGuard<'_, ()>, incomplete: TokenRanges) {
         let view = TableView::clone(&self.view.load());
-        self.view.store(Arc::new(TableView { incomplete: tokens.into(), ..view }));
+        self.view.store(Arc::new(TableView { incomplete, ..view }));
         self.worklists.corrupt.insert(self.id);
     }
 
@@ -378,7 +380,7 @@ impl Table {
             flushing: Vec::new(),
             sstables,
             unreadable,
-            incomplete: Arc::default(),
+            incomplete: TokenRanges::default(),
             is_withheld: view.is_withheld,
             dropped_columns: view.dropped_columns.clone(),
             indexes: view.indexes.clone(),

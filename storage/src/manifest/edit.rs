@@ -42,9 +42,6 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
 
-/// Inclusive token ranges.
-pub(crate) type TokenRanges = Vec<(Token, Token)>;
-
 /// Tombstones that arrived after a repair with a later time had started (see `engine::repair`).
 /// Times are in seconds since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -139,7 +136,7 @@ pub(crate) enum Edit {
     Cleanup {
         table: TableId,
         position: LogPosition,
-        tokens: TokenRanges,
+        tokens: Vec<(Token, Token)>,
         /// The SSTables that contain any of the tokens.
         sstables: Vec<SsTableId>,
     },
@@ -165,7 +162,7 @@ pub(crate) enum Edit {
     /// Replaces the previous value.
     IncompleteRanges {
         table: TableId,
-        tokens: TokenRanges,
+        tokens: Vec<(Token, Token)>,
     },
 }
 

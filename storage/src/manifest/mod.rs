@@ -21,7 +21,7 @@ use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
 pub(crate) use directory::Directory;
-pub(crate) use edit::{ClockDoubt, Edit, LateTombstones, LateWrites, TokenRanges};
+pub(crate) use edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
 pub use inspect::{inspect, inspect_current, inspect_format};
 pub(crate) use intervals::IntervalSet;
 pub(crate) use state::{ManifestState, SsTableState};

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites, TokenRanges};
+use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
 use super::intervals::IntervalSet;
-use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
+use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token, TokenRanges};
 use crate::persistent_map::PersistentMap;
 
 /// The persistent metadata of a data directory.
@@ -53,7 +53,7 @@ pub(crate) struct TableState {
     /// The earliest request time that the table accepted at its last compaction, in microseconds
     /// since the Unix epoch.
     pub(crate) purge_horizon: Option<i64>,
-    /// Token ranges that lost data to corruption. Ascending and disjoint.
+    /// Token ranges that lost data to corruption.
     pub(crate) incomplete: TokenRanges,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct TableState {
 pub(crate) struct PendingCleanup {
     /// Applies to log records that end at or before this position.
     pub(crate) position: LogPosition,
-    pub(crate) tokens: TokenRanges,
+    pub(crate) tokens: Vec<(Token, Token)>,
     /// The SSTables that contained any of the ranges when the cleanup started.
     pub(crate) sstables: Vec<SsTableId>,
 }
@@ -109,13 +109,13 @@ impl ManifestState {
     /// Returns the token ranges to remove from an SSTable.
     pub(crate) fn cleanup_ranges_in_sstable(&self, table: TableId, file: SsTableId) -> TokenRanges {
         let table = self.tables.get(&table);
-        table.map_or_else(Vec::new, |table| table.cleanup_ranges_in_sstable(file).collect())
+        table.map(|table| table.cleanup_ranges_in_sstable(file).collect()).unwrap_or_default()
     }
 
     /// Returns the token ranges to remove from a memtable that ends at `end`.
     pub(crate) fn cleanup_ranges_in_log(&self, table: TableId, end: LogPosition) -> TokenRanges {
         let table = self.tables.get(&table);
-        table.map_or_else(Vec::new, |table| table.cleanup_ranges_in_log(end).collect())
+        table.map(|table| table.cleanup_ranges_in_log(end).collect()).unwrap_or_default()
     }
 
     /// Applies one edit. Fails with a description if it conflicts with the state.
@@ -137,7 +137,7 @@ impl ManifestState {
                     late_tombstones: LateTombstones::default(),
                     late_writes: LateWrites::new(),
                     purge_horizon: None,
-                    incomplete: Vec::new(),
+                    incomplete: TokenRanges::default(),
                 };
                 self.tables.insert(*table, Arc::new(state));
             }
@@ -149,7 +149,7 @@ impl ManifestState {
                 let state = self.table_mut(table)?;
                 state.truncated_at = state.truncated_at.max(*position);
                 state.flushed_intervals.insert(LogPosition(0), *position);
-                state.incomplete.clear();
+                state.incomplete = TokenRanges::default();
                 for id in sstables {
                     state.sstables.remove(id).ok_or("truncation of an unknown SSTable")?;
                 }
@@ -175,7 +175,7 @@ impl ManifestState {
                 stored.repair_started_at = stored.repair_started_at.max(*seconds);
             }
             Edit::IncompleteRanges { table, tokens } => {
-                self.table_mut(table)?.incomplete.clone_from(tokens);
+                self.table_mut(table)?.incomplete = TokenRanges::new(tokens);
             }
             Edit::AddSsTable { table, id, file_bytes } => {
                 let sstable = SsTableState { file_bytes: *file_bytes, tokens: None };
@@ -264,7 +264,7 @@ impl ManifestState {
             }
             edits.extend(state.purge_horizon.map(|micros| Edit::PurgeHorizon { table, micros }));
             if !state.incomplete.is_empty() {
-                edits.push(Edit::IncompleteRanges { table, tokens: state.incomplete.clone() });
+                edits.push(Edit::IncompleteRanges { table, tokens: state.incomplete.to_vec() });
             }
         }
         for (&table, &position) in &self.dropped {

@@ -570,7 +570,7 @@ fn salvage_marks_only_the_lost_range_incomplete() {
     }
     assert!(!db.engine().mark_complete(TABLE, &ALL_TOKENS, 0).unwrap());
     assert!(db.engine().mark_complete(TABLE, &[(first, first)], 1).unwrap());
-    assert_eq!(db.engine().incomplete_ranges(TABLE), [(Token(first.0 + 1), last)]);
+    assert_eq!(db.engine().incomplete_ranges(TABLE)[..], [(Token(first.0 + 1), last)]);
     db.engine().truncate(TABLE, 1).unwrap();
     db.crash_and_reopen();
     assert_eq!(rows(&db, &full_scan(&db)).unwrap(), 0);
