@@ -12,8 +12,8 @@ use crate::model::{
     Slice, SsTableId, Token, TokenRanges, UnfilteredRef, is_permanently_live, memory,
 };
 use crate::read::{
-    BlockList, Budget, MergeStep, PartitionScanner, RowMerger, ScanStatus, Source, SourceAccess,
-    SourceItem,
+    BlockList, Budget, MergeSource, MergeStep, PartitionScanner, RowMerger, ScanStatus,
+    SourceAccess, SourceItem,
 };
 use crate::sstable::{BlockAccess, SsTable};
 
@@ -150,7 +150,8 @@ impl Rewriter {
                     continue;
                 }
                 let key = partition.key();
-                let mut source = Source::from_memtable_partition(drain.memtable.clone(), partition);
+                let mut source =
+                    MergeSource::from_memtable_partition(drain.memtable.clone(), partition);
                 source.seek(&key, &mut access)?;
                 self.scanner.begin_single_source_lookup(source);
                 self.start_partition(purger, budget)?;

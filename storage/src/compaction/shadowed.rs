@@ -14,7 +14,7 @@ use crate::error::Result;
 use crate::model::{
     CellKind, ColumnId, Entry, PartitionKey, PositionRange, RowRef, Slice, SsTableId, UnfilteredRef,
 };
-use crate::read::{BlockList, Budget, Source, SourceAccess, SourceItem};
+use crate::read::{BlockList, Budget, MergeSource, SourceAccess, SourceItem};
 use crate::sstable::BlockAccess;
 
 /// Reads a table's memtables and other SSTables beside one step of a compaction.
@@ -33,11 +33,11 @@ pub(crate) struct ShadowedData<'a> {
     /// Whether `partition` may have data that cannot be read.
     is_unknown: bool,
     /// Cursors of earlier partitions, whose blocks may hold the next one.
-    idle: BTreeMap<SsTableId, Source>,
+    idle: BTreeMap<SsTableId, MergeSource>,
 }
 
 struct OlderSource {
-    source: Source,
+    source: MergeSource,
     timestamp_min: i64,
     /// There is no row between the last one looked up and this position.
     next_position: Slice,
@@ -151,7 +151,7 @@ impl<'a> ShadowedData<'a> {
         let mut candidates = Vec::new();
         for memtable in view.memtables() {
             if let Some(partition) = memtable.partition(key) {
-                let source = Source::from_memtable_partition(memtable.clone(), partition);
+                let source = MergeSource::from_memtable_partition(memtable.clone(), partition);
                 candidates.push((source, memtable.min_timestamp()));
             }
         }
@@ -166,7 +166,8 @@ impl<'a> ShadowedData<'a> {
             }
             self.is_unknown |= self.table.corruption.contains(file.id());
             let source = self.idle.remove(&file.id());
-            candidates.push((source.unwrap_or_else(|| Source::from_sstable(file)), timestamp_min));
+            candidates
+                .push((source.unwrap_or_else(|| MergeSource::from_sstable(file)), timestamp_min));
         }
         if self.is_unknown {
             return Ok(());

@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Edit;
 use crate::memtable::Memtable;
 use crate::model::{LogPosition, PartitionBound, SsTableId, TableId, Token};
-use crate::read::{BlockList, Source, SourceAccess};
+use crate::read::{BlockList, MergeSource, SourceAccess};
 use crate::sstable::{BlockingAccess, SsTable};
 
 impl EngineInner {
@@ -96,7 +96,7 @@ impl EngineInner {
 
     /// Returns the token of the first partition at or after `start`. Blocks on disk I/O.
     pub(crate) fn next_token(&self, file: &Arc<SsTable>, start: Token) -> Result<Option<Token>> {
-        let mut source = Source::from_sstable(file);
+        let mut source = MergeSource::from_sstable(file);
         let blocks = BlockingAccess::new(Some(&self.cache));
         let mut missing = BlockList::default();
         let mut access = SourceAccess { blocks: &blocks, missing: &mut missing };

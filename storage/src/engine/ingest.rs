@@ -30,7 +30,7 @@ use crate::memtable::Memtable;
 use crate::model::{
     ColumnId, DroppedColumns, PartitionBound, SsTableId, TableId, TableSpan, Token, TokenRanges,
 };
-use crate::read::{BlockList, Budget, Source, SourceAccess};
+use crate::read::{BlockList, Budget, MergeSource, SourceAccess};
 use crate::sstable::{BlockingAccess, SsTable, SsTableWriter, UNFINISHED_SUFFIX, adopt, file_name};
 
 /// Bytes between incremental syncs of a received file. A commit log sync may queue behind each, so
@@ -439,7 +439,7 @@ fn validate(file: &Arc<SsTable>, table: TableId, spans: &[TableSpan]) -> Result<
         if start >= end || !start.is_before(last.as_ref()) || end.is_before(first.as_ref()) {
             continue;
         }
-        let mut source = Source::from_sstable(file);
+        let mut source = MergeSource::from_sstable(file);
         source.seek_next(&start, &mut access)?;
         if source.key().is_some_and(|key| !end.is_before(key.as_ref())) {
             return reject("streamed SSTable contains a partition outside the requested spans");

@@ -13,7 +13,7 @@ use crate::model::TableId;
 const GROUP_HEADER_LEN: u64 = GROUP_HEADER_BYTES as u64;
 
 /// Records that will be written together. The headers are filled in by `finish`.
-pub(crate) struct Group {
+pub(crate) struct RecordGroup {
     pub(crate) segment: Arc<Segment>,
     /// Log position of the first byte.
     pub(crate) start: u64,
@@ -23,10 +23,10 @@ pub(crate) struct Group {
     seal_offset: Option<usize>,
 }
 
-impl Group {
+impl RecordGroup {
     fn new(segment: &Arc<Segment>, start: u64, bytes: Vec<u8>) -> Self {
         debug_assert!(bytes.is_empty());
-        Group { segment: segment.clone(), start, bytes, records: 0, seal_offset: None }
+        RecordGroup { segment: segment.clone(), start, bytes, records: 0, seal_offset: None }
     }
 
     /// Returns the log position just past the group.
@@ -139,9 +139,9 @@ pub(crate) struct Tail {
     pub(crate) small_segment: SmallSegmentRequest,
     /// Log position of the next byte.
     position: u64,
-    open_group: Group,
+    open_group: RecordGroup,
     /// Groups of full segments, written before `open_group`.
-    closed_groups: Vec<Group>,
+    closed_groups: Vec<RecordGroup>,
     waiting_records: usize,
     /// Whether the worker has been woken for the waiting records.
     is_worker_notified: bool,
@@ -159,7 +159,7 @@ impl Tail {
         let position = active.data_start();
         Tail {
             state: LogState::Open,
-            open_group: Group::new(&active, position, Vec::new()),
+            open_group: RecordGroup::new(&active, position, Vec::new()),
             active,
             next_segment: None,
             next_segment_error: None,
@@ -280,7 +280,7 @@ impl Tail {
         };
         self.seal(sealed_segments);
         self.position = next.data_start();
-        let group = Group::new(&next, self.position, Vec::new());
+        let group = RecordGroup::new(&next, self.position, Vec::new());
         self.closed_groups.push(std::mem::replace(&mut self.open_group, group));
         self.active = next;
         Ok(())
@@ -321,12 +321,15 @@ impl Tail {
 
     /// Takes the groups to write: those of full segments in order, then the active segment's, if
     /// any. `buffer` becomes the new append buffer.
-    pub(crate) fn take_groups(&mut self, buffer: Vec<u8>) -> (Vec<Group>, Option<Group>) {
+    pub(crate) fn take_groups(
+        &mut self,
+        buffer: Vec<u8>,
+    ) -> (Vec<RecordGroup>, Option<RecordGroup>) {
         let closed_groups = std::mem::take(&mut self.closed_groups);
         let open_group = if self.open_group.bytes.is_empty() {
             None
         } else {
-            let group = Group::new(&self.active, self.position, buffer);
+            let group = RecordGroup::new(&self.active, self.position, buffer);
             Some(std::mem::replace(&mut self.open_group, group))
         };
         self.waiting_records = 0;
@@ -342,13 +345,13 @@ impl Tail {
     }
 
     /// Allocates an empty group to be written immediately, if it fits and nothing is waiting.
-    pub(crate) fn take_sync_marker(&mut self) -> Option<Group> {
+    pub(crate) fn take_sync_marker(&mut self) -> Option<RecordGroup> {
         let has_space = self.position + 2 * GROUP_HEADER_LEN <= self.active.limit();
         let status = self.status();
         if !has_space || status.has_data || !status.is_open {
             return None;
         }
-        let mut group = Group::new(&self.active, self.position, Vec::new());
+        let mut group = RecordGroup::new(&self.active, self.position, Vec::new());
         group.bytes.resize(GROUP_HEADER_BYTES, 0);
         self.position += GROUP_HEADER_LEN;
         self.open_group.start = self.position;

@@ -17,7 +17,7 @@ use parking_lot::MutexGuard;
 
 use super::options::{Durability, SEGMENT_BYTES_MIN};
 use super::segment::Segment;
-use super::tail::{Group, SmallSegmentRequest};
+use super::tail::{RecordGroup, SmallSegmentRequest};
 use super::{CommitLog, LogState, map_rejection};
 use crate::error::{Error, ErrorKind, Result};
 
@@ -349,7 +349,7 @@ impl CommitLog {
     }
 
     /// Writes a group and its padding.
-    fn write_group(&self, group: &mut Group) -> std::io::Result<()> {
+    fn write_group(&self, group: &mut RecordGroup) -> std::io::Result<()> {
         let offset = group.offset();
         if self.durability.acknowledges_after_sync() {
             let is_zeroed_ahead = group.segment.is_new

@@ -18,7 +18,7 @@ use std::cmp::Ordering;
 use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
-use super::source::{FillStatus, PartitionRows, Source, SourceAccess, SourceItem};
+use super::source::{FillStatus, MergeSource, PartitionRows, SourceAccess, SourceItem};
 use crate::error::Result;
 use crate::model::{
     Deletion, LARGE_ROW_BYTES, PositionRange, RowRef, Slice, UnfilteredRef, memory, merge_rows,
@@ -75,7 +75,7 @@ impl RowMerger {
 
     /// Parks the sources that the open deletion shadows entirely, and lets the others skip what
     /// their own deletions shadow. The current item must have been consumed.
-    pub(super) fn skip_shadowed(&mut self, sources: &mut [Source], slice: &PositionRange) {
+    pub(super) fn skip_shadowed(&mut self, sources: &mut [MergeSource], slice: &PositionRange) {
         let covering = self.covering();
         for &index in &self.participants {
             let source = &mut sources[index];
@@ -107,7 +107,7 @@ impl RowMerger {
 
     /// Borrows the current row or marker. [`RowMerger::covering`] may still shadow a row.
     #[inline(always)]
-    pub(crate) fn item<'a>(&'a self, sources: &'a [Source]) -> Option<UnfilteredRef<'a>> {
+    pub(crate) fn item<'a>(&'a self, sources: &'a [MergeSource]) -> Option<UnfilteredRef<'a>> {
         Some(match sources.get(self.current)?.head()? {
             UnfilteredRef::Row { position, .. } if self.is_merged => {
                 UnfilteredRef::Row { position, row: &self.merged }
@@ -144,7 +144,7 @@ impl RowMerger {
     #[inline(always)]
     pub(crate) fn next<'a>(
         &'a mut self,
-        sources: &'a mut [Source],
+        sources: &'a mut [MergeSource],
         access: &mut SourceAccess<'_>,
     ) -> Result<SourceItem<'a>> {
         Ok(match self.step(sources, access)? {
@@ -158,7 +158,7 @@ impl RowMerger {
     #[inline(always)]
     pub(crate) fn step(
         &mut self,
-        sources: &mut [Source],
+        sources: &mut [MergeSource],
         access: &mut SourceAccess<'_>,
     ) -> Result<MergeStep> {
         if let [source] = *self.unfilled {
@@ -178,7 +178,7 @@ impl RowMerger {
 
     /// Returns whether the head of `source` is a row that precedes all of `sorted_sources`.
     #[inline(always)]
-    fn has_next_row(&self, sources: &[Source], source: usize) -> bool {
+    fn has_next_row(&self, sources: &[MergeSource], source: usize) -> bool {
         let Some(UnfilteredRef::Row { position, .. }) = sources[source].head() else {
             return false;
         };
@@ -190,7 +190,7 @@ impl RowMerger {
 
     fn merge_heads(
         &mut self,
-        sources: &mut [Source],
+        sources: &mut [MergeSource],
         access: &mut SourceAccess<'_>,
     ) -> Result<MergeStep> {
         loop {
@@ -235,7 +235,7 @@ impl RowMerger {
     /// Restarts, at the current marker, the parked sources that `open_deletion` does not shadow.
     /// Returns whether there were any. They may have range tombstones open at this position, so the
     /// current markers then return to the merge.
-    fn unpark_sources(&mut self, sources: &mut [Source], open_deletion: Deletion) -> bool {
+    fn unpark_sources(&mut self, sources: &mut [MergeSource], open_deletion: Deletion) -> bool {
         let covering = self.partition_deletion.newer(open_deletion);
         if self.parked_sources.iter().all(|&index| sources[index].is_shadowed_by(covering)) {
             return false;
@@ -265,7 +265,7 @@ impl RowMerger {
     }
 
     /// Loads a head for every source that is not exhausted. Returns `false` if blocks are missing.
-    fn fill(&mut self, sources: &mut [Source], access: &mut SourceAccess<'_>) -> Result<bool> {
+    fn fill(&mut self, sources: &mut [MergeSource], access: &mut SourceAccess<'_>) -> Result<bool> {
         let mut index = 0;
         while index < self.unfilled.len() {
             let source = self.unfilled[index];
@@ -286,7 +286,7 @@ impl RowMerger {
         Ok(self.unfilled.is_empty())
     }
 
-    fn insert(&mut self, sources: &[Source], source: usize) {
+    fn insert(&mut self, sources: &[MergeSource], source: usize) {
         let Some(head) = sources[source].head() else { return };
         let is_earlier = |other: &&usize| {
             sources[**other].head().is_some_and(|other| self.compare(other, head).is_lt())
@@ -306,7 +306,7 @@ impl RowMerger {
     }
 
     /// Applies the markers at the current position. Returns the range deletion that follows them.
-    fn apply_markers(&self, sources: &mut [Source]) -> Deletion {
+    fn apply_markers(&self, sources: &mut [MergeSource]) -> Deletion {
         for &source in &self.unfilled {
             if let Some(UnfilteredRef::Marker { before, after, .. }) = sources[source].head() {
                 sources[source].open_deletion = if self.reversed { before } else { after };
@@ -320,7 +320,7 @@ impl RowMerger {
     /// Merges the versions of the current row. Returns whether anything remains.
     fn merge_row_versions(
         &mut self,
-        sources: &[Source],
+        sources: &[MergeSource],
         access: &SourceAccess<'_>,
     ) -> Result<bool> {
         self.is_merged = self.unfilled.len() > 1;

@@ -42,6 +42,6 @@ pub(crate) use live::{LiveRowState, LiveRows};
 pub(crate) use merge::{MergeStep, RowMerger};
 pub(crate) use partitions::{PartitionScanner, ScanStatus};
 pub(crate) use recent_writes::newest_timestamp;
-pub(crate) use source::{Source, SourceAccess, SourceItem};
+pub(crate) use source::{MergeSource, SourceAccess, SourceItem};
 pub(crate) use tombstones::{Marker, TombstoneCount, uses_index};
 pub(crate) use unfiltered::{Consumer, ReadContext, UnfilteredIterator, UnfilteredRow};

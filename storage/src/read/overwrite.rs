@@ -4,7 +4,7 @@
 //! (`queryMemtableAndSSTablesInTimestampOrder`). Digests here also cover unselected columns, so an
 //! SSTable is skipped only if it cannot change the merged row at all.
 
-use super::source::{Source, SourceAccess, SourceItem};
+use super::source::{MergeSource, SourceAccess, SourceItem};
 use crate::error::Result;
 use crate::model::position::{AFTER, BEFORE, ROW};
 use crate::model::{PositionRange, RowRef, UnfilteredRef};
@@ -40,7 +40,7 @@ impl Overwrite {
     /// Reads the row that an [`overwritable_slice`] selects from a source that is positioned on its
     /// partition. Returns `None` if a block is missing.
     pub(super) fn read(
-        source: &mut Source,
+        source: &mut MergeSource,
         slice: &PositionRange,
         access: &mut SourceAccess<'_>,
     ) -> Result<Option<Overwrite>> {

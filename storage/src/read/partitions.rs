@@ -7,7 +7,7 @@ use helenus_platform::runtime::block_in_place;
 use super::command::ReadCommand;
 use super::overwrite::{Overwrite, overwritable_slice};
 use super::selection::{SourceDecision, select_sstables};
-use super::source::{SeekStatus, Source, SourceAccess, is_fully_shadowed};
+use super::source::{MergeSource, SeekStatus, SourceAccess, is_fully_shadowed};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::{Error, Result};
 use crate::memtable::Memtable;
@@ -24,7 +24,7 @@ const WAITING_BLOCK_BYTES_MAX: usize = 8 << 20;
 /// The sources of a read, and the subset that contains the current partition.
 #[derive(Default)]
 pub(crate) struct PartitionScanner {
-    pub(crate) sources: Vec<Source>,
+    pub(crate) sources: Vec<MergeSource>,
     /// Sources that contain the current partition.
     pub(crate) participants: Vec<usize>,
     /// For a range, the sources positioned on later partitions, sorted with the next one last.
@@ -65,7 +65,7 @@ impl PartitionScanner {
     }
 
     /// Starts a lookup of a partition that only `source` can contain.
-    pub(crate) fn begin_single_source_lookup(&mut self, source: Source) {
+    pub(crate) fn begin_single_source_lookup(&mut self, source: MergeSource) {
         self.sources.clear();
         self.participants.clear();
         self.to_seek.clear();
@@ -175,7 +175,7 @@ impl PartitionScanner {
     ) {
         self.sources.clear();
         self.sources
-            .extend(view.memtables().map(|memtable| Source::from_memtable(memtable.clone())));
+            .extend(view.memtables().map(|memtable| MergeSource::from_memtable(memtable.clone())));
         self.pending_sstables.clear();
         let decide = |table: &SsTable| SourceDecision::for_range(table, start, end, command);
         select_sstables(view, view.sstables(), metrics, decide, |table| {
@@ -199,7 +199,7 @@ impl PartitionScanner {
         sstables.sort_by(|a, b| first_key(b).cmp(&first_key(a)));
         *self = PartitionScanner {
             to_seek: (0..memtables.len()).collect(),
-            sources: memtables.into_iter().map(Source::from_memtable).collect(),
+            sources: memtables.into_iter().map(MergeSource::from_memtable).collect(),
             has_large_rows: sstables.iter().any(|table| has_large_row(table)),
             pending_sstables: sstables,
             newest_log_position: self.newest_log_position,
@@ -231,7 +231,7 @@ impl PartitionScanner {
             });
             if is_due && let Some(table) = self.pending_sstables.pop() {
                 self.to_seek.push(self.sources.len());
-                self.sources.push(Source::from_sstable(&table));
+                self.sources.push(MergeSource::from_sstable(&table));
                 continue;
             }
             // The scan must not pass the start of an unreadable SSTable.
@@ -394,7 +394,7 @@ impl PartitionScanner {
 
     /// Returns the source of the current partition, if there is exactly one.
     #[inline(always)]
-    pub(crate) fn only_participant(&mut self) -> Option<&mut Source> {
+    pub(crate) fn only_participant(&mut self) -> Option<&mut MergeSource> {
         let [index] = self.participants.as_slice() else { return None };
         self.sources.get_mut(*index)
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::command::{Partitions, ReadCommand};
-use super::source::Source;
+use super::source::MergeSource;
 use crate::engine::TableView;
 use crate::error::Result;
 use crate::metrics::Metrics;
@@ -111,7 +111,7 @@ pub(super) fn sources_for_key(
     key: &PartitionKey,
     command: &ReadCommand,
     metrics: &Metrics,
-    mut add: impl FnMut(Source),
+    mut add: impl FnMut(MergeSource),
 ) -> Result<()> {
     view.check_token(key.token)?;
     let candidates = view.sstables.near(key.token);
@@ -121,11 +121,13 @@ pub(super) fn sources_for_key(
     }
     for memtable in view.memtables() {
         if let Some(partition) = memtable.partition(key) {
-            add(Source::from_memtable_partition(memtable.clone(), partition));
+            add(MergeSource::from_memtable_partition(memtable.clone(), partition));
         }
     }
     let decide = |table: &SsTable| SourceDecision::for_key(table, key, command);
-    select_sstables(view, candidates, metrics, decide, |table| add(Source::from_sstable(table)));
+    select_sstables(view, candidates, metrics, decide, |table| {
+        add(MergeSource::from_sstable(table))
+    });
     Ok(())
 }
 

@@ -46,7 +46,8 @@ pub(crate) enum SeekStatus {
     NeedsBlocks,
 }
 
-pub(crate) struct Source {
+/// A cursor over one memtable or SSTable, as an input of the merge in a read or compaction.
+pub(crate) struct MergeSource {
     pub(super) cursor: SourceCursor,
     /// The current partition.
     pub(crate) partition: Option<PartitionHeader>,
@@ -54,7 +55,7 @@ pub(crate) struct Source {
     pub(crate) open_deletion: Deletion,
     /// In a single-row lookup, what this source overwrites, once its row has been read.
     pub(super) overwrite: Option<Overwrite>,
-    /// Whether only the key of `partition` is valid; see [`Source::unload`].
+    /// Whether only the key of `partition` is valid; see [`MergeSource::unload`].
     pub(super) is_unloaded: bool,
 }
 
@@ -126,31 +127,31 @@ impl SourceAccess<'_> {
 
     /// Reserves memory for the large blocks that `sources` hold.
     #[cold]
-    pub(super) fn reserve_blocks(&self, sources: &[Source]) -> Result<()> {
-        self.blocks.reserve(sources.iter().map(Source::large_block_bytes).sum())
+    pub(super) fn reserve_blocks(&self, sources: &[MergeSource]) -> Result<()> {
+        self.blocks.reserve(sources.iter().map(MergeSource::large_block_bytes).sum())
     }
 }
 
-impl Source {
-    pub(crate) fn from_memtable(memtable: Arc<Memtable>) -> Source {
-        Source::new(SourceCursor::Memtable(MemtableSource::new(memtable)))
+impl MergeSource {
+    pub(crate) fn from_memtable(memtable: Arc<Memtable>) -> MergeSource {
+        MergeSource::new(SourceCursor::Memtable(MemtableSource::new(memtable)))
     }
 
-    /// Creates a memtable source for a [`Source::seek`] to `partition`.
+    /// Creates a memtable source for a [`MergeSource::seek`] to `partition`.
     pub(crate) fn from_memtable_partition(
         memtable: Arc<Memtable>,
         partition: MemPartition,
-    ) -> Source {
+    ) -> MergeSource {
         let source = MemtableSource { partition: Some(partition), ..MemtableSource::new(memtable) };
-        Source::new(SourceCursor::Memtable(source))
+        MergeSource::new(SourceCursor::Memtable(source))
     }
 
-    pub(crate) fn from_sstable(sstable: &Arc<SsTable>) -> Source {
-        Source::new(SourceCursor::SsTable(Box::new(sstable.cursor())))
+    pub(crate) fn from_sstable(sstable: &Arc<SsTable>) -> MergeSource {
+        MergeSource::new(SourceCursor::SsTable(Box::new(sstable.cursor())))
     }
 
-    fn new(cursor: SourceCursor) -> Source {
-        Source {
+    fn new(cursor: SourceCursor) -> MergeSource {
+        MergeSource {
             cursor,
             partition: None,
             open_deletion: Deletion::NONE,
@@ -231,7 +232,7 @@ impl Source {
     }
 
     /// Releases the blocks of an SSTable source, and keeps only the key of its partition. The next
-    /// [`Source::seek_next`] returns to that partition.
+    /// [`MergeSource::seek_next`] returns to that partition.
     pub(super) fn unload(&mut self) {
         let SourceCursor::SsTable(cursor) = &mut self.cursor else { return };
         let Some(header) = &self.partition else { return };
@@ -296,7 +297,7 @@ impl Source {
         self.cursor.start_slice(range, reversed);
     }
 
-    /// Advances to the next row or marker, which becomes the [`Source::head`].
+    /// Advances to the next row or marker, which becomes the [`MergeSource::head`].
     #[inline(always)]
     pub(super) fn fill(&mut self, access: &mut SourceAccess<'_>) -> Result<FillStatus> {
         match &mut self.cursor {
@@ -315,7 +316,7 @@ impl Source {
         Ok(if self.head().is_some() { FillStatus::Loaded } else { FillStatus::End })
     }
 
-    /// Borrows the item that [`Source::fill`] loaded.
+    /// Borrows the item that [`MergeSource::fill`] loaded.
     #[inline(always)]
     pub(super) fn head(&self) -> Option<UnfilteredRef<'_>> {
         match &self.cursor {

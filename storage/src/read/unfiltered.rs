@@ -22,7 +22,7 @@ use super::merge::RowMerger;
 use super::nearest::NearestSearch;
 use super::partitions::{PartitionScanner, ScanStatus};
 use super::selection::sources_for_key;
-use super::source::{PartitionRows, SeekStatus, Source, SourceAccess, SourceItem};
+use super::source::{MergeSource, PartitionRows, SeekStatus, SourceAccess, SourceItem};
 use super::tombstones::{Marker, TombstoneCount};
 use crate::engine::{TableView, UnreadableSsTable};
 use crate::error::Result;
@@ -429,7 +429,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
         }
         let scan = match &command.partitions {
             Partitions::Single(key) if key_index == 0 => {
-                let mut sources = SmallVec::<[Source; 1]>::new();
+                let mut sources = SmallVec::<[MergeSource; 1]>::new();
                 sources_for_key(view, key, command, self.metrics, |source| sources.push(source))?;
                 if sources.len() <= 1 {
                     self.metrics.reads_fast.add(1);
@@ -525,7 +525,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
         &mut self,
         view: &Arc<TableView>,
         key: &PartitionKey,
-        mut source: Source,
+        mut source: MergeSource,
         scan_slot: &mut Option<Box<Scan>>,
     ) -> Result<ReadStatus> {
         self.progress.sstable_count = usize::from(source.sstable().is_some());
@@ -654,7 +654,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
     #[inline]
     fn read_source(
         &mut self,
-        source: &mut Source,
+        source: &mut MergeSource,
         slices: &mut SliceCursor,
     ) -> Result<Option<ReadStatus>> {
         let Some(header) = &source.partition else { return Ok(None) };

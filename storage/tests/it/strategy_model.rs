@@ -19,7 +19,7 @@ const OPS: u64 = 300;
 
 /// An engine operation or a strategy change.
 #[derive(Clone, Debug)]
-enum Step {
+enum ModelStep {
     Op(Op),
     Alter(CompactionOptions),
 }
@@ -82,8 +82,8 @@ fn write(random: &SeededRandom, keys: u64, all_expiring: bool) -> WriteOp {
     write
 }
 
-fn step(random: &SeededRandom, keys: u64, all_expiring: bool) -> Step {
-    Step::Op(match random.below(1000) {
+fn step(random: &SeededRandom, keys: u64, all_expiring: bool) -> ModelStep {
+    ModelStep::Op(match random.below(1000) {
         0..=499 => Op::Write(vec![write(random, keys, all_expiring)]),
         500..=529 => Op::Read(ops::read(random, keys)),
         530..=679 => Op::Flush,
@@ -126,20 +126,20 @@ fn run(seed: u64, fault: Fault) -> Result<MetricTotals, String> {
     let step = |_| {
         let all_expiring = random.next_bool(expiring_fraction);
         if random.next_bool(0.015) {
-            Step::Alter(strategy())
+            ModelStep::Alter(strategy())
         } else {
             step(&random, keys, all_expiring)
         }
     };
-    let steps: Vec<Step> = (0..OPS).map(step).collect();
+    let steps: Vec<ModelStep> = (0..OPS).map(step).collect();
     let fault = (fault == Fault::PrematurePurge).then_some(InjectedFault::PurgeTooEarly);
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut harness =
             ModelHarness::with_compaction(seed, fault, initial_strategy).with_compaction_checks();
         for step in &steps {
             match step {
-                Step::Op(op) => harness.run(op),
-                Step::Alter(compaction) => harness.alter(compaction),
+                ModelStep::Op(op) => harness.run(op),
+                ModelStep::Alter(compaction) => harness.alter(compaction),
             }
         }
         harness.finish()
