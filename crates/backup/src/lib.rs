@@ -46,7 +46,6 @@ mod member_source;
 mod member_store;
 mod message;
 mod purge_check;
-mod ranges;
 mod replay;
 mod repository;
 mod restore;

@@ -21,7 +21,7 @@ use helenus_auth::{RoleChange, Roles};
 use helenus_cluster::feature_level::RequiredLevel;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_cluster::operation::OperationKind;
-use helenus_cluster::placement::{Placement, ReplicationFactors};
+use helenus_cluster::placement::{PlacedRange, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
 use helenus_encoding as encoding;
@@ -31,7 +31,7 @@ use helenus_platform::codec::CodecError;
 use helenus_platform::disk::Disk;
 use helenus_schema::{Change, Keyspace, KeyspaceDefinition, Schema, Table};
 use helenus_storage::Engine;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -39,7 +39,6 @@ use serde_json::value::RawValue;
 pub(crate) use self::archive_base::{ArchiveBase, lookback_micros};
 use self::removal::Removal;
 use crate::error::{BackupError, Result};
-use crate::ranges;
 
 /// The format version.
 pub const VERSION: u32 = 3;
@@ -149,6 +148,13 @@ pub struct FileEntry {
     pub tokens: Option<(i64, i64)>,
 }
 
+impl FileEntry {
+    /// Returns the tokens that the file may contain.
+    pub(crate) fn token_ranges(&self) -> TokenRanges {
+        from_stored(&[self.tokens.unwrap_or(WHOLE_RING)])
+    }
+}
+
 impl Manifest {
     /// Creates a manifest without keyspaces or nodes.
     pub fn new(name: &str, now_micros: i64, cluster: ClusterId, state: &ClusterState) -> Manifest {
@@ -243,8 +249,8 @@ impl Manifest {
     }
 
     /// Returns the ranges of `table` of which some node has a complete copy.
-    pub(crate) fn covered_ranges(&self, table: &Table) -> ranges::Ranges {
-        self.nodes.iter().flat_map(|node| node.complete_ranges(table)).collect()
+    pub(crate) fn covered_ranges(&self, table: &Table) -> TokenRanges {
+        self.nodes.iter().flat_map(|node| node.complete_ranges(table).to_vec()).collect()
     }
 
     /// Decodes the definitions.
@@ -281,7 +287,7 @@ impl Manifest {
                 let data_center = required.data_center.as_ref();
                 let nodes = self.nodes.iter();
                 let nodes = nodes.filter(|n| data_center.is_none_or(|name| n.data_center == *name));
-                let count = ranges::minimum_depth(nodes.map(|node| node.complete_ranges(table)));
+                let count = minimum_depth(nodes.map(|node| node.complete_ranges(table)));
                 if count < required.count {
                     let scope = data_center.map(|name| format!(" in {name}")).unwrap_or_default();
                     gaps.entry(&table.keyspace).or_insert(format!(
@@ -449,6 +455,40 @@ pub(crate) fn has_required_replicas(placement: &Placement, hosts: &BTreeSet<Host
     })
 }
 
+/// [`TokenRanges::WHOLE_RING`], as a manifest stores it.
+const WHOLE_RING: (i64, i64) = (i64::MIN, i64::MAX);
+
+fn to_stored(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
+    ranges.iter().map(|(first, last)| (first.0, last.0)).collect()
+}
+
+fn from_stored(ranges: &[(i64, i64)]) -> TokenRanges {
+    ranges.iter().map(|(first, last)| (Token(*first), Token(*last))).collect()
+}
+
+/// Returns the ranges of `placement` whose replicas satisfy `is_selected`.
+pub(crate) fn select_ranges(
+    placement: &Placement,
+    is_selected: impl Fn(&Replicas) -> bool,
+) -> TokenRanges {
+    let mut ranges = placement.ranges();
+    ranges.retain(|range| is_selected(&range.replicas));
+    ranges.iter().filter_map(PlacedRange::tokens).collect()
+}
+
+/// Returns the smallest number of sets that contain any one token.
+fn minimum_depth(sets: impl Iterator<Item = TokenRanges>) -> usize {
+    let (mut starts, mut ends): (Vec<i64>, Vec<i64>) = sets.flat_map(|set| to_stored(&set)).unzip();
+    starts.sort_unstable();
+    ends.sort_unstable();
+    let depth = |token: i64| {
+        starts.partition_point(|start| *start <= token) - ends.partition_point(|end| *end < token)
+    };
+    // The depth only falls after the end of a range.
+    let candidates = ends.iter().filter_map(|end| end.checked_add(1)).chain([i64::MIN]);
+    candidates.map(depth).min().unwrap_or(0)
+}
+
 impl NodeEntry {
     /// Describes what `host` replicates of `tables` in `state`, without any files.
     pub fn new(state: &ClusterState, host: HostId, tables: &[Arc<Table>]) -> NodeEntry {
@@ -457,7 +497,8 @@ impl NodeEntry {
             replicated.entry(keyspace.name.clone()).or_insert_with(|| {
                 let placement = Placement::new(state, keyspace, &host);
                 let index = placement.local_index();
-                ranges::select(&placement, |r| index.is_some_and(|i| r.natural.contains(&i)))
+                let is_natural = |r: &Replicas| index.is_some_and(|i| r.natural.contains(&i));
+                to_stored(&select_ranges(&placement, is_natural))
             });
         }
         // An operator rebuilds a node because it lacks data.
@@ -472,7 +513,7 @@ impl NodeEntry {
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),
             id: table.id.0,
-            incomplete: Vec::from_iter(is_rebuilding(table.as_ref()).then_some(ranges::WHOLE_RING)),
+            incomplete: Vec::from_iter(is_rebuilding(table.as_ref()).then_some(WHOLE_RING)),
             files: Vec::new(),
         };
         let member = state.members.get(&host);
@@ -486,7 +527,7 @@ impl NodeEntry {
 
     /// Describes a copy of every range of `tables` that `host` holds, without any files.
     pub fn for_whole_ring(host: HostId, tables: &[Arc<Table>]) -> NodeEntry {
-        let whole_ring = |table: &Arc<Table>| (table.keyspace.clone(), vec![ranges::WHOLE_RING]);
+        let whole_ring = |table: &Arc<Table>| (table.keyspace.clone(), vec![WHOLE_RING]);
         let entry = |table: &Arc<Table>| TableEntry {
             keyspace: table.keyspace.clone(),
             table: table.name.clone(),
@@ -507,23 +548,26 @@ impl NodeEntry {
     pub fn record_incomplete_ranges(&mut self, engine: &Engine) {
         for table in &mut self.tables {
             let incomplete = engine.incomplete_ranges(TableId(table.id));
-            table.incomplete.extend(incomplete.iter().map(|(first, last)| (first.0, last.0)));
+            table.incomplete.extend(to_stored(&incomplete));
         }
     }
 
     /// Records that the node lacks data in the inclusive ranges `tokens` of a table.
     pub fn mark_incomplete(&mut self, id: TableId, tokens: &[(Token, Token)]) {
         for table in self.tables.iter_mut().filter(|table| table.id == id.0) {
-            table.incomplete.extend(tokens.iter().map(|(first, last)| (first.0, last.0)));
+            table.incomplete.extend(to_stored(tokens));
         }
     }
 
+    /// Returns the ranges of `table` that the node replicated.
+    pub(crate) fn replicated_ranges(&self, table: &Table) -> TokenRanges {
+        self.ranges.get(&table.keyspace).map(|ranges| from_stored(ranges)).unwrap_or_default()
+    }
+
     /// Returns the ranges of `table` that the node replicated, except the incomplete ones.
-    pub(crate) fn complete_ranges(&self, table: &Table) -> ranges::Ranges {
-        match (self.ranges.get(&table.keyspace), self.table(table.id)) {
-            (Some(replicated), Some(entry)) => ranges::subtract(replicated, &entry.incomplete),
-            _ => Vec::new(),
-        }
+    pub(crate) fn complete_ranges(&self, table: &Table) -> TokenRanges {
+        let Some(entry) = self.table(table.id) else { return TokenRanges::default() };
+        self.replicated_ranges(table).difference(&from_stored(&entry.incomplete))
     }
 
     pub(crate) fn table(&self, id: TableId) -> Option<&TableEntry> {
@@ -597,5 +641,17 @@ pub(crate) mod tests {
             let error = Manifest::decode(&bytes, "m").unwrap_err().to_string();
             assert!(error.contains("escapes its directory"), "{error}");
         }
+    }
+
+    #[test]
+    fn depth_finds_a_gap_of_one_token() {
+        const MIN: i64 = i64::MIN;
+        const MAX: i64 = i64::MAX;
+        let depth = |sets: &[&[(i64, i64)]]| minimum_depth(sets.iter().copied().map(from_stored));
+        assert_eq!(depth(&[]), 0);
+        assert_eq!(depth(&[&[WHOLE_RING], &[(MIN, 4)], &[(5, MAX)]]), 2);
+        assert_eq!(depth(&[&[WHOLE_RING], &[(MIN, 4)], &[(6, MAX)]]), 1);
+        assert_eq!(depth(&[&[(MIN + 1, MAX)]]), 0);
+        assert_eq!(depth(&[&[(MIN, MAX - 1)]]), 0);
     }
 }

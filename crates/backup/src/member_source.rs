@@ -4,14 +4,13 @@ use std::collections::BTreeSet;
 
 use helenus_gossip::HostId;
 use helenus_platform::checksum::crc32;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::manifest::{self, Manifest, SNAPSHOT_FILE_NAME};
 use crate::member_store::MemberStore;
 use crate::message::{SnapshotPart, SourceId};
-use crate::ranges::WHOLE_RING;
 use crate::source::RestoreSource;
 use crate::store::Store;
 
@@ -105,10 +104,7 @@ fn merge(manifests: Vec<Manifest>) -> Result<Manifest> {
             for node in &mut manifest.nodes {
                 let ids: Vec<u32> = node.tables.iter().map(|table| table.id).collect();
                 for id in ids {
-                    node.mark_incomplete(
-                        TableId(id),
-                        &[(Token(WHOLE_RING.0), Token(WHOLE_RING.1))],
-                    );
+                    node.mark_incomplete(TableId(id), &[TokenRanges::WHOLE_RING]);
                 }
             }
         }

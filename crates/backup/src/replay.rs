@@ -12,7 +12,7 @@ use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::Ingest;
 use helenus_storage::memtable::Memtable;
-use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
+use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId, TokenRanges};
 
 use self::unfinished::{PARTS_MAX, Search, Unfinished};
 use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
@@ -21,7 +21,6 @@ use crate::archive::proposal::ArchivedProposal;
 use crate::archive::timeline::Chunk;
 use crate::context::check_cancelled;
 use crate::error::{BackupError, Result};
-use crate::ranges::{self, Ranges};
 use crate::restore_plan::TableMapping;
 use crate::source::{ArchivedLog, RestoreSource};
 
@@ -34,8 +33,8 @@ pub(crate) struct TableLoad<'a> {
     /// The definition in the source.
     pub(crate) original: &'a Table,
     pub(crate) target: &'a Table,
-    /// This node's ranges: sorted and disjoint.
-    pub(crate) ranges: Ranges,
+    /// This node's ranges.
+    pub(crate) ranges: TokenRanges,
     pub(crate) ingest: Ingest,
 }
 
@@ -105,7 +104,7 @@ pub(crate) async fn stage(
                 let Some(buffer) = buffers.get(&update.table()) else { continue };
                 if stamp.micros >= buffer.first_micros
                     && stamp.epoch >= buffer.truncated_at
-                    && contains(&tables[buffer.index].ranges, mutation.key().token.0)
+                    && tables[buffer.index].ranges.contains(mutation.key().token)
                 {
                     buffer.memtable.apply(mutation.key(), &update, LogPosition::START)?;
                 }
@@ -150,15 +149,10 @@ async fn find_unfinished(
     Ok(search.finish())
 }
 
-fn contains(ranges: &[(i64, i64)], token: i64) -> bool {
-    let index = ranges.partition_point(|(_, last)| *last < token);
-    ranges.get(index).is_some_and(|(first, _)| *first <= token)
-}
-
 fn flush(buffer: &mut TableBuffer, tables: &mut [TableLoad<'_>]) -> Result<u64> {
     let TableLoad { mapping, original, ranges, ingest, .. } = &mut tables[buffer.index];
     let memtable = std::mem::replace(&mut buffer.memtable, new_memtable(original.id));
-    let spans = ranges::spans(ranges);
+    let spans = ranges.spans();
     let dropped = original.engine_options().dropped_columns;
     Ok(ingest.import_memtable(memtable, &spans, &mapping.column_ids(), &dropped)?)
 }

@@ -15,7 +15,7 @@ use helenus_cluster::provenance::TableCopy;
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
 use helenus_schema::{Schema, Table};
-use helenus_storage::model::TableId;
+use helenus_storage::model::{TableId, TokenRanges};
 use helenus_storage::{Ingest, IngestOutcome};
 use serde::{Deserialize, Serialize};
 
@@ -26,10 +26,9 @@ use crate::config::BackupUrl;
 use crate::context::{BackupContext, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
-use crate::manifest::FileEntry;
+use crate::manifest::{FileEntry, select_ranges};
 use crate::message::{BackupStep, CorruptCopy, LoadStep, StepOutput, VerifyStep};
 use crate::purge_check::{self, MergedCopy, PurgeCheck};
-use crate::ranges::{self, Ranges, WHOLE_RING};
 use crate::replay::{self, TableLoad};
 use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
 use crate::restore_point;
@@ -395,7 +394,7 @@ impl Restore<'_> {
         }
         for table in &plan.sources {
             let covered = self.source.manifest.covered_ranges(table);
-            if !ranges::subtract(&covered, &remaining.covered_ranges(table)).is_empty() {
+            if !covered.difference(&remaining.covered_ranges(table)).is_empty() {
                 return Err(BackupError::Rejected(format!(
                     "{causes}a range of {}.{} has no intact replica: restore another backup, or \
                      select other tables with --only",
@@ -605,11 +604,13 @@ pub(crate) async fn load(
     Ok(bytes)
 }
 
-fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) -> Ranges {
-    let Some(keyspace) = state.schema.keyspace(&table.keyspace) else { return Vec::new() };
+fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) -> TokenRanges {
+    let Some(keyspace) = state.schema.keyspace(&table.keyspace) else {
+        return TokenRanges::default();
+    };
     let placement = Placement::new(state, keyspace, &context.metadata.host_id());
     let local = placement.local_index();
-    ranges::select(&placement, |replicas| {
+    select_ranges(&placement, |replicas| {
         replicas.natural.iter().chain(&replicas.pending).any(|index| Some(*index) == local)
     })
 }
@@ -621,19 +622,18 @@ fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) ->
 fn needed_files<'a>(
     source: &'a RestoreSource,
     table: &Table,
-    local: &[(i64, i64)],
-) -> Vec<(&'a FileEntry, Ranges)> {
+    local: &TokenRanges,
+) -> Vec<(&'a FileEntry, TokenRanges)> {
     let nodes = &source.manifest.nodes;
     let complete = source.manifest.covered_ranges(table);
-    let uncovered = ranges::subtract(local, &complete);
+    let uncovered = local.difference(&complete);
     let mut files = Vec::new();
     for node in nodes {
-        let entry = node.table(table.id).zip(node.ranges.get(&table.keyspace));
-        let Some((entry, replicated)) = entry else { continue };
-        let mut shared = ranges::intersect(&node.complete_ranges(table), local);
-        shared.extend(ranges::intersect(replicated, &uncovered));
+        let Some(entry) = node.table(table.id) else { continue };
+        let intact = node.complete_ranges(table).intersection(local);
+        let shared = intact.union(&node.replicated_ranges(table).intersection(&uncovered));
         for file in &entry.files {
-            let ranges = ranges::intersect(&shared, &[file.tokens.unwrap_or(WHOLE_RING)]);
+            let ranges = file.token_ranges().intersection(&shared);
             files.extend((!ranges.is_empty()).then_some((file, ranges)));
         }
     }
@@ -654,11 +654,11 @@ impl Importer<'_> {
         &self,
         ingest: &mut Ingest,
         file: &FileEntry,
-        ranges: &[(i64, i64)],
+        ranges: &TokenRanges,
         dir: &Path,
     ) -> Result<u64> {
         check_cancelled(self.task)?;
-        let spans = ranges::spans(ranges);
+        let spans = ranges.spans();
         let columns = self.mapping.column_ids();
         let dropped = self.original.engine_options().dropped_columns;
         let bytes = if let Some(path) = self.source.store.local_path(&file.path) {
