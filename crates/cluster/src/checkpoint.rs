@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use helenus_gossip::HostId;
-use helenus_storage::model::{KeyspaceId, Token};
+use helenus_storage::model::{KeyspaceId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
 use crate::operation::{OperationId, Operations};
@@ -46,37 +46,30 @@ pub struct StreamingCheckpoint {
 /// The valid checkpoints of all receivers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Checkpoints {
-    /// Sorted and disjoint.
-    tokens: BTreeMap<CheckpointKey, Vec<(Token, Token)>>,
+    tokens: BTreeMap<CheckpointKey, TokenRanges>,
 }
 
 impl Checkpoints {
-    fn ranges(&self, key: &CheckpointKey) -> &[(Token, Token)] {
-        self.tokens.get(key).map_or(&[], Vec::as_slice)
-    }
-
     /// Returns whether the receiver has streamed `token`.
     pub fn contains(&self, key: &CheckpointKey, token: Token) -> bool {
-        let ranges = self.ranges(key);
-        let index = ranges.partition_point(|(_, last)| *last < token);
-        ranges.get(index).is_some_and(|(first, _)| *first <= token)
+        self.tokens.get(key).is_some_and(|tokens| tokens.contains(token))
     }
 
     /// Returns the tokens after which [`Checkpoints::contains`] changes, for [`split_tokens`].
     pub fn end_tokens(&self, key: &CheckpointKey) -> impl Iterator<Item = i64> + use<'_> {
-        let ranges = self.ranges(key).iter();
+        let ranges = self.tokens.get(key).into_iter().flat_map(|tokens| tokens.iter());
         ranges.flat_map(|(first, last)| first.0.checked_sub(1).into_iter().chain([last.0]))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = StreamingCheckpoint> + '_ {
         self.tokens
             .iter()
-            .map(|(key, tokens)| StreamingCheckpoint { key: *key, tokens: tokens.clone() })
+            .map(|(key, tokens)| StreamingCheckpoint { key: *key, tokens: tokens.to_vec() })
     }
 
     pub(super) fn add(&mut self, checkpoint: &StreamingCheckpoint) {
         let tokens = self.tokens.entry(checkpoint.key).or_default();
-        *tokens = merge_tokens(tokens.iter().chain(&checkpoint.tokens).copied());
+        *tokens = tokens.union(&TokenRanges::new(&checkpoint.tokens));
     }
 
     /// Drops the checkpoints of a member's range movements.
@@ -103,12 +96,12 @@ impl Checkpoints {
             let layouts = layouts.entry(key.keyspace).or_insert_with(|| {
                 Layout::new(before, key.keyspace).zip(Layout::new(after, key.keyspace))
             });
-            let mut tokens = Vec::new();
+            let mut tokens = TokenRanges::default();
             if let Some((old, new)) = layouts
                 && old.strategies == new.strategies
             {
                 let ends = old.end_tokens().chain(new.end_tokens()).chain(self.end_tokens(&key));
-                tokens = merge_tokens(split_tokens(ends).filter(|(_, last)| {
+                tokens = TokenRanges::from_iter(split_tokens(ends).filter(|(_, last)| {
                     self.contains(&key, *last) && old.replicas(*last) == new.replicas(*last)
                 }));
             }
@@ -156,18 +149,4 @@ pub fn split_tokens(ends: impl IntoIterator<Item = i64>) -> std::vec::IntoIter<(
     let range =
         |last: i64| (Token(std::mem::replace(&mut first, last.saturating_add(1))), Token(last));
     ends.into_iter().map(range).collect::<Vec<_>>().into_iter()
-}
-
-/// Sorts inclusive ranges and merges those that overlap or are adjacent.
-pub fn merge_tokens(ranges: impl IntoIterator<Item = (Token, Token)>) -> Vec<(Token, Token)> {
-    let mut ranges: Vec<_> = ranges.into_iter().collect();
-    ranges.sort_unstable();
-    ranges.dedup_by(|next, merged| {
-        let is_contiguous = next.0.0 <= merged.1.0.saturating_add(1);
-        if is_contiguous {
-            merged.1 = merged.1.max(next.1);
-        }
-        is_contiguous
-    });
-    ranges
 }

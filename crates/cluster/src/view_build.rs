@@ -13,11 +13,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
 use crate::change::Change;
-use crate::checkpoint::merge_tokens;
 use crate::members::MemberState;
 use crate::state::ClusterState;
 use crate::table_set::TableSet;
@@ -79,7 +78,7 @@ impl ViewScan {
 
     /// Returns whether the scan has covered the whole ring.
     pub fn is_complete(&self) -> bool {
-        self.tokens == [(Token(i64::MIN), Token(i64::MAX))]
+        self.tokens == [TokenRanges::WHOLE_RING]
     }
 
     /// Returns the finished fraction of the ring, from 0 to 1.
@@ -88,9 +87,14 @@ impl ViewScan {
         widths.fold(0.0, |sum, width| sum + width / TOKEN_COUNT).min(1.0)
     }
 
+    /// Returns the tokens that are finished.
+    pub fn finished(&self) -> TokenRanges {
+        TokenRanges::new(&self.tokens)
+    }
+
     /// Adds the ranges and counts of `other`.
     pub fn add(&mut self, other: &ViewScan) {
-        self.tokens = merge_tokens(self.tokens.iter().chain(&other.tokens).copied());
+        self.tokens = self.finished().union(&other.finished()).to_vec();
         self.live_pointers = self.live_pointers.saturating_add(other.live_pointers);
         self.discarded = self.discarded.saturating_add(other.discarded);
         self.needs_another |= other.needs_another;

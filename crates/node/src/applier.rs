@@ -10,7 +10,7 @@ use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{Keyring, active_key};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_storage::compaction::RingBoundaries;
-use helenus_storage::model::{KeyspaceId, TableId, Token};
+use helenus_storage::model::{KeyspaceId, TableId, Token, TokenRanges};
 use helenus_storage::{Engine, TableOptions};
 use parking_lot::Mutex;
 
@@ -289,9 +289,6 @@ pub(super) fn renew_counter_id(
     Ok(())
 }
 
-/// A table and the `(start, end)` token ranges to remove from it.
-type StaleRanges = (Arc<Table>, Vec<(Token, Token)>);
-
 /// Returns the ranges that the node regains ([`regained_ranges`]) and may hold stale data for, for
 /// each table accepted by `existed_before`. They include those that forced operations gave to it
 /// after `applied_epoch`.
@@ -301,12 +298,12 @@ pub(super) fn regained_table_ranges(
     new_state: &ClusterState,
     local_id: &HostId,
     existed_before: impl Fn(&Table) -> bool,
-) -> Vec<StaleRanges> {
+) -> Vec<(Arc<Table>, TokenRanges)> {
     let mut stale_ranges = Vec::new();
     let mut regained = regained_ranges(old_state, new_state, local_id);
     for skipped in new_state.skipped_since(*local_id, applied_epoch) {
         if !skipped.stale.is_empty() {
-            regained.push((skipped.keyspace, skipped.stale.clone()));
+            regained.push((skipped.keyspace, TokenRanges::new(&skipped.stale)));
         }
     }
     for (keyspace, tokens) in regained {
@@ -321,7 +318,7 @@ pub(super) fn regained_table_ranges(
 
 pub(super) fn cleanup_ranges(
     engine: &Engine,
-    stale_ranges: &[StaleRanges],
+    stale_ranges: &[(Arc<Table>, TokenRanges)],
 ) -> helenus_storage::Result<()> {
     stale_ranges.iter().try_for_each(|(table, tokens)| engine.cleanup(table.id, tokens))
 }

@@ -19,7 +19,7 @@ use helenus_replica::ReplicaError;
 use helenus_replica::local_tables::{self, CorruptionPolicy};
 use helenus_replica::outbox::QueueId;
 use helenus_schema::Table;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, Token, TokenRanges};
 use helenus_storage::{
     CorruptSsTable, ErrorKind, Quarantine, QuarantineReport, SalvageMode, TableSpan,
 };
@@ -37,9 +37,6 @@ const REPAIR_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(
 const PURGE_MARGIN_SECONDS: i64 = 24 * 3600;
 const INCOMPLETE: &str = "some token ranges have lost data, and cannot be read here until they are \
     repaired; `helenus tasks` shows what that waits for";
-
-/// Inclusive token ranges.
-type TokenRanges = Vec<(Token, Token)>;
 
 /// The reason that a recovery step did not complete.
 #[derive(Debug, thiserror::Error)]
@@ -104,11 +101,7 @@ impl OwnedRange<'_> {
 
 impl LocalStore {
     /// Splits `tokens` wherever the replicas change.
-    fn split<'a>(
-        &self,
-        placement: &'a Placement,
-        tokens: &[(Token, Token)],
-    ) -> Vec<OwnedRange<'a>> {
+    fn split<'a>(&self, placement: &'a Placement, tokens: &TokenRanges) -> Vec<OwnedRange<'a>> {
         let members = self.metadata.state().members.clone();
         let mut parts = Vec::new();
         for range in placement.ranges() {
@@ -118,8 +111,8 @@ impl LocalStore {
             let natural = placement.resolve_nodes(&range.replicas.natural);
             let mut peers = natural.clone();
             peers.retain(|node| !node.is_self && !members.is_being_removed(&node.host_id));
-            let overlaps = tokens.iter().map(|(first, last)| (start.max(*first), end.min(*last)));
-            for tokens in overlaps.filter(|(first, last)| first <= last) {
+            for &(first, last) in tokens.overlapping((start, end)) {
+                let tokens = (start.max(first), end.min(last));
                 let natural = natural.clone();
                 let peers = peers.clone();
                 parts.push(OwnedRange { tokens, is_local, natural, peers });
@@ -139,8 +132,11 @@ impl LocalStore {
     /// Returns the ranges of a table that this node replicates and that have another replica, or,
     /// if `has_peers` is `false`, those that have none.
     fn local_ranges(&self, table: TableId, has_peers: bool) -> TokenRanges {
-        let Some((_, placement)) = self.table_placement(table) else { return Vec::new() };
-        let ranges = self.split(&placement, &[(Token(i64::MIN), Token(i64::MAX))]).into_iter();
+        let Some((_, placement)) = self.table_placement(table) else {
+            return TokenRanges::default();
+        };
+        let ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
+        let ranges = self.split(&placement, &ring).into_iter();
         let selected = ranges.filter(|range| range.is_local && range.has_peers() == has_peers);
         selected.map(|range| range.tokens).collect()
     }
@@ -200,11 +196,11 @@ impl LocalStore {
 
     /// Serves the incomplete ranges of a table that no longer have another replica, and returns
     /// them. Blocks on disk I/O.
-    pub fn accept_data_loss(&self, table: TableId) -> Result<TokenRanges> {
+    pub fn accept_data_loss(&self, table: TableId) -> Result<Vec<(Token, Token)>> {
         let Some((_, placement)) = self.table_placement(table) else { return Ok(Vec::new()) };
         let quarantined_count = self.engine.quarantined_count(table);
         let ranges = self.split(&placement, &self.engine.incomplete_ranges(table)).into_iter();
-        let tokens: TokenRanges =
+        let tokens: Vec<_> =
             ranges.filter(|range| !range.has_peers()).map(|range| range.tokens).collect();
         let is_accepted =
             !tokens.is_empty() && self.engine.mark_complete(table, &tokens, quarantined_count)?;
@@ -348,7 +344,7 @@ impl CorruptionRecovery {
         if engine.has_pending_cleanup(table)? {
             return Ok(Some("the cleanup of the lost ranges".to_owned()));
         }
-        let mut by_sources = BTreeMap::<(Vec<HostId>, bool), TokenRanges>::new();
+        let mut by_sources = BTreeMap::<(Vec<HostId>, bool), Vec<(Token, Token)>>::new();
         let mut down = BTreeSet::new();
         let mut has_unreplicated = false;
         for range in self.store.split(placement, &engine.incomplete_ranges(table)) {

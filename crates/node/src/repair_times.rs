@@ -5,13 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::placement::{PlacedRange, Placement, SharedPlacements};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_schema::{Change, Keyspace, TableSource};
-use helenus_storage::model::{KeyspaceId, Token};
+use helenus_storage::model::{KeyspaceId, TokenRanges};
 use helenus_storage::{Engine, Result};
 
 /// Keeps the engine's repair times current. Repairs of other nodes' ranges cost nothing per table.
@@ -19,7 +18,7 @@ pub(super) struct RepairTimesApplier {
     engine: Engine,
     local_id: HostId,
     /// The result of [`shared_ranges`] under the current placement.
-    shared_ranges: BTreeMap<KeyspaceId, Vec<(Token, Token)>>,
+    shared_ranges: BTreeMap<KeyspaceId, TokenRanges>,
 }
 
 impl RepairTimesApplier {
@@ -97,7 +96,7 @@ impl RepairTimesApplier {
         Ok(())
     }
 
-    fn ranges(&mut self, state: &ClusterState, keyspace: &Keyspace) -> &[(Token, Token)] {
+    fn ranges(&mut self, state: &ClusterState, keyspace: &Keyspace) -> &TokenRanges {
         let entry = self.shared_ranges.entry(keyspace.id);
         entry.or_insert_with(|| shared_ranges(&Placement::new(state, keyspace, &self.local_id)))
     }
@@ -108,11 +107,11 @@ fn stored_tables(keyspace: &Keyspace) -> TableSet {
     stored.map(|table| table.id).collect()
 }
 
-/// Returns the ranges that this node shares with another replica, in token order.
-fn shared_ranges(placement: &Placement) -> Vec<(Token, Token)> {
+/// Returns the ranges that this node shares with another replica.
+fn shared_ranges(placement: &Placement) -> TokenRanges {
     #[cfg(feature = "fault-injection")]
     if helenus_fault_injection::InjectedFault::PurgeBeforeRepair.is_active() {
-        return Vec::new();
+        return TokenRanges::default();
     }
     let local = placement.local_index();
     let mut ranges = placement.ranges();
@@ -120,5 +119,5 @@ fn shared_ranges(placement: &Placement) -> Vec<(Token, Token)> {
         let mut replicas = range.replicas.natural.iter().chain(&range.replicas.pending);
         replicas.clone().count() > 1 && replicas.any(|replica| Some(*replica) == local)
     });
-    merge_tokens(ranges.iter().filter_map(PlacedRange::tokens))
+    ranges.iter().filter_map(PlacedRange::tokens).collect()
 }

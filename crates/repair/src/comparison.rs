@@ -19,10 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join, try_join_all};
-use helenus_cluster::checkpoint::merge_tokens;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_schema::Table;
+use helenus_storage::model::TokenRanges;
 use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
 use parking_lot::Mutex;
 
@@ -126,7 +126,7 @@ impl Comparison<'_> {
         tokens: &[Tokens],
         on_progress: impl Fn(u64) + Sync,
     ) -> Result<()> {
-        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], token_spans(tokens));
+        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], TokenRanges::new(tokens).spans());
         let mut passed = 0;
         let mut report =
             |cursor: &LevelCursor| on_progress(cursor.newly_passed(tokens, &mut passed));
@@ -431,7 +431,7 @@ impl Comparison<'_> {
 }
 
 impl LevelCursor {
-    fn new(node_bytes: u64, spans: impl Iterator<Item = TableSpan>) -> LevelCursor {
+    fn new(node_bytes: u64, spans: impl IntoIterator<Item = TableSpan>) -> LevelCursor {
         let remaining = TableSpan::normalize(spans);
         LevelCursor { node_bytes, remaining, next_nodes: None }
     }
@@ -443,8 +443,4 @@ impl LevelCursor {
         let count = tokens.iter().filter(is_passed).count() as u64;
         count - std::mem::replace(passed, count)
     }
-}
-
-fn token_spans(tokens: &[Tokens]) -> impl Iterator<Item = TableSpan> + use<> {
-    merge_tokens(tokens.to_vec()).into_iter().map(|(first, last)| TableSpan::tokens(first, last))
 }

@@ -4,19 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::placement::PlacedRange;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_platform::cpu::yield_cpu;
 use helenus_replica::failure;
-use helenus_storage::model::{Deletion, PartitionHeader, TableId, Token};
+use helenus_storage::model::{Deletion, PartitionHeader, TableId, Token, TokenRanges};
 use helenus_storage::{Budget, Digest, ErrorKind, ScanOptions, SpanSink, TableSpan};
 
 use super::RepairService;
 use super::error::{RepairError, Result};
-use super::job::{Tokens, intersection};
+use super::job::Tokens;
 use super::message::{
     ExchangeSequences, ITEMS_MAX, Prepare, Prepared, PreparedTable, RepairRequest, RepairResponse,
     Request, Response,
@@ -201,7 +200,7 @@ impl RepairService {
         Ok(PreparedTable {
             unrepaired,
             has_pending_cleanup,
-            incomplete_ranges: engine.incomplete_ranges(table),
+            incomplete_ranges: engine.incomplete_ranges(table).to_vec(),
         })
     }
 
@@ -257,9 +256,8 @@ impl RepairService {
     /// Fails if part of the spans has lost data, which may include tombstones, or if this node no
     /// longer replicates it and so may have cleaned it up. Call it after the scan.
     pub(super) fn check_complete(&self, table: TableId, spans: &[TableSpan]) -> Result<()> {
-        let ranges = merge_tokens(spans.iter().filter_map(TableSpan::token_range));
-        let overlaps = |other| ranges.iter().any(|range| intersection(*range, other).is_some());
-        if self.engine().incomplete_ranges(table).into_iter().any(overlaps) {
+        let ranges: TokenRanges = spans.iter().filter_map(TableSpan::token_range).collect();
+        if !self.engine().incomplete_ranges(table).intersection(&ranges).is_empty() {
             return Err(RepairError::IncompleteData(INCOMPLETE_RANGE));
         }
         let state = self.metadata().state();
@@ -272,13 +270,9 @@ impl RepairService {
             let mut replicas = range.replicas.natural.iter().chain(&range.replicas.pending);
             !replicas.any(|replica| Some(*replica) == local)
         };
-        if placement
-            .ranges()
-            .iter()
-            .filter(is_foreign)
-            .filter_map(PlacedRange::tokens)
-            .any(overlaps)
-        {
+        let placed = placement.ranges();
+        let mut foreign = placed.iter().filter(is_foreign).filter_map(PlacedRange::tokens);
+        if foreign.any(|range| ranges.overlaps(range)) {
             return Err(RepairError::RingChanged);
         }
         Ok(())

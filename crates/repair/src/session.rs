@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use helenus_cluster::change::Change;
-use helenus_cluster::checkpoint::merge_tokens;
 use helenus_cluster::repair_history::FullRepair;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
@@ -24,11 +23,12 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::UnrepairedData;
+use helenus_storage::model::TokenRanges;
 use parking_lot::Mutex;
 
 use super::comparison::{Comparison, Mode};
 use super::error::{RepairError, Result};
-use super::job::{RepairJob, RepairKind, Tokens, intersection, table_name};
+use super::job::{RepairJob, RepairKind, Tokens, table_name};
 use super::message::{Prepare, Prepared, Request, Response};
 use super::participant::{INCOMPLETE_RANGE, PENDING_CLEANUP};
 use super::{RepairService, RepairSummary};
@@ -196,11 +196,8 @@ impl<'a> RepairSession<'a> {
             }
             unrepaired.late.extend(&prepared.unrepaired.late);
             let count = tokens.len();
-            tokens.retain(|range| {
-                let mut incomplete = prepared.incomplete_ranges.iter();
-                !prepared.has_pending_cleanup
-                    && incomplete.all(|lost| intersection(*lost, *range).is_none())
-            });
+            let incomplete = TokenRanges::new(&prepared.incomplete_ranges);
+            tokens.retain(|range| !prepared.has_pending_cleanup && !incomplete.overlaps(*range));
             if tokens.len() < count {
                 let reason =
                     if prepared.has_pending_cleanup { PENDING_CLEANUP } else { INCOMPLETE_RANGE };
@@ -394,9 +391,9 @@ fn history_changes(jobs: &[CompletedJob], sequences: &BTreeMap<HostId, u64>) -> 
     if jobs.is_empty() {
         return Vec::new();
     }
-    let mut groups: BTreeMap<Vec<Tokens>, CompletedJob> = BTreeMap::new();
+    let mut groups: BTreeMap<TokenRanges, CompletedJob> = BTreeMap::new();
     for job in jobs {
-        let group = groups.entry(merge_tokens(job.tokens.clone())).or_insert_with(|| job.clone());
+        let group = groups.entry(TokenRanges::new(&job.tokens)).or_insert_with(|| job.clone());
         group.tables.insert_all(&job.tables);
         group.full_tables.insert_all(&job.full_tables);
         group.started_at = group.started_at.min(job.started_at);

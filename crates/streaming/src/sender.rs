@@ -308,8 +308,7 @@ impl StreamSender {
                     }
                 }
             }
-            if !is_repair && incomplete.iter().any(|(start, end)| start.0 <= last && first <= end.0)
-            {
+            if !is_repair && incomplete.overlaps((Token(first), Token(last))) {
                 return reject(failure::INCOMPLETE, "lost data to corruption and awaits repair in");
             }
         }

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_cluster::checkpoint::{merge_tokens, split_tokens};
+use helenus_cluster::checkpoint::split_tokens;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
@@ -21,7 +21,7 @@ use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 use helenus_replica::{ClusterContext, ReplicaError};
 use helenus_schema::{Table, TableSource};
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, TokenRanges};
 use parking_lot::Mutex;
 
 use crate::error::{Result, TopologyError};
@@ -123,7 +123,7 @@ impl Cleanup {
             let Some(keyspace) = state.schema.keyspace(&table.keyspace) else { return Ok(0) };
             let placement = context.locator.placement(&state, keyspace.id);
             let host = context.metadata().host_id();
-            let tokens = placement.map_or(Vec::new(), |p| unowned_tokens(&state, &p, &host));
+            let tokens = placement.map(|p| unowned_tokens(&state, &p, &host)).unwrap_or_default();
             if tokens.is_empty() {
                 break;
             }
@@ -158,17 +158,15 @@ impl Cleanup {
     }
 }
 
-/// Returns the inclusive token ranges that other nodes replicate and `host` receives no writes for.
-fn unowned_tokens(
-    state: &ClusterState,
-    placement: &Placement,
-    host: &HostId,
-) -> Vec<(Token, Token)> {
+/// Returns the token ranges that other nodes replicate and `host` receives no writes for.
+fn unowned_tokens(state: &ClusterState, placement: &Placement, host: &HostId) -> TokenRanges {
     // A node that is being removed or replaced keeps its files.
     let is_normal = state.members.get(host).is_some_and(|m| m.state == MemberState::Normal)
         && state.members.replacement_of(host).is_none();
-    let Some(local) = placement.local_index().filter(|_| is_normal) else { return Vec::new() };
-    merge_tokens(split_tokens(placement.end_tokens()).filter(|(_, last)| {
+    let Some(local) = placement.local_index().filter(|_| is_normal) else {
+        return TokenRanges::default();
+    };
+    TokenRanges::from_iter(split_tokens(placement.end_tokens()).filter(|(_, last)| {
         let replicas = placement.replicas(last.0);
         // Without replicas, as after losing a data center, this may be the only copy.
         !replicas.natural.is_empty()

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use helenus_gossip::HostId;
-use helenus_storage::model::{KeyspaceId, Token};
+use helenus_storage::model::{KeyspaceId, Token, TokenRanges};
 
-use helenus_cluster::checkpoint::{CheckpointKey, merge_tokens, split_tokens};
+use helenus_cluster::checkpoint::{CheckpointKey, split_tokens};
 use helenus_cluster::placement::{
     NodeIndex, Placement, ReplicaNode, Replicas, ReplicationFactors, SharedPlacements,
 };
@@ -84,7 +84,7 @@ pub fn regained_ranges(
     before: Option<&ClusterState>,
     after: &ClusterState,
     local_host: &HostId,
-) -> Vec<(KeyspaceId, Vec<(Token, Token)>)> {
+) -> Vec<(KeyspaceId, TokenRanges)> {
     if before.is_some_and(|before| before.ring_epoch == after.ring_epoch) {
         // Streaming does not restart, so data received so far must be kept.
         return Vec::new();
@@ -113,7 +113,7 @@ pub fn regained_ranges(
         };
         let old_end_tokens = old.iter().flat_map(|old| old.end_tokens());
         let ends = old_end_tokens.chain(new.end_tokens()).chain(after.checkpoints.end_tokens(&key));
-        let tokens = merge_tokens(split_tokens(ends).filter(|(_, last)| is_new(last.0)));
+        let tokens: TokenRanges = split_tokens(ends).filter(|(_, last)| is_new(last.0)).collect();
         (!tokens.is_empty()).then_some((keyspace.id, tokens))
     });
     ranges.collect()
@@ -242,7 +242,7 @@ mod tests {
         // Regained ranges previously belonged to the leaving node.
         let tokens = |local_host: u8| {
             let ranges = regained_ranges(Some(&before), &after, &HostId([local_host; 16]));
-            ranges.into_iter().flat_map(|(_, tokens)| tokens).collect::<Vec<_>>()
+            ranges.into_iter().flat_map(|(_, tokens)| tokens.to_vec()).collect::<Vec<_>>()
         };
         let old = Placement::new(&before, before.schema.keyspace("ks").unwrap(), &HostId([1; 16]));
         for local_host in [1, 3] {
@@ -291,7 +291,8 @@ mod tests {
         // The ranges that a restart after an unapplied ring change removes.
         let removed = |state: &ClusterState| -> Vec<(i64, i64)> {
             let state = ClusterState::decode(&state.encode(), state.epoch).unwrap();
-            let tokens = regained_ranges(None, &state, &host).into_iter().flat_map(|(_, t)| t);
+            let tokens =
+                regained_ranges(None, &state, &host).into_iter().flat_map(|(_, t)| t.to_vec());
             tokens.map(|(first, last)| (first.0, last.0)).collect()
         };
         assert_eq!(removed(&joining), [(1, 50)]);

@@ -18,7 +18,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use helenus_cluster::change::Change;
-use helenus_cluster::checkpoint::{CheckpointKey, StreamingCheckpoint, merge_tokens, split_tokens};
+use helenus_cluster::checkpoint::{CheckpointKey, StreamingCheckpoint, split_tokens};
 use helenus_cluster::operation::TopologyOperation;
 use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
@@ -30,8 +30,7 @@ use helenus_platform::signal::wait_for;
 use helenus_repair::RepairService;
 use helenus_replica::ClusterContext;
 use helenus_schema::{Keyspace, Table, TableSource};
-use helenus_storage::TableSpan;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, Token, TokenRanges};
 use helenus_streaming::StreamService;
 use parking_lot::Mutex;
 
@@ -413,7 +412,7 @@ impl RangeReceiver {
     }
 
     async fn table_sizes(&self, group: &RangeGroup) -> Result<TableSizes> {
-        let tokens = merge_tokens(group.checkpoint.tokens.iter().copied());
+        let tokens = TokenRanges::new(&group.checkpoint.tokens);
         let mut sizes = TableSizes::new();
         for host in group.route.hosts() {
             sizes.insert(*host, self.streams.estimate(*host, group.keyspace.id, &tokens).await?);
@@ -430,7 +429,7 @@ impl RangeReceiver {
         let tokens = tokens.iter().copied();
         #[cfg(feature = "fault-injection")]
         let tokens = tokens.skip(usize::from(InjectedFault::SkipStreamRange.is_active()));
-        let tokens = merge_tokens(tokens);
+        let tokens: TokenRanges = tokens.collect();
         for (table, route) in tables {
             task.set_activity(format!("{}.{}", table.keyspace, table.name));
             match self.transfer(table, &tokens, route, task).await {
@@ -445,7 +444,7 @@ impl RangeReceiver {
     async fn transfer(
         &self,
         table: &Table,
-        tokens: &[(Token, Token)],
+        tokens: &TokenRanges,
         route: &Route,
         task: &Task,
     ) -> Result<()> {
@@ -454,8 +453,7 @@ impl RangeReceiver {
             wait_for_cleanup(&self.context, table.id).await?;
             task.set_waiting(None);
         }
-        let spans: Vec<TableSpan> =
-            tokens.iter().map(|(first, last)| TableSpan::tokens(*first, *last)).collect();
+        let spans = tokens.spans();
         if let Some(host) = route.stream_from {
             self.streams.fetch(host, table.id, &spans, task).await.map_err(|source| {
                 if source.is_incomplete() {

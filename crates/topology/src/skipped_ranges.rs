@@ -7,12 +7,13 @@
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
-use helenus_cluster::checkpoint::{merge_tokens, split_tokens};
+use helenus_cluster::checkpoint::split_tokens;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::suspension::SkippedRanges;
 use helenus_gossip::HostId;
 use helenus_replica::ClusterContext;
+use helenus_storage::model::TokenRanges;
 
 use crate::error::TopologyError;
 
@@ -52,8 +53,8 @@ pub(crate) fn plan(before: &ClusterState, after: &ClusterState, host: HostId) ->
                 host,
                 keyspace: keyspace.id,
                 epoch: after.epoch,
-                stale: merge_tokens(stale),
-                incomplete: merge_tokens(incomplete),
+                stale: TokenRanges::new(&stale).to_vec(),
+                incomplete: TokenRanges::new(&incomplete).to_vec(),
             }));
         }
     }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
-use helenus_cluster::checkpoint::merge_tokens;
+use helenus_cluster::placement::PlacedRange;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind, ViewScan};
 use helenus_coordinator::views::ViewPosition;
 use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_storage::Partitions;
-use helenus_storage::model::{PartitionBound, TableId, Token};
+use helenus_storage::model::{PartitionBound, TableId, Token, TokenRanges};
 use serde_json::Value;
 
 use crate::error::{Result, ViewError};
@@ -26,38 +26,14 @@ const CANCELLED_PAUSE: Duration = Duration::from_secs(60);
 /// The total of a task that reports a fraction.
 pub(crate) const PERCENT: u64 = 100;
 
-/// An inclusive token range.
-type TokenRange = (Token, Token);
-
-/// Returns the parts of `ranges` that are not in `finished`. Both are sorted and disjoint.
-fn subtract(ranges: &[TokenRange], finished: &[TokenRange]) -> Vec<TokenRange> {
-    let mut remaining = Vec::new();
-    for &(first, last) in ranges {
-        let mut next = Some(first.0);
-        let skipped = finished.partition_point(|(_, end)| *end < first);
-        for (start, end) in finished.iter().skip(skipped).take_while(|(start, _)| *start <= last) {
-            if let Some(next) = next.filter(|next| *next < start.0) {
-                remaining.push((Token(next), Token(start.0 - 1)));
-            }
-            next = end.0.checked_add(1);
-        }
-        remaining.extend(next.filter(|next| *next <= last.0).map(|next| (Token(next), last)));
-    }
-    remaining
-}
-
-fn width(ranges: &[TokenRange]) -> f64 {
-    ranges.iter().map(|(first, last)| last.0.abs_diff(first.0) as f64 + 1.0).sum()
-}
-
 impl ViewService {
     /// Returns the ranges of a view's keyspace of which this node is the first replica.
-    fn primary_ranges(&self, state: &Arc<ClusterState>, view: TableId) -> Vec<TokenRange> {
-        let Ok((_, placement)) = self.placement(state, view) else { return Vec::new() };
-        let Some(local) = placement.local_index() else { return Vec::new() };
+    fn primary_ranges(&self, state: &Arc<ClusterState>, view: TableId) -> TokenRanges {
+        let Ok((_, placement)) = self.placement(state, view) else { return TokenRanges::default() };
+        let Some(local) = placement.local_index() else { return TokenRanges::default() };
         let mut ranges = placement.ranges();
         ranges.retain(|range| range.replicas.natural.first() == Some(&local));
-        merge_tokens(ranges.iter().filter_map(|range| range.tokens()))
+        ranges.iter().filter_map(PlacedRange::tokens).collect()
     }
 
     /// Returns whether `scan` has ranges left for this node.
@@ -67,7 +43,7 @@ impl ViewService {
         view: TableId,
         scan: &ViewScan,
     ) -> bool {
-        !subtract(&self.primary_ranges(state, view), &scan.tokens).is_empty()
+        !self.primary_ranges(state, view).difference(&scan.finished()).is_empty()
     }
 
     /// Runs this node's part of the scan that started at `start_epoch`, as a task. Returns once
@@ -121,12 +97,12 @@ impl LocalScan<'_> {
             let state = context.metadata.state();
             let Some(recorded) = self.recorded(&state) else { return };
             let primary = self.service.primary_ranges(&state, self.view);
-            let remaining = subtract(&primary, &recorded.tokens);
+            let remaining = primary.difference(&recorded.finished());
             if remaining.is_empty() {
                 return;
             }
-            let remaining = subtract(&remaining, &self.unrecorded.tokens);
-            let Err(error) = self.scan_ranges(&state, &remaining, width(&primary)).await else {
+            let remaining = remaining.difference(&self.unrecorded.finished());
+            let Err(error) = self.scan_ranges(&state, &remaining, primary.width()).await else {
                 continue;
             };
             self.service.report_failure(Some(self.view), &error);
@@ -150,12 +126,12 @@ impl LocalScan<'_> {
     async fn scan_ranges(
         &mut self,
         state: &ClusterState,
-        ranges: &[TokenRange],
-        total_width: f64,
+        ranges: &TokenRanges,
+        total_width: u128,
     ) -> Result<()> {
         let context = &self.service.context;
-        let mut finished_width = total_width - width(ranges);
-        for &(first, last) in ranges {
+        let mut finished_width = total_width - ranges.width();
+        for &(first, last) in ranges.iter() {
             let mut from: Option<ViewPosition> = None;
             loop {
                 let current = context.metadata.state();
@@ -164,7 +140,8 @@ impl LocalScan<'_> {
                 }
                 from = self.step((first, last), from.as_ref()).await?;
                 let reached = from.as_ref().map_or(last, |from| from.partition.token);
-                let fraction = (finished_width + width(&[(first, reached)])) / total_width;
+                let width = finished_width + TokenRanges::new(&[(first, reached)]).width();
+                let fraction = width as f64 / total_width as f64;
                 self.task.set_completed((fraction * PERCENT as f64) as u64);
                 if context.clock.monotonic() >= self.recorded_at + RECORD_INTERVAL {
                     self.record().await?;
@@ -173,7 +150,7 @@ impl LocalScan<'_> {
                     break;
                 }
             }
-            finished_width += width(&[(first, last)]);
+            finished_width += TokenRanges::new(&[(first, last)]).width();
         }
         self.task.set_completed(PERCENT);
         self.record().await
@@ -182,7 +159,7 @@ impl LocalScan<'_> {
     /// Scans the next part of a range, and returns the place at which to continue.
     async fn step(
         &mut self,
-        (first, last): TokenRange,
+        (first, last): (Token, Token),
         from: Option<&ViewPosition>,
     ) -> Result<Option<ViewPosition>> {
         let start = first.0.checked_sub(1).map(Token);
@@ -213,8 +190,9 @@ impl LocalScan<'_> {
         let mut is_new = false;
         let plan = |state: &ClusterState| -> Result<Vec<Change>> {
             let progress = self.unrecorded.clone();
+            let finished = progress.finished();
             let recorded = self.recorded(state);
-            if recorded.is_none_or(|scan| subtract(&progress.tokens, &scan.tokens).is_empty()) {
+            if recorded.is_none_or(|scan| finished.difference(&scan.finished()).is_empty()) {
                 return Ok(Vec::new());
             }
             is_new = true;
@@ -237,25 +215,5 @@ impl LocalScan<'_> {
         }
         self.unrecorded = ViewScan::new(self.unrecorded.start_epoch);
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn subtraction_matches_a_model_at_both_ends_of_the_ring() {
-        for origin in [i64::MIN, i64::MAX - 5] {
-            let ranges = |bits: u32| {
-                let offsets = (0..6).filter(|offset| bits & (1 << offset) != 0);
-                merge_tokens(offsets.map(|offset| (Token(origin + offset), Token(origin + offset))))
-            };
-            for all in 0..64 {
-                for finished in 0..64 {
-                    assert_eq!(subtract(&ranges(all), &ranges(finished)), ranges(all & !finished));
-                }
-            }
-        }
     }
 }

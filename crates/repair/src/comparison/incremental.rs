@@ -6,11 +6,10 @@
 //! tombstones therefore take part in every transfer.
 
 use futures_util::future::try_join_all;
-use helenus_cluster::checkpoint::merge_tokens;
-use helenus_storage::model::Token;
+use helenus_storage::model::{Token, TokenRanges};
 use helenus_storage::{ScanOptions, SpanBound, TableSpan, UnrepairedData};
 
-use super::{BATCH_SPANS, Comparison, LEVEL_BYTES, LevelCursor, Mismatch, token_spans};
+use super::{BATCH_SPANS, Comparison, LEVEL_BYTES, LevelCursor, Mismatch};
 use crate::error::{RepairError, Result};
 use crate::job::{Tokens, intersection};
 use crate::message::{Request, Response};
@@ -56,7 +55,7 @@ impl Comparison<'_> {
         // No tombstone may be omitted, since the data that would reveal its absence is not read.
         let options = ScanOptions { since, gc_before: i64::MIN, ..self.options };
         let recent = Comparison { options, ..*self };
-        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], token_spans(tokens));
+        let mut cursor = LevelCursor::new(LEVEL_BYTES[0], TokenRanges::new(tokens).spans());
         let mut passed = 0;
         let mut report =
             |cursor: &LevelCursor| on_progress(cursor.newly_passed(tokens, &mut passed));
@@ -114,7 +113,7 @@ impl Comparison<'_> {
         }
         self.throttle(start, bytes_read_max).await?;
         let mut spans = Vec::new();
-        for range in token_spans(&self.join_neighbors(merge_tokens(located)).await?) {
+        for range in self.join_neighbors(TokenRanges::new(&located)).await?.spans() {
             let first = leaves.partition_point(|leaf| leaf.end <= range.start);
             for leaf in leaves.iter().skip(first).take_while(|leaf| leaf.start < range.end) {
                 let start = leaf.start.clone().max(range.start.clone());
@@ -125,8 +124,8 @@ impl Comparison<'_> {
         Ok(spans)
     }
 
-    /// Joins ascending ranges that have little local data between them.
-    async fn join_neighbors(&self, mut ranges: Vec<Tokens>) -> Result<Vec<Tokens>> {
+    /// Joins ranges that have little local data between them.
+    async fn join_neighbors(&self, ranges: TokenRanges) -> Result<TokenRanges> {
         let [(first, _), .., (_, last)] = ranges[..] else { return Ok(ranges) };
         let table = self.table.id;
         let estimates = self.service.run_blocking(move |service| {
@@ -136,14 +135,15 @@ impl Comparison<'_> {
         let Some([low, high]) = estimates.as_deref() else { return Err(RepairError::TableDropped) };
         let distance = |from: Token, to: Token| to.0.abs_diff(from.0) as f64;
         let bytes_per_token = (high.bytes - low.bytes) / distance(first, last);
-        ranges.dedup_by(|next, previous| {
+        let mut joined = ranges.to_vec();
+        joined.dedup_by(|next, previous| {
             let is_near = distance(previous.1, next.0) * bytes_per_token < SEEK_BYTES;
             if is_near {
                 previous.1 = next.1;
             }
             is_near
         });
-        Ok(ranges)
+        Ok(TokenRanges::new(&joined))
     }
 }
 
