@@ -1,16 +1,20 @@
 //! Mutation fuzzing of every decoder. Malformed input may produce an error, but never a panic or an
-//! allocation out of proportion to the input. Checksums are bypassed so that the input reaches the
-//! decoders.
+//! allocation out of proportion to the input. Behind a checksum, every change must be rejected. Most
+//! tests bypass the checksums so that the input reaches the decoders, which may then accept it.
 
+use std::fmt::Debug;
+use std::hint::black_box;
 use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Reader};
 use helenus_platform::random::{Random, SeededRandom};
 
+use super::format::codec::Compressor;
 use super::format::data_block::DataBlock;
 use super::format::data_builder::DataBuilder;
 use super::format::filter::{Filter, FilterBuilder};
 use super::format::footer::{Section, decode_directory, encode_directory};
+use super::format::frame::{self, BlockKind, Frame};
 use super::format::header::Header;
 use super::format::histogram::TombstoneHistogram;
 use super::format::index_block::{IndexBlock, IndexBuilder, IndexEntry};
@@ -18,7 +22,8 @@ use super::format::murmur3::murmur3_token;
 use super::format::stats::SsTableStats;
 use super::format::top_index::TopIndex;
 use super::run::Run;
-use crate::model::{Deletion, PositionRange, Slice, Token};
+use crate::model::{Deletion, PositionRange, Slice, SsTableId, Token};
+use crate::options::Compression;
 
 const ITERATIONS: u64 = 20_000;
 
@@ -39,12 +44,55 @@ fn mutate(random: &SeededRandom, bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Decodes mutated copies of `bytes` and asserts that some are rejected.
-fn fuzz<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Result<T, CodecError>) {
+/// Decodes mutated copies of `bytes`, and passes each accepted copy and its value to `check`.
+fn fuzz<T>(
+    bytes: &[u8],
+    decode: impl Fn(&[u8]) -> Result<T, CodecError>,
+    check: impl Fn(&[u8], T),
+) {
     assert!(decode(bytes).is_ok());
+    assert!(decode(&[]).is_err());
     let random = SeededRandom::new(bytes.len() as u64);
-    let rejected = (0..ITERATIONS).filter(|_| decode(&mutate(&random, bytes)).is_err()).count();
-    assert!(rejected > 0);
+    for _ in 0..ITERATIONS {
+        let mutated = mutate(&random, bytes);
+        if let Ok(value) = decode(&mutated) {
+            check(&mutated, value);
+        }
+    }
+}
+
+/// Asserts that `decode` rejects every mutation that changes `bytes`.
+fn fuzz_checksummed<T>(bytes: &[u8], decode: impl Fn(&[u8]) -> Result<T, CodecError>) {
+    fuzz(bytes, decode, |accepted, _| assert_eq!(accepted, bytes));
+}
+
+/// Asserts that every value that `decode` accepts is unchanged when it is written and read again.
+fn fuzz_round_trip<T: Debug>(
+    value: &T,
+    encode: impl Fn(&T, &mut Vec<u8>),
+    decode: impl Fn(&[u8]) -> Result<T, CodecError>,
+) {
+    let to_bytes = |value: &T| {
+        let mut out = Vec::new();
+        encode(value, &mut out);
+        out
+    };
+    fuzz(&to_bytes(value), &decode, |_, accepted| {
+        let written = to_bytes(&accepted);
+        assert_eq!(to_bytes(&decode(&written).unwrap()), written, "{accepted:?}");
+    });
+}
+
+/// Asserts that reading a malformed block does not panic, and that its frame detects any change.
+fn fuzz_block(kind: BlockKind, content: &[u8], read: impl Fn(&[u8]) -> Result<(), CodecError>) {
+    fuzz(content, read, |_, ()| {});
+    let id = SsTableId([1; 16]);
+    let mut compressor = Compressor::new(Compression::None, 0, 1.0).unwrap();
+    let mut framed = Vec::new();
+    frame::encode(&mut framed, &id, None, 0, kind, &mut compressor, content);
+    fuzz_checksummed(&framed, |stored| {
+        Frame::parse(&mut stored.to_vec(), &id, None, 0)?.decompress()
+    });
 }
 
 fn to_slice(bytes: &[u8]) -> Slice {
@@ -95,8 +143,8 @@ fn read_data(content: &[u8]) -> Result<(), CodecError> {
 
 #[test]
 fn fuzz_data_blocks() {
-    fuzz(&data_content(true), read_data);
-    fuzz(&data_content(false), read_data);
+    fuzz_block(BlockKind::Data, &data_content(true), read_data);
+    fuzz_block(BlockKind::Data, &data_content(false), read_data);
 }
 
 #[test]
@@ -111,7 +159,7 @@ fn fuzz_index_blocks() {
     }
     let mut content = Vec::new();
     builder.finish(&mut content);
-    fuzz(&content, |content| {
+    fuzz_block(BlockKind::Index, &content, |content| {
         let block = IndexBlock::parse(to_slice(content))?;
         let mut separator = Vec::new();
         for target in [&b""[..], b"key", b"key\x02\0\0\0\0\0\0\0\x18", b"l"] {
@@ -126,34 +174,29 @@ fn fuzz_index_blocks() {
 fn fuzz_metadata_sections() {
     let mut top = TopIndex::default();
     (0..20u8).for_each(|n| top.add(&[b's', n], (u64::from(n) * 100, 50), u64::from(n), 3));
-    let mut out = Vec::new();
-    top.encode(&mut out);
-    fuzz(&out, |bytes| {
+    fuzz_round_trip(&top, TopIndex::encode, |bytes| {
         let top = TopIndex::decode(bytes)?;
         let index = top.search(b"s\x07");
-        Ok((top.separator(index).len(), top.entry(index).copied()))
+        black_box((top.separator(index), top.entry(index)));
+        Ok(top)
     });
 
     let mut builder = FilterBuilder::new(0.01);
     (0..200).for_each(|token| builder.add(Token(token)));
-    out.clear();
-    builder.finish().encode(&mut out);
-    fuzz(&out, |bytes| {
+    fuzz_round_trip(&builder.finish(), Filter::encode, |bytes| {
         let filter = Filter::decode(bytes)?;
         let matches = (-300..300).filter(|token| filter.may_contain(Token(*token))).count();
-        Ok((matches, filter.describe().count()))
+        black_box((matches, filter.describe().count()));
+        Ok(filter)
     });
 
     let mut stats = SsTableStats::default();
     (0..500).for_each(|time| stats.drop_times.add(time * 1000, 2));
-    out.clear();
-    stats.encode(&mut out);
-    fuzz(&out, SsTableStats::decode);
-    out.clear();
-    stats.drop_times.encode(&mut out);
-    fuzz(&out, |bytes| {
+    fuzz_round_trip(&stats, SsTableStats::encode, SsTableStats::decode);
+    fuzz_round_trip(&stats.drop_times, TombstoneHistogram::encode, |bytes| {
         let times = TombstoneHistogram::decode(&mut Reader::new(bytes))?;
-        Ok((times.count_before(1000), times.total(), times.bins().count()))
+        black_box((times.count_before(1000), times.total(), times.bins().count()));
+        Ok(times)
     });
 
     let sections: Vec<_> = (0..4u64)
@@ -166,16 +209,20 @@ fn fuzz_metadata_sections() {
             crc: if n == 0 { 0 } else { 77 },
         })
         .collect();
-    fuzz(&encode_directory(&sections), |bytes| decode_directory(bytes, 0, 40));
+    fuzz_round_trip(
+        &sections,
+        |sections, out| *out = encode_directory(sections),
+        |bytes| decode_directory(bytes, 0, 40),
+    );
 }
 
 #[test]
-fn fuzz_headers_with_valid_checksum() {
+fn fuzz_headers() {
     let header = Header {
-        id: crate::model::SsTableId([1; 16]),
+        id: SsTableId([1; 16]),
         origin: [2; 16],
         table: crate::model::TableId(3),
-        compression: crate::options::Compression::None,
+        compression: Compression::None,
         shards: 0,
         written_at: 0,
         repaired_at: 0,
@@ -183,8 +230,12 @@ fn fuzz_headers_with_valid_checksum() {
         encryption: None,
         log_intervals: vec![(crate::model::LogPosition(1), crate::model::LogPosition(2))],
     };
-    let bytes = header.encode();
-    fuzz(&bytes[..bytes.len() - 4], |content| {
+    fuzz_checksummed(&header.encode(), Header::decode);
+    let encode_without_crc = |header: &Header, out: &mut Vec<u8>| {
+        *out = header.encode();
+        out.truncate(out.len() - 4);
+    };
+    fuzz_round_trip(&header, encode_without_crc, |content| {
         let mut with_crc = content.to_vec();
         let crc = helenus_platform::checksum::crc32(content);
         helenus_platform::codec::Put::put_u32_le(&mut with_crc, crc);
