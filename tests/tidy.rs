@@ -110,6 +110,7 @@ const LAYERS: &[&[&str]] = &[
     &["crates/coordinator"],
     &["crates/streaming"],
     &["crates/repair"],
+    &["crates/consensus"],
     &["crates/topology", "crates/query", "crates/backup", "crates/cdc", "crates/views"],
     &["crates/node", "tools/migrate", "crates/import"],
     &["crates/admin"],

@@ -28,7 +28,7 @@ struct Generation {
 }
 
 /// Delays a drain until a write has its outcome.
-pub(crate) struct WriteGuard(Arc<Generation>);
+pub struct WriteGuard(Arc<Generation>);
 
 impl WriteGuard {
     /// Returns whether this node has drained any table.
@@ -39,7 +39,7 @@ impl WriteGuard {
 
     /// Returns whether this write may put its decision in `table`. A batch that was under way when
     /// the mode was turned off still may, because the table's last Paxos repair follows the drain.
-    pub(crate) fn may_decide_in(&self, table: &TransactionState) -> bool {
+    pub fn may_decide_in(&self, table: &TransactionState) -> bool {
         match table.phase {
             _ if table.is_closed => false,
             TransactionPhase::Off => false,
@@ -51,14 +51,15 @@ impl WriteGuard {
 
 /// Tracks the writes that this node coordinates, except those that complete without waiting.
 #[derive(Default)]
-pub(crate) struct InFlightWrites {
+pub struct InFlightWrites {
     current: ArcSwap<Generation>,
     earlier: Mutex<Vec<Weak<Generation>>>,
 }
 
 impl InFlightWrites {
+    /// Registers a write, until the guard is dropped.
     #[inline]
-    pub(crate) fn enter(&self) -> WriteGuard {
+    pub fn enter(&self) -> WriteGuard {
         WriteGuard(self.current.load_full())
     }
 

@@ -1,8 +1,11 @@
-//! Request coordination: replicated reads and writes, transactions, hints and the batchlog.
+//! Request coordination: replicated reads and writes, counters, hints and the batchlog.
 //!
-//! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`],
-//! [`Coordinator::cas`] and [`Coordinator::update_counters`]. None of them blocks: each works inline
-//! as far as it can and returns what remains to be awaited. [`Coordinator::transact`] is a future.
+//! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`] and
+//! [`Coordinator::update_counters`]. None of them blocks: each works inline as far as it can and
+//! returns what remains to be awaited.
+//!
+//! Conditional updates, serial reads and transactions are in `helenus-consensus`, which builds them
+//! from these reads and writes.
 
 mod batchlog;
 mod batchlog_replay;
@@ -12,7 +15,6 @@ mod drain;
 mod error;
 pub mod hints;
 mod locks;
-pub mod paxos;
 pub mod read;
 mod requests;
 mod selection;
@@ -22,27 +24,27 @@ mod truncate;
 mod update;
 pub mod views;
 mod write;
-mod write_order;
 
 pub use batchlog::Batchlog;
 pub use batchlog_replay::BatchlogReplayer;
 pub use counters::{CounterLeader, CounterUpdate, LocalCounterId, unassigned_counter_id};
-pub use drain::Undrained;
+pub use drain::{InFlightWrites, Undrained, WriteGuard};
 pub use error::CoordinatorError;
-pub use paxos::message::TRANSACTION_PARTITIONS_MAX;
-pub use paxos::{TransactionAccess, TransactionRequest, transaction_commit_level};
+pub use locks::{LockKey, PartitionGuard, PartitionLocks};
 pub use requests::{Coordinator, CoordinatorServices, Peers};
-pub use selection::{PartitionRows, ReadSelection, RowSelection, SelectedRows};
+pub use selection::{
+    Partition, PartitionRead, PartitionRows, ReadSelection, RowSelection, SelectedRows,
+};
 pub use timestamps::TimestampGenerator;
-pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart};
-pub use write::{ReplicatedWrite, WriteOptions, WriteRoute, WriteStart};
+pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart, lock_timeout};
+pub use views::pointers::WriteStage;
+pub use write::{
+    CATCH_UP_TIMEOUT, ReplicatedWrite, WriteOptions, WriteRoute, WriteStart, indeterminate_error,
+};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     StoreHint: hints::transfer::StoreHint<'_>,
-    LeaseRequest: paxos::leases::LeaseRequest,
-    LeaseGrant: paxos::leases::LeaseGrant,
-    LeaseReturn: paxos::leases::LeaseReturn,
     HealthProbe: read::probe::HealthProbe,
     ProbeResponse: read::probe::ProbeResponse,
 ];

@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 const SHARDS: usize = 64;
 
 /// Identifies a lock. Partitions whose tokens collide share one.
-pub(crate) type LockKey = (TableId, Token);
+pub type LockKey = (TableId, Token);
 
 /// The ticket numbers of a lock, ascending, with the wakers of the waiters. The first one holds it.
 type Queue = SmallVec<[(u64, Option<Waker>); 1]>;
@@ -28,7 +28,7 @@ struct Shard {
 }
 
 /// A set of partition locks.
-pub(crate) struct PartitionLocks {
+pub struct PartitionLocks {
     shards: [Arc<Mutex<Shard>>; SHARDS],
     /// Held while a request joins several queues, so that all queues agree on the order.
     arrival: Mutex<()>,
@@ -44,19 +44,18 @@ struct Ticket {
 /// Holds one request's partition locks and releases them on drop.
 #[derive(Default)]
 #[must_use]
-pub(crate) struct PartitionGuard(SmallVec<[Ticket; 1]>);
+pub struct PartitionGuard(SmallVec<[Ticket; 1]>);
 
 impl PartitionLocks {
-    pub(crate) fn new() -> Self {
+    /// Creates the set, with no partition locked.
+    #[expect(clippy::new_without_default, reason = "allocates its shards")]
+    pub fn new() -> Self {
         Self { shards: std::array::from_fn(|_| Arc::default()), arrival: Mutex::new(()) }
     }
 
     /// Locks the given partitions, or returns `None` if any is already locked. `keys` must be
     /// sorted.
-    pub(crate) fn try_lock(
-        &self,
-        keys: impl IntoIterator<Item = LockKey>,
-    ) -> Option<PartitionGuard> {
+    pub fn try_lock(&self, keys: impl IntoIterator<Item = LockKey>) -> Option<PartitionGuard> {
         let mut guard = PartitionGuard(SmallVec::new());
         for key in keys {
             if !guard.ends_with(key) {
@@ -68,7 +67,7 @@ impl PartitionLocks {
     }
 
     /// Locks the given partitions. `keys` must be sorted.
-    pub(crate) async fn lock(&self, keys: &[LockKey]) -> PartitionGuard {
+    pub async fn lock(&self, keys: &[LockKey]) -> PartitionGuard {
         let (guard, is_granted) = self.enqueue_all(keys);
         if !is_granted {
             for ticket in &guard.0 {
@@ -94,7 +93,7 @@ impl PartitionLocks {
     }
 
     /// Returns whether the partition is locked.
-    pub(crate) fn is_locked(&self, key: LockKey) -> bool {
+    pub fn is_locked(&self, key: LockKey) -> bool {
         self.shards[key.1.0 as usize % SHARDS].lock().queues.contains_key(&key)
     }
 
@@ -112,7 +111,7 @@ impl PartitionLocks {
 
 impl PartitionGuard {
     /// Moves the lock of `key`, if this guard still holds it, to a guard of its own.
-    pub(crate) fn split_off(&mut self, key: LockKey) -> PartitionGuard {
+    pub fn split_off(&mut self, key: LockKey) -> PartitionGuard {
         let mut guard = PartitionGuard::default();
         if let Ok(index) = self.0.binary_search_by_key(&key, |ticket| ticket.key) {
             guard.0.push(self.0.remove(index));

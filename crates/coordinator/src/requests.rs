@@ -13,7 +13,6 @@ use super::drain::InFlightWrites;
 use super::error::CoordinatorError;
 use super::hints::Hints;
 use super::locks::PartitionLocks;
-use super::paxos::Paxos;
 use super::read::ReadServices;
 use super::timestamps::TimestampGenerator;
 use crate::config::Timeouts;
@@ -58,8 +57,6 @@ pub struct CoordinatorServices {
     pub timestamps: Arc<TimestampGenerator>,
     /// The id of this node's counter shards.
     pub counter_id: Arc<LocalCounterId>,
-    /// Paxos state.
-    pub paxos: Arc<Paxos>,
     /// Client writes that wait for memtable space.
     pub write_queue: WriteWaitQueue,
     /// This node's internode address, reported as the failed replica when a local read fails.
@@ -69,30 +66,30 @@ pub struct CoordinatorServices {
 }
 
 /// Executes client requests against their replicas.
+#[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Coordinator {
-    pub(super) replica: LocalReplica,
-    pub(super) metadata: Arc<Metadata>,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) random: Arc<dyn Random>,
-    pub(super) timeouts: Live<Timeouts>,
+    pub replica: LocalReplica,
+    pub metadata: Arc<Metadata>,
+    pub clock: Arc<dyn Clock>,
+    pub random: Arc<dyn Random>,
+    pub timeouts: Live<Timeouts>,
     pub(super) replaced_timeouts: ReplacedTimeouts,
-    pub(super) runtime: Arc<dyn Runtime>,
+    pub runtime: Arc<dyn Runtime>,
     /// Thread pools for reads that are long or need disk I/O.
-    pub(super) workers: Arc<Workers>,
-    pub(super) paxos: Arc<Paxos>,
-    pub(super) timestamps: Arc<TimestampGenerator>,
+    pub workers: Arc<Workers>,
+    pub timestamps: Arc<TimestampGenerator>,
     /// The id of this node's counter shards.
     pub(super) counter_id: Arc<LocalCounterId>,
     pub(super) address: SocketAddr,
     /// Serializes the read-before-write requests and Paxos votes on this node's data.
-    pub(super) locks: PartitionLocks,
+    pub locks: PartitionLocks,
     /// Replica placement and liveness.
-    pub(super) locator: Arc<ReplicaLocator>,
+    pub locator: Arc<ReplicaLocator>,
     /// Client writes that wait for memtable space.
-    pub(super) write_queue: WriteWaitQueue,
+    pub write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred_writes: AtomicBool,
-    pub(super) in_flight_writes: InFlightWrites,
+    pub in_flight_writes: InFlightWrites,
     pub(super) pointer_metrics: PointerMetrics,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
@@ -126,7 +123,6 @@ impl Coordinator {
             replaced_timeouts: ReplacedTimeouts::default(),
             runtime,
             workers: services.workers,
-            paxos: services.paxos,
             timestamps: services.timestamps,
             counter_id: services.counter_id,
             address: services.address,
@@ -155,7 +151,8 @@ impl Coordinator {
     }
 
     /// Returns the peer services, or `None` on a standalone node.
-    pub(super) fn peers(&self) -> Option<&Peers> {
+    #[inline]
+    pub fn peers(&self) -> Option<&Peers> {
         self.peers.as_ref()
     }
 

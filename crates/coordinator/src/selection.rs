@@ -20,12 +20,45 @@ use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RecentW
 use helenus_request::error::Result;
 
 use crate::locks::LockKey;
-use crate::paxos::message::Partition;
 use crate::read::Read;
 use crate::requests::Coordinator;
 
 /// The memory of a collected row, apart from its position and its encoding.
 const ROW_OVERHEAD_BYTES: usize = 96;
+
+/// Identifies a partition of one table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Partition {
+    /// The table's keyspace.
+    pub keyspace: KeyspaceId,
+    /// The table.
+    pub table: TableId,
+    /// The partition key.
+    pub key: PartitionKey,
+}
+
+impl Partition {
+    /// Returns the partition that `mutation` writes.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the mutation is well formed and updates exactly one table.
+    pub fn written_by(mutation: &[u8]) -> helenus_storage::Result<Partition> {
+        let mutation = MutationRef::parse(mutation)?;
+        let mut updates = mutation.tables();
+        let (Some(update), None) = (updates.next(), updates.next()) else {
+            return Err(helenus_storage::Error::invalid("the mutation is not for one table"));
+        };
+        let table = update?.table();
+        Ok(Partition { keyspace: mutation.keyspace(), table, key: mutation.key().to_key() })
+    }
+
+    /// Returns the key of the partition's local locks, queue and lease.
+    #[inline]
+    pub fn lock_key(&self) -> LockKey {
+        (self.table, self.key.token)
+    }
+}
 
 /// The partitions and rows that an update reads.
 #[derive(Debug, Default)]
@@ -36,13 +69,14 @@ pub struct ReadSelection {
 
 /// One read of a transaction.
 #[derive(Clone, Debug)]
-pub(crate) struct PartitionRead {
-    pub(crate) partition: Partition,
-    pub(crate) command: ReadCommand,
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct PartitionRead {
+    pub partition: Partition,
+    pub command: ReadCommand,
     /// Its index in [`SelectedRows::query`], or `None` for the rows of a [`RowSelection`].
-    pub(crate) query: Option<usize>,
+    pub query: Option<usize>,
     /// The size of rows above which the result is [truncated](PartitionRows::is_truncated).
-    pub(crate) bytes_max: Option<usize>,
+    pub bytes_max: Option<usize>,
 }
 
 impl ReadSelection {
@@ -72,7 +106,7 @@ impl ReadSelection {
     }
 
     /// Adds the part of `command` that reads the partition `key`.
-    pub(crate) fn add_bounded_query(
+    pub fn add_bounded_query(
         &mut self,
         keyspace: KeyspaceId,
         key: PartitionKey,
@@ -89,7 +123,7 @@ impl ReadSelection {
 
     /// Returns all reads, grouped by partition in the order of the partitions' locks. The rows of a
     /// [`RowSelection`] precede the queries of their partition.
-    pub(crate) fn reads(&self, now_seconds: i64, tombstones_max: u64) -> Vec<Vec<PartitionRead>> {
+    pub fn reads(&self, now_seconds: i64, tombstones_max: u64) -> Vec<Vec<PartitionRead>> {
         let mut reads = BTreeMap::<_, Vec<PartitionRead>>::new();
         for ((table, key), (keyspace, rows)) in &self.partitions {
             let partition = Partition { keyspace: *keyspace, table: *table, key: key.clone() };
@@ -115,25 +149,28 @@ impl ReadSelection {
     }
 
     /// Returns the first selected partition.
-    pub(crate) fn first(&self) -> Option<Partition> {
+    #[inline]
+    pub fn first(&self) -> Option<Partition> {
         let ((table, key), (keyspace, _)) = self.partitions.first_key_value()?;
         Some(Partition { keyspace: *keyspace, table: *table, key: key.clone() })
     }
 
     /// Returns whether this reads whichever row comes first, instead of rows that it names.
-    pub(crate) fn reads_first_row(&self) -> bool {
+    #[inline]
+    pub fn reads_first_row(&self) -> bool {
         self.partitions
             .values()
             .any(|(_, selection)| selection.first_row && selection.rows.is_empty())
     }
 
     /// Returns whether it has [queries](Self::add_query).
-    pub(crate) fn has_queries(&self) -> bool {
+    #[inline]
+    pub fn has_queries(&self) -> bool {
         !self.queries.is_empty()
     }
 
     /// Also selects the rows that `other` names.
-    pub(crate) fn include(&mut self, other: &ReadSelection) {
+    pub fn include(&mut self, other: &ReadSelection) {
         for ((table, key), (keyspace, selection)) in &other.partitions {
             let rows = &mut self.partition(*keyspace, *table, key.clone()).rows;
             rows.extend(selection.rows.iter().cloned());
@@ -141,7 +178,8 @@ impl ReadSelection {
     }
 
     /// Returns the keys of the partitions' locks, sorted.
-    pub(crate) fn lock_keys(&self) -> impl Iterator<Item = LockKey> {
+    #[inline]
+    pub fn lock_keys(&self) -> impl Iterator<Item = LockKey> {
         self.partitions.keys().map(|(table, key)| (*table, key.token))
     }
 
@@ -155,12 +193,8 @@ impl ReadSelection {
         Some((keyspace, rows.command(table, key, now_seconds, tombstones_max)))
     }
 
-    /// Like [`Self::pop`], but keeps the partition, so that it can be read again.
-    pub(crate) fn peek(
-        &self,
-        now_seconds: i64,
-        tombstones_max: u64,
-    ) -> Option<(KeyspaceId, ReadCommand)> {
+    /// Returns the command that reads the first partition, which stays selected.
+    pub fn peek(&self, now_seconds: i64, tombstones_max: u64) -> Option<(KeyspaceId, ReadCommand)> {
         let ((table, key), (keyspace, rows)) = self.partitions.first_key_value()?;
         Some((*keyspace, rows.command(*table, key.clone(), now_seconds, tombstones_max)))
     }
@@ -171,11 +205,7 @@ impl ReadSelection {
     /// # Errors
     ///
     /// Fails if the mutation is malformed.
-    pub(crate) fn overwritten(
-        &self,
-        mutation: &[u8],
-        now_seconds: i64,
-    ) -> Result<Option<ReadCommand>> {
+    pub fn overwritten(&self, mutation: &[u8], now_seconds: i64) -> Result<Option<ReadCommand>> {
         let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
         // A Paxos value writes one table.
         let Some(update) = mutation.tables().next() else { return Ok(None) };
@@ -226,13 +256,14 @@ pub struct SelectedRows {
     memory: Vec<MemoryPermit>,
     has_overwritten_data: bool,
     /// The tombstones that a transaction's reads have scanned together.
-    pub(crate) tombstones: u64,
+    pub tombstones: u64,
     /// The most tombstones that one of those reads has scanned.
-    pub(crate) tombstones_per_read_max: u64,
+    pub tombstones_per_read_max: u64,
 }
 
 impl SelectedRows {
-    pub(crate) fn insert(
+    /// Adds the rows of a partition, whose read has observed the commit log up to `position`.
+    pub fn insert(
         &mut self,
         table: TableId,
         key: PartitionKey,
@@ -253,7 +284,7 @@ impl SelectedRows {
     }
 
     /// Adds the partition in `other`, as the result of `query` if there is one.
-    pub(crate) fn merge(&mut self, other: SelectedRows, query: Option<usize>) {
+    pub fn merge(&mut self, other: SelectedRows, query: Option<usize>) {
         self.memory.extend(other.memory);
         self.tombstones += other.tombstones;
         self.tombstones_per_read_max =
@@ -280,7 +311,7 @@ impl SelectedRows {
     }
 
     /// Copies the rows that `selection` names, with their static rows, or else all.
-    pub(crate) fn copy(&self, selection: Option<&ReadSelection>) -> SelectedRows {
+    pub fn copy(&self, selection: Option<&ReadSelection>) -> SelectedRows {
         let mut result = SelectedRows::default();
         for (id, partition) in &self.partitions {
             if selection.is_some_and(|selection| !selection.partitions.contains_key(id)) {
@@ -306,7 +337,7 @@ impl SelectedRows {
 
     /// Changes the selected rows to what a read would return after `mutation`, provided that no
     /// stored data shadows it.
-    pub(crate) fn apply(
+    pub fn apply(
         &mut self,
         mutation: &MutationRef<'_>,
         now_seconds: i64,
@@ -320,12 +351,14 @@ impl SelectedRows {
     }
 
     /// Returns whether the result of [`ReadSelection::overwritten`] has been inserted.
-    pub(crate) fn has_overwritten_data(&self) -> bool {
+    #[inline]
+    pub fn has_overwritten_data(&self) -> bool {
         self.has_overwritten_data
     }
 
     /// Keeps the memory that `meter` reserved for reading these rows until they are dropped.
-    pub(crate) fn retain_memory(&mut self, meter: &Meter) {
+    #[inline]
+    pub fn retain_memory(&mut self, meter: &Meter) {
         if self.bytes >= LARGE_ROW_BYTES {
             self.memory.extend(meter.retain());
         }
@@ -337,7 +370,7 @@ impl SelectedRows {
     /// # Errors
     ///
     /// Fails if `meter` cannot reserve it.
-    pub(crate) fn move_memory_to(&mut self, meter: &Meter) -> Result<()> {
+    pub fn move_memory_to(&mut self, meter: &Meter) -> Result<()> {
         self.memory.clear();
         Ok(meter.allocate(self.bytes)?)
     }
@@ -353,11 +386,7 @@ impl SelectedRows {
     /// # Errors
     ///
     /// Fails if a row or the mutation is malformed.
-    pub(crate) fn shadowing_timestamp(
-        &self,
-        mutation: &[u8],
-        timestamp: i64,
-    ) -> Result<Option<i64>> {
+    pub fn shadowing_timestamp(&self, mutation: &[u8], timestamp: i64) -> Result<Option<i64>> {
         let has_no_recent_writes =
             |rows: &PartitionRows| rows.recent_writes.as_ref().is_none_or(RecentWrites::is_empty);
         if self.partitions.values().all(has_no_recent_writes) {
@@ -463,13 +492,14 @@ pub struct PartitionRows {
     /// The bytes of rows that may still be collected, if that is limited.
     bytes_remaining: Option<usize>,
     /// Whether rows are missing because of that limit.
-    pub(crate) is_truncated: bool,
+    pub is_truncated: bool,
 }
 
 impl PartitionRead {
     /// Returns the collector of its rows, for a write whose timestamp will be at least `earliest`.
     /// Without `keeps_rows`, it only finds the data that would shadow that write.
-    pub(crate) fn collector(&self, earliest: i64, keeps_rows: bool) -> PartitionRows {
+    #[inline]
+    pub fn collector(&self, earliest: i64, keeps_rows: bool) -> PartitionRows {
         if self.query.is_some() {
             return PartitionRows { bytes_remaining: self.bytes_max, ..PartitionRows::default() };
         }
@@ -543,13 +573,15 @@ impl PartitionRows {
     }
 
     /// Creates the rows of a conditional update whose timestamp will be at least `earliest`.
-    pub(crate) fn for_conditional_update(earliest: i64) -> PartitionRows {
+    #[inline]
+    pub fn for_conditional_update(earliest: i64) -> PartitionRows {
         let recent_writes = Some(RecentWrites::since(earliest));
         PartitionRows { recent_writes, ..PartitionRows::default() }
     }
 
     /// Like [`Self::for_conditional_update`], but keeps no rows, because a deleted range may be large.
-    pub(crate) fn for_overwritten(earliest: i64) -> PartitionRows {
+    #[inline]
+    pub fn for_overwritten(earliest: i64) -> PartitionRows {
         PartitionRows { is_overwritten_data: true, ..Self::for_conditional_update(earliest) }
     }
 
@@ -558,7 +590,8 @@ impl PartitionRows {
     /// # Errors
     ///
     /// Fails if the read does, or if `meter` cannot reserve memory for a row.
-    pub(crate) fn collect(
+    #[inline]
+    pub fn collect(
         &mut self,
         coordinator: &Arc<Coordinator>,
         read: &mut Read,
@@ -573,7 +606,7 @@ impl PartitionRows {
 
     /// Like [`Self::collect`], for a page on which several replicas agree. Returns `false`, with nothing
     /// collected, if the page needs a full read.
-    pub(crate) fn collect_page(
+    pub fn collect_page(
         &mut self,
         page: &[u8],
         command: &ReadCommand,

@@ -50,6 +50,7 @@ impl TimestampGenerator {
     }
 
     /// Returns the highest timestamp issued so far, or the floor.
+    #[inline]
     pub fn last(&self) -> i64 {
         self.last.load(Ordering::Relaxed)
     }

@@ -2,12 +2,10 @@
 //!
 //! The coordinator locks the selected partitions, reads them, applies the [`Update`] and submits
 //! its mutations. The locks are held until the mutations are applied locally. Counter leaders
-//! (`counters/`) build on this, and so do conditional updates on a partition's only replica. All
-//! other conditional updates use Paxos (`paxos/`).
+//! (`counters/`) build on this.
 
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::meter::{Meter, WorkClass};
@@ -19,8 +17,6 @@ use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
 use crate::drain::WriteGuard;
 use crate::locks::{LockKey, PartitionGuard};
-use crate::paxos::ConditionalUpdate;
-use crate::paxos::message::Partition;
 use crate::read::{Read, ReadParams, ReadTask, RequestMonitor};
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
@@ -70,12 +66,12 @@ pub struct UpdateParams {
     pub tombstones_max: u64,
 }
 
-/// A read-before-write request that has been started.
-pub enum UpdateStart<U: Update, T = UpdateOutcome<U>> {
+/// A read-before-write request that has been started. `P` holds what remains to be done.
+pub enum UpdateStart<T, P> {
     /// The mutations were submitted without waiting.
     Ready(T),
     /// Nothing is written until the request is completed.
-    Deferred(Box<PendingUpdate<U>>),
+    Deferred(Box<P>),
 }
 
 /// An update that has been evaluated and whose mutations were submitted.
@@ -98,15 +94,7 @@ pub struct PendingUpdate<U: Update> {
     /// The metadata epoch before the first read. Data read earlier must not survive a truncation.
     epoch: u64,
     locks: Option<PartitionGuard>,
-    /// For a conditional update, its partition and serial consistency level.
-    condition: Option<(Partition, Consistency)>,
-    /// For a conditional update that skips Paxos, the lowest timestamp that it may use.
-    earliest_timestamp: i64,
-    /// The time to wait before it reads again, because data from the future would shadow its write.
-    retry_delay: Duration,
-    /// The sum of its earlier delays.
-    conflict_wait: Duration,
-    /// The partitions that have not been read yet. That of a conditional update stays.
+    /// The partitions that have not been read yet.
     selection: ReadSelection,
     current_read: Option<(Read, PartitionRows)>,
     rows: SelectedRows,
@@ -124,7 +112,7 @@ impl Coordinator {
     /// far as `budget` allows.
     ///
     /// The read uses the write's consistency level. Requests are serialized only on this
-    /// coordinator: use [`Self::cas`] for linearizable updates.
+    /// coordinator, so they are not linearizable.
     ///
     /// # Errors
     ///
@@ -136,49 +124,12 @@ impl Coordinator {
         update: U,
         params: UpdateParams,
         budget: &mut Budget,
-    ) -> Result<UpdateStart<U>> {
-        self.start_update(context, selection, update, params, None, budget)
-    }
-
-    /// Like [`Self::update`], but linearizable at `serial_consistency`. `selection` must cover one
-    /// partition, and `params.consistency` applies to the commit.
-    ///
-    /// # Errors
-    ///
-    /// After Unavailable or InvalidRequest, nothing was written. After a write timeout, a write
-    /// failure or `CAS_WRITE_UNKNOWN`, the update may still take effect.
-    pub fn cas<U: Update>(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        selection: ReadSelection,
-        update: U,
-        params: UpdateParams,
-        serial_consistency: Consistency,
-        budget: &mut Budget,
-    ) -> Result<UpdateStart<U>> {
-        let condition = selection.first().map(|partition| (partition, serial_consistency));
-        let params = UpdateParams { write_type: WriteType::Cas, ..params };
-        self.start_update(context, selection, update, params, condition, budget)
-    }
-
-    fn start_update<U: Update>(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        selection: ReadSelection,
-        update: U,
-        params: UpdateParams,
-        condition: Option<(Partition, Consistency)>,
-        budget: &mut Budget,
-    ) -> Result<UpdateStart<U>> {
+    ) -> Result<UpdateStart<UpdateOutcome<U>, PendingUpdate<U>>> {
         let mut pending = PendingUpdate {
             update,
             params,
             epoch: self.metadata.epoch(),
             locks: None,
-            condition,
-            earliest_timestamp: i64::MIN,
-            retry_delay: Duration::ZERO,
-            conflict_wait: Duration::ZERO,
             selection,
             current_read: None,
             rows: SelectedRows::default(),
@@ -187,11 +138,8 @@ impl Coordinator {
             result: None,
             guard: None,
         };
-        if pending.is_lockable(self) {
-            context.trace_event(|| "Acquiring partition locks for read-before-write".to_owned());
-            pending.locks = self.locks.try_lock(pending.selection.lock_keys());
-            pending.locks.take_if(|_| needs_paxos(self, &pending.condition));
-        }
+        context.trace_event(|| "Acquiring partition locks for read-before-write".to_owned());
+        pending.locks = self.locks.try_lock(pending.selection.lock_keys());
         if pending.locks.is_some() {
             pending.status = pending.read_and_write(self, context, budget)?;
         }
@@ -225,55 +173,26 @@ impl<U: Update> PendingUpdate<U> {
         let timeout = coordinator.write_timeout(context, self.params.write_type);
         let lock_deadline = context.deadline.min(coordinator.clock.monotonic() + timeout);
         while self.result.is_none() {
-            if !self.retry_delay.is_zero() {
-                let delay = std::mem::take(&mut self.retry_delay);
-                coordinator.runtime.sleep(delay).await;
-                self.conflict_wait += delay;
-                self.status = Poll::Pending;
-            }
-            if self.locks.is_none() && self.is_lockable(coordinator) {
+            if self.locks.is_none() {
                 context.trace_event(|| "Waiting for a partition lock".to_owned());
                 let keys: Vec<LockKey> = self.selection.lock_keys().collect();
                 let remaining = lock_deadline.saturating_sub(coordinator.clock.monotonic());
                 let granted = coordinator.runtime.timeout(remaining, coordinator.locks.lock(&keys));
-                let Some(locks) = granted.await else { return Err(self.lock_timeout(coordinator)) };
-                if !needs_paxos(coordinator, &self.condition) {
-                    self.locks = Some(locks);
-                }
-            }
-            if self.locks.is_none()
-                && let Some((partition, consistency)) = self.condition.take()
-            {
-                let PendingUpdate { update, selection, params, .. } = *self;
-                let request = ConditionalUpdate { update, selection, params };
-                return coordinator.propose_update(context, partition, consistency, request).await;
+                let Some(locks) = granted.await else {
+                    let UpdateParams { consistency, write_type, .. } = self.params;
+                    return Err(lock_timeout(
+                        coordinator,
+                        &self.selection,
+                        consistency,
+                        write_type,
+                    ));
+                };
+                self.locks = Some(locks);
             }
             let status = std::mem::replace(&mut self.status, Poll::Pending);
             self = coordinator.complete_read(context, self, status, monitor).await?;
         }
         self.into_outcome()
-    }
-
-    #[cold]
-    fn lock_timeout(&self, coordinator: &Coordinator) -> Error {
-        let consistency =
-            self.condition.as_ref().map_or(self.params.consistency, |(_, serial)| *serial);
-        let state = coordinator.metadata.state();
-        let keyspace = self.selection.first().map(|partition| partition.keyspace);
-        let placement = keyspace.and_then(|id| coordinator.locator.placement(&state, id).ok());
-        let required = placement.map_or(1, |placement| placement.block_for(consistency).total());
-        let block_for = i32::try_from(required).unwrap_or(i32::MAX);
-        let kind = ErrorKind::WriteTimeout {
-            counts: ResponseCounts { consistency, received: 0, block_for },
-            write_type: self.params.write_type,
-            contentions: self.condition.is_some().then_some(0),
-        };
-        Error::new(kind, "Operation timed out while waiting for a partition lock")
-    }
-
-    /// Returns whether this node's locks can serialize the update.
-    fn is_lockable(&self, coordinator: &Coordinator) -> bool {
-        self.condition.as_ref().is_none_or(|(partition, _)| coordinator.is_only_voter(partition))
     }
 
     /// Advances the reads without blocking. After the last one, submits the mutations.
@@ -284,8 +203,8 @@ impl<U: Update> PendingUpdate<U> {
         budget: &mut Budget,
     ) -> Result<Poll<ReadStatus>> {
         let UpdateParams { consistency, write_type, now_seconds, tombstones_max, .. } = self.params;
-        // This node is the partition's only replica, or it updates only its own shards.
-        let is_local = matches!(write_type, WriteType::Cas | WriteType::Counter);
+        // This node updates only its own shards.
+        let is_local = write_type == WriteType::Counter;
         loop {
             if let Some((read, rows)) = &mut self.current_read {
                 let status = rows.collect(coordinator, read, &self.meter, budget);
@@ -313,14 +232,8 @@ impl<U: Update> PendingUpdate<U> {
                 {
                     self.rows.insert(table, key, rows, position);
                 }
-                if self.condition.is_some() {
-                    break;
-                }
             }
-            let next = match self.condition {
-                Some(_) => self.selection.peek(now_seconds, tombstones_max),
-                None => self.selection.pop(now_seconds, tombstones_max),
-            };
+            let next = self.selection.pop(now_seconds, tombstones_max);
             let Some((keyspace, command)) = next else { break };
             let read = if is_local {
                 Read::local(keyspace, command)
@@ -329,80 +242,12 @@ impl<U: Update> PendingUpdate<U> {
                 let params = read_params(&schema, command.table, consistency)?;
                 coordinator.read(context, keyspace, command, params)?
             };
-            let mut rows = PartitionRows::default();
-            if self.condition.is_some() {
-                self.earliest_timestamp =
-                    coordinator.earliest_timestamp(self.params.client_timestamp);
-                rows = PartitionRows::for_conditional_update(self.earliest_timestamp);
-            }
-            self.current_read = Some((read, rows));
+            self.current_read = Some((read, PartitionRows::default()));
         }
-        if !self.rows.has_overwritten_data() {
-            self.rows.retain_memory(&self.meter);
-        }
-        if self.condition.is_some() {
-            self.write_conditional(coordinator, context)?;
-            if self.current_read.is_some() {
-                return self.read_and_write(coordinator, context, budget);
-            }
-        } else {
-            let (mutations, output) = self.update.apply(&self.rows, self.params.timestamp)?;
-            self.result = Some((output, self.write(coordinator, context, &mutations)));
-        }
+        self.rows.retain_memory(&self.meter);
+        let (mutations, output) = self.update.apply(&self.rows, self.params.timestamp)?;
+        self.result = Some((output, self.write(coordinator, context, &mutations)));
         Ok(Poll::Ready(ReadStatus::Done))
-    }
-
-    /// Submits a conditional write with a timestamp above the data that it replaces. If the clock
-    /// has not reached that yet, releases the lock and sets `retry_delay` instead. If some of that
-    /// data has not been read, sets `current_read` instead.
-    fn write_conditional(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        context: &RequestContext,
-    ) -> Result<()> {
-        while let Some((partition, _)) = &self.condition {
-            // Assigned under the lock, so that a later conditional write has a higher timestamp.
-            let partitions = std::slice::from_ref(partition);
-            let timestamp =
-                coordinator.sole_replica_timestamp(partitions, self.earliest_timestamp)?;
-            let (mutations, output) = self.update.apply(&self.rows, timestamp)?;
-            if let Some(mutation) = mutations.first()
-                && !self.rows.has_overwritten_data()
-                && let Some(command) =
-                    self.selection.overwritten(mutation, self.params.now_seconds)?
-            {
-                let rows = PartitionRows::for_overwritten(self.earliest_timestamp);
-                self.current_read = Some((Read::local(partition.keyspace, command), rows));
-                break;
-            }
-            let conflict = match mutations.first() {
-                Some(mutation) => self.rows.shadowing_timestamp(mutation, timestamp)?,
-                None => None,
-            };
-            let Some(conflict) = conflict else {
-                let mut write = self.write(coordinator, context, &mutations);
-                if !mutations.is_empty() {
-                    let client = self.params.client_timestamp;
-                    write = write.map(|write| coordinator.delay_response(write, timestamp, client));
-                }
-                self.result = Some((output, write));
-                break;
-            };
-            context.trace_event(|| format!("Data with timestamp {conflict} shadows the update"));
-            self.retry_delay = coordinator.conflict_delay(
-                context,
-                partition.table,
-                conflict,
-                self.conflict_wait,
-            )?;
-            if !self.retry_delay.is_zero() {
-                self.locks = None;
-                self.rows = SelectedRows::default();
-                break;
-            }
-            self.earliest_timestamp = conflict.saturating_add(1);
-        }
-        Ok(())
     }
 
     /// Submits `mutations`, and passes the locks to the write.
@@ -446,9 +291,25 @@ fn read_params(
     })
 }
 
-/// Call it under the partition's lock, which keeps the result valid.
-fn needs_paxos(coordinator: &Coordinator, condition: &Option<(Partition, Consistency)>) -> bool {
-    condition.as_ref().is_some_and(|(partition, _)| !coordinator.can_skip_paxos(partition))
+/// Returns the error for an update whose locks on `selection` were not granted in time.
+#[cold]
+pub fn lock_timeout(
+    coordinator: &Coordinator,
+    selection: &ReadSelection,
+    consistency: Consistency,
+    write_type: WriteType,
+) -> Error {
+    let state = coordinator.metadata.state();
+    let keyspace = selection.first().map(|partition| partition.keyspace);
+    let placement = keyspace.and_then(|id| coordinator.locator.placement(&state, id).ok());
+    let required = placement.map_or(1, |placement| placement.block_for(consistency).total());
+    let block_for = i32::try_from(required).unwrap_or(i32::MAX);
+    let kind = ErrorKind::WriteTimeout {
+        counts: ResponseCounts { consistency, received: 0, block_for },
+        write_type,
+        contentions: (write_type == WriteType::Cas).then_some(0),
+    };
+    Error::new(kind, "Operation timed out while waiting for a partition lock")
 }
 
 impl<U: Update, M> ReadTask<M> for Box<PendingUpdate<U>> {

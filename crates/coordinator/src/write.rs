@@ -50,7 +50,7 @@ use response_handler::{
 };
 
 /// Maximum wait for this node to observe a ring change.
-pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of replanning attempts after ring changes.
 pub(super) const REPLAN_ATTEMPTS_MAX: u32 = 3;
 /// Maximum number of view fences after which a write is repeated. They need no ring change, so many
@@ -246,7 +246,7 @@ impl std::fmt::Debug for ReplicatedWrite {
 
 impl ReplicatedWrite {
     /// Wraps a future that performs the write.
-    pub(super) fn from_future(
+    pub fn from_future(
         write: impl Future<Output = Result<Option<LogPosition>>> + Send + 'static,
     ) -> ReplicatedWrite {
         ReplicatedWrite { pending: PendingWrite::Delegated(Box::pin(write)), guard: None }
@@ -386,7 +386,7 @@ impl Coordinator {
 
     /// Like [`Self::write`], but holds `locks` until the local mutations are applied. A
     /// read-before-write must capture `write_epoch` before its read.
-    pub(super) fn write_locked(
+    pub fn write_locked(
         self: &Arc<Self>,
         context: &RequestContext,
         records: &[&[u8]],
@@ -436,7 +436,8 @@ impl Coordinator {
     }
 
     /// Rejects writes once this node is about to leave the cluster.
-    pub(super) fn check_open(&self) -> Result<()> {
+    #[inline]
+    pub fn check_open(&self) -> Result<()> {
         if self.is_closed() {
             // Drivers retry this error on the next node.
             Err(Error::new(
@@ -570,7 +571,7 @@ impl Coordinator {
     /// Rejects a write that does not fit in a commit log record together with its outbox entries
     /// and `overhead` bytes.
     #[inline]
-    pub(super) fn check_capture_size(
+    pub fn check_capture_size(
         &self,
         state: &ClusterState,
         records: &[&[u8]],
@@ -846,7 +847,9 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn write_timeout(&self, context: &RequestContext, kind: WriteType) -> Duration {
+    /// Returns the timeout of a write of this `kind`, unless the request has its own.
+    #[inline]
+    pub fn write_timeout(&self, context: &RequestContext, kind: WriteType) -> Duration {
         context.timeout_or(match kind {
             WriteType::Counter => self.timeouts.counter_write,
             _ => self.timeouts.write,
@@ -1015,11 +1018,7 @@ pub(super) fn to_indeterminate(error: Error, kind: WriteType, counts: ResponseCo
 }
 
 /// Builds the timeout error for a write that may be partially applied and is not retried.
-pub(super) fn indeterminate_error(
-    reason: &str,
-    write_type: WriteType,
-    counts: ResponseCounts,
-) -> Error {
+pub fn indeterminate_error(reason: &str, write_type: WriteType, counts: ResponseCounts) -> Error {
     let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
     Error::new(kind, format!("the write had already started and may take effect: {reason}"))
 }

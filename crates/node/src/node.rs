@@ -17,8 +17,8 @@ use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
 use helenus_config::Live;
+use helenus_consensus::Paxos;
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::ReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
 use helenus_internode::Internode;
@@ -272,11 +272,6 @@ impl Node {
         let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
             .with_outbox(store.outbox.clone());
         let internode = membership.messaging().map(|messaging| messaging.internode.clone());
-        let paxos = Arc::new(Paxos::open(replica.clone(), platform.clock.clone(), &registry));
-        // A standalone node writes without votes, and runs no Paxos repair that would end a hold.
-        if internode.is_some() {
-            paxos.store.hold_tombstones_of_earlier_votes();
-        }
         let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
         let write_queue = WriteWaitQueue::for_clients(
             replica.clone(),
@@ -284,7 +279,6 @@ impl Node {
             platform.runtime.clone(),
         );
         let coordinator_services = CoordinatorServices {
-            paxos: paxos.clone(),
             write_queue: write_queue.clone(),
             replica: replica.clone(),
             locator: locator.clone(),
@@ -297,8 +291,11 @@ impl Node {
             address: addresses.internode,
             view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(&registry),
         };
-        let (coordinator, replication) = match membership.messaging() {
-            None => (Arc::new(Coordinator::new(coordinator_services, config.timeouts, None)), None),
+        let (paxos, replication) = match membership.messaging() {
+            None => {
+                let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
+                (Arc::new(Paxos::open(Arc::new(coordinator), &registry)), None)
+            }
             Some(messaging) => {
                 let replication = Replication::new(
                     &platform,
@@ -309,9 +306,10 @@ impl Node {
                     &tasks,
                     coordinator_services,
                 )?;
-                (replication.coordinator.clone(), Some(Arc::new(replication)))
+                (replication.paxos.clone(), Some(Arc::new(replication)))
             }
         };
+        let coordinator = paxos.coordinator.clone();
 
         coordinator.register_pointer_metrics(&registry);
         let transaction_mode = TransactionModeService::new(TransactionModeContext {
@@ -406,6 +404,7 @@ impl Node {
         };
         let services = Services {
             coordinator: coordinator.clone(),
+            paxos: paxos.clone(),
             replica: replica.clone(),
             locator: locator.clone(),
             internode: internode.clone(),

@@ -19,8 +19,8 @@ use super::store::LocalStore;
 use super::{OpenError, Platform};
 use crate::config::Config;
 use helenus_config::Live;
+use helenus_consensus::Paxos;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
-use helenus_coordinator::paxos::PaxosVerbHandler;
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
 use helenus_coordinator::{
     BatchlogReplayer, Coordinator, CoordinatorServices, CounterLeader, Peers,
@@ -50,7 +50,7 @@ pub struct Replication {
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
     pub(crate) counter_leader: Arc<CounterLeader>,
-    paxos: Arc<PaxosVerbHandler>,
+    pub(crate) paxos: Arc<Paxos>,
     batchlog_replayer: BatchlogReplayer,
     corruption_recovery: Arc<CorruptionRecovery>,
 }
@@ -95,7 +95,6 @@ impl Replication {
         });
         let replica = services.replica.clone();
         let locator = services.locator.clone();
-        let paxos = services.paxos.clone();
         let topology = ClusterContext {
             replica: replica.clone(),
             locator: locator.clone(),
@@ -110,6 +109,9 @@ impl Replication {
             hints: hints.clone(),
         };
         let coordinator = Arc::new(Coordinator::new(services, config.timeouts, Some(peers)));
+        let paxos = Arc::new(Paxos::open(coordinator.clone(), registry));
+        // A standalone node writes without votes, and runs no Paxos repair that would end a hold.
+        paxos.store.hold_tombstones_of_earlier_votes();
         let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
         streams.protect_latency(vec![internode.metrics().replica_latency.clone()]);
         record_crash_losses(store, &hints);
@@ -154,7 +156,7 @@ impl Replication {
             services: topology,
             coordinator: coordinator.clone(),
             hints: hints.clone(),
-            paxos,
+            paxos: paxos.clone(),
             workers: store.workers.clone(),
             streams: streams.clone(),
             repair: repair.clone(),
@@ -189,7 +191,7 @@ impl Replication {
                 coordinator: Arc::downgrade(&coordinator),
                 clock: clock.clone(),
             }),
-            paxos: Arc::new(PaxosVerbHandler { coordinator: Arc::downgrade(&coordinator) }),
+            paxos,
             batchlog_replayer: BatchlogReplayer::new(coordinator.clone(), registry),
             coordinator,
         })

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use cql_lite::wire::{DetachedResponse, ResponseWriter};
+use helenus_consensus::PendingCas;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{CounterUpdate, PendingUpdate, ReplicatedWrite, WriteStart};
 use helenus_request::context::RequestContext;
@@ -76,6 +77,7 @@ pub(crate) enum RemainingWork {
     Select(Box<SelectExecution>, Poll<ReadStatus>),
     Write(ReplicatedWrite, Option<LogPosition>),
     Update(Box<PendingUpdate<Modification>>),
+    Cas(Box<PendingCas<Modification>>),
     TransactionalBatch(Box<TransactionalBatch>),
     Transaction(Box<PendingTransaction>),
     CounterUpdate(Box<PendingUpdate<CounterUpdate>>),
@@ -101,6 +103,7 @@ impl Deferred {
         match &self.0 {
             RemainingWork::Select(_, status) => matches!(status, Poll::Ready(ReadStatus::Yield)),
             RemainingWork::Update(update) => update.has_exhausted_budget(),
+            RemainingWork::Cas(update) => update.has_exhausted_budget(),
             RemainingWork::CounterUpdate(update) => update.has_exhausted_budget(),
             _ => false,
         }
@@ -155,15 +158,23 @@ impl Deferred {
                 };
                 output.response().with_writer(respond)?
             }
+            RemainingWork::Cas(update) => {
+                let update_result =
+                    Box::pin(update.complete(&services.paxos, context, output)).await?;
+                let respond = |writer: &mut ResponseWriter<'_>| {
+                    Modification::respond(update_result, context, writer)
+                };
+                output.response().with_writer(respond)?
+            }
             RemainingWork::TransactionalBatch(batch) => {
-                let outcome = Box::pin(batch.complete(coordinator, context)).await?;
+                let outcome = Box::pin(batch.complete(&services.paxos, context)).await?;
                 let respond = |writer: &mut ResponseWriter<'_>| {
                     Modification::respond(outcome, context, writer)
                 };
                 output.response().with_writer(respond)?
             }
             RemainingWork::Transaction(transaction) => {
-                Box::pin(transaction.complete(coordinator, context, output)).await?
+                Box::pin(transaction.complete(&services.paxos, context, output)).await?
             }
             RemainingWork::CounterUpdate(update) => {
                 (Box::pin(update.complete(coordinator, context, output)).await?.write?, None)

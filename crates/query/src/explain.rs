@@ -14,7 +14,7 @@ use cql_lite::types::{CqlType, partition_key};
 use cql_lite::wire::{ColumnSpec, Consistency, ErrorKind, ResponseWriter};
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{Placement, Replicas};
-use helenus_coordinator::paxos::PaxosQuorum;
+use helenus_consensus::PaxosQuorum;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, Table};
 use helenus_storage::model::{PartitionKey, PositionRange};

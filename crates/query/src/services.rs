@@ -14,6 +14,7 @@ use helenus_auth::audit::AuditSwitch;
 use helenus_auth::config::AuthConfig;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_config::Live;
+use helenus_consensus::Paxos;
 use helenus_coordinator::{Coordinator, TimestampGenerator};
 use helenus_workload_stats::PartitionSampler;
 
@@ -26,6 +27,7 @@ use crate::InternalClients;
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Services {
     pub coordinator: Arc<Coordinator>,
+    pub paxos: Arc<Paxos>,
     /// Also provides the cluster metadata, including the schema.
     pub replica: LocalReplica,
     pub locator: Arc<ReplicaLocator>,

@@ -25,9 +25,9 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
+use helenus_consensus::{Ballot, Paxos, Scope, intersects_quorums};
 use helenus_coordinator::Coordinator;
-use helenus_coordinator::paxos::message::Partition;
-use helenus_coordinator::paxos::{Ballot, Paxos, Scope, intersects_quorums};
+use helenus_coordinator::Partition;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::signal::wait_for;
@@ -126,8 +126,8 @@ impl PaxosRepairError {
 /// The services that Paxos repair and purging use.
 pub(crate) struct PaxosRepairContext {
     pub(crate) cluster: Arc<ClusterContext>,
-    /// Completes unresolved rounds.
     pub(crate) coordinator: Arc<Coordinator>,
+    /// Completes unresolved rounds.
     pub(crate) paxos: Arc<Paxos>,
     pub(crate) workers: Arc<Workers>,
 }
@@ -186,7 +186,7 @@ async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Respons
     // The commits that the scan saw must survive a power loss.
     context.cluster.replica.wait_until_durable(position).await?;
     let run_round = |(partition, scope, bound): (Partition, Scope, Ballot)| async move {
-        (partition.keyspace, context.coordinator.resolve_paxos(partition, scope, bound).await)
+        (partition.keyspace, context.paxos.resolve(partition, scope, bound).await)
     };
     let rounds: Vec<_> = rounds.into_iter().map(run_round).collect();
     let mut rounds = futures_util::stream::iter(rounds).buffer_unordered(CONCURRENT_ROUNDS_MAX);

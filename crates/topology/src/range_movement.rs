@@ -40,8 +40,8 @@ use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperatio
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
+use helenus_consensus::Paxos;
 use helenus_coordinator::hints::Hints;
-use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::{Coordinator, CoordinatorError};
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};

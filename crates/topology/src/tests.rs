@@ -19,7 +19,6 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::config::Timeouts;
-use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::{CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_internode::RequestError;
 use helenus_replica::{ClusterContext, Workers, WriteWaitQueue};
@@ -45,7 +44,6 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<ClusterContext>, Coordina
     let replica = helenus_replica::LocalReplica::new(engine, Arc::new(metadata));
     let services = CoordinatorServices {
         locator: locator.clone(),
-        paxos: Arc::new(Paxos::open(replica.clone(), clock.clone(), &Default::default())),
         write_queue: WriteWaitQueue::for_clients(
             replica.clone(),
             clock.clone(),

@@ -4,8 +4,8 @@
 //! counter response, Paxos request and Paxos response.
 
 use bytes::Bytes;
+use helenus_consensus::message as paxos;
 use helenus_coordinator::counters;
-use helenus_coordinator::paxos::message as paxos;
 use helenus_internode::Payload;
 use helenus_replica::mutation_message;
 use helenus_replica::read_message::{PAGE_BYTES_MAX, ReadRequest, ReadResponse};

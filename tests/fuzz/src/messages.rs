@@ -9,8 +9,8 @@ use bytes::Bytes;
 use cql_lite::wire::Consistency;
 use helenus_cluster::change::Change;
 use helenus_cluster::transport::{Request as MetadataRequest, Response as MetadataResponse};
+use helenus_consensus::{Ballot, message as paxos};
 use helenus_coordinator::counters::{CounterMutation, LeaderResponse};
-use helenus_coordinator::paxos::{Ballot, message as paxos};
 use helenus_encoding::codecs;
 use helenus_encoding::{self as encoding, Codec};
 use helenus_internode::{Payload, Verb};
@@ -116,6 +116,7 @@ static TYPES: LazyLock<Vec<Codec>> = LazyLock::new(|| {
     let private = [
         helenus_admin::CODECS,
         helenus_backup::CODECS,
+        helenus_consensus::CODECS,
         helenus_coordinator::CODECS,
         helenus_node::CODECS,
         helenus_repair::CODECS,

@@ -40,7 +40,13 @@ const COMPONENTS: &[(&str, &[&str])] = &[
     ("compaction", &["helenus_storage", "helenus_node::maintenance"]),
     (
         "cql",
-        &["helenus_coordinator", "helenus_node::handler", "helenus_query", "helenus_transport"],
+        &[
+            "helenus_consensus",
+            "helenus_coordinator",
+            "helenus_node::handler",
+            "helenus_query",
+            "helenus_transport",
+        ],
     ),
     ("repair", &["helenus_repair"]),
     ("ring", &["helenus_cluster", "helenus_gossip", "helenus_node::cluster"]),

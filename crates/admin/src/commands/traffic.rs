@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::paxos::PaxosMetrics;
+use helenus_consensus::PaxosMetrics;
 use helenus_internode::{Channel, ConnectionInfo, ConnectionState, Direction, VerbStats};
 use helenus_node::managed::{ManagedServices, Membership, Replication};
 use helenus_node::reports::{PoolRow, RequestSample, pool_rows};

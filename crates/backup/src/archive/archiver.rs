@@ -15,7 +15,7 @@ use futures_util::lock::Mutex;
 use futures_util::stream;
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::paxos::{AcceptedProposal, accepted_proposal};
+use helenus_consensus::{AcceptedProposal, accepted_proposal};
 use helenus_encoding as encoding;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::codec::Put;

@@ -2,7 +2,7 @@
 //! specifies it.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
-use helenus_coordinator::paxos::message::{Proposal, Role, TRANSACTION_PARTITIONS_MAX};
+use helenus_consensus::message::{Proposal, Role, TRANSACTION_PARTITIONS_MAX};
 use helenus_platform::codec::{Put, Reader};
 use helenus_storage::Result;
 use helenus_storage::model::{MAX_KEY_BYTES, PartitionKeyRef, RequestStamp, TableId, Token};

@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-use helenus_coordinator::paxos::message::Partition;
+use helenus_coordinator::Partition;
 use helenus_platform::checksum::crc32;
 use helenus_storage::model::{
     CellKind, Deletion, Entry, MutationRef, PartitionKeyRef, RequestStamp, RowRef, TableId,

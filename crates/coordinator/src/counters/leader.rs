@@ -17,7 +17,7 @@ use crate::error::CoordinatorError;
 use crate::read::SMALL_BUDGET_UNITS;
 use crate::requests::Coordinator;
 use crate::selection::{PartitionRows, ReadSelection, SelectedRows};
-use crate::update::{Update, UpdateOutcome, UpdateParams, UpdateStart};
+use crate::update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart};
 use helenus_cluster::metadata::Metadata;
 use helenus_config::Live;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
@@ -151,7 +151,7 @@ impl Coordinator {
         records: Vec<Vec<u8>>,
         params: UpdateParams,
         budget: &mut Budget,
-    ) -> Result<UpdateStart<CounterUpdate>> {
+    ) -> Result<UpdateStart<UpdateOutcome<CounterUpdate>, PendingUpdate<CounterUpdate>>> {
         let mut selection = ReadSelection::default();
         for record in &records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;

@@ -27,7 +27,7 @@ pub use message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 
 use self::candidates::{ChosenLeader, LeaderCandidates};
 use super::requests::Coordinator;
-use super::update::{UpdateParams, UpdateStart};
+use super::update::{PendingUpdate, UpdateParams, UpdateStart};
 use super::write::{
     CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, WriteStart, indeterminate_error,
 };
@@ -50,7 +50,7 @@ impl Coordinator {
         records: Vec<Vec<u8>>,
         params: UpdateParams,
         budget: &mut Budget,
-    ) -> Result<UpdateStart<CounterUpdate, WriteStart>> {
+    ) -> Result<UpdateStart<WriteStart, PendingUpdate<CounterUpdate>>> {
         for record in &records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
             if !self.is_counter_leader(&mutation)? {

@@ -22,7 +22,7 @@ const PAGE_WORK_UNITS_MIN: u64 = 64;
 const PAGE_WORK_UNITS_MAX: u64 = 100_000;
 
 /// Returns the work after which a replica ends its page, in a read with this timeout.
-pub(super) fn page_work_max(timeout: Duration) -> u64 {
+pub fn page_work_max(timeout: Duration) -> u64 {
     let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     millis.saturating_mul(PAGE_WORK_UNITS_PER_MILLI).clamp(PAGE_WORK_UNITS_MIN, PAGE_WORK_UNITS_MAX)
 }

@@ -74,14 +74,15 @@ use helenus_internode::{Internode, Target};
 use helenus_replica::{LocalReplica, Workers};
 use helenus_request::context::RequestContext;
 
+pub use context::page_work_max;
 pub use error::ReadError;
 pub use latency::{LatencyTracker, ReplicaRank, SpeculativeRetryPolicy};
 pub use metrics::ReadMetrics;
 pub use plan::ScanRange;
-pub(crate) use point::PLAIN_PAGE_BYTES_MAX;
+pub use point::PLAIN_PAGE_BYTES_MAX;
 pub(crate) use probe::Verification;
 pub use replicated::ReplicatedRead;
-pub use source::{Read, ReadParams, ResumePoint, remove_filter_for_paxos};
+pub use source::{QuorumPages, Read, ReadParams, ResumePoint, SerialReader};
 pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished, pool_error};
 
 /// Node services used by replicated reads.

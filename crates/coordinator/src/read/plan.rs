@@ -297,7 +297,7 @@ impl Coordinator {
     }
 
     /// Orders the voters of a Paxos round: this node first, then like the replicas of a read.
-    pub(crate) fn sort_voters(&self, placement: &Placement, voters: &mut [NodeIndex], token: i64) {
+    pub fn sort_voters(&self, placement: &Placement, voters: &mut [NodeIndex], token: i64) {
         let now = self.clock.monotonic();
         voters.sort_by_cached_key(|index| {
             let node = placement.node(*index)?;

@@ -31,7 +31,7 @@ use super::{
 use crate::requests::Coordinator;
 
 /// Emitting a larger page may exceed the budget, so the executor schedules it.
-pub(crate) const PLAIN_PAGE_BYTES_MAX: usize = 8 << 10;
+pub const PLAIN_PAGE_BYTES_MAX: usize = 8 << 10;
 /// A request's tag is the index of its replica in [`PointPlan::nodes`].
 const LOCAL_TAG: u32 = 0;
 

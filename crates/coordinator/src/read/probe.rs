@@ -171,7 +171,7 @@ impl ReadServices {
     }
 
     /// Returns a node's rank by what this coordinator observes and what the node gossips.
-    pub(crate) fn rank(&self, host_id: &HostId, now: Duration) -> ReplicaRank {
+    pub fn rank(&self, host_id: &HostId, now: Duration) -> ReplicaRank {
         let mut rank = self.latencies.rank(host_id, now);
         let conditions = self.locator.conditions(host_id);
         if conditions.impairs_reads() {

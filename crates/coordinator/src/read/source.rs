@@ -5,38 +5,31 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, Failures, ResponseCounts, failure_reason};
-use futures_util::future::try_join_all;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::failure::describe_failures;
-use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId};
-use helenus_storage::replica::{PagingPosition, ReplicaCommand, ScanCounts};
+use helenus_storage::replica::{PagingPosition, ScanCounts};
 use helenus_storage::{
     BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker, RowSelection, Sink,
 };
 use helenus_telemetry::Span;
 
-use super::context::page_work_max;
 use super::plan::{ReadPlan, Route, parse_speculation};
 use super::point::PointRead;
 use super::snapshot::Snapshot;
-use super::{Planner, ReadOptions, ReplicaCandidates, ReplicatedRead, Subread};
-use crate::paxos::message::Partition;
-use crate::paxos::{Proposer, QuorumPages, TransactionKind};
+use super::{Planner, ReadOptions, ReadReplica, ReplicaCandidates, ReplicatedRead, Subread};
 use crate::requests::Coordinator;
+use crate::selection::SelectedRows;
 use crate::views::ViewRead;
 
 /// The size of a replica page for an expensive request, which evaluates a whole page without
 /// yielding.
 const EXPENSIVE_PAGE_ROWS: u64 = 64;
-
-/// Maximum number of partitions of one serial read whose Paxos rounds run at a time.
-const CONCURRENT_SERIAL_READS_MAX: usize = 32;
 
 /// Parameters of a client read.
 #[derive(Debug, Clone, Copy)]
@@ -59,7 +52,26 @@ pub struct ReadParams<'a> {
 }
 
 impl ReadParams<'_> {
-    fn paging_position(&self, command: &ReadCommand) -> Option<PagingPosition> {
+    /// Adapts the page size to the request, before its read is planned.
+    ///
+    /// # Errors
+    ///
+    /// Fails only under an injected fault.
+    #[inline]
+    pub fn admit(&mut self, context: &RequestContext) -> Result<()> {
+        if context.is_expensive() {
+            self.rows_hint = self.rows_hint.min(EXPENSIVE_PAGE_ROWS);
+        }
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::RejectReads.is_active() {
+            return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
+        }
+        Ok(())
+    }
+
+    /// Returns the position at which the replicas resume `command`, unless this is its first page.
+    #[inline]
+    pub fn paging_position(&self, command: &ReadCommand) -> Option<PagingPosition> {
         let ResumePoint { key, position, rows_returned } = self.resume_point?;
         Some(PagingPosition::after_row(key.clone(), position, command.reversed, rows_returned))
     }
@@ -76,6 +88,41 @@ pub struct ResumePoint<'a> {
     pub rows_returned: u32,
 }
 
+/// The first pages of a read, from a quorum of replicas. Together they contain every value that was
+/// chosen before the read.
+pub struct QuorumPages {
+    /// The metadata epoch at which the replicas were selected.
+    pub placement_epoch: u64,
+    /// The replicas that returned `pages`, followed by the other candidates for later pages.
+    pub replicas: Vec<ReadReplica>,
+    /// One page from each replica of the quorum.
+    pub pages: Vec<Slice>,
+}
+
+impl QuorumPages {
+    /// Returns whether the replicas agree.
+    #[inline]
+    pub fn are_equal(&self) -> bool {
+        self.pages.windows(2).all(|pair| pair[0] == pair[1])
+    }
+}
+
+/// Runs the reads at a serial level that the coordinator starts itself: those of a view's base rows.
+pub trait SerialReader: Send + Sync {
+    /// Like [`Coordinator::read`], but linearizable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few replicas of some partition are up.
+    fn read_serial(
+        self: Arc<Self>,
+        context: &RequestContext,
+        keyspace: KeyspaceId,
+        command: ReadCommand,
+        params: ReadParams<'_>,
+    ) -> Result<Read>;
+}
+
 /// A read in progress.
 ///
 /// [`Self::try_read`] never blocks. If it cannot finish, pass the read to
@@ -85,7 +132,7 @@ pub struct Read {
     consistency: Consistency,
     command: ReadCommand,
     source: Source,
-    /// A failure of [`Read::fetch`] or of a Paxos round, which the next [`Read::try_read`] reports.
+    /// A failure of [`Read::fetch`] or of a deferred read, which the next [`Read::try_read`] reports.
     pending_error: Option<Error>,
     /// Covers a local read, until it is dropped.
     _span: Option<Span>,
@@ -95,8 +142,8 @@ enum Source {
     Local(Cursor),
     Point(PointRead),
     Replicas(Box<ReplicatedRead>),
-    /// A serial read that waits for its Paxos rounds.
-    Paxos(BoxFuture<'static, Result<Source>>),
+    /// A read that is planned once a future completes, such as the rounds of a serial read.
+    Deferred(BoxFuture<'static, Result<Read>>),
     /// The rows that a read-only transaction has returned.
     Snapshot(Box<Snapshot>),
     /// A materialized view, which consists of further reads.
@@ -104,17 +151,42 @@ enum Source {
 }
 
 impl Read {
+    #[inline]
+    fn new(
+        keyspace: KeyspaceId,
+        consistency: Consistency,
+        command: ReadCommand,
+        source: Source,
+    ) -> Read {
+        Read { keyspace, consistency, command, source, pending_error: None, _span: None }
+    }
+
     /// Creates a read of this node's data only.
-    pub(crate) fn local(keyspace: KeyspaceId, command: ReadCommand) -> Read {
+    #[inline]
+    pub fn local(keyspace: KeyspaceId, command: ReadCommand) -> Read {
         let source = Source::Local(Cursor::new(&command));
-        Read {
-            keyspace,
-            consistency: Consistency::One,
-            command,
-            source,
-            pending_error: None,
-            _span: None,
-        }
+        Read::new(keyspace, Consistency::One, command, source)
+    }
+
+    /// Creates a read that waits for `read`, which must be of the same `command`, and continues as it.
+    #[inline]
+    pub fn deferred(
+        keyspace: KeyspaceId,
+        consistency: Consistency,
+        command: ReadCommand,
+        read: BoxFuture<'static, Result<Read>>,
+    ) -> Read {
+        Read::new(keyspace, consistency, command, Source::Deferred(read))
+    }
+
+    /// Creates a read that emits `rows`, which have one query for each key of `command`.
+    pub fn snapshot(
+        keyspace: KeyspaceId,
+        consistency: Consistency,
+        command: ReadCommand,
+        rows: SelectedRows,
+    ) -> Read {
+        Read::new(keyspace, consistency, command, Source::Snapshot(Box::new(Snapshot::new(rows))))
     }
 
     /// Wraps the read of a materialized view.
@@ -124,8 +196,7 @@ impl Read {
         command: ReadCommand,
         read: Box<ViewRead>,
     ) -> Read {
-        let source = Source::View(read);
-        Read { keyspace, consistency, command, source, pending_error: None, _span: None }
+        Read::new(keyspace, consistency, command, Source::View(read))
     }
 
     /// Passes live rows to `sink`. Returns `Pending` if replica responses are outstanding.
@@ -163,7 +234,7 @@ impl Read {
                 let status = read.try_read(sink, budget);
                 status.map_err(|error| error.into_error(self.consistency))
             }
-            Source::Paxos(_) => Ok(Poll::Pending),
+            Source::Deferred(_) => Ok(Poll::Pending),
             Source::Snapshot(rows) => rows.emit(&self.command, sink, budget).map(Poll::Ready),
             Source::View(read) => read.try_read(&self.command, sink, budget),
         }
@@ -176,10 +247,11 @@ impl Read {
             Source::Point(read) => read.readable().await,
             Source::Replicas(read) => read.readable().await,
             Source::View(read) => read.readable().await,
-            Source::Paxos(rounds) => match rounds.await {
-                Ok(source) => self.source = source,
+            Source::Deferred(rounds) => match rounds.await {
+                Ok(read) => self.source = read.source,
                 Err(error) => {
-                    self.source = Source::Paxos(Box::pin(std::future::ready(Err(error.clone()))));
+                    self.source =
+                        Source::Deferred(Box::pin(std::future::ready(Err(error.clone()))));
                     self.pending_error = Some(error);
                 }
             },
@@ -206,7 +278,9 @@ impl Read {
         self.command.table
     }
 
-    pub(crate) fn into_command(self) -> ReadCommand {
+    /// Ends the read, and returns its command.
+    #[inline]
+    pub fn into_command(self) -> ReadCommand {
         self.command
     }
 
@@ -217,7 +291,7 @@ impl Read {
             Source::Local(cursor) => cursor.threshold_tombstones(),
             Source::Point(read) => read.stats.tombstones,
             Source::Replicas(read) => read.tombstones(),
-            Source::Paxos(_) => 0,
+            Source::Deferred(_) => 0,
             Source::Snapshot(snapshot) => snapshot.rows.tombstones_per_read_max,
             Source::View(read) => read.tombstones(),
         }
@@ -229,7 +303,7 @@ impl Read {
             Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
             Source::Point(read) => read.stats.scanned,
             Source::Replicas(read) => read.scanned(),
-            Source::Paxos(_) => ScanCounts::default(),
+            Source::Deferred(_) => ScanCounts::default(),
             Source::Snapshot(snapshot) => {
                 ScanCounts { rows: 0, tombstones: snapshot.rows.tombstones }
             }
@@ -249,7 +323,7 @@ impl Read {
             Source::Local(cursor) => cursor.pause(),
             Source::Point(read) => read.should_pause = true,
             Source::Replicas(read) => read.pause(),
-            Source::Paxos(_) | Source::Snapshot(_) => {}
+            Source::Deferred(_) | Source::Snapshot(_) => {}
             Source::View(read) => read.pause(),
         }
     }
@@ -260,7 +334,7 @@ impl Read {
         let paused_at = match &self.source {
             Source::Local(cursor) => cursor.paused_at()?,
             Source::Replicas(read) => read.paused_at()?.clone(),
-            Source::Point(_) | Source::Paxos(_) | Source::Snapshot(_) => return None,
+            Source::Point(_) | Source::Deferred(_) | Source::Snapshot(_) => return None,
             Source::View(read) => return read.paused_at(),
         };
         let position = paused_at.last_position(self.command.reversed);
@@ -273,7 +347,7 @@ impl Read {
         match &self.source {
             Source::Local(_) => true,
             Source::View(read) => read.is_local(),
-            Source::Point(_) | Source::Replicas(_) | Source::Paxos(_) | Source::Snapshot(_) => {
+            Source::Point(_) | Source::Replicas(_) | Source::Deferred(_) | Source::Snapshot(_) => {
                 false
             }
         }
@@ -284,7 +358,9 @@ impl Read {
         match &self.source {
             Source::Replicas(read) => read.has_continued(),
             Source::View(read) => read.has_continued(),
-            Source::Local(_) | Source::Point(_) | Source::Paxos(_) | Source::Snapshot(_) => false,
+            Source::Local(_) | Source::Point(_) | Source::Deferred(_) | Source::Snapshot(_) => {
+                false
+            }
         }
     }
 
@@ -294,7 +370,7 @@ impl Read {
             Source::Local(cursor) => cursor.reset_tombstone_count(),
             Source::Point(read) => read.stats.tombstones = 0,
             Source::Replicas(read) => read.begin_page(),
-            Source::Paxos(_) => {}
+            Source::Deferred(_) => {}
             Source::Snapshot(snapshot) => snapshot.rows.tombstones_per_read_max = 0,
             Source::View(read) => read.begin_page(),
         }
@@ -306,7 +382,7 @@ impl Read {
             Source::Local(cursor) => cursor.newest_log_position(),
             Source::Point(read) => read.stats.newest_position,
             Source::Replicas(read) => read.hold_until(),
-            Source::Paxos(_) => LogPosition::START,
+            Source::Deferred(_) => LogPosition::START,
             Source::Snapshot(rows) => rows.newest_position(),
             Source::View(read) => read.newest_position(),
         }
@@ -318,25 +394,18 @@ impl Read {
             Source::Local(cursor) => cursor.partition(),
             Source::Point(_) => self.command.partitions.keys().first(),
             Source::Replicas(read) => read.partition(),
-            Source::Paxos(_) => None,
+            Source::Deferred(_) => None,
             Source::Snapshot(rows) => rows.partition(&self.command),
             Source::View(read) => read.partition(),
         }
     }
 }
 
-/// The pages of a Paxos round are reconciled as they are, so they must be unfiltered.
-#[inline]
-pub fn remove_filter_for_paxos(command: &mut ReadCommand, consistency: Consistency) {
-    if consistency.is_serial() && matches!(command.partitions, Partitions::Single(_)) {
-        command.selection = RowSelection::All;
-    }
-}
-
 impl Coordinator {
     /// Plans a read. No request is sent before the first call to [`Read::try_read`].
     ///
-    /// It yields the stored rows, so those of a materialized view need [`Self::read_view`].
+    /// It yields the stored rows, so those of a materialized view need [`Self::read_view`]. It
+    /// runs no Paxos round: a serial level only selects the quorum. See [`SerialReader`].
     ///
     /// # Errors
     ///
@@ -345,31 +414,10 @@ impl Coordinator {
         self: &Arc<Self>,
         context: &RequestContext,
         keyspace: KeyspaceId,
-        mut command: ReadCommand,
+        command: ReadCommand,
         mut params: ReadParams<'_>,
     ) -> Result<Read> {
-        if context.is_expensive() {
-            params.rows_hint = params.rows_hint.min(EXPENSIVE_PAGE_ROWS);
-        }
-        #[cfg(feature = "fault-injection")]
-        if InjectedFault::RejectReads.is_active() {
-            return Err(Error::new(ErrorKind::Bootstrapping, "injected fault"));
-        }
-        remove_filter_for_paxos(&mut command, params.consistency);
-        if params.consistency.is_serial()
-            && let Some(rounds) = self.start_serial_read(context, keyspace, &command, params)
-        {
-            let consistency = params.consistency;
-            let source = Source::Paxos(rounds);
-            return Ok(Read {
-                keyspace,
-                consistency,
-                command,
-                source,
-                pending_error: None,
-                _span: None,
-            });
-        }
+        params.admit(context)?;
         let mut span = None;
         let source = match self.plan_read(keyspace, &command, &params, context.trace.is_some())? {
             Route::Point(plan) => Source::Point(PointRead::new(self, context, &params, plan)),
@@ -420,154 +468,44 @@ impl Coordinator {
             let from = params.paging_position(&command);
             let tracker = ReadTracker::default();
             let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
-            let source = Source::Replicas(read);
-            return Ok(Read {
-                keyspace,
-                consistency,
-                command,
-                source,
-                pending_error: None,
-                _span: None,
-            });
+            return Ok(Read::new(keyspace, consistency, command, Source::Replicas(read)));
         }
         self.read(context, keyspace, command, params)
     }
 
-    /// Returns the Paxos rounds of a serial read, or `None` if it needs none. As in Cassandra, a
-    /// range read at a serial level is an ordinary quorum read.
-    fn start_serial_read(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        keyspace: KeyspaceId,
-        command: &ReadCommand,
-        params: ReadParams<'_>,
-    ) -> Option<BoxFuture<'static, Result<Source>>> {
-        let table = command.table;
-        let partitions = command.partitions.keys().iter();
-        let mut partitions: Vec<Partition> =
-            partitions.map(|key| Partition { keyspace, table, key: key.clone() }).collect();
-        let is_transactional = self.metadata.state().are_transactions_enabled(table);
-        let wants_snapshot =
-            is_transactional && partitions.len() > 1 && params.resume_point.is_none();
-        // A transaction that skips Paxos holds these locks until all its writes are readable.
-        let mut locked = Vec::new();
-        if is_transactional {
-            locked.extend(partitions.iter().map(Partition::lock_key));
-            locked.retain(|key| self.locks.is_locked(*key));
-        }
-        partitions.retain(|partition| !self.can_skip_paxos(partition));
-        if partitions.is_empty() && locked.is_empty() && !wants_snapshot {
-            return None;
-        }
-        let coordinator = self.clone();
-        let context = context.clone();
-        let command = command.clone();
-        let from = params.paging_position(&command);
-        let resume_point = params
-            .resume_point
-            .map(|point| (point.key.clone(), point.position.cloned(), point.rows_returned));
-        let speculative_retry = params.speculative_retry.to_owned();
-        let ReadParams { consistency, rows_hint, yield_per_page, .. } = params;
-        Some(Box::pin(async move {
-            let params = ReadParams {
-                consistency,
-                speculative_retry: &speculative_retry,
-                read_repair: ReadRepair::Blocking,
-                resume_point: None,
-                rows_hint,
-                yield_per_page,
-                deferred: false,
-            };
-            if wants_snapshot
-                && let Some(rows) =
-                    Snapshot::read(&coordinator, &context, keyspace, &command).await?
-            {
-                return Ok(Source::Snapshot(rows));
-            }
-            for key in locked {
-                drop(coordinator.locks.lock(&[key]).await);
-            }
-            if partitions.is_empty() {
-                let resume_point = resume_point.as_ref().map(|(key, position, rows_returned)| {
-                    ResumePoint { key, position: position.as_ref(), rows_returned: *rows_returned }
-                });
-                let params =
-                    ReadParams { consistency: Consistency::Quorum, resume_point, ..params };
-                return Ok(coordinator.read(&context, keyspace, command, params)?.source);
-            }
-            let proposer = |partition| {
-                Proposer::new(&coordinator, &context, partition, consistency, TransactionKind::Read)
-            };
-            if let Partitions::Single(_) = command.partitions
-                && let Some(partition) = partitions.pop()
-            {
-                let first_page = ReplicaCommand {
-                    read: command.clone(),
-                    resume_from: from.clone(),
-                    rows_max: rows_hint.max(1),
-                    bytes_max: PAGE_BYTES_MAX,
-                    work_max: page_work_max(context.timeout_or(coordinator.timeouts.read)),
-                };
-                let pages = proposer(partition).read(Some(first_page)).await?;
-                return coordinator
-                    .continue_from_pages(&context, keyspace, &command, from, params, pages)
-                    .map(Source::Replicas);
-            }
-            // Once the latest value of each partition is on a quorum, a quorum read returns it.
-            for chunk in partitions.chunks(CONCURRENT_SERIAL_READS_MAX) {
-                try_join_all(chunk.iter().map(|partition| proposer(partition.clone()).read(None)))
-                    .await?;
-            }
-            let (subreads, epoch) =
-                coordinator.plan(keyspace, consistency, vec![command.clone()])?;
-            let plan = ReadPlan { keyspace, subreads, epoch };
-            let tracker = ReadTracker::default();
-            let read =
-                coordinator.replicated_read(&context, &command, from, params, plan, tracker)?;
-            Ok(Source::Replicas(read))
-        }))
-    }
-
-    /// Creates the read of one partition whose first pages a Paxos round has returned.
-    pub(crate) fn read_pages(
+    /// Like [`Self::read`], but always contacts replicas. With `first_pages`, it continues the read of
+    /// one partition that has returned them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if too few replicas of some partition are up, or if a page is malformed.
+    pub fn read_replicas(
         self: &Arc<Self>,
         context: &RequestContext,
         keyspace: KeyspaceId,
         command: ReadCommand,
         params: ReadParams<'_>,
-        pages: QuorumPages,
+        first_pages: Option<QuorumPages>,
     ) -> Result<Read> {
-        let read = self.continue_from_pages(context, keyspace, &command, None, params, pages)?;
-        let source = Source::Replicas(read);
-        Ok(Read {
-            keyspace,
-            consistency: params.consistency,
-            command,
-            source,
-            pending_error: None,
-            _span: None,
-        })
-    }
-
-    fn continue_from_pages(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        keyspace: KeyspaceId,
-        command: &ReadCommand,
-        from: Option<PagingPosition>,
-        params: ReadParams<'_>,
-        QuorumPages { placement_epoch: epoch, replicas, pages }: QuorumPages,
-    ) -> Result<Box<ReplicatedRead>> {
-        let contacts = ReplicaCandidates { replicas, block_for: pages.len() };
-        let plan = ReadPlan {
-            keyspace,
-            subreads: vec![Subread { command: command.clone(), contacts }],
-            epoch,
+        let consistency = params.consistency;
+        let (subreads, epoch, pages) = match first_pages {
+            Some(QuorumPages { placement_epoch, replicas, pages }) => {
+                let contacts = ReplicaCandidates { replicas, block_for: pages.len() };
+                (vec![Subread { command: command.clone(), contacts }], placement_epoch, Some(pages))
+            }
+            None => {
+                let (subreads, epoch) = self.plan(keyspace, consistency, vec![command.clone()])?;
+                (subreads, epoch, None)
+            }
         };
-        let mut read =
-            self.replicated_read(context, command, from, params, plan, ReadTracker::default())?;
-        read.add_first_pages(pages).map_err(|error| error.into_error(params.consistency))?;
-        Ok(read)
+        let plan = ReadPlan { keyspace, subreads, epoch };
+        let from = params.paging_position(&command);
+        let tracker = ReadTracker::default();
+        let mut read = self.replicated_read(context, &command, from, params, plan, tracker)?;
+        if let Some(pages) = pages {
+            read.add_first_pages(pages).map_err(|error| error.into_error(consistency))?;
+        }
+        Ok(Read::new(keyspace, consistency, command, Source::Replicas(read)))
     }
 
     /// Continues a local read that failed or needs disk I/O as a replicated one, so that another

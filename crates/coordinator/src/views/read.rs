@@ -29,7 +29,7 @@ use super::aliases::KeyAliases;
 use super::base_read::{BaseRead, BaseReadOptions, BaseRows, ResolvedPointer, with_key_column};
 use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerRead, ViewPosition};
 use super::reader::ViewReader;
-use crate::read::{Read, ReadParams, is_finished};
+use crate::read::{Read, ReadParams, SerialReader, is_finished};
 use crate::requests::Coordinator;
 
 /// The size of the buffered base rows, which one row may exceed.
@@ -100,7 +100,7 @@ impl Coordinator {
     /// [`Self::read`] of a view yields its pointers instead.
     ///
     /// At a serial level, a read of listed partitions completes the transactions in progress on the
-    /// base rows that it fetches.
+    /// base rows that it fetches, through `serial_reader`.
     ///
     /// # Errors
     ///
@@ -113,6 +113,7 @@ impl Coordinator {
         keyspace: KeyspaceId,
         mut command: ReadCommand,
         params: ReadParams<'_>,
+        serial_reader: &Arc<impl SerialReader + 'static>,
     ) -> Result<Read> {
         let state = self.metadata.borrow_state();
         let mapping = state.schema.view_mapping(command.table).ok_or_else(view_dropped)?;
@@ -133,6 +134,7 @@ impl Coordinator {
             keyspace,
             consistency: params.consistency,
             read_repair: params.read_repair,
+            serial_reader: params.consistency.is_serial().then(|| serial_reader.clone() as _),
             is_sweep: false,
         };
         let aliases = KeyAliases::translate(mapping, &mut command.partitions)?;

@@ -11,7 +11,7 @@ use helenus_storage::model::KeyspaceId;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::{Counter, Registry};
 
-use crate::read::{Read, ReadParams};
+use crate::read::{Read, ReadParams, SerialReader};
 use crate::requests::Coordinator;
 
 /// Metrics of the clients' reads of materialized views.
@@ -47,6 +47,8 @@ pub(super) struct ViewReader {
     pub(super) mapping: Arc<ViewMapping>,
     pub(super) keyspace: KeyspaceId,
     pub(super) consistency: Consistency,
+    /// Present if `consistency` is serial.
+    pub(super) serial_reader: Option<Arc<dyn SerialReader>>,
     /// Whether stale replicas of the pointers are updated.
     pub(super) read_repair: ReadRepair,
     /// Whether the reads serve a sweep rather than a client.
@@ -59,6 +61,10 @@ impl ViewReader {
         let ViewReader { coordinator, request, keyspace, .. } = self;
         if self.is_sweep {
             return coordinator.read_existing_replicas(request, *keyspace, command, params);
+        }
+        if let Some(reader) = self.serial_reader.as_ref().filter(|_| params.consistency.is_serial())
+        {
+            return reader.clone().read_serial(request, *keyspace, command, params);
         }
         coordinator.read(request, *keyspace, command, params)
     }

@@ -148,6 +148,7 @@ impl Coordinator {
             keyspace: keyspace.id,
             consistency,
             read_repair: ReadRepair::Blocking,
+            serial_reader: None,
             is_sweep: true,
         }))
     }

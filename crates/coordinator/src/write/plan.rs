@@ -110,7 +110,7 @@ impl Coordinator {
 
     /// Checks that enough replicas are up for all `records` and returns the write's initial
     /// response counts.
-    pub(crate) fn check_replicas(
+    pub fn check_replicas(
         &self,
         state: &Arc<ClusterState>,
         records: &[&[u8]],
@@ -162,7 +162,7 @@ impl Coordinator {
     }
 
     /// Returns the response counts of a write with no acknowledgements under the current ring.
-    pub(crate) fn initial_response_counts(
+    pub fn initial_response_counts(
         &self,
         records: &[&[u8]],
         consistency: Consistency,

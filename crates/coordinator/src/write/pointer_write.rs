@@ -209,7 +209,7 @@ impl Coordinator {
     /// # Errors
     ///
     /// Fails like a write of the pointers, unless their view has been dropped.
-    pub(crate) async fn write_pointers(
+    pub async fn write_pointers(
         self: &Arc<Self>,
         context: &RequestContext,
         records: &[&[u8]],

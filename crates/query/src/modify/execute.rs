@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
-use helenus_coordinator::{ReadSelection, UpdateParams, UpdateStart, WriteOptions};
+use helenus_coordinator::{ReadSelection, UpdateOutcome, UpdateParams, UpdateStart, WriteOptions};
 use helenus_request::error::{Error, Result};
 use helenus_storage::Budget;
 
@@ -263,27 +263,21 @@ impl WriteRequest<'_> {
         let Request { services, context, .. } = *self.request;
         let (selection, update) = self.bind_update(write_type)?;
         self.sample_selection(&selection);
-        let coordinator = &services.coordinator;
         let params = self.update_params(write_type);
-        let update_start = if write_type == WriteType::Cas {
-            coordinator.cas(
-                context,
-                selection,
-                update,
-                params,
-                self.serial_consistency(),
-                budget,
-            )?
-        } else {
-            coordinator.update(context, selection, update, params, budget)?
-        };
-        self.respond_or_defer(update_start, writer)
+        if write_type == WriteType::Cas {
+            let serial = self.serial_consistency();
+            let start = services.paxos.cas(context, selection, update, params, serial, budget)?;
+            return self.respond_or_defer(start, RemainingWork::Cas, writer);
+        }
+        let start = services.coordinator.update(context, selection, update, params, budget)?;
+        self.respond_or_defer(start, RemainingWork::Update, writer)
     }
 
     #[inline]
-    pub(super) fn respond_or_defer(
+    pub(super) fn respond_or_defer<P>(
         &self,
-        update_start: UpdateStart<Modification>,
+        update_start: UpdateStart<UpdateOutcome<Modification>, P>,
+        defer: impl FnOnce(Box<P>) -> RemainingWork,
         writer: &mut ResponseWriter<'_>,
     ) -> Result<Execution> {
         let context = self.request.context;
@@ -292,7 +286,7 @@ impl WriteRequest<'_> {
                 let (write, read_position) = Modification::respond(updated, context, writer)?;
                 Execution::from_write(write, read_position)
             }
-            UpdateStart::Deferred(update) => Execution::deferred(RemainingWork::Update(update)),
+            UpdateStart::Deferred(update) => Execution::deferred(defer(update)),
         })
     }
 }

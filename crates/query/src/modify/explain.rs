@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
-use helenus_coordinator::paxos::message::Partition;
-use helenus_coordinator::{
-    ReadSelection, TRANSACTION_PARTITIONS_MAX, WriteOptions, transaction_commit_level,
-};
+use helenus_consensus::message::TRANSACTION_PARTITIONS_MAX;
+use helenus_consensus::transaction_commit_level;
+use helenus_coordinator::{Partition, ReadSelection, WriteOptions};
 use helenus_replica::storage_error;
 use helenus_request::error::Result;
 use helenus_schema::Table;
@@ -65,7 +64,8 @@ impl WriteRequest<'_> {
                 out.push("read", "the conditions are tested on the stored rows before the write");
                 let partition =
                     Partition { keyspace: *keyspace, table: table.id, key: key.clone() };
-                let quorum = coordinator.explain_paxos(&partition, self.serial_consistency());
+                let quorum =
+                    self.request.services.paxos.explain(&partition, self.serial_consistency());
                 if let Some(quorum) = out.if_available(quorum)? {
                     out.push_paxos(self.serial_consistency(), quorum);
                 }
@@ -114,8 +114,7 @@ impl WriteRequest<'_> {
         out.push("read", "the table is transactional, so the stored rows are read first");
         if let Some(((keyspace, key), table)) = partitions.first_key_value() {
             let partition = Partition { keyspace: *keyspace, table: table.id, key: key.clone() };
-            let coordinator = &self.request.services.coordinator;
-            let quorum = coordinator.explain_paxos(&partition, Consistency::Serial);
+            let quorum = self.request.services.paxos.explain(&partition, Consistency::Serial);
             if let Some(quorum) = out.if_available(quorum)? {
                 out.push_paxos(Consistency::Serial, quorum);
             }

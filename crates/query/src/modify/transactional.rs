@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter, WriteType};
+use helenus_consensus::{Paxos, TransactionAccess, TransactionRequest, transaction_commit_level};
 use helenus_coordinator::{
-    Coordinator, ReadSelection, SelectedRows, TransactionAccess, TransactionRequest, Update,
-    UpdateOutcome, UpdateParams, WriteOptions, transaction_commit_level,
+    ReadSelection, SelectedRows, Update, UpdateOutcome, UpdateParams, WriteOptions,
 };
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
@@ -83,11 +83,10 @@ impl WriteRequest<'_> {
             });
             return Ok(Some(Execution::deferred(RemainingWork::TransactionalBatch(batch))));
         }
-        let coordinator = &self.request.services.coordinator;
+        let paxos = &self.request.services.paxos;
         let context = self.request.context;
-        let start =
-            coordinator.cas(context, selection, update, params, Consistency::Serial, budget)?;
-        self.respond_or_defer(start, writer).map(Some)
+        let start = paxos.cas(context, selection, update, params, Consistency::Serial, budget)?;
+        self.respond_or_defer(start, RemainingWork::Cas, writer).map(Some)
     }
 
     fn transactional_params(&self) -> UpdateParams {
@@ -121,16 +120,16 @@ impl TransactionalBatch {
     /// without the elements to remove, may leave none. The rest is then an ordinary batch.
     pub(crate) async fn complete(
         self: Box<Self>,
-        coordinator: &Arc<Coordinator>,
+        paxos: &Arc<Paxos>,
         context: &RequestContext,
     ) -> Result<UpdateOutcome<Modification>> {
-        let outcome = coordinator.transact(context, self.request).await?;
+        let outcome = paxos.transact(context, self.request).await?;
         let UpdateOutcome { update, rows, output: (output, plain_mutations), mut write } = outcome;
         if !plain_mutations.is_empty() {
             let records: Vec<&[u8]> = plain_mutations.iter().map(Vec::as_slice).collect();
             let UpdateParams { consistency, write_type, .. } = self.plain_params;
             let options = WriteOptions::new(consistency, write_type, records.len());
-            write = coordinator.write(context, &records, self.epoch, options);
+            write = paxos.coordinator.write(context, &records, self.epoch, options);
         }
         Ok(UpdateOutcome { update: update.statements, rows, output, write })
     }

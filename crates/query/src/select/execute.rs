@@ -164,7 +164,16 @@ impl SelectPlan {
         params: ReadParams<'_>,
     ) -> Result<Read> {
         if self.table.is_view() {
-            return services.coordinator.read_view(context, keyspace, command, params);
+            return services.coordinator.read_view(
+                context,
+                keyspace,
+                command,
+                params,
+                &services.paxos,
+            );
+        }
+        if params.consistency.is_serial() {
+            return services.paxos.read(context, keyspace, command, params);
         }
         services.coordinator.read(context, keyspace, command, params)
     }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::ResponseWriter;
 use helenus_cluster::placement::Placement;
-use helenus_coordinator::paxos::message::Partition;
-use helenus_coordinator::read::{ReadReplica, remove_filter_for_paxos};
+use helenus_consensus::remove_filter_for_paxos;
+use helenus_coordinator::Partition;
+use helenus_coordinator::read::ReadReplica;
 use helenus_request::error::Result;
 use helenus_schema::TableSource;
 use helenus_storage::index::Similarity;
@@ -182,7 +183,7 @@ impl SelectExplainer<'_> {
             && let Some(key) = command.partitions.keys().first()
         {
             let partition = Partition { keyspace, table: command.table, key: key.clone() };
-            let quorum = coordinator.explain_paxos(&partition, consistency);
+            let quorum = self.request.services.paxos.explain(&partition, consistency);
             let Some(quorum) = out.if_available(quorum)? else { return Ok(()) };
             out.push_paxos(consistency, quorum);
             if !quorum.is_only_voter {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter};
-use helenus_coordinator::{ReadSelection, SelectedRows, TRANSACTION_PARTITIONS_MAX};
+use helenus_consensus::message::TRANSACTION_PARTITIONS_MAX;
+use helenus_coordinator::{ReadSelection, SelectedRows};
 use helenus_platform::meter::Meter;
 use helenus_replica::storage_error;
 use helenus_request::error::{Error, Result};

@@ -28,8 +28,8 @@ use helenus_cluster::members::{FEATURE_LEVEL, Member, MemberState};
 use helenus_cluster::metadata::{Applier, Metadata, MetadataContext};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::{AlwaysUp, NoTransport};
+use helenus_consensus::Paxos;
 use helenus_coordinator::config::Timeouts;
-use helenus_coordinator::paxos::Paxos;
 use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::views::ViewReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, LocalCounterId, TimestampGenerator};
@@ -179,11 +179,6 @@ impl TestNode {
         let counter_id = CounterId { host: [9; 16], generation: 1 };
         let replica = helenus_replica::LocalReplica::new(engine, metadata.clone());
         let coordinator_services = CoordinatorServices {
-            paxos: Arc::new(Paxos::open(
-                replica.clone(),
-                shared_clock.clone(),
-                &Default::default(),
-            )),
             write_queue: WriteWaitQueue::for_clients(
                 replica.clone(),
                 shared_clock.clone(),
@@ -202,7 +197,8 @@ impl TestNode {
         };
         let locator = coordinator_services.locator.clone();
         let workers = coordinator_services.workers.clone();
-        let coordinator = Coordinator::new(coordinator_services, Timeouts::default(), None);
+        let coordinator =
+            Arc::new(Coordinator::new(coordinator_services, Timeouts::default(), None));
         let hash_pool = helenus_auth::HashPool::new(
             Arc::new(runtime.clone()),
             shared_clock.clone(),
@@ -215,7 +211,8 @@ impl TestNode {
             partitions: Arc::new(helenus_workload_stats::PartitionSampler::new(
                 shared_clock.clone(),
             )),
-            coordinator: Arc::new(coordinator),
+            paxos: Arc::new(Paxos::open(coordinator.clone(), &Default::default())),
+            coordinator,
             replica,
             locator,
             internode: None,

@@ -11,9 +11,9 @@ use cql_lite::wire::{
     BoundValue, EncodedColumns, ProtocolVersion, RESPONSE_BYTES_MAX, ResponseWriter, WriteType,
 };
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
+use helenus_consensus::{Paxos, TransactionAccess, TransactionRequest};
 use helenus_coordinator::{
-    Coordinator, ReadSelection, SelectedRows, TransactionAccess, TransactionRequest, Update,
-    UpdateOutcome, UpdateParams, WriteStart,
+    ReadSelection, SelectedRows, Update, UpdateOutcome, UpdateParams, WriteStart,
 };
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_platform::runtime::block_in_place;
@@ -133,11 +133,11 @@ impl PendingTransaction {
     /// write and the newest commit log position that was read.
     pub(crate) async fn complete(
         self: Box<Self>,
-        coordinator: &Arc<Coordinator>,
+        paxos: &Arc<Paxos>,
         context: &RequestContext,
         output: &mut impl DeferredOutput,
     ) -> Result<(WriteStart, Option<LogPosition>)> {
-        let outcome = coordinator.transact(context, self.0).await?;
+        let outcome = paxos.transact(context, self.0).await?;
         let UpdateOutcome { update, rows, output: evaluation, write } = outcome;
         let respond =
             |writer: &mut ResponseWriter<'_>| update.respond(&rows, evaluation, context, writer);

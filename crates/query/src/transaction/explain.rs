@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ResponseWriter};
-use helenus_coordinator::paxos::message::Partition;
-use helenus_coordinator::{TRANSACTION_PARTITIONS_MAX, transaction_commit_level};
+use helenus_consensus::message::TRANSACTION_PARTITIONS_MAX;
+use helenus_consensus::transaction_commit_level;
+use helenus_coordinator::Partition;
 use helenus_request::error::Result;
 use helenus_schema::Table;
 use helenus_storage::model::{PartitionKey, TableId};
@@ -116,7 +117,7 @@ fn push_partitions(
         }
         let keyspace = request.keyspace_id(table)?;
         let partition = Partition { keyspace, table: *id, key: PartitionKey::clone(key) };
-        let quorum = request.services.coordinator.explain_paxos(&partition, Consistency::Serial);
+        let quorum = request.services.paxos.explain(&partition, Consistency::Serial);
         let Some(quorum) = out.if_available(quorum)? else { return Ok(()) };
         quorums.push(quorum);
     }

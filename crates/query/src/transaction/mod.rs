@@ -1,4 +1,4 @@
-//! `BEGIN TRANSACTION`: compiles a transaction to a plan, and runs it on `Coordinator::transact`.
+//! `BEGIN TRANSACTION`: compiles a transaction to a plan, and runs it on `Paxos::transact`.
 //!
 //! Its statements are planned like any others. `select::TransactionRead` evaluates the `LET` and
 //! `SELECT` statements on the rows that the coordinator has read, and `modify::WriteSequence`

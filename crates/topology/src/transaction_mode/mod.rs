@@ -26,8 +26,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::{
     REASON_BYTES_MAX, TransactionChange, TransactionPhase, TransactionState,
 };
+use helenus_consensus::Paxos;
 use helenus_coordinator::Coordinator;
-use helenus_coordinator::paxos::Paxos;
 use helenus_internode::Target;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::backoff::Backoff;

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, QueryOptions};
 use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions};
-use helenus_coordinator::paxos::message::{Partition, Phase, Request, Role};
+use helenus_consensus::message::{Phase, Request, Role};
+use helenus_coordinator::Partition;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_internode::{IncomingMessage, Verb};
 use helenus_platform::clock::Clock;

@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorBody, QueryOptions, Rows};
-use helenus_coordinator::paxos::message::{Phase, Request};
+use helenus_consensus::message::{Phase, Request};
 use helenus_fault_injection::InjectedFault;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_internode::{IncomingMessage, Verb};

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use helenus_cluster::placement::ReplicaNode;
+use helenus_coordinator::{Coordinator, LockKey, Partition, PartitionLocks};
 use helenus_gossip::HostId;
 use helenus_internode::{
     BASE_LEVEL, Failure, OneWay, RequestError, Rpc, Target, Verb, VerbRegistry,
@@ -24,10 +25,8 @@ use helenus_storage::model::{TableId, Token};
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
-use super::electorate::{SPECULATION_DELAY_MIN, SPECULATION_ROUNDS};
-use super::message::Partition;
-use crate::locks::{LockKey, PartitionLocks};
-use crate::requests::Coordinator;
+use crate::Paxos;
+use crate::electorate::{SPECULATION_DELAY_MIN, SPECULATION_ROUNDS};
 
 /// Contended partitions that collide displace each other.
 const SLOTS: usize = 1024;
@@ -121,7 +120,7 @@ impl Leases {
 
 /// A lease that has been requested. Dropping it returns the lease.
 pub(super) struct Lease {
-    coordinator: Arc<Coordinator>,
+    paxos: Arc<Paxos>,
     /// `None` if this node is the arbiter.
     arbiter: Option<Target>,
     id: u64,
@@ -129,31 +128,31 @@ pub(super) struct Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let coordinator = &self.coordinator;
+        let Paxos { coordinator, leases, .. } = &*self.paxos;
         if let Some(arbiter) = &self.arbiter
             && let Some(peers) = coordinator.peers()
         {
             // If the message is lost, the lease expires.
             let _ = peers.internode.send(arbiter, LeaseReturn { id: self.id });
         } else {
-            coordinator.paxos.leases.end(coordinator.metadata.host_id(), self.id);
+            leases.end(coordinator.metadata.host_id(), self.id);
         }
     }
 }
 
-pub(super) fn register_verbs(coordinator: &Weak<Coordinator>, verbs: &VerbRegistry) {
-    let arbiter = coordinator.clone();
+pub(super) fn register_verbs(paxos: &Weak<Paxos>, verbs: &VerbRegistry) {
+    let arbiter = paxos.clone();
     verbs.serve(move |request: LeaseRequest, caller, responder| {
         let arbiter =
             arbiter.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
         // The arbiter's own updates must take turns too.
-        arbiter.paxos.leases.record_contention(request.key(), arbiter.clock.monotonic());
+        arbiter.leases.record_contention(request.key(), arbiter.coordinator.clock.monotonic());
         responder.defer(arbiter.grant_lease(caller.peer.host_id, request, caller.deadline)?)
     });
-    let arbiter = coordinator.clone();
+    let arbiter = paxos.clone();
     verbs.serve(move |message: LeaseReturn, caller, responder| {
         if let Some(arbiter) = arbiter.upgrade() {
-            arbiter.paxos.leases.end(caller.peer.host_id, message.id);
+            arbiter.leases.end(caller.peer.host_id, message.id);
         }
         responder.no_response()
     });
@@ -165,7 +164,7 @@ impl LeaseRequest {
     }
 }
 
-impl Coordinator {
+impl Paxos {
     /// Waits for a lease on `partition` that lasts `rounds`, for a part of the time until the
     /// context's deadline.
     pub(super) async fn acquire_lease(
@@ -174,24 +173,28 @@ impl Coordinator {
         partition: &Partition,
         rounds: u32,
     ) -> Option<Lease> {
-        let leases = &self.paxos.leases;
-        let peers = self.peers()?;
-        let now = self.clock.monotonic();
-        let placement = self.locator.placement(&self.metadata.state(), partition.keyspace).ok()?;
+        let leases = &self.leases;
+        let peers = self.coordinator.peers()?;
+        let now = self.coordinator.clock.monotonic();
+        let placement = self
+            .coordinator
+            .locator
+            .placement(&self.coordinator.metadata.state(), partition.keyspace)
+            .ok()?;
         let token = partition.key.token.0;
-        let alive = self.locator.alive(&placement, &placement.replicas(token).natural);
+        let alive = self.coordinator.locator.alive(&placement, &placement.replicas(token).natural);
         let is_suitable = |node: &&ReplicaNode| {
             node.is_local_dc && !peers.reads.rank(&node.host_id, now).is_sick()
         };
         let node = placement.resolve_nodes(&alive).into_iter().find(is_suitable)?;
-        let duration = (self.paxos.round_time() * rounds).clamp(LEASE_MIN, LEASE_MAX);
+        let duration = (self.round_time() * rounds).clamp(LEASE_MIN, LEASE_MAX);
         let wait = (duration * WAIT_FACTOR).min(context.deadline.saturating_sub(now) / WAIT_FACTOR);
         let id = leases.next_id.fetch_add(1, Ordering::Relaxed);
         let duration_micros = duration.as_micros() as u64;
         let request = LeaseRequest { id, table: partition.table.0, token, duration_micros };
         context.trace_event(|| "Waiting for the lease of the contended partition".to_owned());
         let arbiter = (!node.is_self).then_some(node.target);
-        let lease = Lease { coordinator: self.clone(), arbiter, id };
+        let lease = Lease { paxos: self.clone(), arbiter, id };
         let grant = match &arbiter {
             Some(target) => self.request_lease(target, request, now + wait).await,
             None => self.grant_lease(node.host_id, request, now + wait).ok()?.await.ok(),
@@ -204,9 +207,9 @@ impl Coordinator {
             return None;
         };
         if grant.has_waited {
-            leases.record_contention(request.key(), self.clock.monotonic());
+            leases.record_contention(request.key(), self.coordinator.clock.monotonic());
         }
-        self.paxos.metrics.leases.increment();
+        self.metrics.leases.increment();
         Some(lease)
     }
 
@@ -218,16 +221,16 @@ impl Coordinator {
         request: LeaseRequest,
         deadline: Duration,
     ) -> Option<LeaseGrant> {
-        let peers = self.peers()?;
-        let delay = (self.paxos.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN);
+        let peers = self.coordinator.peers()?;
+        let delay = (self.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN);
         let mut grant = pin!(peers.internode.call(arbiter, request, deadline, None));
-        if let Some(result) = self.runtime.timeout(delay, grant.as_mut()).await {
+        if let Some(result) = self.coordinator.runtime.timeout(delay, grant.as_mut()).await {
             return result.ok();
         }
         // If it arrives after the lease has ended, it must not hold up the queue.
         let repetition = LeaseRequest { duration_micros: 0, ..request };
         let refusal = peers.internode.call(arbiter, repetition, deadline, None);
-        let refusal = pin!(self.runtime.timeout(delay, refusal));
+        let refusal = pin!(self.coordinator.runtime.timeout(delay, refusal));
         match select(grant, refusal).await {
             Either::Left((result, _)) => result.ok(),
             Either::Right((Some(Err(RequestError::Failed(_))), grant)) => grant.await.ok(),
@@ -244,7 +247,7 @@ impl Coordinator {
     ) -> Result<impl Future<Output = Result<LeaseGrant, Failure>> + use<>, Failure> {
         let not_granted = || Failure::new(failure::OVERLOADED, "the lease is not available");
         let ended = Arc::new(StopFlag::default());
-        let mut active = self.paxos.leases.active.lock();
+        let mut active = self.leases.active.lock();
         if active.len() >= LEASES_MAX || active.contains_key(&(holder, request.id)) {
             return Err(not_granted());
         }
@@ -253,14 +256,14 @@ impl Coordinator {
         let (sender, mut receiver) = bounded(1);
         let arbiter = self.clone();
         let task = async move {
-            let Coordinator { paxos, clock, runtime, .. } = &*arbiter;
+            let Coordinator { clock, runtime, .. } = &*arbiter.coordinator;
             let hold = pin!(async {
                 let keys = [request.key()];
-                let mut guard = paxos.leases.queues.try_lock(keys);
+                let mut guard = arbiter.leases.queues.try_lock(keys);
                 let has_waited = guard.is_none();
                 if has_waited {
                     let wait = deadline.saturating_sub(clock.monotonic());
-                    guard = runtime.timeout(wait, paxos.leases.queues.lock(&keys)).await;
+                    guard = runtime.timeout(wait, arbiter.leases.queues.lock(&keys)).await;
                 }
                 if guard.is_some() && sender.try_send(LeaseGrant { has_waited }).is_ok() {
                     let duration = Duration::from_micros(request.duration_micros);
@@ -268,9 +271,9 @@ impl Coordinator {
                 }
             });
             select(ended.triggered(), hold).await;
-            paxos.leases.end(holder, request.id);
+            arbiter.leases.end(holder, request.id);
         };
-        self.runtime.spawn("paxos lease", Box::pin(task));
+        self.coordinator.runtime.spawn("paxos lease", Box::pin(task));
         Ok(async move { receiver.recv().await.ok_or_else(not_granted) })
     }
 }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use helenus_coordinator::Partition;
 use helenus_internode::{BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_replica::WriteSpace;
@@ -14,8 +15,6 @@ use helenus_storage::model::{
 };
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Error, Partitions, Result};
-
-use crate::locks::LockKey;
 
 const VERSION: u8 = 1;
 /// Like [`VERSION`], for a vote that may use the disk reserve.
@@ -41,52 +40,19 @@ const DECISION: u64 = 2;
 /// Maximum number of partitions that one transaction reads or writes.
 pub const TRANSACTION_PARTITIONS_MAX: usize = 1024;
 
-/// The partition that a Paxos instance belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Partition {
-    /// The table's keyspace.
-    pub keyspace: KeyspaceId,
-    /// The table.
-    pub table: TableId,
-    /// The partition key.
-    pub key: PartitionKey,
+fn encode_partition(partition: &Partition, out: &mut impl Put) {
+    out.put_u32_le(partition.keyspace.0);
+    out.put_u32_le(partition.table.0);
+    out.put_i64_le(partition.key.token.0);
+    out.put_bytes_varint(&partition.key.key);
 }
 
-impl Partition {
-    /// Returns the partition that `mutation` writes.
-    ///
-    /// # Errors
-    ///
-    /// Fails unless the mutation is well formed and updates exactly one table.
-    pub fn written_by(mutation: &[u8]) -> Result<Partition> {
-        let mutation = MutationRef::parse(mutation)?;
-        let mut updates = mutation.tables();
-        let (Some(update), None) = (updates.next(), updates.next()) else {
-            return Err(Error::invalid("the mutation is not for one table"));
-        };
-        let table = update?.table();
-        Ok(Partition { keyspace: mutation.keyspace(), table, key: mutation.key().to_key() })
-    }
-
-    /// Returns the key of the partition's local locks, queue and lease.
-    pub(crate) fn lock_key(&self) -> LockKey {
-        (self.table, self.key.token)
-    }
-
-    fn encode(&self, out: &mut impl Put) {
-        out.put_u32_le(self.keyspace.0);
-        out.put_u32_le(self.table.0);
-        out.put_i64_le(self.key.token.0);
-        out.put_bytes_varint(&self.key.key);
-    }
-
-    fn decode(reader: &mut Reader<'_>) -> Result<Partition, CodecError> {
-        let keyspace = KeyspaceId(reader.u32_le()?);
-        let table = TableId(reader.u32_le()?);
-        let token = Token(reader.i64_le()?);
-        let key = PartitionKey { token, key: Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?) };
-        Ok(Partition { keyspace, table, key })
-    }
+fn decode_partition(reader: &mut Reader<'_>) -> Result<Partition, CodecError> {
+    let keyspace = KeyspaceId(reader.u32_le()?);
+    let table = TableId(reader.u32_le()?);
+    let token = Token(reader.i64_le()?);
+    let key = PartitionKey { token, key: Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?) };
+    Ok(Partition { keyspace, table, key })
 }
 
 /// The most recent values that were chosen for a partition, identified by their
@@ -149,7 +115,7 @@ impl Role {
     fn encode(&self, out: &mut impl Put) {
         match self {
             Role::Single => {}
-            Role::Lock { primary } => primary.encode(out),
+            Role::Lock { primary } => encode_partition(primary, out),
             Role::Decision { secondaries } => {
                 out.put_varint(secondaries.len() as u64);
                 for mutation in secondaries {
@@ -162,7 +128,7 @@ impl Role {
     fn decode(tag: u64, reader: &mut Reader<'_>) -> Result<Role, CodecError> {
         match tag {
             SINGLE => Ok(Role::Single),
-            LOCK => Ok(Role::Lock { primary: Partition::decode(reader)? }),
+            LOCK => Ok(Role::Lock { primary: decode_partition(reader)? }),
             DECISION => {
                 let count = reader.varint()?;
                 if count >= TRANSACTION_PARTITIONS_MAX as u64 {
@@ -329,7 +295,7 @@ impl Request {
         {
             out.put_varint(duration.as_micros() as u64);
         }
-        self.partition.encode(&mut out);
+        encode_partition(&self.partition, &mut out);
         match &self.phase {
             Phase::Probe(command) => {
                 out.put_u8(PROBE);
@@ -372,7 +338,7 @@ impl Request {
             let [age, duration] = [reader.varint()?, reader.varint()?].map(Duration::from_micros);
             priority = Some(Priority { age, duration });
         }
-        let partition = Partition::decode(&mut reader)?;
+        let partition = decode_partition(&mut reader)?;
         let phase = match reader.u8()? {
             PROBE => Phase::Probe(read_command(reader.rest(), &partition)?),
             PREPARE => {
@@ -595,7 +561,7 @@ mod tests {
 
     #[test]
     fn documented_example_decodes() {
-        let document = include_str!("../../../../docs/format/paxos.md");
+        let document = include_str!("../../../docs/format/paxos.md");
         let dump = document.split("```").find_map(|part| part.strip_prefix("hex\n")).unwrap();
         let hex = dump.lines().flat_map(|line| line.split('|').next().unwrap().split_whitespace());
         let payload: Vec<u8> = hex.map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();

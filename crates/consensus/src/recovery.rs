@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use helenus_cluster::state::ClusterState;
+use helenus_coordinator::{Partition, PartitionGuard};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
@@ -13,11 +14,10 @@ use helenus_replica::paxos_table::Ballot;
 use helenus_replica::storage_error;
 use helenus_request::error::Result;
 
-use super::electorate::RoundError;
-use super::message::{Partition, Phase, Proposal, Role};
-use super::proposer::{Attempt, Interruption, Proposer, ROUND_TIME_MIN};
-use super::transaction::CONCURRENT_ROUNDS_MAX;
-use crate::locks::PartitionGuard;
+use crate::electorate::RoundError;
+use crate::message::{Phase, Proposal, Role};
+use crate::proposer::{Attempt, Interruption, Proposer, ROUND_TIME_MIN};
+use crate::transaction::CONCURRENT_ROUNDS_MAX;
 
 /// A proposer waits for one round and then for two: a lock's owner needs two more to commit it.
 const LOCK_WAITS_MAX: u32 = 2;
@@ -52,15 +52,15 @@ impl Proposer {
     /// round that starts afterwards can tell whether the lock is dead.
     pub(super) async fn pass_lock(&mut self, lock: &Lock) -> Result<()> {
         self.record_preemption(lock.ballot);
-        let coordinator = self.coordinator.clone();
-        let metrics = &coordinator.paxos.metrics.transactions;
+        let paxos = self.paxos.clone();
+        let metrics = &paxos.metrics.transactions;
         if self.lock_waits < LOCK_WAITS_MAX {
             self.context
                 .trace_event(|| format!("Waiting for the lock of ballot {}", lock.ballot.0));
             metrics.lock_waits.increment();
-            let delay = coordinator.paxos.round_time().max(ROUND_TIME_MIN) * (1 << self.lock_waits);
+            let delay = paxos.round_time().max(ROUND_TIME_MIN) * (1 << self.lock_waits);
             self.lock_waits += 1;
-            coordinator.runtime.sleep(delay.min(self.time_remaining())).await;
+            paxos.coordinator.runtime.sleep(delay.min(self.time_remaining())).await;
             return Ok(());
         }
         self.resolve(lock).await?;
@@ -127,7 +127,7 @@ impl Proposer {
 
     /// Returns a cluster state of at least `epoch`, so that a table which it lacks was dropped.
     fn state_since(&self, epoch: u64) -> Attempt<Arc<ClusterState>> {
-        let state = self.coordinator.metadata.state();
+        let state = self.paxos.coordinator.metadata.state();
         if state.epoch < epoch {
             return Err(RoundError::StaleMetadata(state.epoch).into());
         }
@@ -143,7 +143,7 @@ impl Proposer {
             let commits = chunk.iter().map(|mutation| self.recover_secondary(decision, mutation));
             try_join_all(commits).await?;
         }
-        self.coordinator.paxos.metrics.transactions.recoveries.increment();
+        self.paxos.metrics.transactions.recoveries.increment();
         Ok(())
     }
 

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_coordinator::{ReplicatedWrite, WriteStart};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::TableId;
 
-use crate::requests::Coordinator;
-use crate::write::{ReplicatedWrite, WriteStart};
+use crate::Paxos;
 
 /// Some drivers read their clock in milliseconds, and count their requests in the lower digits.
 const DRIVER_TICK_MICROS: i64 = 1_000;
@@ -22,15 +22,15 @@ const CLIENT_TIMESTAMP_AGE_MAX_MICROS: i64 = 2 * DRIVER_TICK_MICROS;
 /// Maximum delay of a response. On correct clocks, no ballot is further ahead.
 const RESPONSE_DELAY_MAX: Duration = Duration::from_millis(25);
 
-impl Coordinator {
+impl Paxos {
     /// Returns the lowest timestamp for a conditional write that skips Paxos.
     ///
     /// With the client's timestamp, the response needs no delay. Only a single node can adopt it,
     /// because its generator then orders all conditional writes and list elements.
     pub(crate) fn earliest_timestamp(&self, client_timestamp: Option<i64>) -> i64 {
-        let now = self.clock.wall_micros();
+        let now = self.coordinator.clock.wall_micros();
         let recent = now.saturating_sub(CLIENT_TIMESTAMP_AGE_MAX_MICROS)..now;
-        let is_single_node = || self.metadata.state().members.active().count() == 1;
+        let is_single_node = || self.coordinator.metadata.state().members.active().count() == 1;
         match client_timestamp {
             Some(timestamp) if recent.contains(&timestamp) && is_single_node() => timestamp,
             _ => now,
@@ -51,10 +51,10 @@ impl Coordinator {
         waited: Duration,
     ) -> Result<Duration> {
         let delay = self.time_until(conflict.saturating_add(1));
-        if waited.saturating_add(delay) <= context.timeout_or(self.timeouts.write) / 2 {
+        if waited.saturating_add(delay) <= context.timeout_or(self.coordinator.timeouts.write) / 2 {
             return Ok(delay);
         }
-        let schema = self.metadata.schema();
+        let schema = self.coordinator.metadata.schema();
         let table = schema.table_by_id(table);
         let table = table.ok_or_else(|| Error::invalid("the table does not exist"))?;
         if table.is_transactional() {
@@ -85,7 +85,7 @@ impl Coordinator {
         let time = if client_timestamp.is_some_and(|client| client < timestamp) {
             let tick = timestamp - timestamp.rem_euclid(DRIVER_TICK_MICROS);
             tick.saturating_add(DRIVER_TICK_MICROS)
-        } else if timestamp > self.timestamps.last() {
+        } else if timestamp > self.coordinator.timestamps.last() {
             timestamp.saturating_add(1)
         } else {
             return None;
@@ -106,7 +106,7 @@ impl Coordinator {
             && let Some(time) = self.response_time(timestamp, client_timestamp)
         {
             let delay = self.time_until(time);
-            self.runtime.sleep(delay).await;
+            self.coordinator.runtime.sleep(delay).await;
             waited += delay;
         }
     }
@@ -121,23 +121,23 @@ impl Coordinator {
         if self.response_time(timestamp, client_timestamp).is_none() {
             return write;
         }
-        let coordinator = self.clone();
+        let paxos = self.clone();
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
             let position = write.outcome().await?;
             // The sync often takes long enough, and then no timer is needed. If it fails, so does
             // the caller's wait for the same position.
             if let Some(position) = position
-                && coordinator.replica.wait_until_logged(position).await.is_err()
+                && paxos.coordinator.replica.wait_until_logged(position).await.is_err()
             {
                 return Ok(Some(position));
             }
-            coordinator.wait_for_response_time(timestamp, client_timestamp).await;
+            paxos.wait_for_response_time(timestamp, client_timestamp).await;
             Ok(position)
         }))
     }
 
     fn time_until(&self, wall_micros: i64) -> Duration {
-        let micros = wall_micros.saturating_sub(self.clock.wall_micros());
+        let micros = wall_micros.saturating_sub(self.coordinator.clock.wall_micros());
         Duration::from_micros(u64::try_from(micros).unwrap_or(0))
     }
 }

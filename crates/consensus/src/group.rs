@@ -16,6 +16,10 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, ErrorKind};
 use futures_util::FutureExt;
 use futures_util::future::{Either, Shared, WeakShared, select};
+use helenus_coordinator::{
+    Coordinator, LockKey, Partition, PartitionGuard, ReadSelection, SelectedRows, Update,
+    UpdateOutcome, UpdateParams, WriteStart,
+};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::channel::{Receiver, Sender, bounded};
@@ -27,14 +31,9 @@ use helenus_request::error::{Error, Result};
 use helenus_storage::model::{KeyspaceId, LogPosition, MutationBuilder, MutationRef, TableId};
 use parking_lot::Mutex;
 
-use super::message::Partition;
-use super::proposer::{Candidate, Decision, LEASE_ROUNDS, Proposer, TransactionKind};
-use super::transaction::Failure;
-use crate::locks::{LockKey, PartitionGuard};
-use crate::requests::Coordinator;
-use crate::selection::{ReadSelection, SelectedRows};
-use crate::update::{Update, UpdateOutcome, UpdateParams};
-use crate::write::WriteStart;
+use crate::Paxos;
+use crate::proposer::{Candidate, Decision, LEASE_ROUNDS, Proposer, TransactionKind};
+use crate::transaction::Failure;
 
 pub(super) const MEMBERS_MAX: usize = 128;
 // Each member has a timestamp of its own below the ballot.
@@ -93,7 +92,7 @@ pub(super) struct OpenGroups(Mutex<BTreeMap<LockKey, Box<dyn Any + Send>>>);
 
 /// Lets updates join a group, until it is dropped.
 struct Admission<U: Update> {
-    coordinator: Arc<Coordinator>,
+    paxos: Arc<Paxos>,
     lock_key: LockKey,
     members: Arc<Mutex<Vec<Member<U>>>>,
 }
@@ -108,7 +107,7 @@ impl<U: Update> Admission<U> {
 
 impl<U: Update> Drop for Admission<U> {
     fn drop(&mut self) {
-        let mut groups = self.coordinator.paxos.open_groups.0.lock();
+        let mut groups = self.paxos.open_groups.0.lock();
         let last = groups.get(&self.lock_key).and_then(|last| last.downcast_ref::<OpenGroup<U>>());
         if last.is_some_and(|last| last.members.as_ptr() == Arc::as_ptr(&self.members)) {
             groups.remove(&self.lock_key);
@@ -116,12 +115,12 @@ impl<U: Update> Drop for Admission<U> {
     }
 }
 
-impl Coordinator {
+impl Paxos {
     /// Runs `request` after the transactions that this node has queued for `partition`.
     ///
     /// # Errors
     ///
-    /// See [`Coordinator::cas`].
+    /// See [`Paxos::cas`].
     pub(crate) async fn propose_update<U: Update>(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -133,17 +132,17 @@ impl Coordinator {
         let kind = TransactionKind::Write;
         let mut proposer =
             Proposer::new(self, context, partition.clone(), serial_consistency, kind);
-        proposer.turn = self.paxos.queue.try_lock([lock_key]);
+        proposer.turn = self.queue.try_lock([lock_key]);
         if proposer.turn.is_none() {
             if self.can_group(context, partition.keyspace, partition.table, &request.selection) {
                 let UpdateParams { consistency, now_seconds, .. } = request.params;
-                let epoch = self.metadata.epoch();
+                let epoch = self.coordinator.metadata.epoch();
                 let key =
                     GroupKey { partition, serial_consistency, consistency, now_seconds, epoch };
                 return Box::pin(self.update_in_group(key, proposer, request)).await;
             }
             // Later updates must not overtake this one.
-            self.paxos.open_groups.0.lock().remove(&lock_key);
+            self.open_groups.0.lock().remove(&lock_key);
         }
         if let Err(error) = proposer.wait_for_write_turn().await {
             return finish(&proposer, Err(error));
@@ -166,7 +165,7 @@ impl Coordinator {
                 Either::Right(((), reply)) => reply.await,
             }
         };
-        match self.runtime.timeout(proposer.time_remaining(), reply).await.flatten() {
+        match self.coordinator.runtime.timeout(proposer.time_remaining(), reply).await.flatten() {
             Some(Reply::Decided(update, decision)) => finish(&proposer, Ok((update, decision))),
             Some(Reply::Failed(failure)) => finish(&proposer, Err(failure.error)),
             Some(Reply::RunAlone(request, _turn)) => {
@@ -188,11 +187,11 @@ impl Coordinator {
         if context.is_expensive() || context.trace.is_some() || selection.reads_first_row() {
             return false;
         }
-        let state = self.metadata.state();
+        let state = self.coordinator.metadata.state();
         // A change event stands for one mutation. A sole replica does not report the timestamps
         // that it has written without Paxos.
         let table = state.schema.table_by_id(table);
-        let placement = self.locator.placement(&state, keyspace);
+        let placement = self.coordinator.locator.placement(&state, keyspace);
         table.is_some_and(|table| !table.has_change_log())
             && placement.is_ok_and(|placement| !placement.has_or_had_one_replica())
     }
@@ -204,7 +203,7 @@ impl Coordinator {
         member: Member<U>,
     ) -> Shared<GroupFuture> {
         let lock_key = (key.partition.table, key.partition.key.token);
-        let mut groups = self.paxos.open_groups.0.lock();
+        let mut groups = self.open_groups.0.lock();
         // The future is upgraded last, because dropping it takes the same lock.
         if let Some(last) = groups.get(&lock_key)
             && let Some(last) = last.downcast_ref::<OpenGroup<U>>()
@@ -222,7 +221,7 @@ impl Coordinator {
         let kind = TransactionKind::Write;
         let proposer = Proposer::new(self, &context, partition, key.serial_consistency, kind);
         let members = Arc::new(Mutex::new(vec![member]));
-        let admission = Admission { coordinator: self.clone(), lock_key, members: members.clone() };
+        let admission = Admission { paxos: self.clone(), lock_key, members: members.clone() };
         let future: GroupFuture = Box::pin(run_group(proposer, admission));
         let future = future.shared();
         if let Some(future) = future.downgrade() {
@@ -285,16 +284,17 @@ fn send<U: Update>(member: &Sender<Reply<U>>, reply: Reply<U>) {
 
 /// Waits for the group's turn, runs it and replies to its members. It is dropped when all have left.
 async fn run_group<U: Update>(mut proposer: Proposer, admission: Admission<U>) {
-    let coordinator = admission.coordinator.clone();
-    proposer.turn = Some(coordinator.paxos.queue.lock(&[admission.lock_key]).await);
+    let paxos = admission.paxos.clone();
+    let coordinator = &paxos.coordinator;
+    proposer.turn = Some(paxos.queue.lock(&[admission.lock_key]).await);
     proposer.wait_for_lease(LEASE_ROUNDS).await;
-    let mut request = Group::combine(&coordinator, admission.close());
+    let mut request = Group::combine(coordinator, admission.close());
     proposer.context = request.update.context(coordinator.timeouts.write);
     let chosen = proposer.choose(&mut request).await;
     let ConditionalUpdate { update: group, params, .. } = request;
     match chosen {
         Ok((ballot, Candidate { proposal, output, .. })) => {
-            coordinator.paxos.metrics.grouped_updates.add(group.members.len() as u64 - 1);
+            paxos.metrics.grouped_updates.add(group.members.len() as u64 - 1);
             let commit = proposer.finish(ballot, &proposal, params).await;
             group.reply(output, &commit.map_err(|error| Failure { error, may_be_applied: true }));
         }

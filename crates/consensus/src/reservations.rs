@@ -6,11 +6,11 @@
 
 use std::time::Duration;
 
+use helenus_coordinator::LockKey;
 use helenus_gossip::HostId;
 use parking_lot::Mutex;
 
-use super::message::Priority;
-use crate::locks::LockKey;
+use crate::message::Priority;
 
 /// Partitions that collide overwrite each other's reservations.
 const SLOTS: usize = 256;

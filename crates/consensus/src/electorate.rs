@@ -18,6 +18,7 @@ use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::quorums::quorum;
 use helenus_cluster::state::ClusterState;
+use helenus_coordinator::{Coordinator, Partition};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_internode::{Call, Encoded, Failure, RequestError};
@@ -28,8 +29,8 @@ use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::TableId;
 
-use super::message::{Partition, Phase, Report, Request, Response, Vote};
-use crate::requests::Coordinator;
+use crate::Paxos;
+use crate::message::{Phase, Report, Request, Response, Vote};
 
 /// A round contacts the spare voters once it has taken this many times the average.
 pub(super) const SPECULATION_ROUNDS: u32 = 4;
@@ -113,19 +114,15 @@ pub struct PaxosQuorum {
     pub is_only_voter: bool,
 }
 
-impl Coordinator {
+impl Paxos {
     /// Returns the quorum of a transaction on `partition` at the serial `consistency`. Sends no
     /// request.
     ///
     /// # Errors
     ///
     /// Returns Unavailable if too few voters are up.
-    pub fn explain_paxos(
-        &self,
-        partition: &Partition,
-        consistency: Consistency,
-    ) -> Result<PaxosQuorum> {
-        let electorate = Electorate::new(self, partition, consistency, false)?;
+    pub fn explain(&self, partition: &Partition, consistency: Consistency) -> Result<PaxosQuorum> {
+        let electorate = Electorate::new(&self.coordinator, partition, consistency, false)?;
         Ok(PaxosQuorum {
             votes: electorate.contact_count.load(Ordering::Relaxed),
             voters: electorate.voters.len(),
@@ -301,16 +298,12 @@ impl Electorate {
     }
 
     /// Sends `request` to all voters without waiting for any. It may be lost.
-    pub(super) fn notify(
-        &self,
-        coordinator: &Coordinator,
-        context: &RequestContext,
-        request: &Request,
-    ) {
+    pub(super) fn notify(&self, paxos: &Paxos, context: &RequestContext, request: &Request) {
+        let coordinator = &*paxos.coordinator;
         self.send(coordinator, context, request, &self.voters, &mut Vec::new());
         if self.local_voter().is_some()
             && let Some(Ok((_, position))) =
-                coordinator.vote(context, request, coordinator.metadata.host_id()).now_or_never()
+                paxos.vote(context, request, coordinator.metadata.host_id()).now_or_never()
         {
             coordinator.replica.submit(position);
         }
@@ -322,10 +315,11 @@ impl Electorate {
     /// first rejection, because the remaining voters may be down.
     pub(super) async fn run_round(
         &self,
-        coordinator: &Coordinator,
+        paxos: &Paxos,
         context: &RequestContext,
         request: &Request,
     ) -> std::result::Result<Reports, RoundError> {
+        let coordinator = &*paxos.coordinator;
         let (contacts, mut spares) =
             self.voters.split_at(self.contact_count.load(Ordering::Relaxed));
         let mut remote = Vec::new();
@@ -333,7 +327,7 @@ impl Electorate {
         self.send(coordinator, context, request, contacts, &mut remote);
         let mut local_vote = pin!(async {
             let (response, position) =
-                coordinator.vote(context, request, coordinator.metadata.host_id()).await?;
+                paxos.vote(context, request, coordinator.metadata.host_id()).await?;
             coordinator.replica.wait_until_durable(position).await?;
             Ok::<_, ReplicaError>(response)
         });
@@ -343,7 +337,7 @@ impl Electorate {
         let mut incomplete = Vec::new();
         let mut timer = None;
         let time_remaining = || context.deadline.saturating_sub(coordinator.clock.monotonic());
-        let usual_delay = usual_speculation_delay(coordinator);
+        let usual_delay = usual_speculation_delay(paxos);
         let speculation_delay = usual_delay.min(time_remaining() / 4);
         // A short `USING TIMEOUT` says nothing about the voters, which other requests need too.
         let is_hurried = context.timeout.is_some() && speculation_delay < usual_delay;
@@ -449,6 +443,6 @@ pub(super) fn write_quorum(serial: Consistency) -> Consistency {
     }
 }
 
-fn usual_speculation_delay(coordinator: &Coordinator) -> Duration {
-    (coordinator.paxos.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN)
+fn usual_speculation_delay(paxos: &Paxos) -> Duration {
+    (paxos.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN)
 }

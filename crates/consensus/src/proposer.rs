@@ -10,6 +10,13 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_
 use helenus_cluster::members::DISK_RESERVE_LEVEL;
 use helenus_cluster::placement::NodeIndex;
 use helenus_cluster::transactions::TransactionPhase;
+use helenus_coordinator::read::{
+    PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
+};
+use helenus_coordinator::{
+    CATCH_UP_TIMEOUT, Coordinator, LockKey, Partition, PartitionGuard, PartitionRows, SelectedRows,
+    Update, UpdateParams, WriteOptions, WriteStage, indeterminate_error,
+};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
@@ -24,23 +31,15 @@ use helenus_storage::model::{ColumnSet, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, Downtime, ReadCommand, ReadStatus};
 
-use super::electorate::{Electorate, Reports, RoundError, write_quorum};
-use super::group::ConditionalUpdate;
-use super::leases::Lease;
-use super::message::{
-    HISTORY_LEN_MAX, History, Partition, Phase, Priority, Proposal, Report, Role, check_mutation,
+use crate::Paxos;
+use crate::electorate::{Electorate, Reports, RoundError, write_quorum};
+use crate::group::ConditionalUpdate;
+use crate::leases::Lease;
+use crate::message::{
+    HISTORY_LEN_MAX, History, Phase, Priority, Proposal, Report, Role, check_mutation,
 };
-use super::recovery::Lock;
-use super::store::Scope;
-use crate::locks::{LockKey, PartitionGuard};
-use crate::read::{
-    PLAIN_PAGE_BYTES_MAX, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
-};
-use crate::requests::Coordinator;
-use crate::selection::{PartitionRows, SelectedRows};
-use crate::update::{Update, UpdateParams};
-use crate::views::pointers::WriteStage;
-use crate::write::{CATCH_UP_TIMEOUT, WriteOptions, indeterminate_error};
+use crate::recovery::Lock;
+use crate::store::Scope;
 
 /// Upper bound for the bytes that an accepted proposal takes in addition to its mutation and key.
 pub(super) const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
@@ -63,21 +62,6 @@ const BACKOFFS_PER_TIMEOUT: u32 = 8;
 const BALLOT_LEAD_MAX_MICROS: i64 = 10_000;
 /// A ballot of at most this age was taken from the same time as this node's clock shows.
 const RECENT_BALLOT_MICROS: i64 = 10_000_000;
-
-/// The first pages of a read, from a quorum of replicas. Together they contain every value that was
-/// chosen before the read.
-pub(crate) struct QuorumPages {
-    pub(crate) placement_epoch: u64,
-    /// The replicas that returned `pages`, followed by the other candidates for later pages.
-    pub(crate) replicas: Vec<ReadReplica>,
-    pub(crate) pages: Vec<Slice>,
-}
-
-impl QuorumPages {
-    fn are_equal(&self) -> bool {
-        self.pages.windows(2).all(|pair| pair[0] == pair[1])
-    }
-}
 
 /// The outcome of a probe or prepare. Every chosen value is durably applied on a quorum.
 pub(super) struct Prepared {
@@ -156,7 +140,7 @@ pub(crate) enum TransactionKind {
 
 /// Runs one transaction.
 pub(crate) struct Proposer {
-    pub(super) coordinator: Arc<Coordinator>,
+    pub(super) paxos: Arc<Paxos>,
     /// The request, with the deadline for its Paxos rounds.
     pub(super) context: RequestContext,
     pub(super) partition: Partition,
@@ -196,12 +180,13 @@ pub(crate) struct Proposer {
 
 impl Proposer {
     pub(crate) fn new(
-        coordinator: &Arc<Coordinator>,
+        paxos: &Arc<Paxos>,
         context: &RequestContext,
         partition: Partition,
         mut consistency: Consistency,
         kind: TransactionKind,
     ) -> Proposer {
+        let coordinator = &paxos.coordinator;
         // Local quorums do not intersect those of a transaction.
         if consistency == Consistency::LocalSerial
             && let Some(table) = coordinator.metadata.state().transaction_state(partition.table)
@@ -214,7 +199,7 @@ impl Proposer {
         let started_at = coordinator.clock.monotonic();
         let timeout = if kind == TransactionKind::Write { timeouts.write } else { timeouts.read };
         Proposer {
-            coordinator: coordinator.clone(),
+            paxos: paxos.clone(),
             context: context.with_deadline(started_at + context.timeout_or(timeout)),
             partition,
             consistency,
@@ -240,8 +225,8 @@ impl Proposer {
 
     /// Returns a proposer for another partition of the same request, at SERIAL.
     pub(super) fn for_partition(&self, partition: Partition) -> Proposer {
-        let Proposer { coordinator, context, kind, started_at, .. } = self;
-        let proposer = Proposer::new(coordinator, context, partition, Consistency::Serial, *kind);
+        let Proposer { paxos, context, kind, started_at, .. } = self;
+        let proposer = Proposer::new(paxos, context, partition, Consistency::Serial, *kind);
         Proposer {
             context: context.clone(),
             started_at: *started_at,
@@ -319,7 +304,7 @@ impl Proposer {
         &mut self,
         request: &mut ConditionalUpdate<U>,
     ) -> Result<(Ballot, Candidate<U>)> {
-        self.coordinator.check_open()?;
+        self.paxos.coordinator.check_open()?;
         self.extra_timestamps = request.update.timestamp_count() - 1;
         let mut candidates = Vec::new();
         loop {
@@ -428,7 +413,10 @@ impl Proposer {
             pointer_quorum: Some(write_quorum(self.consistency)),
             ..WriteOptions::new(consistency, WriteType::Cas, 1)
         };
-        self.coordinator.write_pointers(&self.context, records, WriteStage::New, options).await?;
+        self.paxos
+            .coordinator
+            .write_pointers(&self.context, records, WriteStage::New, options)
+            .await?;
         Ok(())
     }
 
@@ -446,14 +434,14 @@ impl Proposer {
         check_mutation(mutation, &self.partition).map_err(storage_error)?;
         let overhead = PROPOSAL_OVERHEAD_BYTES + self.partition.key.key.len();
         let bytes = mutation.len();
-        let bytes_max = self.coordinator.write_bytes_max().saturating_sub(overhead);
+        let bytes_max = self.paxos.coordinator.write_bytes_max().saturating_sub(overhead);
         if bytes > bytes_max {
             return Err(Error::invalid(format!(
                 "Mutation of {bytes} bytes is too large for the maximum size of {bytes_max} bytes"
             )));
         }
-        self.coordinator.check_capture_size(&electorate.state, &[mutation], overhead)?;
-        self.coordinator.check_replicas(&electorate.state, &[mutation], consistency).map(drop)
+        self.paxos.coordinator.check_capture_size(&electorate.state, &[mutation], overhead)?;
+        self.paxos.coordinator.check_replicas(&electorate.state, &[mutation], consistency).map(drop)
     }
 
     /// Commits the chosen value, and returns the commit log position that the response must wait
@@ -475,11 +463,12 @@ impl Proposer {
             ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
             _ => {
                 let records = [&*proposal.mutation];
-                let counts = self.coordinator.initial_response_counts(&records, params.consistency);
+                let counts =
+                    self.paxos.coordinator.initial_response_counts(&records, params.consistency);
                 indeterminate_error(&error.message, WriteType::Simple, counts)
             }
         })?;
-        self.coordinator.wait_for_response_time(proposal.origin.0, params.client_timestamp).await;
+        self.paxos.wait_for_response_time(proposal.origin.0, params.client_timestamp).await;
         Ok(position)
     }
 
@@ -498,7 +487,7 @@ impl Proposer {
             }
             _ => Interruption::Failed(error),
         })?;
-        self.coordinator.replica.wait_until_durable(position).await.map_err(Error::from)?;
+        self.paxos.coordinator.replica.wait_until_durable(position).await.map_err(Error::from)?;
         Ok(())
     }
 
@@ -537,7 +526,8 @@ impl Proposer {
         // The commit has a timeout of its own. That of a read may be too long for a write.
         let timeout = self.context.timeout.filter(|_| self.kind == TransactionKind::Write);
         let context = RequestContext { deadline: Duration::MAX, timeout, ..self.context.clone() };
-        let start = self.coordinator.write(&context, &[mutation], proposal.write_epoch, options);
+        let start =
+            self.paxos.coordinator.write(&context, &[mutation], proposal.write_epoch, options);
         async move { Ok(start?.outcome().await?.unwrap_or_default()) }
     }
 
@@ -557,9 +547,10 @@ impl Proposer {
 
     /// Returns the lowest ballot that the next prepare may use.
     pub(super) fn next_ballot(&self) -> Ballot {
-        let repaired = self.coordinator.metadata.state().paxos_repaired(self.partition.keyspace);
+        let repaired =
+            self.paxos.coordinator.metadata.state().paxos_repaired(self.partition.keyspace);
         let highest = self.highest.max(self.repaired).max(Ballot(repaired));
-        let mut now = Ballot(self.coordinator.clock.wall_micros());
+        let mut now = Ballot(self.paxos.coordinator.clock.wall_micros());
         if self.kind == TransactionKind::Repair {
             now = self.repair_time(now, highest);
         }
@@ -575,7 +566,7 @@ impl Proposer {
         if wall.0.saturating_sub(highest.0) <= RECENT_BALLOT_MICROS {
             return wall;
         }
-        Ballot(self.coordinator.replica.engine().guarded_micros(Downtime::Doubted))
+        Ballot(self.paxos.coordinator.replica.engine().guarded_micros(Downtime::Doubted))
     }
 
     /// Like [`Self::prepare`], with the given ballot. Without one, it probes.
@@ -706,7 +697,7 @@ impl Proposer {
         // A pending replica may have streamed the partition before its source applied the commit.
         let was_applied = is_chosen && electorate.is_write_quorum(&witnesses);
         if !was_applied || !electorate.replicas.pending.is_empty() {
-            self.coordinator.paxos.metrics.unfinished_commits.increment();
+            self.paxos.metrics.unfinished_commits.increment();
             Box::pin(self.commit_earlier(ballot, proposal, &proposal.mutation)).await?;
         }
         // A quorum must have applied the value *before* it promised this ballot. Otherwise a higher
@@ -732,7 +723,7 @@ impl Proposer {
         }
         let (mut indexes, pages): (Vec<NodeIndex>, Vec<Slice>) =
             reports.into_iter().map(|(index, report)| (index, report.page)).unzip();
-        for index in self.coordinator.locator.alive(placement, &electorate.replicas.natural) {
+        for index in self.paxos.coordinator.locator.alive(placement, &electorate.replicas.natural) {
             if !indexes.contains(&index) && electorate.serves_reads(index) {
                 indexes.push(index);
             }
@@ -763,7 +754,13 @@ impl Proposer {
             rows.retain_memory(&meter);
             return Ok(rows);
         }
-        let read = self.coordinator.read_pages(&self.context, *keyspace, command, params, pages)?;
+        let read = self.paxos.coordinator.read_replicas(
+            &self.context,
+            *keyspace,
+            command,
+            params,
+            Some(pages),
+        )?;
         Box::pin(self.collect(read, partition)).await
     }
 
@@ -775,7 +772,7 @@ impl Proposer {
     ) -> Result<SelectedRows> {
         let params = read_params(write_quorum(self.consistency));
         let read =
-            self.coordinator.read(&self.context, self.partition.keyspace, command, params)?;
+            self.paxos.coordinator.read(&self.context, self.partition.keyspace, command, params)?;
         self.collect(read, partition).await
     }
 
@@ -785,7 +782,8 @@ impl Proposer {
         read: Read,
         partition: PartitionRows,
     ) -> Result<SelectedRows> {
-        let Proposer { coordinator, context, .. } = self;
+        let Proposer { paxos, context, .. } = self;
+        let coordinator = &paxos.coordinator;
         let meter = Meter::new(WorkClass::Exempt, context.account.clone());
         let mut task = Box::new(RowsRead { read, partition, meter });
         let status =
@@ -845,7 +843,7 @@ impl Proposer {
         let proposal = self.proposal(electorate, ballot, history, Bytes::new());
         let phase = Phase::Propose(ballot, proposal);
         let request = electorate.request(&self.partition, phase, self.vote_space());
-        electorate.notify(&self.coordinator, &self.context, &request);
+        electorate.notify(&self.paxos, &self.context, &request);
     }
 
     pub(super) async fn run_round(
@@ -858,16 +856,17 @@ impl Proposer {
             Phase::Prepare(ballot, _) => format!("Paxos prepare with ballot {}", ballot.0),
             Phase::Propose(ballot, _) => format!("Paxos propose with ballot {}", ballot.0),
         });
-        let coordinator = &self.coordinator;
+        let paxos = &*self.paxos;
+        let coordinator = &paxos.coordinator;
         let mut request = electorate.request(&self.partition, phase, self.vote_space());
         let start = coordinator.clock.monotonic();
         request.priority = (self.contentions > 0).then(|| Priority {
             age: start.saturating_sub(self.started_at),
-            duration: (coordinator.paxos.round_time() * RESERVATION_ROUNDS).max(RESERVATION_MIN),
+            duration: (paxos.round_time() * RESERVATION_ROUNDS).max(RESERVATION_MIN),
         });
-        let reports = electorate.run_round(coordinator, &self.context, &request).await?;
+        let reports = electorate.run_round(paxos, &self.context, &request).await?;
         if !matches!(request.phase, Phase::Probe(_)) {
-            coordinator.paxos.record_round(coordinator.clock.monotonic().saturating_sub(start));
+            paxos.record_round(coordinator.clock.monotonic().saturating_sub(start));
         }
         Ok(reports)
     }
@@ -875,7 +874,7 @@ impl Proposer {
     pub(super) fn electorate(&self) -> Result<Electorate> {
         let is_repair = self.kind == TransactionKind::Repair;
         let electorate =
-            Electorate::new(&self.coordinator, &self.partition, self.consistency, is_repair);
+            Electorate::new(&self.paxos.coordinator, &self.partition, self.consistency, is_repair);
         electorate.map_err(|error| self.name_keyspace(error))
     }
 
@@ -883,7 +882,7 @@ impl Proposer {
     /// partition stays Cassandra's.
     #[cold]
     pub(super) fn name_keyspace(&self, mut error: Error) -> Error {
-        let state = self.coordinator.metadata.state();
+        let state = self.paxos.coordinator.metadata.state();
         if matches!(*error.kind, ErrorKind::Unavailable { .. })
             && (self.is_one_of_several || state.transaction_state(self.partition.table).is_some())
             && let Some(keyspace) = state.schema.keyspace_by_id(self.partition.keyspace)
@@ -906,7 +905,8 @@ impl Proposer {
     /// The reserves are the second choice, because a full replica would otherwise keep receiving the
     /// new values that the others choose.
     fn fall_back_on_reserve(&mut self) -> bool {
-        let is_supported = self.coordinator.metadata.state().feature_level >= DISK_RESERVE_LEVEL;
+        let is_supported =
+            self.paxos.coordinator.metadata.state().feature_level >= DISK_RESERVE_LEVEL;
         is_supported
             && std::mem::replace(&mut self.recovery_space, WriteSpace::Reserve) == WriteSpace::Free
     }
@@ -916,7 +916,7 @@ impl Proposer {
     }
 
     pub(super) fn time_remaining(&self) -> Duration {
-        self.context.deadline.saturating_sub(self.coordinator.clock.monotonic())
+        self.context.deadline.saturating_sub(self.paxos.coordinator.clock.monotonic())
     }
 
     fn lock_key(&self) -> LockKey {
@@ -932,16 +932,17 @@ impl Proposer {
 
     /// Waits for a lease of `rounds` if other coordinators have recently used the partition.
     pub(super) async fn wait_for_lease(&mut self, rounds: u32) {
-        let Proposer { coordinator, context, partition, .. } = self;
-        if coordinator.paxos.leases.is_contended(partition.lock_key(), self.started_at) {
-            self.lease = Box::pin(coordinator.acquire_lease(context, partition, rounds)).await;
+        let Proposer { paxos, context, partition, .. } = self;
+        if paxos.leases.is_contended(partition.lock_key(), self.started_at) {
+            self.lease = Box::pin(paxos.acquire_lease(context, partition, rounds)).await;
             self.has_missed_lease = self.lease.is_none();
         }
     }
 
     /// Waits for the transactions that this node started earlier on the partition.
     pub(super) async fn wait_for_turn(&mut self) -> Result<()> {
-        let Coordinator { paxos, runtime, .. } = &*self.coordinator;
+        let paxos = &*self.paxos;
+        let runtime = &paxos.coordinator.runtime;
         let key = [self.lock_key()];
         if self.turn.is_none() {
             self.turn = paxos.queue.try_lock(key);
@@ -978,7 +979,7 @@ impl Proposer {
             }
             Interruption::Round(RoundError::StaleMetadata(epoch)) => {
                 let timeout = self.time_remaining().min(CATCH_UP_TIMEOUT);
-                self.coordinator.metadata.wait_for_epoch(epoch + 1, timeout).await;
+                self.paxos.coordinator.metadata.wait_for_epoch(epoch + 1, timeout).await;
             }
             Interruption::Round(RoundError::Preempted(ballot)) => self.back_off(ballot).await,
             Interruption::Restart => self.wait_for_turn().await?,
@@ -1001,8 +1002,8 @@ impl Proposer {
     /// Makes the next ballot exceed `timestamp`, once the clock has.
     async fn pass_timestamp(&mut self, timestamp: i64) -> Result<()> {
         self.context.trace_event(|| format!("Data with timestamp {timestamp} shadows the update"));
-        let Coordinator { clock, runtime, .. } = &*self.coordinator;
-        let delay = self.coordinator.conflict_delay(
+        let Coordinator { clock, runtime, .. } = &*self.paxos.coordinator;
+        let delay = self.paxos.conflict_delay(
             &self.context,
             self.partition.table,
             timestamp,
@@ -1022,16 +1023,17 @@ impl Proposer {
 
     pub(super) fn record_preemption(&mut self, preempted_by: Ballot) {
         self.context.trace_event(|| format!("Preempted by Paxos ballot {}", preempted_by.0));
-        self.coordinator.paxos.metrics.contentions.increment();
-        let now = self.coordinator.clock.monotonic();
-        self.coordinator.paxos.leases.record_contention(self.lock_key(), now);
+        self.paxos.metrics.contentions.increment();
+        let now = self.paxos.coordinator.clock.monotonic();
+        self.paxos.leases.record_contention(self.lock_key(), now);
         self.contentions = self.contentions.saturating_add(1);
         self.highest = self.highest.max(preempted_by);
     }
 
     async fn back_off(&mut self, preempted_by: Ballot) {
         self.record_preemption(preempted_by);
-        let Coordinator { paxos, clock, random, runtime, .. } = &*self.coordinator;
+        let paxos = &*self.paxos;
+        let Coordinator { clock, random, runtime, .. } = &*self.paxos.coordinator;
         // A ballot from the future indicates clock skew rather than a concurrent round. After a
         // backoff it would be outdated, and a node with a slow clock would never win.
         if preempted_by.0 >= clock.wall_micros() && self.immediate_retries < IMMEDIATE_RETRIES_MAX {
@@ -1108,7 +1110,7 @@ impl Proposer {
 
     /// Converts an error that follows a proposal into one that leaves the outcome open.
     pub(super) fn unknown_outcome(&self, error: Error) -> Error {
-        self.coordinator.paxos.metrics.unknown_outcomes.add(1 + self.extra_timestamps as u64);
+        self.paxos.metrics.unknown_outcomes.add(1 + self.extra_timestamps as u64);
         if matches!(*error.kind, ErrorKind::WriteTimeout { .. }) {
             return error;
         }
@@ -1123,15 +1125,15 @@ impl Proposer {
     /// Counts a conditional update in the metrics, given whether it was applied.
     pub(super) fn record_write(&self, result: std::result::Result<bool, &Error>) {
         if matches!(result, Ok(false)) {
-            self.coordinator.paxos.metrics.conditions_not_met.increment();
+            self.paxos.metrics.conditions_not_met.increment();
         }
         self.record(result.err());
     }
 
     fn record(&self, error: Option<&Error>) {
-        let metrics = &self.coordinator.paxos.metrics;
+        let metrics = &self.paxos.metrics;
         let latency = if self.is_write() { &metrics.write_latency } else { &metrics.read_latency };
-        latency.record(self.coordinator.clock.monotonic().saturating_sub(self.started_at));
+        latency.record(self.paxos.coordinator.clock.monotonic().saturating_sub(self.started_at));
         match error.map(|error| &*error.kind) {
             Some(ErrorKind::Unavailable { .. }) => metrics.unavailables.increment(),
             Some(ErrorKind::WriteTimeout { .. } | ErrorKind::ReadTimeout { .. }) => {
@@ -1182,20 +1184,23 @@ impl ReadTask<()> for Box<RowsRead> {
     }
 }
 
-impl Coordinator {
+impl Paxos {
     /// Completes or supersedes the unfinished Paxos rounds of a partition, and makes its latest
     /// value durable on a quorum. Its ballots exceed `bound`, that of the Paxos repair.
     ///
     /// # Errors
     ///
     /// Fails like a serial read.
-    pub async fn resolve_paxos(
+    pub async fn resolve(
         self: &Arc<Self>,
         partition: Partition,
         scope: Scope,
         bound: Ballot,
     ) -> Result<()> {
-        let placement = self.locator.placement(&self.metadata.state(), partition.keyspace)?;
+        let placement = self
+            .coordinator
+            .locator
+            .placement(&self.coordinator.metadata.state(), partition.keyspace)?;
         let consistency = match scope {
             // A quorum of that data center has voted too.
             Scope::Remote => return Ok(()),
@@ -1204,7 +1209,7 @@ impl Coordinator {
             }
             Scope::Local | Scope::Global => Consistency::Serial,
         };
-        let context = RequestContext::new(self.clock.wall_micros());
+        let context = RequestContext::new(self.coordinator.clock.wall_micros());
         let kind = TransactionKind::Repair;
         let proposer = Proposer::new(self, &context, partition, consistency, kind);
         Proposer { highest: bound, ..proposer }.read(None).await.map(drop)

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use helenus_cluster::state::ClusterState;
+use helenus_coordinator::Partition;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{Put, Reader};
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
@@ -22,8 +23,8 @@ use helenus_storage::{
 };
 use parking_lot::RwLock;
 
-use super::message::{AcceptorState, Partition, Proposal};
-use super::tombstone_holds::TombstoneHolds;
+use crate::message::{AcceptorState, Proposal};
+use crate::tombstone_holds::TombstoneHolds;
 
 /// Distance by which the ceiling is stored ahead of the highest ballot, so that few votes write it.
 const CEILING_AHEAD_MICROS: i64 = 10_000;
@@ -620,7 +621,7 @@ fn encode_accepted(scope: Scope, proposal: &Proposal, now_micros: i64) -> Vec<u8
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::paxos::message::{History, Role};
+    use crate::message::{History, Role};
 
     #[test]
     fn accepted_value_is_pinned() {

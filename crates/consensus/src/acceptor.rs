@@ -1,9 +1,11 @@
 //! A replica's votes. A response is sent only once everything that it reports is durable, in every
 //! commit log mode.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use futures_util::FutureExt;
+use helenus_coordinator::Partition;
+use helenus_coordinator::read::SMALL_BUDGET_UNITS;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
@@ -15,47 +17,41 @@ use helenus_storage::model::{LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
 use helenus_storage::{Budget, ReadStatus, RequestTime};
 
-use super::message::{AcceptorState, Partition, Phase, Report, Request, Response, Vote};
-use super::store::{self, Bounds, Scope};
-use crate::read::SMALL_BUDGET_UNITS;
-use crate::requests::Coordinator;
+use crate::Paxos;
+use crate::message::{AcceptorState, Phase, Report, Request, Response, Vote};
+use crate::store::{self, Bounds, Scope};
 
 type Result<T> = std::result::Result<T, ReplicaError>;
 
-/// Serves Paxos [`Request`]s.
-pub struct PaxosVerbHandler {
-    /// Weak because the coordinator owns internode messaging, which owns this.
-    pub coordinator: Weak<Coordinator>,
-}
-
-impl PaxosVerbHandler {
-    /// Registers the handler.
+impl Paxos {
+    /// Serves Paxos [`Request`]s and leases.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
-        super::leases::register_verbs(&self.coordinator, verbs);
-        let handler = self.clone();
+        // Weak because the coordinator owns internode messaging, which owns the handlers.
+        let paxos = Arc::downgrade(self);
+        crate::leases::register_verbs(&paxos, verbs);
         verbs.serve(move |request: Encoded<Request>, caller, responder| {
-            handler.receive(&request, caller, responder)
+            let paxos =
+                paxos.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
+            paxos.receive(&request, caller, responder)
         });
     }
 
     fn receive(
-        &self,
+        self: Arc<Self>,
         request: &Encoded<Request>,
         caller: &Caller<'_>,
         responder: Responder<'_, '_, Encoded<Response>>,
     ) -> Served {
-        let coordinator = self.coordinator.upgrade();
-        let coordinator = coordinator.ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
         let context = request_context(caller);
         let request = Request::decode(request)
             .map_err(|error| ReplicaError::malformed("Paxos request", error))?;
         let proposer = caller.peer.host_id;
         let mut vote = Box::pin(async move {
-            let (response, position) = coordinator.vote(&context, &request, proposer).await?;
-            if !coordinator.replica.engine().acknowledges_after_sync() {
-                coordinator.replica.wait_until_durable(position).await?;
+            let (response, position) = self.vote(&context, &request, proposer).await?;
+            if !self.coordinator.replica.engine().acknowledges_after_sync() {
+                self.coordinator.replica.wait_until_durable(position).await?;
             }
-            Ok::<_, ReplicaError>((response, position, coordinator))
+            Ok::<_, ReplicaError>((response, position, self))
         });
         // Nearly every vote completes without waiting, and then needs no task.
         if let Some(result) = (&mut vote).now_or_never() {
@@ -66,16 +62,14 @@ impl PaxosVerbHandler {
             });
         }
         responder.defer_held(async move {
-            let (response, position, coordinator) = vote.await?;
-            coordinator.replica.submit(position);
+            let (response, position, paxos) = vote.await?;
+            paxos.coordinator.replica.submit(position);
             let mut payload = Vec::new();
             response.encode(&mut payload);
             Ok((Encoded::from_bytes(payload), Some(position.0)))
         })
     }
-}
 
-impl Coordinator {
     /// Executes a request as an acceptor. The response may be used once the returned position is
     /// durable.
     pub(super) async fn vote(
@@ -85,16 +79,17 @@ impl Coordinator {
         proposer: HostId,
     ) -> Result<(Response, LogPosition)> {
         let Request { placement_epoch, is_local, priority, space, partition, phase } = request;
-        if self.metadata.epoch() < *placement_epoch {
-            let timeout = context.deadline.saturating_sub(self.clock.monotonic());
-            Box::pin(self.replica.catch_up(*placement_epoch, timeout)).await?;
+        if self.coordinator.metadata.epoch() < *placement_epoch {
+            let timeout = context.deadline.saturating_sub(self.coordinator.clock.monotonic());
+            Box::pin(self.coordinator.replica.catch_up(*placement_epoch, timeout)).await?;
         }
         let key = (partition.table, partition.key.token);
-        let reservations = &self.paxos.reservations;
-        let lock = self.locks.lock(&[key]).await;
+        let reservations = &self.reservations;
+        let lock = self.coordinator.locks.lock(&[key]).await;
         match phase {
             Phase::Prepare(..)
-                if !reservations.admit(key, proposer, *priority, || self.clock.monotonic()) =>
+                if !reservations
+                    .admit(key, proposer, *priority, || self.coordinator.clock.monotonic()) =>
             {
                 let response =
                     Response { is_incomplete: false, vote: Vote::Rejected(Ballot::NONE) };
@@ -110,7 +105,7 @@ impl Coordinator {
         let repaired = bounds.repaired;
         let is_incomplete = bounds.is_incomplete();
         let scope = if *is_local { self.local_scope(proposer) } else { Scope::Global };
-        let store = &self.paxos.store;
+        let store = &self.store;
         let highest = stored.highest();
         let reject_below = |ballot: Ballot| {
             let vote = Vote::Rejected(ballot.max(floor));
@@ -126,7 +121,7 @@ impl Coordinator {
             }
             // The next ballot of a repair would be just as old, unless it is told the time.
             Phase::Propose(ballot, _) if self.is_delayed(partition, *ballot) => {
-                return reject_below(highest.max(Ballot(self.clock.wall_micros())));
+                return reject_below(highest.max(Ballot(self.coordinator.clock.wall_micros())));
             }
             #[cfg(feature = "fault-injection")]
             Phase::Prepare(ballot, command) if InjectedFault::PromiseNotPersisted.is_active() => {
@@ -166,21 +161,24 @@ impl Coordinator {
     /// been committed, deleted and purged since the prepare, which only a new prepare can tell.
     fn is_delayed(&self, partition: &Partition, ballot: Ballot) -> bool {
         // Once a clock has been ahead, even new ballots are in the future.
-        let read_micros = ballot.0.min(self.clock.wall_micros());
-        self.replica.engine().is_delayed(partition.table, RequestTime::Read(read_micros))
+        let read_micros = ballot.0.min(self.coordinator.clock.wall_micros());
+        self.coordinator
+            .replica
+            .engine()
+            .is_delayed(partition.table, RequestTime::Read(read_micros))
     }
 
     fn local_scope(&self, proposer: HostId) -> Scope {
-        let state = self.metadata.borrow_state();
+        let state = self.coordinator.metadata.borrow_state();
         let data_center = |host| state.members.get(&host).map(|member| &member.data_center);
-        let is_local = data_center(proposer) == data_center(self.metadata.host_id());
+        let is_local = data_center(proposer) == data_center(self.coordinator.metadata.host_id());
         if is_local { Scope::Local } else { Scope::Remote }
     }
 
     /// Checks that this node may vote on `request`, and returns the bounds for its partition.
     fn check_voter(&self, request: &Request) -> Result<Bounds> {
         let Request { placement_epoch, partition, .. } = request;
-        let state = self.metadata.borrow_state();
+        let state = self.coordinator.metadata.borrow_state();
         let placement_epoch = *placement_epoch;
         if placement_epoch < state.ring_epoch {
             return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ring_epoch });
@@ -189,7 +187,7 @@ impl Coordinator {
         if placement_epoch < ring_epoch {
             return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch });
         }
-        let placement = self.locator.placement(&state, partition.keyspace).ok();
+        let placement = self.coordinator.locator.placement(&state, partition.keyspace).ok();
         let placement = placement.filter(|_| state.schema.table_by_id(partition.table).is_some());
         // A dropped table is reported like a truncated one: the coordinator must catch up.
         let Some(placement) =
@@ -197,9 +195,9 @@ impl Coordinator {
         else {
             return Err(ReplicaError::Truncated(placement_epoch));
         };
-        let mut bounds = self.paxos.store.bounds(&state, partition.keyspace);
+        let mut bounds = self.store.bounds(&state, partition.keyspace);
         if placement.has_or_had_one_replica() {
-            bounds.floor = self.paxos.store.sole_replica_floor(&bounds, partition.key.token);
+            bounds.floor = self.store.sole_replica_floor(&bounds, partition.key.token);
         }
         Ok(bounds)
     }
@@ -213,7 +211,13 @@ impl Coordinator {
         match write() {
             Err(ReplicaError::MemtablesFull) => {
                 let is_full = ReplicaError::is_memtable_full;
-                Box::pin(self.write_queue.retry(bytes, context.deadline, is_full, write)).await
+                Box::pin(self.coordinator.write_queue.retry(
+                    bytes,
+                    context.deadline,
+                    is_full,
+                    write,
+                ))
+                .await
             }
             result => result,
         }
@@ -223,12 +227,13 @@ impl Coordinator {
         &self,
         partition: &Partition,
     ) -> Result<(AcceptorState, LogPosition)> {
-        if let Some(loaded) = store::load(&self.replica, partition, false)? {
+        if let Some(loaded) = store::load(&self.coordinator.replica, partition, false)? {
             return Ok(loaded);
         }
-        let replica = self.replica.clone();
+        let replica = self.coordinator.replica.clone();
         let partition = partition.clone();
-        let load = self.workers.disk().run(move || store::load(&replica, &partition, true));
+        let load =
+            self.coordinator.workers.disk().run(move || store::load(&replica, &partition, true));
         let loaded = load.await.map_err(ReplicaError::Pool)??;
         loaded.ok_or_else(|| ReplicaError::malformed("Paxos state", "the read did not complete"))
     }
@@ -240,9 +245,15 @@ impl Coordinator {
     ) -> Result<(Slice, LogPosition)> {
         let Some(command) = command else { return Ok(Default::default()) };
         let mut read = Box::new(ReplicaRead::new(command.clone()));
-        let mut status = self.replica.read_page(&mut read, &mut Budget::new(SMALL_BUDGET_UNITS))?;
+        let mut status =
+            self.coordinator.replica.read_page(&mut read, &mut Budget::new(SMALL_BUDGET_UNITS))?;
         if status.is_suspended() {
-            let finish = self.workers.finish_page(&self.replica, context, *read, status);
+            let finish = self.coordinator.workers.finish_page(
+                &self.coordinator.replica,
+                context,
+                *read,
+                status,
+            );
             (*read, status) = Box::pin(finish).await?;
         }
         if matches!(status, ReadStatus::TombstoneLimit) {
@@ -255,9 +266,9 @@ impl Coordinator {
 
     /// Returns whether this node is the only replica of `partition`, which is not moving.
     pub(crate) fn is_only_voter(&self, partition: &Partition) -> bool {
-        let state = self.metadata.borrow_state();
+        let state = self.coordinator.metadata.borrow_state();
         let token = partition.key.token;
-        self.locator.placement(&state, partition.keyspace).is_ok_and(|placement| {
+        self.coordinator.locator.placement(&state, partition.keyspace).is_ok_and(|placement| {
             placement.replication_factor() == 1
                 && placement.is_sole_replica(token)
                 && placement.replicas(token.0).previous.is_none()
@@ -272,20 +283,22 @@ impl Coordinator {
         if !self.is_only_voter(partition) {
             return false;
         }
-        let state = self.metadata.borrow_state();
+        let state = self.coordinator.metadata.borrow_state();
         // The fast path is only as durable as a plain write. In a cluster, a transaction's
         // durability must not depend on its coordinator.
-        if !self.replica.engine().acknowledges_after_sync() && state.members.active().count() > 1 {
+        if !self.coordinator.replica.engine().acknowledges_after_sync()
+            && state.members.active().count() > 1
+        {
             return false;
         }
         let key = (partition.table, partition.key.token);
-        let host = self.metadata.host_id();
-        if !self.paxos.reservations.admit(key, host, None, || self.clock.monotonic()) {
+        let host = self.coordinator.metadata.host_id();
+        if !self.reservations.admit(key, host, None, || self.coordinator.clock.monotonic()) {
             return false;
         }
-        self.paxos.store.bounds(&state, partition.keyspace).oldest_unrepaired().is_none()
+        self.store.bounds(&state, partition.keyspace).oldest_unrepaired().is_none()
             || matches!(
-                store::load(&self.replica, partition, false),
+                store::load(&self.coordinator.replica, partition, false),
                 Ok(Some((stored, _))) if stored.highest() == Ballot::NONE
             )
     }
@@ -297,16 +310,16 @@ impl Coordinator {
         partitions: &[Partition],
         earliest: i64,
     ) -> Result<i64> {
-        let store = &self.paxos.store;
-        let state = self.metadata.state();
+        let store = &self.store;
+        let state = self.coordinator.metadata.state();
         let mut floor = Ballot::NONE;
         for partition in partitions {
             let bounds = store.bounds(&state, partition.keyspace);
             floor = floor.max(store.sole_replica_floor(&bounds, partition.key.token));
         }
-        let timestamp = floor.next().max(Ballot(self.timestamps.next_from(earliest)));
+        let timestamp = floor.next().max(Ballot(self.coordinator.timestamps.next_from(earliest)));
         // A standalone node has no other coordinators.
-        if self.peers().is_some() || timestamp == floor.next() {
+        if self.coordinator.peers().is_some() || timestamp == floor.next() {
             for partition in partitions {
                 store.record_local_write(partition, timestamp)?;
             }

@@ -20,6 +20,11 @@ use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, WriteType};
 use futures_util::future::join_all;
 use helenus_cluster::state::ClusterState;
+use helenus_coordinator::read::{QuorumPages, Read};
+use helenus_coordinator::{
+    Coordinator, LockKey, Partition, PartitionRead, PartitionRows, ReadSelection, SelectedRows,
+    Update, UpdateOutcome, UpdateParams, WriteGuard, WriteOptions, WriteStart,
+};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
@@ -32,23 +37,14 @@ use helenus_storage::model::{ColumnSet, KeyspaceId, LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaCommand;
 use parking_lot::Mutex;
 
-use super::electorate::{Electorate, RoundError};
-use super::group::ConditionalUpdate;
-use super::message::{
-    History, Partition, Proposal, Role, TRANSACTION_PARTITIONS_MAX, check_mutation,
+use crate::Paxos;
+use crate::electorate::{Electorate, RoundError};
+use crate::group::ConditionalUpdate;
+use crate::message::{History, Proposal, Role, TRANSACTION_PARTITIONS_MAX, check_mutation};
+use crate::proposer::{
+    Attempt, Interruption, PROPOSAL_OVERHEAD_BYTES, Prepared, Proposer, TransactionKind,
 };
-use super::proposer::{
-    Attempt, Interruption, PROPOSAL_OVERHEAD_BYTES, Prepared, Proposer, QuorumPages,
-    TransactionKind,
-};
-use super::recovery::Lock;
-use crate::drain::WriteGuard;
-use crate::locks::LockKey;
-use crate::read::Read;
-use crate::requests::Coordinator;
-use crate::selection::{PartitionRead, PartitionRows, ReadSelection, SelectedRows};
-use crate::update::{Update, UpdateOutcome, UpdateParams};
-use crate::write::{WriteOptions, WriteStart};
+use crate::recovery::Lock;
 
 /// Maximum number of a transaction's partitions whose rounds run at a time.
 pub(super) const CONCURRENT_ROUNDS_MAX: usize = 64;
@@ -70,7 +66,7 @@ pub enum TransactionAccess {
     Batch,
 }
 
-/// The input of [`Coordinator::transact`].
+/// The input of [`Paxos::transact`].
 pub struct TransactionRequest<U> {
     /// Derives the mutations from the rows. It may see rows that then fail validation.
     pub update: U,
@@ -144,7 +140,7 @@ pub(super) type TransactionResult<T> = std::result::Result<T, Failure>;
 
 /// The part of a transaction that its concurrent rounds share.
 struct Participants {
-    coordinator: Arc<Coordinator>,
+    paxos: Arc<Paxos>,
     /// At least one, in the order of their locks.
     members: Vec<Participant>,
     selection: ReadSelection,
@@ -155,15 +151,16 @@ struct Participants {
     guard: WriteGuard,
 }
 
-impl Coordinator {
+impl Paxos {
     /// Reads and writes any partitions as one strictly serializable transaction, at SERIAL.
     ///
     /// # Errors
     ///
     /// Returns InvalidRequest, before anything is locked, for more than
     /// [`TRANSACTION_PARTITIONS_MAX`] partitions, for mutations that together exceed
-    /// [`Self::write_bytes_max`], for rows that together exceed the memory of a request, for writes
-    /// to keyspaces with different replication, and for a table whose transactions are not enabled.
+    /// [`Coordinator::write_bytes_max`], for rows that together exceed the memory of a request, for
+    /// writes to keyspaces with different replication, and for a table whose transactions are not
+    /// enabled.
     /// After a write timeout, a write failure or `CAS_WRITE_UNKNOWN`, the whole transaction may still
     /// take effect. After any other error, nothing was written.
     pub async fn transact<U: Update>(
@@ -172,7 +169,7 @@ impl Coordinator {
         request: TransactionRequest<U>,
     ) -> Result<UpdateOutcome<U>> {
         let TransactionRequest { update, selection, params, access } = request;
-        let started_at = self.clock.monotonic();
+        let started_at = self.coordinator.clock.monotonic();
         let request = ConditionalUpdate { update, selection, params };
         let result =
             if access == TransactionAccess::ReadWrite && self.should_group(context, &request) {
@@ -181,10 +178,10 @@ impl Coordinator {
                 self.run_alone(context, request, access).await
             };
 
-        let metrics = &self.paxos.metrics.transactions;
+        let metrics = &self.metrics.transactions;
         let is_read_only = access == TransactionAccess::ReadOnly;
         let latency = if is_read_only { &metrics.read_latency } else { &metrics.write_latency };
-        latency.record(self.clock.monotonic().saturating_sub(started_at));
+        latency.record(self.coordinator.clock.monotonic().saturating_sub(started_at));
         let Failure { error, may_be_applied } = match result {
             Ok(outcome) => return Ok(outcome),
             Err(failure) => failure,
@@ -316,7 +313,7 @@ impl Participant {
 
 impl Participants {
     fn new(
-        coordinator: &Arc<Coordinator>,
+        paxos: &Arc<Paxos>,
         context: &RequestContext,
         selection: ReadSelection,
         mut params: UpdateParams,
@@ -336,7 +333,7 @@ impl Participants {
         };
         let mut kind = TransactionKind::Read;
         if access != TransactionAccess::ReadOnly {
-            coordinator.check_open()?;
+            paxos.coordinator.check_open()?;
             kind = TransactionKind::Write;
         }
         params.consistency = transaction_commit_level(params.consistency);
@@ -345,7 +342,7 @@ impl Participants {
             params.client_timestamp = None;
         }
         let partition = first.partition.clone();
-        let template = Proposer::new(coordinator, context, partition, Consistency::Serial, kind);
+        let template = Proposer::new(paxos, context, partition, Consistency::Serial, kind);
         let mut members = Vec::with_capacity(reads.len());
         for reads in reads {
             let proposer = template.for_partition(reads[0].partition.clone());
@@ -358,13 +355,13 @@ impl Participants {
             });
         }
         Ok(Participants {
-            coordinator: coordinator.clone(),
+            paxos: paxos.clone(),
             members,
             selection,
             params,
             access,
             may_be_applied: false,
-            guard: coordinator.in_flight_writes.enter(),
+            guard: paxos.coordinator.in_flight_writes.enter(),
         })
     }
 
@@ -379,9 +376,10 @@ impl Participants {
 
     async fn run<U: Update>(&mut self, update: &mut U) -> Result<Completion<U>> {
         self.wait_until_enabled().await;
-        let coordinator = self.coordinator.clone();
+        let paxos = self.paxos.clone();
+        let coordinator = &paxos.coordinator;
         if self.first().extra_timestamps == 0
-            && self.members.iter().all(|member| coordinator.is_only_voter(member.partition()))
+            && self.members.iter().all(|member| paxos.is_only_voter(member.partition()))
             && let Some(completion) = Box::pin(self.run_locally(update)).await?
         {
             return Ok(completion);
@@ -406,13 +404,13 @@ impl Participants {
                 Ok(completion) => return Ok(completion),
                 Err(interruptions) => Box::pin(self.recover(interruptions)).await?,
             }
-            coordinator.paxos.metrics.transactions.retries.increment();
+            paxos.metrics.transactions.retries.increment();
         }
     }
 
     /// Gives a table whose mode has just been turned on half of the timeout to become enabled.
     async fn wait_until_enabled(&self) {
-        let Coordinator { metadata, clock, .. } = &*self.coordinator;
+        let Coordinator { metadata, clock, .. } = &*self.paxos.coordinator;
         let deadline = clock.monotonic() + self.first().time_remaining() / 2;
         loop {
             let state = metadata.state();
@@ -466,7 +464,8 @@ impl Participants {
 
     /// Waits for this node's earlier transactions on any of the partitions.
     async fn wait_for_turns(&mut self) -> Result<()> {
-        let Coordinator { paxos, runtime, .. } = &*self.coordinator;
+        let paxos = &*self.paxos;
+        let runtime = &paxos.coordinator.runtime;
         let keys = self.lock_keys();
         let turns = runtime.timeout(self.first().time_remaining(), paxos.queue.lock(&keys)).await;
         let mut turns = turns.ok_or_else(|| self.first().contention_timeout())?;
@@ -529,7 +528,7 @@ impl Participants {
     /// Evaluates the update once more, to learn which partitions the injected fault neglects.
     #[cfg(feature = "fault-injection")]
     async fn skip_read_set<U: Update>(&mut self, update: &mut U) -> Step<()> {
-        let state = self.coordinator.metadata.state();
+        let state = self.paxos.coordinator.metadata.state();
         let (_, rows) = self.read(&state, None).await?;
         let (mutations, _) = update.apply(&rows, self.params.timestamp).map_err(failed)?;
         let writes = self.assign_writes(&state, &mutations).map_err(failed)?;
@@ -543,7 +542,7 @@ impl Participants {
     /// Reads all partitions between two probes, and returns their rows if no ballot was used on any
     /// of them meanwhile. Whatever goes wrong here recurs in a full attempt, which reports it.
     async fn read_without_promises(&self) -> Option<SelectedRows> {
-        let state = self.coordinator.metadata.state();
+        let state = self.paxos.coordinator.metadata.state();
         let (before, rows) = self.read(&state, None).await.ok()?;
         if let [only] = before.as_slice()
             && only.is_conclusive
@@ -574,11 +573,11 @@ impl Participants {
         if InjectedFault::TransactionSkipsReadSet.is_active() {
             for member in &mut self.members {
                 member.proposer.lease = None;
-                member.proposer.turn = Some(crate::locks::PartitionGuard::default());
+                member.proposer.turn = Some(helenus_coordinator::PartitionGuard::default());
             }
             Box::pin(self.skip_read_set(update)).await?;
         }
-        let state = self.coordinator.metadata.state();
+        let state = self.paxos.coordinator.metadata.state();
         let ballots = self.members.iter().map(|member| member.proposer.next_ballot());
         let ballot = ballots.max().unwrap_or_default();
         for member in &mut self.members {
@@ -648,14 +647,14 @@ impl Participants {
         }
         let records = records(&writes);
         let bytes: usize = records.iter().map(|record| record.len()).sum();
-        let bytes_max = self.coordinator.write_bytes_max().saturating_sub(overhead);
+        let bytes_max = self.paxos.coordinator.write_bytes_max().saturating_sub(overhead);
         if bytes > bytes_max {
             return Err(Error::invalid(format!(
                 "The transaction writes {bytes} bytes, the maximum is {bytes_max}: split it. The \
                  limit is half of commit_log.segment_size"
             )));
         }
-        self.coordinator.check_capture_size(state, &records, overhead)?;
+        self.paxos.coordinator.check_capture_size(state, &records, overhead)?;
         let mut keyspaces = Vec::new();
         for (member, mutation) in self.members.iter().zip(&writes) {
             if mutation.is_empty() {
@@ -663,7 +662,7 @@ impl Participants {
             }
             let Participant { proposer, .. } = member;
             let replicas =
-                self.coordinator.check_replicas(state, &[mutation], self.params.consistency);
+                self.paxos.coordinator.check_replicas(state, &[mutation], self.params.consistency);
             replicas.map_err(|error| proposer.name_keyspace(error))?;
             if !keyspaces.contains(&proposer.partition.keyspace) {
                 keyspaces.push(proposer.partition.keyspace);
@@ -681,7 +680,7 @@ impl Participants {
         if InjectedFault::LockAcrossReplicationFactors.is_active() {
             return Ok(());
         }
-        let locator = &self.coordinator.locator;
+        let locator = &self.paxos.coordinator.locator;
         let describe = |id: KeyspaceId| {
             let keyspace = state.schema.keyspace_by_id(id);
             keyspace.map_or("", |keyspace| keyspace.name.as_str())
@@ -879,7 +878,7 @@ impl Participants {
             }
             Some(true) if self.params.consistency == Consistency::Quorum => {
                 let client_timestamp = self.params.client_timestamp;
-                self.coordinator.wait_for_response_time(ballot.0, client_timestamp).await;
+                self.paxos.wait_for_response_time(ballot.0, client_timestamp).await;
                 Ok(LogPosition::START)
             }
             Some(true) => self.commit_again(decision).await.map_err(failed),
@@ -922,7 +921,7 @@ impl Participants {
         if let Role::Decision { secondaries } = &decision.role {
             let secondaries: Vec<&Bytes> = secondaries.iter().collect();
             let position = self.commit_all(decision, &secondaries).await?;
-            self.coordinator.replica.wait_until_durable(position).await?;
+            self.paxos.coordinator.replica.wait_until_durable(position).await?;
         }
         for (index, member) in self.members.iter_mut().enumerate() {
             if index != primary {
@@ -978,19 +977,20 @@ impl Participants {
     /// Runs the transaction under this node's partition locks, and writes it as one commit log
     /// record. Returns `None` if a partition needs Paxos.
     async fn run_locally<U: Update>(&mut self, update: &mut U) -> Result<Option<Completion<U>>> {
-        let coordinator = self.coordinator.clone();
+        let paxos = self.paxos.clone();
+        let coordinator = &paxos.coordinator;
         let context = self.first().context.clone();
         let partitions: Vec<Partition> =
             self.members.iter().map(|member| member.partition().clone()).collect();
         let keys = self.lock_keys();
-        let mut earliest = coordinator.earliest_timestamp(self.params.client_timestamp);
+        let mut earliest = paxos.earliest_timestamp(self.params.client_timestamp);
         let mut conflict_wait = Duration::ZERO;
         loop {
             context.trace_event(|| "Acquiring partition locks for the transaction".to_owned());
             let timeout = self.first().time_remaining();
             let locks = coordinator.runtime.timeout(timeout, coordinator.locks.lock(&keys)).await;
             let locks = locks.ok_or_else(|| self.first().contention_timeout())?;
-            if !partitions.iter().all(|partition| coordinator.can_skip_paxos(partition)) {
+            if !partitions.iter().all(|partition| paxos.can_skip_paxos(partition)) {
                 return Ok(None);
             }
             let state = coordinator.metadata.state();
@@ -1000,7 +1000,7 @@ impl Participants {
             self.check_tables(&coordinator.metadata.state())?;
             let mut timestamp = earliest;
             if self.access != TransactionAccess::ReadOnly {
-                timestamp = coordinator.sole_replica_timestamp(&partitions, earliest)?;
+                timestamp = paxos.sole_replica_timestamp(&partitions, earliest)?;
             }
             let (mutations, output) = update.apply(&rows, timestamp)?;
             let writes = self.assign_writes(&state, &mutations)?;
@@ -1020,13 +1020,12 @@ impl Participants {
                     options,
                     Some(locks),
                 )?;
-                let write =
-                    coordinator.delay_response(write, timestamp, self.params.client_timestamp);
+                let write = paxos.delay_response(write, timestamp, self.params.client_timestamp);
                 return Ok(Some(Completion { rows, output, write }));
             };
             drop(locks);
             let table = partitions[index].table;
-            let delay = coordinator.conflict_delay(&context, table, conflict, conflict_wait)?;
+            let delay = paxos.conflict_delay(&context, table, conflict, conflict_wait)?;
             coordinator.runtime.sleep(delay).await;
             conflict_wait += delay;
             earliest = conflict.saturating_add(1).min(coordinator.clock.wall_micros());

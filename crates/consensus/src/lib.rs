@@ -1,11 +1,17 @@
 //! Lightweight transactions: per-partition Paxos, with the optimizations of Cassandra's Paxos v2
 //! (CEP-14). docs/decisions/0011-paxos.md gives the safety argument.
 //!
+//! Requests enter through [`Paxos::cas`], [`Paxos::read`] and [`Paxos::transact`], which use the
+//! reads and writes of the [`Coordinator`] below them.
+//!
 //! ```text
 //! conditional write   prepare + read --> propose --> commit
 //! failed condition    prepare + read --> (empty proposal, not awaited)
 //! serial read         probe + read
 //!
+//! cas.rs               starts a conditional update, and runs it on a sole replica
+//! serial_read.rs       starts a serial read
+//! write_order.rs       orders conditional writes with plain ones
 //! group.rs             combines the updates that queue for a partition
 //! leases.rs            lets the coordinators of a contended partition take turns
 //! transaction.rs       runs a transaction over several partitions, with a proposer for each
@@ -25,41 +31,50 @@
 //! its latest proposal. A commit is an ordinary replicated write that also records the ballot.
 
 mod acceptor;
+mod cas;
 mod electorate;
 mod group;
-pub(crate) mod leases;
+mod leases;
 pub mod message;
 mod metrics;
 mod proposer;
 mod recovery;
 mod reservations;
+mod serial_read;
 mod store;
 mod tombstone_holds;
 mod transaction;
 mod transaction_group;
+mod write_order;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use helenus_platform::clock::Clock;
-use helenus_replica::LocalReplica;
+use helenus_coordinator::{Coordinator, PartitionLocks};
 use helenus_telemetry::Registry;
 
-pub use acceptor::PaxosVerbHandler;
+pub use cas::PendingCas;
 pub use electorate::{PaxosQuorum, intersects_quorums};
-pub(crate) use group::ConditionalUpdate;
 pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::{PaxosMetrics, TransactionMetrics};
-pub(crate) use proposer::{Proposer, QuorumPages, TransactionKind};
+pub use serial_read::remove_filter_for_paxos;
 pub use store::{AcceptedProposal, Bounds, PaxosStore, Scope, StoredPartition, accepted_proposal};
 pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};
 
 use self::reservations::Reservations;
-use crate::locks::PartitionLocks;
 
-/// A node's Paxos state, as an acceptor and as a proposer.
+/// The codecs of this crate's private messages, for their pinned examples.
+pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
+    LeaseRequest: leases::LeaseRequest,
+    LeaseGrant: leases::LeaseGrant,
+    LeaseReturn: leases::LeaseReturn,
+];
+
+/// Executes conditional updates, serial reads and transactions, and votes on those of other nodes.
 pub struct Paxos {
+    /// Runs the reads and commits, and provides the services of the node.
+    pub coordinator: Arc<Coordinator>,
     /// The acceptor's durable state.
     pub store: PaxosStore,
     /// Metrics.
@@ -77,10 +92,11 @@ pub struct Paxos {
 
 impl Paxos {
     /// Loads the bounds of all keyspaces and registers the metrics. Blocks on disk I/O.
-    pub fn open(replica: LocalReplica, clock: Arc<dyn Clock>, registry: &Registry) -> Paxos {
+    pub fn open(coordinator: Arc<Coordinator>, registry: &Registry) -> Paxos {
         Paxos {
-            metrics: PaxosMetrics::new(registry, replica.engine()),
-            store: PaxosStore::open(replica, clock),
+            metrics: PaxosMetrics::new(registry, coordinator.replica.engine()),
+            store: PaxosStore::open(coordinator.replica.clone(), coordinator.clock.clone()),
+            coordinator,
             queue: PartitionLocks::new(),
             open_groups: group::OpenGroups::default(),
             open_transaction_groups: transaction_group::OpenGroups::default(),
@@ -90,6 +106,7 @@ impl Paxos {
         }
     }
 
+    #[inline]
     fn record_round(&self, elapsed: Duration) {
         let average = match self.round_time() {
             Duration::ZERO => elapsed,

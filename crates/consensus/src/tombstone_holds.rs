@@ -15,7 +15,7 @@ use helenus_storage::Engine;
 use helenus_storage::model::{KeyspaceId, TableId};
 use parking_lot::RwLock;
 
-use super::store::{Bounds, earliest_shadowing_seconds};
+use crate::store::{Bounds, earliest_shadowing_seconds};
 
 /// Distance by which [`Hold::newest`] is put ahead of a ballot, so that few votes change it.
 const NEWEST_AHEAD_MICROS: i64 = 1_000_000;

@@ -2,25 +2,24 @@
 //!
 //! A transaction that has to wait joins an open group with which it shares a partition, or opens
 //! one. A group closes when the turn of its first member comes, and is then evaluated like the
-//! [conditional updates](super::group) of one partition.
+//! [conditional updates](crate::group) of one partition.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cql_lite::wire::{Consistency, ErrorKind, WriteType};
+use helenus_coordinator::{LockKey, Update, UpdateOutcome};
 use helenus_request::context::RequestContext;
 use helenus_request::error::Error;
 use parking_lot::Mutex;
 
-use super::group::{ConditionalUpdate, Group, MEMBERS_MAX, Member, Reply};
-use super::proposer::{Proposer, TransactionKind};
-use super::transaction::{
+use crate::Paxos;
+use crate::group::{ConditionalUpdate, Group, MEMBERS_MAX, Member, Reply};
+use crate::proposer::{Proposer, TransactionKind};
+use crate::transaction::{
     CONCURRENT_ROUNDS_MAX, Completion, Failure, TransactionAccess, TransactionResult,
 };
-use crate::locks::LockKey;
-use crate::requests::Coordinator;
-use crate::update::{Update, UpdateOutcome};
 
 /// The rounds of all partitions of a group run at once.
 const PARTITIONS_MAX: usize = CONCURRENT_ROUNDS_MAX;
@@ -108,7 +107,7 @@ impl OpenGroups {
     }
 }
 
-impl Coordinator {
+impl Paxos {
     /// Returns whether `request` has to wait for other transactions, and can share their rounds.
     pub(super) fn should_group<U>(
         &self,
@@ -116,14 +115,14 @@ impl Coordinator {
         request: &ConditionalUpdate<U>,
     ) -> bool {
         let selection = &request.selection;
-        if !selection.lock_keys().any(|key| self.paxos.queue.is_locked(key)) {
+        if !selection.lock_keys().any(|key| self.queue.is_locked(key)) {
             return false;
         }
         if selection.has_queries() || selection.lock_keys().count() > PARTITIONS_MAX {
             return false;
         }
         // A restore to a moment recognizes the data of a transaction by its one timestamp.
-        if self.replica.engine().is_archiving() {
+        if self.coordinator.replica.engine().is_archiving() {
             return false;
         }
         let mut partitions = selection.partitions().zip(selection.table_partitions());
@@ -137,29 +136,29 @@ impl Coordinator {
         context: &RequestContext,
         request: ConditionalUpdate<U>,
     ) -> TransactionResult<UpdateOutcome<U>> {
-        let timeout = context.timeout_or(self.timeouts.write);
-        let context = context.with_deadline(self.clock.monotonic() + timeout);
+        let timeout = context.timeout_or(self.coordinator.timeouts.write);
+        let context = context.with_deadline(self.coordinator.clock.monotonic() + timeout);
         let partitions: Vec<LockKey> = request.selection.lock_keys().collect();
         let consistency = request.params.consistency;
         let now_seconds = request.params.now_seconds;
-        let key = GroupKey { consistency, now_seconds, epoch: self.metadata.epoch() };
+        let key = GroupKey { consistency, now_seconds, epoch: self.coordinator.metadata.epoch() };
         let first = request.selection.first();
         let first = first.ok_or_else(|| Error::server("a grouped transaction has no partition"))?;
         let (member, mut receiver) = Member::new(request, context.clone());
-        if let Some(open) = self.paxos.open_transaction_groups.join(key, &partitions, member) {
-            let coordinator = self.clone();
+        if let Some(open) = self.open_transaction_groups.join(key, &partitions, member) {
+            let paxos = self.clone();
             // The group outlives the client that opened it.
             let task = async move {
-                let Coordinator { paxos, runtime, .. } = &*coordinator;
+                let runtime = &paxos.coordinator.runtime;
                 let turn = runtime.timeout(timeout, paxos.queue.lock(&partitions)).await;
                 // The group queues again, for the partitions of all its members.
                 drop(turn);
                 let members = paxos.open_transaction_groups.close(&open);
-                coordinator.run_members(members).await;
+                paxos.run_members(members).await;
             };
-            self.runtime.spawn("transaction group", Box::pin(task));
+            self.coordinator.runtime.spawn("transaction group", Box::pin(task));
         }
-        match self.runtime.timeout(timeout, receiver.recv()).await.flatten() {
+        match self.coordinator.runtime.timeout(timeout, receiver.recv()).await.flatten() {
             Some(Reply::Decided(update, decision)) => Ok(decision.into_outcome(update)),
             Some(Reply::Failed(failure)) => Err(failure),
             Some(Reply::RunAlone(request, _)) => {
@@ -179,13 +178,13 @@ impl Coordinator {
             return;
         }
         let ConditionalUpdate { update: mut group, selection, params } =
-            Group::combine(self, members);
-        let context = group.context(self.timeouts.write);
+            Group::combine(&self.coordinator, members);
+        let context = group.context(self.coordinator.timeouts.write);
         let access = TransactionAccess::ReadWrite;
         let result = self.run_transaction(&context, &mut group, selection, params, access).await;
         let mut failure = match result {
             Ok(Completion { output, write, .. }) => {
-                self.paxos.metrics.transactions.grouped.add(group.members.len() as u64 - 1);
+                self.metrics.transactions.grouped.add(group.members.len() as u64 - 1);
                 let commit = write.outcome().await.map(Option::unwrap_or_default);
                 group.reply(
                     output,
