@@ -167,7 +167,7 @@ impl Electorate {
                 voters.push(index);
             }
         }
-        coordinator.sort_voters(&placement, &mut voters, token);
+        coordinator.read_planner.sort_voters(&placement, &mut voters, token);
         let contact_count = AtomicUsize::new(0);
         let electorate = Electorate {
             state,

@@ -14,8 +14,9 @@ use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
 };
 use helenus_coordinator::{
-    CATCH_UP_TIMEOUT, Coordinator, LockKey, Partition, PartitionGuard, PartitionRows, SelectedRows,
-    Update, UpdateParams, WriteOptions, WriteStage, indeterminate_error,
+    CATCH_UP_TIMEOUT, Coordinator, LockKey, Partition, PartitionGuard, PartitionRows,
+    PointerWriter, SelectedRows, Update, UpdateParams, WriteOptions, WriteStage,
+    indeterminate_error,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -413,10 +414,8 @@ impl Proposer {
             pointer_quorum: Some(write_quorum(self.consistency)),
             ..WriteOptions::new(consistency, WriteType::Cas, 1)
         };
-        self.paxos
-            .coordinator
-            .write_pointers(&self.context, records, WriteStage::New, options)
-            .await?;
+        let writer = PointerWriter { coordinator: &self.paxos.coordinator, context: &self.context };
+        writer.write_pointers(records, WriteStage::New, options).await?;
         Ok(())
     }
 

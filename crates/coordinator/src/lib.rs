@@ -1,7 +1,7 @@
 //! Request coordination: replicated reads and writes, counters, hints and the batchlog.
 //!
 //! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`] and
-//! [`Coordinator::update_counters`]. None of them blocks: each works inline as far as it can and
+//! [`CounterWriter::start`]. None of them blocks: each works inline as far as it can and
 //! returns what remains to be awaited.
 //!
 //! Conditional updates, serial reads and transactions are in `helenus-consensus`, which builds them
@@ -27,7 +27,9 @@ mod write;
 
 pub use batchlog::Batchlog;
 pub use batchlog_replay::BatchlogReplayer;
-pub use counters::{CounterLeader, CounterUpdate, LocalCounterId, unassigned_counter_id};
+pub use counters::{
+    CounterLeader, CounterUpdate, CounterWriter, LocalCounterId, unassigned_counter_id,
+};
 pub use drain::{InFlightWrites, Undrained, WriteGuard};
 pub use error::CoordinatorError;
 pub use locks::{LockKey, PartitionGuard, PartitionLocks};
@@ -36,10 +38,12 @@ pub use selection::{
     Partition, PartitionRead, PartitionRows, ReadSelection, RowSelection, SelectedRows,
 };
 pub use timestamps::TimestampGenerator;
+pub use truncate::Truncation;
 pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart, lock_timeout};
 pub use views::pointers::WriteStage;
 pub use write::{
-    CATCH_UP_TIMEOUT, ReplicatedWrite, WriteOptions, WriteRoute, WriteStart, indeterminate_error,
+    CATCH_UP_TIMEOUT, PointerMetrics, PointerWriter, ReplicatedWrite, WriteOptions, WriteRoute,
+    WriteStart, indeterminate_error,
 };
 
 /// The codecs of this crate's private messages and records, for their pinned examples.

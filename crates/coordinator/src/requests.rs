@@ -13,7 +13,7 @@ use super::drain::InFlightWrites;
 use super::error::CoordinatorError;
 use super::hints::Hints;
 use super::locks::PartitionLocks;
-use super::read::ReadServices;
+use super::read::{ReadPlanner, ReadServices};
 use super::timestamps::TimestampGenerator;
 use crate::config::Timeouts;
 use crate::timeouts::ReplacedTimeouts;
@@ -85,12 +85,13 @@ pub struct Coordinator {
     pub locks: PartitionLocks,
     /// Replica placement and liveness.
     pub locator: Arc<ReplicaLocator>,
+    pub read_planner: Arc<ReadPlanner>,
     /// Client writes that wait for memtable space.
     pub write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred_writes: AtomicBool,
     pub in_flight_writes: InFlightWrites,
-    pub(super) pointer_metrics: PointerMetrics,
+    pub pointer_metrics: PointerMetrics,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
     pub(super) view_read_metrics: ViewReadMetrics,
@@ -114,7 +115,15 @@ impl Coordinator {
     ) -> Coordinator {
         let CoordinatorServices { replica, locator, clock, random, runtime, .. } = services;
         let metadata = replica.metadata().clone();
+        let read_planner = Arc::new(ReadPlanner {
+            metadata: metadata.clone(),
+            replica: replica.clone(),
+            locator: locator.clone(),
+            clock: clock.clone(),
+            reads: peers.as_ref().map(|peers| peers.reads.clone()),
+        });
         Coordinator {
+            read_planner,
             replica,
             metadata,
             clock,

@@ -43,7 +43,7 @@ use helenus_request::error::{Error, Result};
 use cross_dc::CrossDcSender;
 use plan::WritePlan;
 pub use plan::WriteRoute;
-pub(crate) use pointer_write::PointerMetrics;
+pub use pointer_write::{PointerMetrics, PointerWriter};
 use response_handler::{
     HandlerState, MUTATIONS_MAX, MutationState, MutationStatus, PerMutation, ReplicationOutcome,
     WriteResponseHandler, encode_tag,
@@ -527,7 +527,8 @@ impl Coordinator {
             self.check_capture_size(state, records, 0)?;
         }
         if state.has_view_fence_after(options.pointer_epoch, records) {
-            return self.write_with_pointers(context, state, records, write_epoch, options, locks);
+            let writer = PointerWriter { coordinator: self, context };
+            return writer.write_with_pointers(state, records, write_epoch, options, locks);
         }
         options.pointer_epoch = state.epoch;
         let is_logged = options.write_type == WriteType::Batch && records.len() > 1;
@@ -964,7 +965,8 @@ impl Coordinator {
         let counts = || self.initial_response_counts(records, consistency);
         for _ in 0..FENCES_MAX {
             if let Some(epoch) = fence_epoch {
-                let renewed = self.renew_pointers(context, records, options, epoch).await;
+                let writer = PointerWriter { coordinator: self, context };
+                let renewed = writer.renew_pointers(records, options, epoch).await;
                 options.pointer_epoch =
                     renewed.map_err(|error| to_indeterminate(error, kind, counts()))?;
             }

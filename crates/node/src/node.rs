@@ -311,7 +311,7 @@ impl Node {
         };
         let coordinator = paxos.coordinator.clone();
 
-        coordinator.register_pointer_metrics(&registry);
+        coordinator.pointer_metrics.register(&registry);
         let transaction_mode = TransactionModeService::new(TransactionModeContext {
             services: ClusterContext {
                 replica: replica.clone(),

@@ -8,6 +8,7 @@ use cql_lite::wire::DetachedResponse;
 use helenus_cluster::change::Change;
 use helenus_cluster::members::EXTENDED_CQL_LEVEL;
 use helenus_cluster::state::ClusterState;
+use helenus_coordinator::Truncation;
 use helenus_platform::meter::{ClientAccount, Meter, WorkClass};
 use helenus_request::error::{Error, Result};
 use helenus_request::identity::Identity;
@@ -77,7 +78,8 @@ impl SchemaChange {
         let commit_result = match &self.prepared.plan {
             Plan::Truncate(table) => {
                 check_drop_table(limits)?;
-                services.coordinator.truncate(table, self.timeout, plan).await?
+                let coordinator = &services.coordinator;
+                Truncation { coordinator, table, timeout: self.timeout }.run(plan).await?
             }
             _ => services.replica.metadata().change_with_drops(plan).await?,
         };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
-use helenus_coordinator::views::{ViewPosition, pointer_deletion};
+use helenus_coordinator::views::{SweepReader, ViewPosition, pointer_deletion};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_schema::RowKey;
@@ -34,8 +34,9 @@ impl ViewScanStep<'_> {
         let coordinator = &self.service.context.coordinator;
         let ViewScanStep { request, mapping, consistency, .. } = self;
         let view = mapping.view.id;
-        let page = coordinator.read_pointers(request, mapping, partitions, from, *consistency);
-        let page = page.await?;
+        let reader =
+            SweepReader { coordinator, context: request, mapping, consistency: *consistency };
+        let page = reader.read_pointers(partitions, from).await?;
         let pointer_count = page.pointers.len() as u64;
         let fence_micros = self.fence_micros()?;
         if let Some(newest) = page.pointers.iter().map(|pointer| pointer.timestamp).max() {
@@ -46,9 +47,7 @@ impl ViewScanStep<'_> {
         let has_newer_pointers = (candidates.len() as u64) < pointer_count;
 
         let now = self.ttl_now();
-        let stale =
-            coordinator.find_stale_pointers(request, mapping, candidates, *consistency, now);
-        let stale = stale.await?;
+        let stale = reader.find_stale_pointers(candidates, now).await?;
         self.check_ring()?;
         let mut deletions = Vec::with_capacity(stale.pointers.len());
         for pointer in &stale.pointers {

@@ -11,6 +11,7 @@ use helenus_storage::model::{
     RequestStamp, RowBuilder, RowRef, Slice, TableUpdateRef,
 };
 
+use super::CounterWriter;
 use super::local_id::LocalCounterId;
 use super::message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 use crate::error::CoordinatorError;
@@ -132,7 +133,8 @@ impl CounterLeader {
             now_seconds: now_micros.div_euclid(1_000_000),
             tombstones_max: *self.tombstones_max,
         };
-        match coordinator.apply_as_leader(&context, request.mutation, params).await {
+        let writer = CounterWriter { coordinator: &coordinator, context: &context, params };
+        match writer.apply_as_leader(request.mutation).await {
             Ok(outcome) => Ok(outcome.write?.outcome().await?),
             // The local read failed. Overloaded tells the sender that nothing was applied.
             Err(error) if request.may_decline && *error.kind == ErrorKind::Server => {
@@ -143,15 +145,14 @@ impl CounterLeader {
     }
 }
 
-impl Coordinator {
+impl CounterWriter<'_> {
     /// Starts adding the deltas in `records` to the local shards.
     pub(super) fn start_as_leader(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         records: Vec<Vec<u8>>,
-        params: UpdateParams,
         budget: &mut Budget,
     ) -> Result<UpdateStart<UpdateOutcome<CounterUpdate>, PendingUpdate<CounterUpdate>>> {
+        let CounterWriter { context, params, .. } = self;
         let mut selection = ReadSelection::default();
         for record in &records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
@@ -166,25 +167,26 @@ impl Coordinator {
         }
         let update = CounterUpdate {
             records,
-            counter_id: self.counter_id.clone(),
-            metadata: self.metadata.clone(),
+            counter_id: self.coordinator.counter_id.clone(),
+            metadata: self.coordinator.metadata.clone(),
         };
         let params = UpdateParams { write_type: WriteType::Counter, ..params };
-        self.update(context, selection, update, params, budget)
+        self.coordinator.update(context, selection, update, params, budget)
     }
 
     /// Adds the deltas in `record` to the local shards and starts to replicate them. After an error,
     /// nothing was written.
     pub(super) async fn apply_as_leader(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         record: &[u8],
-        params: UpdateParams,
     ) -> Result<UpdateOutcome<CounterUpdate>> {
+        let CounterWriter { context, .. } = self;
         let mut budget = Budget::new(SMALL_BUDGET_UNITS);
-        match self.start_as_leader(context, vec![record.to_vec()], params, &mut budget)? {
+        match self.start_as_leader(vec![record.to_vec()], &mut budget)? {
             UpdateStart::Ready(outcome) => Ok(outcome),
-            UpdateStart::Deferred(update) => update.complete(self, context, &mut ()).await,
+            UpdateStart::Deferred(update) => {
+                update.complete(self.coordinator, context, &mut ()).await
+            }
         }
     }
 }

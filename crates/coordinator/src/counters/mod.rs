@@ -37,33 +37,16 @@ use helenus_replica::failure;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 
-impl Coordinator {
-    /// Applies single-partition mutations whose counter cells are unassigned shards
-    /// ([`unassigned_counter_id`]). Works inline as far as `budget` allows.
-    ///
-    /// # Errors
-    ///
-    /// Returns Unavailable, with nothing applied, if too few replicas are up.
-    pub fn update_counters(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        records: Vec<Vec<u8>>,
-        params: UpdateParams,
-        budget: &mut Budget,
-    ) -> Result<UpdateStart<WriteStart, PendingUpdate<CounterUpdate>>> {
-        for record in &records {
-            let mutation = MutationRef::parse(record).map_err(storage_error)?;
-            if !self.is_counter_leader(&mutation)? {
-                let write = self.forward_to_counter_leaders(context, records, params)?;
-                return Ok(UpdateStart::Ready(WriteStart::Pending(write)));
-            }
-        }
-        Ok(match self.start_as_leader(context, records, params, budget)? {
-            UpdateStart::Ready(outcome) => UpdateStart::Ready(outcome.write?),
-            UpdateStart::Deferred(update) => UpdateStart::Deferred(update),
-        })
-    }
+/// Runs the counter updates of one request, as their leader or by forwarding them to one.
+#[derive(Clone, Copy)]
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct CounterWriter<'a> {
+    pub coordinator: &'a Arc<Coordinator>,
+    pub context: &'a RequestContext,
+    pub params: UpdateParams,
+}
 
+impl Coordinator {
     /// Returns whether this node leads counter updates for the partition.
     ///
     /// A replica whose disk is full or whose copy is incomplete leads only if no other is up.
@@ -87,47 +70,74 @@ impl Coordinator {
             || engine.disk_full().is_some() || engine.may_be_incomplete() && is_incomplete();
         Ok(is_replica && !(is_impaired() && self.locator.alive(&placement, natural).len() > 1))
     }
+}
 
-    fn forward_to_counter_leaders(
-        self: &Arc<Self>,
-        context: &RequestContext,
+impl CounterWriter<'_> {
+    /// Applies single-partition mutations whose counter cells are unassigned shards
+    /// ([`unassigned_counter_id`]). Works inline as far as `budget` allows.
+    ///
+    /// # Errors
+    ///
+    /// Returns Unavailable, with nothing applied, if too few replicas are up.
+    pub fn start(
+        self,
         records: Vec<Vec<u8>>,
-        params: UpdateParams,
-    ) -> Result<ReplicatedWrite> {
-        self.check_open()?;
+        budget: &mut Budget,
+    ) -> Result<UpdateStart<WriteStart, PendingUpdate<CounterUpdate>>> {
+        for record in &records {
+            let mutation = MutationRef::parse(record).map_err(storage_error)?;
+            if !self.coordinator.is_counter_leader(&mutation)? {
+                let write = self.forward_to_counter_leaders(records)?;
+                return Ok(UpdateStart::Ready(WriteStart::Pending(write)));
+            }
+        }
+        Ok(match self.start_as_leader(records, budget)? {
+            UpdateStart::Ready(outcome) => UpdateStart::Ready(outcome.write?),
+            UpdateStart::Deferred(update) => UpdateStart::Deferred(update),
+        })
+    }
+
+    fn forward_to_counter_leaders(self, records: Vec<Vec<u8>>) -> Result<ReplicatedWrite> {
+        let CounterWriter { context, params, .. } = self;
+        self.coordinator.check_open()?;
         let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-        let counts = self.check_replicas(&self.metadata.state(), &slices, params.consistency)?;
-        let coordinator = self.clone();
+        let counts = self.coordinator.check_replicas(
+            &self.coordinator.metadata.state(),
+            &slices,
+            params.consistency,
+        )?;
+        let coordinator = self.coordinator.clone();
         let context = context.clone();
         Ok(ReplicatedWrite::from_future(async move {
-            let results = records
-                .iter()
-                .map(|record| coordinator.forward_counter_mutation(&context, record, params));
+            let writer = CounterWriter { coordinator: &coordinator, context: &context, params };
+            let results = records.iter().map(|record| writer.forward_counter_mutation(record));
             combine_results(join_all(results).await, counts)
         }))
     }
 
-    async fn forward_counter_mutation(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        record: &[u8],
-        params: UpdateParams,
-    ) -> Result<Option<LogPosition>> {
+    async fn forward_counter_mutation(self, record: &[u8]) -> Result<Option<LogPosition>> {
+        let CounterWriter { context, params, .. } = self;
         let consistency = params.consistency;
         let no_network = || Error::server("internode messaging is not available");
-        let peers = self.peers().ok_or_else(no_network)?;
+        let peers = self.coordinator.peers().ok_or_else(no_network)?;
         let mutation = MutationRef::parse(record).map_err(storage_error)?;
         for _ in 0..REPLAN_ATTEMPTS_MAX {
-            let state = self.metadata.state();
-            let placement = self.locator.placement(&state, mutation.keyspace())?;
-            if self.is_counter_leader(&mutation)? {
-                let outcome = Box::pin(self.apply_as_leader(context, record, params)).await?;
+            let state = self.coordinator.metadata.state();
+            let placement = self.coordinator.locator.placement(&state, mutation.keyspace())?;
+            if self.coordinator.is_counter_leader(&mutation)? {
+                let outcome = Box::pin(self.apply_as_leader(record)).await?;
                 return outcome.write?.outcome().await;
             }
             let token = mutation.key().token;
-            let mut leaders =
-                LeaderCandidates::new(&peers.reads, &*self.random, &placement, token, consistency);
-            let block_for = || self.initial_response_counts(&[record], consistency).block_for;
+            let mut leaders = LeaderCandidates::new(
+                &peers.reads,
+                &*self.coordinator.random,
+                &placement,
+                token,
+                consistency,
+            );
+            let block_for =
+                || self.coordinator.initial_response_counts(&[record], consistency).block_for;
             if leaders.is_empty() {
                 let required = block_for();
                 let kind = ErrorKind::Unavailable { consistency, required, alive: 0 };
@@ -149,7 +159,7 @@ impl Coordinator {
                 };
                 let address = leader.target.address.ip();
                 context.trace_event(|| format!("Sending COUNTER_MUTATION message to {address}"));
-                let timeout = context.timeout_or(self.timeouts.counter_write);
+                let timeout = context.timeout_or(self.coordinator.timeouts.counter_write);
                 let deadline = context.deadline.min(peers.internode.deadline(timeout));
                 let trace = context.trace.as_ref();
                 match peers.internode.call(&leader.target, request.encode(), deadline, trace).await
@@ -158,13 +168,16 @@ impl Coordinator {
                     Ok(LeaderResponse(result)) => return result.map(|()| None),
                     Err(error) if was_not_applied(&error) => {}
                     Err(error) => {
-                        peers.reads.latencies.mark_stale(&leader.host_id, self.clock.monotonic());
+                        peers
+                            .reads
+                            .latencies
+                            .mark_stale(&leader.host_id, self.coordinator.clock.monotonic());
                         return Err(to_client_error(leader, &error, consistency, block_for()));
                     }
                 }
             }
             // No candidate accepted the update. The ring may have changed.
-            self.metadata.wait_for_epoch(state.epoch + 1, CATCH_UP_TIMEOUT).await;
+            self.coordinator.metadata.wait_for_epoch(state.epoch + 1, CATCH_UP_TIMEOUT).await;
         }
         Err(Error::overloaded("no replica is accepting the counter update; try again"))
     }

@@ -19,7 +19,7 @@ use super::service::Hints;
 use super::store::Hint;
 use super::transfer;
 use crate::requests::Coordinator;
-use crate::write::WriteOptions;
+use crate::write::{PointerWriter, WriteOptions};
 
 const POSTPONE_DELAY: Duration = Duration::from_millis(500);
 
@@ -87,5 +87,6 @@ async fn write_pointers_of(
     let context = RequestContext::new(hint.created_micros);
     let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
     let records = [mutation.as_slice()];
-    coordinator.renew_pointers(&context, &records, options, state.epoch).await.map(drop)
+    let writer = PointerWriter { coordinator, context: &context };
+    writer.renew_pointers(&records, options, state.epoch).await.map(drop)
 }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! complete_read        awaits replicas and worker pools          task.rs
-//! Read                 reads locally or from replicas            source.rs, plan.rs
+//! Read                 reads locally or from replicas            source.rs
+//! ReadPlanner          selects the replicas                      plan.rs
 //! Snapshot             listed partitions, read as a transaction  snapshot.rs
 //! PointRead            one partition whose replicas agree        point.rs
 //! ReplicatedRead       runs subreads, awaits read repair         replicated.rs
@@ -78,7 +79,7 @@ pub use context::page_work_max;
 pub use error::ReadError;
 pub use latency::{LatencyTracker, ReplicaRank, SpeculativeRetryPolicy};
 pub use metrics::ReadMetrics;
-pub use plan::ScanRange;
+pub use plan::{ReadPlanner, ScanRange};
 pub use point::PLAIN_PAGE_BYTES_MAX;
 pub(crate) use probe::Verification;
 pub use replicated::ReplicatedRead;

@@ -6,18 +6,21 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_cluster::consistency_level::BlockFor;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::PARTIAL_AGGREGATES_LEVEL;
+use helenus_cluster::metadata::Metadata;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, PlacedRange, Placement, ReplicaNode};
+use helenus_platform::clock::Clock;
+use helenus_replica::LocalReplica;
 use helenus_storage::model::{KeyspaceId, PartitionBound, PartitionKey, Token};
 use helenus_storage::{Partitions, ReadCommand, RowSelection};
 use smallvec::SmallVec;
 
 use super::point::PointPlan;
 use super::{
-    Planner, ReadParams, ReadReplica, ReplicaCandidates, ReplicaRank, SpeculativeRetryPolicy,
-    Subread,
+    Planner, ReadParams, ReadReplica, ReadServices, ReplicaCandidates, ReplicaRank,
+    SpeculativeRetryPolicy, Subread,
 };
-use crate::requests::Coordinator;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_request::error::{Error, Result};
@@ -73,7 +76,30 @@ struct ReplicaGroup {
 
 type ReplicaGroups = SmallVec<[ReplicaGroup; 1]>;
 
-impl Coordinator {
+/// Selects the replicas of reads by their placement, liveness and observed latency.
+pub struct ReadPlanner {
+    pub(crate) metadata: Arc<Metadata>,
+    pub(crate) replica: LocalReplica,
+    pub(crate) locator: Arc<ReplicaLocator>,
+    pub(crate) clock: Arc<dyn Clock>,
+    /// `None` on a standalone node.
+    pub(crate) reads: Option<Arc<ReadServices>>,
+}
+
+impl std::fmt::Debug for ReadPlanner {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("ReadPlanner").finish_non_exhaustive()
+    }
+}
+
+/// Whether a read must list its subreads and record trace events, which a point read does not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tracing {
+    On,
+    Off,
+}
+
+impl ReadPlanner {
     /// Splits the token range of an aggregate query by replica set, in token order.
     ///
     /// Replicas that are sick, have missed writes or are in other data centers are listed only if
@@ -127,7 +153,7 @@ impl Coordinator {
         Ok(groups.into_iter().filter_map(to_range).collect())
     }
 
-    /// Returns the subreads that [`Self::read`] would start now, or `None` if this node would read
+    /// Returns the subreads that [`Coordinator::read`](crate::Coordinator::read) would start now, or `None` if this node would read
     /// alone. Sends no request.
     ///
     /// # Errors
@@ -140,7 +166,7 @@ impl Coordinator {
         params: &ReadParams<'_>,
     ) -> Result<Option<Vec<Subread>>> {
         // A traced read contacts the same replicas as a point read, and lists them.
-        match self.plan_read(keyspace, command, params, true)? {
+        match self.plan_read(keyspace, command, params, Tracing::On)? {
             Route::Local => Ok(None),
             Route::Replicas(plan) => Ok(Some(plan.subreads)),
             Route::Point(_) => Err(Error::server("a traced read was planned as a point read")),
@@ -149,8 +175,8 @@ impl Coordinator {
 
     /// Records that a replica has not answered a step of an aggregate within `elapsed`.
     pub fn record_slow_replica(&self, replica: &ReadReplica, elapsed: Duration) {
-        if let Some(peers) = self.peers() {
-            peers.reads.latencies.record_failure(&replica.host_id, elapsed, self.clock.monotonic());
+        if let Some(reads) = &self.reads {
+            reads.latencies.record_failure(&replica.host_id, elapsed, self.clock.monotonic());
         }
     }
 
@@ -166,7 +192,7 @@ impl Coordinator {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
         if placement.is_local_only()
-            || self.peers().is_none()
+            || self.reads.is_none()
             || params.consistency == Consistency::NodeLocal
         {
             return Ok(None);
@@ -205,7 +231,7 @@ impl Coordinator {
         keyspace: KeyspaceId,
         command: &ReadCommand,
         params: &ReadParams<'_>,
-        is_traced: bool,
+        tracing: Tracing,
     ) -> Result<Route> {
         let state = self.metadata.borrow_state();
         let placement = self.locator.placement(&state, keyspace)?;
@@ -214,7 +240,7 @@ impl Coordinator {
             || consistency == Consistency::NodeLocal;
         let block_for = placement.block_for(consistency);
         if block_for.total() > 1
-            && !is_traced
+            && tracing == Tracing::Off
             && let Some(key) = point_read_key(&placement, &block_for, command, params)
         {
             let started_at = self.clock.monotonic();
@@ -249,7 +275,7 @@ impl Coordinator {
             }
         };
         let is_incomplete = self.replica.engine().is_incomplete(command.table, &command.partitions)
-            && self.peers().is_some()
+            && self.reads.is_some()
             && consistency != Consistency::NodeLocal;
         let is_impaired = || {
             !placement.is_local_only()
@@ -321,8 +347,8 @@ impl Coordinator {
     }
 
     fn replica_rank(&self, node: &ReplicaNode, now: Duration) -> ReplicaRank {
-        let Some(peers) = self.peers() else { return ReplicaRank::default() };
-        let mut rank = peers.reads.rank(&node.host_id, now);
+        let Some(reads) = &self.reads else { return ReplicaRank::default() };
+        let mut rank = reads.rank(&node.host_id, now);
         if node.is_self {
             rank.latency = rank.latency.saturating_sub(LOCAL_RANK_BONUS);
         }
@@ -445,7 +471,7 @@ impl Coordinator {
     }
 }
 
-impl Planner for Coordinator {
+impl Planner for ReadPlanner {
     fn epoch(&self) -> u64 {
         self.metadata.state().required_epoch()
     }

@@ -264,7 +264,7 @@ impl PointRead {
             placement_epoch: self.plan.epoch,
             speculation: self.plan.speculation,
             read_repair: self.read_repair,
-            planner: Some((self.coordinator.clone(), consistency)),
+            planner: Some((self.coordinator.read_planner.clone(), consistency)),
             yield_per_page: false,
             tracker: ReadTracker::default(),
             deferred: false,

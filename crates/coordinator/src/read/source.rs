@@ -19,7 +19,7 @@ use helenus_storage::{
 };
 use helenus_telemetry::Span;
 
-use super::plan::{ReadPlan, Route, parse_speculation};
+use super::plan::{ReadPlan, Route, Tracing, parse_speculation};
 use super::point::PointRead;
 use super::snapshot::Snapshot;
 use super::{Planner, ReadOptions, ReadReplica, ReplicaCandidates, ReplicatedRead, Subread};
@@ -418,8 +418,9 @@ impl Coordinator {
         mut params: ReadParams<'_>,
     ) -> Result<Read> {
         params.admit(context)?;
+        let tracing = if context.trace.is_some() { Tracing::On } else { Tracing::Off };
         let mut span = None;
-        let source = match self.plan_read(keyspace, &command, &params, context.trace.is_some())? {
+        let source = match self.read_planner.plan_read(keyspace, &command, &params, tracing)? {
             Route::Point(plan) => Source::Point(PointRead::new(self, context, &params, plan)),
             Route::Replicas(plan) => {
                 let from = params.paging_position(&command);
@@ -463,7 +464,7 @@ impl Coordinator {
     ) -> Result<Read> {
         let consistency = params.consistency;
         if consistency == Consistency::All
-            && let Some(plan) = self.plan_existing_replicas(keyspace, &command)?
+            && let Some(plan) = self.read_planner.plan_existing_replicas(keyspace, &command)?
         {
             let from = params.paging_position(&command);
             let tracker = ReadTracker::default();
@@ -494,7 +495,8 @@ impl Coordinator {
                 (vec![Subread { command: command.clone(), contacts }], placement_epoch, Some(pages))
             }
             None => {
-                let (subreads, epoch) = self.plan(keyspace, consistency, vec![command.clone()])?;
+                let (subreads, epoch) =
+                    self.read_planner.plan(keyspace, consistency, vec![command.clone()])?;
                 (subreads, epoch, None)
             }
         };
@@ -524,7 +526,7 @@ impl Coordinator {
     ) -> Result<bool> {
         let Source::Local(cursor) = &read.source else { return Ok(false) };
         let (command, from) = cursor.remainder(&read.command);
-        let Some(plan) = self.plan_failover(read.keyspace, &command, &params)? else {
+        let Some(plan) = self.read_planner.plan_failover(read.keyspace, &command, &params)? else {
             return Ok(false);
         };
         // This may run outside a connection turn.
@@ -556,7 +558,7 @@ impl Coordinator {
             placement_epoch: plan.epoch,
             speculation: parse_speculation(params.speculative_retry),
             read_repair: params.read_repair,
-            planner: Some((self.clone(), params.consistency)),
+            planner: Some((self.read_planner.clone(), params.consistency)),
             yield_per_page: params.yield_per_page,
             tracker,
             deferred: params.deferred,

@@ -14,4 +14,4 @@ pub use pointers::{pointer_deletion, pointer_mutation};
 pub(crate) use read::ViewRead;
 pub use reader::ViewReadMetrics;
 pub use stale_partitions::StalePartitions;
-pub use sweep_reads::{PointerPage, StalePointers};
+pub use sweep_reads::{PointerPage, StalePointers, SweepReader};

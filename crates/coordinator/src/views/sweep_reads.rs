@@ -45,7 +45,17 @@ fn may_expire(row: &[u8]) -> bool {
     }
 }
 
-impl Coordinator {
+/// Runs the reads of one step of a view's sweep.
+#[derive(Clone, Copy)]
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct SweepReader<'a> {
+    pub coordinator: &'a Arc<Coordinator>,
+    pub context: &'a RequestContext,
+    pub mapping: &'a Arc<ViewMapping>,
+    pub consistency: Consistency,
+}
+
+impl SweepReader<'_> {
     /// Reads a page of the pointers in `partitions` of a view, after `from`, which must be the
     /// [`PointerPage::next`] of the same partitions.
     ///
@@ -53,22 +63,20 @@ impl Coordinator {
     ///
     /// Fails like any read, also if the view has been dropped.
     pub async fn read_pointers(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        mapping: &Arc<ViewMapping>,
+        self,
         partitions: Partitions,
         from: Option<&ViewPosition>,
-        consistency: Consistency,
     ) -> Result<PointerPage> {
-        let reader = self.sweep_reader(context, mapping, consistency)?;
+        let SweepReader { context, mapping, .. } = self;
+        let reader = self.view_reader()?;
         let now = context.timestamp_micros.div_euclid(1_000_000);
         let command = ReadCommand::new(mapping.view.id, partitions, now);
-        let timeout = self.read_timeout(&command);
+        let timeout = self.coordinator.read_timeout(&command);
         let read = PointerRead::new(&reader, command, from, BATCH_POINTERS_MAX, false, false)?;
-        let pause_at = self.clock.monotonic() + timeout / 2;
+        let pause_at = self.coordinator.clock.monotonic() + timeout / 2;
         let task = Box::new(PointerTask { read, pause_at });
         let status = Poll::Ready(ReadStatus::Yield);
-        let mut task = self.complete_read(context, task, status, &mut ()).await?;
+        let mut task = self.coordinator.complete_read(context, task, status, &mut ()).await?;
 
         let (pointers, end) = task.read.finish();
         let next = match end {
@@ -92,18 +100,16 @@ impl Coordinator {
     ///
     /// Fails like any read, also if the base table has been dropped.
     pub async fn find_stale_pointers(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        mapping: &Arc<ViewMapping>,
+        self,
         pointers: Vec<Pointer>,
-        consistency: Consistency,
         now: i64,
     ) -> Result<StalePointers> {
+        let SweepReader { context, consistency, .. } = self;
         let mut stale = StalePointers::default();
         if pointers.is_empty() {
             return Ok(stale);
         }
-        let reader = self.sweep_reader(context, mapping, consistency)?;
+        let reader = self.view_reader()?;
         let columns = &with_key_column(&reader, &ColumnSet::new([]));
         // A matching row holds only a value that is also in its pointer's key.
         let bytes_max = usize::MAX;
@@ -117,9 +123,9 @@ impl Coordinator {
         };
         let task = Box::new(BaseRead::new(&reader, pointers.into_iter(), &options)?);
         let status = Poll::Ready(ReadStatus::Yield);
-        let task = self.complete_read(context, task, status, &mut ()).await?;
+        let task = self.coordinator.complete_read(context, task, status, &mut ()).await?;
         // A crash must not undo a write because of which a pointer is deleted.
-        self.replica.wait_until_durable(task.read.newest_position()).await?;
+        self.coordinator.replica.wait_until_durable(task.read.newest_position()).await?;
 
         for (pointer, row) in task.rows.pointers {
             match row {
@@ -130,19 +136,15 @@ impl Coordinator {
         Ok(stale)
     }
 
-    fn sweep_reader(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        mapping: &Arc<ViewMapping>,
-        consistency: Consistency,
-    ) -> Result<Arc<ViewReader>> {
-        let schema = self.metadata.schema();
+    fn view_reader(self) -> Result<Arc<ViewReader>> {
+        let SweepReader { context, mapping, consistency, .. } = self;
+        let schema = self.coordinator.metadata.schema();
         let name = &mapping.view.keyspace;
         let Some(keyspace) = schema.keyspace(name) else {
             return Err(Error::invalid(format!("Keyspace {name} no longer exists")));
         };
         Ok(Arc::new(ViewReader {
-            coordinator: Arc::clone(self),
+            coordinator: Arc::clone(self.coordinator),
             request: context.clone(),
             mapping: Arc::clone(mapping),
             keyspace: keyspace.id,

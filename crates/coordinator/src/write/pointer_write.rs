@@ -26,15 +26,15 @@ use crate::views::pointers::{PointerLimits, PointerSource, Pointers, WriteStage}
 
 /// Counters of the writes to tables that have views.
 #[derive(Default)]
-pub(crate) struct PointerMetrics {
+pub struct PointerMetrics {
     pointers: Arc<Counter>,
     renewals: Arc<Counter>,
     pub(crate) postponed_hints: Arc<Counter>,
 }
 
-impl Coordinator {
-    /// Registers the metrics of the writes to tables that have views.
-    pub fn register_pointer_metrics(&self, registry: &Registry) {
+impl PointerMetrics {
+    /// Exports the counters through `registry`.
+    pub fn register(&self, registry: &Registry) {
         let register = |name, help, counter: &Arc<Counter>| {
             let counter = counter.clone();
             let collect = move || vec![(Vec::new(), counter.get() as f64)];
@@ -43,25 +43,34 @@ impl Coordinator {
         register(
             "helenus_view_pointer_writes_total",
             "View pointers that this coordinator has written before their base rows.",
-            &self.pointer_metrics.pointers,
+            &self.pointers,
         );
         register(
             "helenus_view_fenced_writes_total",
             "Writes, hints and batches whose view pointers were written again after a fence.",
-            &self.pointer_metrics.renewals,
+            &self.renewals,
         );
         register(
             "helenus_view_postponed_hints_total",
             "Deliveries of hints that were postponed because their view pointers could not be written.",
-            &self.pointer_metrics.postponed_hints,
+            &self.postponed_hints,
         );
     }
+}
 
+/// Writes the view pointers of one request.
+#[derive(Clone, Copy)]
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct PointerWriter<'a> {
+    pub coordinator: &'a Arc<Coordinator>,
+    pub context: &'a RequestContext,
+}
+
+impl<'a> PointerWriter<'a> {
     /// Starts a write for which [`WriteOptions::pointer_epoch`] precedes a fence in `state`.
     #[inline(never)]
     pub(super) fn write_with_pointers(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         state: &Arc<ClusterState>,
         records: &[&[u8]],
         write_epoch: u64,
@@ -72,10 +81,17 @@ impl Coordinator {
             return Err(StartError::NeedsPointers(state.epoch));
         }
         let source = self.pointer_source(state, records, WriteStage::New);
-        let pointers = source.pointers(0, self.clock.wall_micros())?;
+        let pointers = source.pointers(0, self.coordinator.clock.wall_micros())?;
         let options = WriteOptions { pointer_epoch: state.epoch, ..options };
         if pointers.mutations.is_empty() {
-            return self.route_write(context, state, records, write_epoch, options, locks);
+            return self.coordinator.route_write(
+                self.context,
+                state,
+                records,
+                write_epoch,
+                options,
+                locks,
+            );
         }
         let unless_dropping = |error| match error {
             StartError::Other(_) if self.is_dropping_view(state, records) => {
@@ -83,35 +99,40 @@ impl Coordinator {
             }
             error => error,
         };
-        let appended =
-            self.append_together(context, state, records, &pointers, write_epoch, options);
+        let appended = self.append_together(state, records, &pointers, write_epoch, options);
         if let Some(position) = appended.map_err(unless_dropping)? {
             return Ok(WriteStart::Local(position));
         }
-        self.check_replicas(state, records, options.consistency)?;
+        self.coordinator.check_replicas(state, records, options.consistency)?;
         #[cfg(feature = "fault-injection")]
         if InjectedFault::BaseRowBeforePointer.is_active() {
-            let base = self.route_write(context, state, records, write_epoch, options, locks)?;
-            return Ok(self.write_pointers_last(context, records, options, base));
+            let base = self.coordinator.route_write(
+                self.context,
+                state,
+                records,
+                write_epoch,
+                options,
+                locks,
+            )?;
+            return Ok(self.write_pointers_last(records, options, base));
         }
         let (consistency, _) = pointer_levels(state, options);
-        let pointer_write = self.start_pointers(context, state, &pointers, consistency, options);
+        let pointer_write = self.start_pointers(state, &pointers, consistency, options);
         let pointer_write = pointer_write.map_err(unless_dropping)?;
 
         // The base rows get a new stamp when they are sent.
         let unstamped = records.iter().map(|record| RequestStamp::split(record).1);
         let records: PerMutation<Bytes> = unstamped.map(Bytes::copy_from_slice).collect();
-        let coordinator = self.clone();
-        let context = context.clone();
+        let coordinator = self.coordinator.clone();
+        let context = self.context.clone();
         let state = state.clone();
         let locks = locks.take();
         Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
+            let writer = PointerWriter { coordinator: &coordinator, context: &context };
             let records: PerMutation<&[u8]> = records.iter().map(|record| &**record).collect();
             let mut options = options;
-            if let Err(error) =
-                coordinator.await_pointers(&context, pointer_write, consistency).await
-            {
-                if !Box::pin(coordinator.has_dropped_view(&state, &records, &error)).await {
+            if let Err(error) = writer.await_pointers(pointer_write, consistency).await {
+                if !Box::pin(writer.has_dropped_view(&state, &records, &error)).await {
                     // A timeout of type BATCH would tell the client that the batch will be replayed.
                     let is_logged = options.write_type == WriteType::Batch;
                     let kind = if is_logged { WriteType::BatchLog } else { options.write_type };
@@ -128,8 +149,7 @@ impl Coordinator {
     /// Appends pointers and base rows as one commit log record, if this node is the only replica of
     /// all of them. Otherwise writes nothing and returns `None`.
     fn append_together(
-        &self,
-        context: &RequestContext,
+        self,
         state: &Arc<ClusterState>,
         records: &[&[u8]],
         pointers: &Pointers,
@@ -140,12 +160,12 @@ impl Coordinator {
         let mut combined: SmallVec<[&[u8]; 4]> = SmallVec::new();
         combined.extend(pointers.mutations.iter().map(Vec::as_slice));
         combined.extend_from_slice(records);
-        if !self.is_local_write(state, &combined, options.consistency)? {
+        if !self.coordinator.is_local_write(state, &combined, options.consistency)? {
             return Ok(None);
         }
         // The rest of a commit log record is left for stamps and captured changes.
         let bytes: usize = combined.iter().map(|record| record.len()).sum();
-        let is_small = bytes <= self.write_bytes_max() / 4;
+        let is_small = bytes <= self.coordinator.write_bytes_max() / 4;
         // After a truncation of the view, `write_epoch` would discard the pointers.
         if !is_small || state.has_view_fence_after(write_epoch, records) {
             return Ok(None);
@@ -157,50 +177,50 @@ impl Coordinator {
             }
         }
         // The permit delays a change of the ring, so that a new replica's stream has the pointers.
-        let permit = self.metadata.write_permit();
+        let permit = self.coordinator.metadata.write_permit();
         if permit.ring_epoch > state.epoch {
             return Ok(None);
         }
-        context.trace_event(|| format!("Appending {} view pointers", pointers.count));
-        let position = self.append(context, &combined, write_epoch, options)?;
+        self.context.trace_event(|| format!("Appending {} view pointers", pointers.count));
+        let position = self.coordinator.append(self.context, &combined, write_epoch, options)?;
         drop(permit);
-        self.pointer_metrics.pointers.add(pointers.count as u64);
+        self.coordinator.pointer_metrics.pointers.add(pointers.count as u64);
         Ok(Some(position))
     }
 
     #[cfg(feature = "fault-injection")]
     fn write_pointers_last(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         records: &[&[u8]],
         options: WriteOptions,
         base: WriteStart,
     ) -> WriteStart {
         let records: Vec<Vec<u8>> = records.iter().map(|record| record.to_vec()).collect();
-        let coordinator = self.clone();
-        let context = context.clone();
+        let coordinator = self.coordinator.clone();
+        let context = self.context.clone();
         WriteStart::Pending(ReplicatedWrite::from_future(async move {
             let position = base.outcome().await?;
             let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-            coordinator.write_pointers(&context, &records, WriteStage::New, options).await?;
+            let writer = PointerWriter { coordinator: &coordinator, context: &context };
+            writer.write_pointers(&records, WriteStage::New, options).await?;
             Ok(position)
         }))
     }
 
     /// Waits for `epoch`, and writes the pointers of a started write again. Returns its new
     /// [`WriteOptions::pointer_epoch`].
-    pub(crate) fn renew_pointers<'a>(
-        self: &'a Arc<Self>,
-        context: &'a RequestContext,
+    pub(crate) fn renew_pointers(
+        self,
         records: &'a [&'a [u8]],
         options: WriteOptions,
         epoch: u64,
     ) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
-            context.trace_event(|| "A materialized view was fenced during the write".to_owned());
-            self.pointer_metrics.renewals.increment();
-            self.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
-            self.write_pointers(context, records, WriteStage::Started, options).await
+            self.context
+                .trace_event(|| "A materialized view was fenced during the write".to_owned());
+            self.coordinator.pointer_metrics.renewals.increment();
+            self.coordinator.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
+            self.write_pointers(records, WriteStage::Started, options).await
         })
     }
 
@@ -210,16 +230,15 @@ impl Coordinator {
     ///
     /// Fails like a write of the pointers, unless their view has been dropped.
     pub async fn write_pointers(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         records: &[&[u8]],
         stage: WriteStage,
         options: WriteOptions,
     ) -> Result<u64> {
         loop {
-            let state = self.metadata.state();
+            let state = self.coordinator.metadata.state();
             let source = self.pointer_source(&state, records, stage);
-            let Err(error) = self.write_all_pointers(context, &source, options).await else {
+            let Err(error) = self.write_all_pointers(&source, options).await else {
                 return Ok(state.epoch);
             };
             if !self.has_dropped_view(&state, records, &error).await {
@@ -229,8 +248,7 @@ impl Coordinator {
     }
 
     async fn write_all_pointers(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         source: &PointerSource<'_>,
         options: WriteOptions,
     ) -> Result<()> {
@@ -238,45 +256,49 @@ impl Coordinator {
         let (first_level, second_level) = pointer_levels(state, options);
         let mut next = Some(0);
         while let Some(start) = next {
-            let pointers = source.pointers(start, self.clock.wall_micros())?;
+            let pointers = source.pointers(start, self.coordinator.clock.wall_micros())?;
             if pointers.mutations.is_empty() {
                 break;
             }
             let bytes = pointers.mutations.iter().map(Vec::len).sum();
             for consistency in [Some(first_level), second_level].into_iter().flatten() {
-                let timeout = context.timeout_or(self.timeouts.write);
-                let deadline = context.deadline.min(self.clock.monotonic() + timeout);
-                let write = || self.start_pointers(context, state, &pointers, consistency, options);
+                let timeout = self.context.timeout_or(self.coordinator.timeouts.write);
+                let deadline =
+                    self.context.deadline.min(self.coordinator.clock.monotonic() + timeout);
+                let write = || self.start_pointers(state, &pointers, consistency, options);
                 let is_full = StartError::is_memtable_full;
-                let write = self.write_queue.retry(bytes, deadline, is_full, write).await?;
-                self.await_pointers(context, write, consistency).await?;
+                let write =
+                    self.coordinator.write_queue.retry(bytes, deadline, is_full, write).await?;
+                self.await_pointers(write, consistency).await?;
             }
             next = pointers.next;
         }
         Ok(())
     }
 
-    fn pointer_source<'a>(
-        &self,
-        state: &'a ClusterState,
-        records: &'a [&'a [u8]],
+    fn pointer_source<'s>(
+        self,
+        state: &'s ClusterState,
+        records: &'s [&'s [u8]],
         stage: WriteStage,
-    ) -> PointerSource<'a> {
-        let limits = PointerLimits { count_max: MUTATIONS_MAX, bytes_max: self.write_bytes_max() };
+    ) -> PointerSource<'s> {
+        let limits = PointerLimits {
+            count_max: MUTATIONS_MAX,
+            bytes_max: self.coordinator.write_bytes_max(),
+        };
         PointerSource { state, records, stage, limits }
     }
 
     /// Sends `pointers` for a write with `base_options`. A node that is leaving still does, because
     /// its hints may need them.
     fn start_pointers(
-        self: &Arc<Self>,
-        context: &RequestContext,
+        self,
         state: &ClusterState,
         pointers: &Pointers,
         consistency: Consistency,
         base_options: WriteOptions,
     ) -> StartResult {
-        context
+        self.context
             .trace_event(|| format!("Writing {} view pointers at {consistency}", pointers.count));
         let records: PerMutation<&[u8]> = pointers.mutations.iter().map(Vec::as_slice).collect();
         let options = WriteOptions {
@@ -290,26 +312,22 @@ impl Coordinator {
             pointer_epoch: u64::MAX,
             ..WriteOptions::new(consistency, WriteType::UnloggedBatch, records.len())
         };
-        let write = self.try_write(context, &records, state.epoch, options, &mut None)?;
-        self.pointer_metrics.pointers.add(pointers.count as u64);
+        let write =
+            self.coordinator.try_write(self.context, &records, state.epoch, options, &mut None)?;
+        self.coordinator.pointer_metrics.pointers.add(pointers.count as u64);
         Ok(write)
     }
 
     /// Waits until pointers have reached `consistency`. This node counts as one of their replicas,
     /// so its commit log must have them before any other node can have the base rows.
-    async fn await_pointers(
-        &self,
-        context: &RequestContext,
-        write: WriteStart,
-        consistency: Consistency,
-    ) -> Result<()> {
+    async fn await_pointers(self, write: WriteStart, consistency: Consistency) -> Result<()> {
         let Some(position) = write.outcome().await? else { return Ok(()) };
-        if self.replica.engine().acknowledged_position() >= position {
+        if self.coordinator.replica.engine().acknowledged_position() >= position {
             return Ok(());
         }
-        let logged = self.replica.wait_until_logged(position);
-        let timeout = context.timeout_or(self.timeouts.write);
-        let Some(result) = self.runtime.timeout(timeout, logged).await else {
+        let logged = self.coordinator.replica.wait_until_logged(position);
+        let timeout = self.context.timeout_or(self.coordinator.timeouts.write);
+        let Some(result) = self.coordinator.runtime.timeout(timeout, logged).await else {
             let counts = ResponseCounts { consistency, received: 0, block_for: 1 };
             let write_type = WriteType::Simple;
             let kind = ErrorKind::WriteTimeout { counts, write_type, contentions: None };
@@ -320,15 +338,15 @@ impl Coordinator {
 
     /// Returns whether the engine has dropped a view of `records` that `state` still has.
     #[cold]
-    fn is_dropping_view(&self, state: &ClusterState, records: &[&[u8]]) -> bool {
-        let engine = self.replica.engine();
+    fn is_dropping_view(self, state: &ClusterState, records: &[&[u8]]) -> bool {
+        let engine = self.coordinator.replica.engine();
         views_of(state, records).into_iter().any(|view| engine.table_stats(view).is_none())
     }
 
     /// Returns whether a view of `records` has been dropped since `state`. Catches up first if
     /// `error` shows that a replica is ahead.
     async fn has_dropped_view(
-        &self,
+        self,
         state: &ClusterState,
         records: &[&[u8]],
         error: &Error,
@@ -344,9 +362,9 @@ impl Coordinator {
             _ => false,
         };
         if is_unknown_to_replica || self.is_dropping_view(state, records) {
-            self.catch_up_until(&is_dropped).await;
+            self.coordinator.catch_up_until(&is_dropped).await;
         }
-        is_dropped(&self.metadata.state())
+        is_dropped(&self.coordinator.metadata.state())
     }
 }
 

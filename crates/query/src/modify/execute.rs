@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
-use helenus_coordinator::{ReadSelection, UpdateOutcome, UpdateParams, UpdateStart, WriteOptions};
+use helenus_coordinator::{
+    CounterWriter, ReadSelection, UpdateOutcome, UpdateParams, UpdateStart, WriteOptions,
+};
 use helenus_request::error::{Error, Result};
 use helenus_storage::Budget;
 
@@ -79,7 +81,8 @@ impl WriteRequest<'_> {
         writer.void();
         self.sample_partitions(&mutations);
         let params = self.update_params(write_type);
-        Ok(match services.coordinator.update_counters(context, mutations, params, budget)? {
+        let counters = CounterWriter { coordinator: &services.coordinator, context, params };
+        Ok(match counters.start(mutations, budget)? {
             UpdateStart::Ready(write) => Execution::from_write(write, None),
             UpdateStart::Deferred(update) => {
                 Execution::deferred(RemainingWork::CounterUpdate(update))

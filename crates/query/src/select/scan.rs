@@ -144,8 +144,11 @@ impl RangeScan {
         {
             *start = PartitionBound::AtKey(resume.key.clone());
         }
-        let ranges =
-            coordinator.plan_scan(template.keyspace, template.consistency, &template.command)?;
+        let ranges = coordinator.read_planner.plan_scan(
+            template.keyspace,
+            template.consistency,
+            &template.command,
+        )?;
         let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
         let nodes = replicas.map(|node| node.host_id).collect::<std::collections::BTreeSet<_>>();
         let steps_per_node = services.workers.compute().stats().workers;
@@ -563,7 +566,10 @@ impl Attempts {
                 None => {
                     self.context.trace_event(|| "Partial aggregate is slow, retrying".into());
                     if let Some(Some(peer)) = latest {
-                        self.services.coordinator.record_slow_replica(peer, SPECULATION_DELAY);
+                        self.services
+                            .coordinator
+                            .read_planner
+                            .record_slow_replica(peer, SPECULATION_DELAY);
                     }
                 }
             }

@@ -9,7 +9,7 @@ use helenus_admin::{SweepView, ViewName};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_coordinator::WriteOptions;
-use helenus_coordinator::views::pointer_deletion;
+use helenus_coordinator::views::{SweepReader, pointer_deletion};
 use helenus_fault_injection::InjectedFault;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
@@ -110,12 +110,17 @@ impl Script {
             let coordinator = &node.services().coordinator;
             let context = RequestContext::new(micros);
             let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-            let page = coordinator.read_pointers(&context, mapping, all, None, Consistency::All);
+            let reader = SweepReader {
+                coordinator,
+                context: &context,
+                mapping,
+                consistency: Consistency::All,
+            };
+            let page = reader.read_pointers(all, None);
             let mut pointers = page.await.unwrap().pointers;
             pointers.retain(|pointer| pointer.timestamp < micros);
             let now = micros / 1_000_000;
-            let stale =
-                coordinator.find_stale_pointers(&context, mapping, pointers, Consistency::All, now);
+            let stale = reader.find_stale_pointers(pointers, now);
             for pointer in stale.await.unwrap().pointers {
                 let partition = pointer.partition.key.to_vec();
                 let key = RowKey { partition, clustering: pointer.position.to_vec() };
