@@ -464,7 +464,7 @@ impl RequestHandler {
         connection.budget.spend(1 + units.saturating_sub(budget.units));
         if let Err(error) = &execution
             && (error.needs_restart()
-                || connection.class == WorkClass::Inline && helenus_replica::is_sealed(error))
+                || connection.class == WorkClass::Inline && error.needs_replan())
         {
             connection.needs_restart = true;
             return HandlerOutcome::RESPONDED;

@@ -9,14 +9,6 @@ use helenus_storage::{ErrorKind, ErrorLocation};
 
 use crate::failure;
 
-const MODE_CHANGED: &str =
-    "the table became transactional during the write, and nothing was written: try again";
-
-/// Returns whether a statement failed with [`ReplicaError::Sealed`], and so can be planned again.
-pub fn is_sealed(error: &Error) -> bool {
-    error.is_overloaded() && error.message == MODE_CHANGED
-}
-
 /// The reason that the local replica did not complete a request.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicaError {
@@ -62,7 +54,7 @@ pub enum ReplicaError {
     },
     /// Nothing was applied, because the write predates the [seal](helenus_cluster::transactions) of
     /// one of its tables.
-    #[error("{MODE_CHANGED}")]
+    #[error("the table became transactional during the write, and nothing was written: try again")]
     Sealed,
     /// This node did not reach the request's epoch in time.
     #[error(
@@ -203,7 +195,7 @@ impl From<ReplicaError> for Error {
     fn from(error: ReplicaError) -> Error {
         match error {
             ReplicaError::Write(error) | ReplicaError::Read(error) => storage_error(error),
-            ReplicaError::Sealed => Error::overloaded(MODE_CHANGED),
+            ReplicaError::Sealed => Error::outdated_plan(error.to_string()),
             _ if error.code() == failure::OVERLOADED => Error::overloaded(error.to_string()),
             _ => Error::server(error.to_string()),
         }

@@ -24,7 +24,7 @@ mod workers;
 
 pub use backpressure::WriteWaitQueue;
 pub use cluster_context::ClusterContext;
-pub use error::{ReplicaError, is_sealed, storage_error};
+pub use error::{ReplicaError, storage_error};
 pub use local::{LocalReplica, WriteOrigin, WriteSpace};
 pub use trace::trace_resume;
 pub use verb_handler::{ReplicaVerbHandler, request_context};

@@ -17,7 +17,14 @@ pub struct Error {
     pub kind: Box<ErrorKind>,
     /// The human-readable message.
     pub message: String,
-    needs_restart: bool,
+    remedy: Option<Remedy>,
+}
+
+/// How the node can repeat a request that has had no effect. It is never sent to the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Remedy {
+    Restart,
+    Replan,
 }
 
 /// A result whose error can be returned to a client.
@@ -26,7 +33,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 impl Error {
     /// Creates an error of the given kind.
     pub fn new(kind: ErrorKind, message: impl Into<String>) -> Error {
-        Error { kind: Box::new(kind), message: message.into(), needs_restart: false }
+        Error { kind: Box::new(kind), message: message.into(), remedy: None }
     }
 
     /// Creates an InvalidRequest error: the statement is well-formed but invalid.
@@ -72,7 +79,17 @@ impl Error {
 
     /// Returns whether the request has had no effect and must restart as an expensive one.
     pub fn needs_restart(&self) -> bool {
-        self.needs_restart
+        self.remedy == Some(Remedy::Restart)
+    }
+
+    /// Creates an Overloaded error for a statement that has had no effect, because its plan is outdated.
+    pub fn outdated_plan(message: impl Into<String>) -> Error {
+        Error { remedy: Some(Remedy::Replan), ..Error::overloaded(message) }
+    }
+
+    /// Returns whether the statement has had no effect, and may succeed if it is planned again.
+    pub fn needs_replan(&self) -> bool {
+        self.remedy == Some(Remedy::Replan)
     }
 
     /// Creates an Unauthorized error.
@@ -113,7 +130,7 @@ impl From<LimitExceeded> for Error {
     fn from(limit: LimitExceeded) -> Error {
         match limit {
             LimitExceeded::Allowance => Error {
-                needs_restart: true,
+                remedy: Some(Remedy::Restart),
                 ..Error::overloaded("The statement is too expensive for this thread")
             },
             LimitExceeded::Cost => Error::invalid(

@@ -128,7 +128,7 @@ fn earlier_writes_reach_every_replica_and_later_ones_are_rejected() {
     let options = WriteOptions::new(One, WriteType::Simple, 1);
     let epoch = node.metadata().epoch();
     let write = services.coordinator.write(&RequestContext::new(1), &[&mutation], epoch, options);
-    assert!(write.is_err_and(|error| helenus_replica::is_sealed(&error)));
+    assert!(write.is_err_and(|error| error.needs_replan()));
     for mode in ["full", "off"] {
         set_mode(&cluster, "t", mode);
         let placement_epoch = node.metadata().epoch();
