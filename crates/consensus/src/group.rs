@@ -17,8 +17,8 @@ use cql_lite::wire::{Consistency, ErrorKind};
 use futures_util::FutureExt;
 use futures_util::future::{Either, Shared, WeakShared, select};
 use helenus_coordinator::{
-    Coordinator, LockKey, Partition, PartitionGuard, ReadSelection, SelectedRows, Update,
-    UpdateOutcome, UpdateParams, WriteStart,
+    Coordinator, LockKey, Partition, ReadSelection, SelectedRows, Update, UpdateOutcome,
+    UpdateParams, WriteStart,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -132,8 +132,9 @@ impl Paxos {
         let kind = TransactionKind::Write;
         let mut proposer =
             Proposer::new(self, context, partition.clone(), serial_consistency, kind);
-        proposer.turn = self.queue.try_lock([lock_key]);
-        if proposer.turn.is_none() {
+        if let Some(guard) = self.queue.try_lock([lock_key]) {
+            proposer.turn.start(guard);
+        } else {
             if self.can_group(context, partition.keyspace, partition.table, &request.selection) {
                 let UpdateParams { consistency, now_seconds, .. } = request.params;
                 let epoch = self.coordinator.metadata.epoch();
@@ -169,7 +170,7 @@ impl Paxos {
             Some(Reply::Decided(update, decision)) => finish(&proposer, Ok((update, decision))),
             Some(Reply::Failed(failure)) => finish(&proposer, Err(failure.error)),
             Some(Reply::RunAlone(request, _turn)) => {
-                proposer.turn = Some(PartitionGuard::default());
+                proposer.turn.start_borrowed();
                 write_alone(proposer, request).await
             }
             None => finish(&proposer, Err(proposer.group_timeout())),
@@ -286,7 +287,8 @@ fn send<U: Update>(member: &Sender<Reply<U>>, reply: Reply<U>) {
 async fn run_group<U: Update>(mut proposer: Proposer, admission: Admission<U>) {
     let paxos = admission.paxos.clone();
     let coordinator = &paxos.coordinator;
-    proposer.turn = Some(paxos.queue.lock(&[admission.lock_key]).await);
+    let guard = paxos.queue.lock(&[admission.lock_key]).await;
+    proposer.turn.start(guard);
     proposer.wait_for_lease(LEASE_ROUNDS).await;
     let mut request = Group::combine(coordinator, admission.close());
     proposer.context = request.update.context(coordinator.timeouts.write);

@@ -13,6 +13,7 @@
 //! serial_read.rs       starts a serial read
 //! write_order.rs       orders conditional writes with plain ones
 //! group.rs             combines the updates that queue for a partition
+//! turn.rs              a proposer's place in the local queue, and its lease
 //! leases.rs            lets the coordinators of a contended partition take turns
 //! transaction.rs       runs a transaction over several partitions, with a proposer for each
 //! transaction_group.rs combines the transactions that queue for the same partitions
@@ -45,6 +46,7 @@ mod store;
 mod tombstone_holds;
 mod transaction;
 mod transaction_group;
+mod turn;
 mod write_order;
 
 use std::sync::Arc;

@@ -14,9 +14,8 @@ use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
 };
 use helenus_coordinator::{
-    CATCH_UP_TIMEOUT, Coordinator, LockKey, Partition, PartitionGuard, PartitionRows,
-    PointerWriter, SelectedRows, Update, UpdateParams, WriteOptions, WriteStage,
-    indeterminate_error,
+    CATCH_UP_TIMEOUT, Coordinator, LockKey, Partition, PartitionRows, PointerWriter, SelectedRows,
+    Update, UpdateParams, WriteOptions, WriteStage, indeterminate_error,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -35,21 +34,23 @@ use helenus_storage::{Budget, Downtime, ReadCommand, ReadStatus};
 use crate::Paxos;
 use crate::electorate::{Electorate, Reports, RoundError, write_quorum};
 use crate::group::ConditionalUpdate;
-use crate::leases::Lease;
 use crate::message::{
     HISTORY_LEN_MAX, History, Phase, Priority, Proposal, Report, Role, check_mutation,
 };
 use crate::recovery::Lock;
 use crate::store::Scope;
+use crate::turn::Turn;
 
 /// Upper bound for the bytes that an accepted proposal takes in addition to its mutation and key.
 pub(super) const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
+/// A proposer waits for one round and then for two: a lock's owner needs two more to commit it.
+const LOCK_WAITS_MAX: u32 = 2;
 /// The first backoff lasts up to this many rounds, enough for the winner to complete. The limit
 /// doubles with each further one.
 const BACKOFF_ROUNDS_MIN: u32 = 8;
 /// Few enough that a [`History`] still covers the values that are chosen meanwhile.
 const BACKOFF_ROUNDS_MAX: u32 = HISTORY_LEN_MAX as u32 / 2;
-pub(super) const ROUND_TIME_MIN: Duration = Duration::from_micros(250);
+const ROUND_TIME_MIN: Duration = Duration::from_micros(250);
 /// One retry obtains the reservation, and the next one uses it.
 const IMMEDIATE_RETRIES_MAX: u32 = 2;
 /// A reservation covers a rejected prepare, a prepare and a proposal.
@@ -150,33 +151,28 @@ pub(crate) struct Proposer {
     kind: TransactionKind,
     started_at: Duration,
     /// Whether its rounds may propose a new value, which must not use a disk's reserve.
-    pub(super) has_new_value: bool,
+    has_new_value: bool,
     /// The space for all other rounds, and for the commits of earlier values.
     recovery_space: WriteSpace,
     /// Whether the partition is one of several that the request involves.
     is_one_of_several: bool,
     /// The highest ballot that was used or observed.
-    pub(super) highest: Ballot,
+    highest: Ballot,
     /// The highest bound of a Paxos repair that an acceptor has reported.
     repaired: Ballot,
     /// The locks up to this ballot are dead, unless an acceptor has their commit.
-    pub(super) resolved_locks: Ballot,
+    resolved_locks: Ballot,
     /// How often it has waited for a lock to be committed.
-    pub(super) lock_waits: u32,
+    lock_waits: u32,
     /// The number of timestamps that the value takes below its ballot.
-    pub(super) extra_timestamps: i64,
-    pub(super) contentions: u16,
+    extra_timestamps: i64,
+    contentions: u16,
     backoffs: u32,
     /// Retries since the last backoff.
     immediate_retries: u32,
     /// The time spent waiting for the clock to pass data that would shadow the value.
     conflict_wait: Duration,
-    /// The turn among coordinators. It is returned before the next local transaction requests it.
-    pub(super) lease: Option<Lease>,
-    /// Whether it has asked for a lease in vain.
-    pub(super) has_missed_lease: bool,
-    /// The place at the head of this node's queue for the partition.
-    pub(super) turn: Option<PartitionGuard>,
+    pub(super) turn: Turn,
 }
 
 impl Proposer {
@@ -218,9 +214,7 @@ impl Proposer {
             backoffs: 0,
             immediate_retries: 0,
             conflict_wait: Duration::ZERO,
-            lease: None,
-            has_missed_lease: false,
-            turn: None,
+            turn: Turn::default(),
         }
     }
 
@@ -235,6 +229,44 @@ impl Proposer {
             is_one_of_several: true,
             ..proposer
         }
+    }
+
+    /// Returns a proposer for the primary of `lock`.
+    pub(super) fn resolver(&self, lock: &Lock) -> Proposer {
+        let mut resolver = self.for_partition(lock.primary.clone());
+        resolver.has_new_value = false;
+        resolver.highest = lock.ballot;
+        // The lock's owner got past every earlier lock on the primary.
+        resolver.resolved_locks = lock.ballot;
+        // The holder of the turn may be waiting for this request.
+        resolver.turn.start_borrowed();
+        resolver
+    }
+
+    /// Makes its ballots leave room for all timestamps of `update`.
+    pub(super) fn reserve_timestamps(&mut self, update: &impl Update) {
+        self.extra_timestamps = update.timestamp_count() - 1;
+    }
+
+    #[inline]
+    pub(super) fn extra_timestamps(&self) -> i64 {
+        self.extra_timestamps
+    }
+
+    /// Records the ballot that a transaction has chosen for all its partitions.
+    #[inline]
+    pub(super) fn adopt_ballot(&mut self, ballot: Ballot) {
+        self.highest = ballot;
+    }
+
+    pub(super) fn resolved_locks(&self) -> Ballot {
+        self.resolved_locks
+    }
+
+    /// Records that the locks up to `ballot` are dead, unless an acceptor has their commit.
+    #[inline]
+    pub(super) fn record_resolved_lock(&mut self, ballot: Ballot) {
+        self.resolved_locks = ballot;
     }
 
     /// Linearizes a read, and returns its first pages.
@@ -256,7 +288,7 @@ impl Proposer {
     }
 
     async fn try_read(&mut self, command: &mut Option<ReplicaCommand>) -> Attempt<QuorumPages> {
-        if self.turn.is_none() {
+        if !self.turn.has_started() {
             let probed = self.prepare(command.clone(), true).await?;
             return if probed.is_conclusive {
                 Ok(probed.pages)
@@ -306,7 +338,7 @@ impl Proposer {
         request: &mut ConditionalUpdate<U>,
     ) -> Result<(Ballot, Candidate<U>)> {
         self.paxos.coordinator.check_open()?;
-        self.extra_timestamps = request.update.timestamp_count() - 1;
+        self.reserve_timestamps(&request.update);
         let mut candidates = Vec::new();
         loop {
             let interruption = match self.try_write(request, &mut candidates).await {
@@ -456,8 +488,7 @@ impl Proposer {
         }
         let commit = self.commit(ballot, proposal, &proposal.mutation, params.consistency);
         // The next prepare follows the commit on every connection.
-        self.lease = None;
-        self.turn = None;
+        self.turn.end();
         let position = commit.await.map_err(|error| match *error.kind {
             ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
             _ => {
@@ -933,8 +964,8 @@ impl Proposer {
     pub(super) async fn wait_for_lease(&mut self, rounds: u32) {
         let Proposer { paxos, context, partition, .. } = self;
         if paxos.leases.is_contended(partition.lock_key(), self.started_at) {
-            self.lease = Box::pin(paxos.acquire_lease(context, partition, rounds)).await;
-            self.has_missed_lease = self.lease.is_none();
+            let lease = Box::pin(paxos.acquire_lease(context, partition, rounds)).await;
+            self.turn.set_lease(lease);
         }
     }
 
@@ -943,15 +974,18 @@ impl Proposer {
         let paxos = &*self.paxos;
         let runtime = &paxos.coordinator.runtime;
         let key = [self.lock_key()];
-        if self.turn.is_none() {
-            self.turn = paxos.queue.try_lock(key);
+        if !self.turn.has_started()
+            && let Some(guard) = paxos.queue.try_lock(key)
+        {
+            self.turn.start(guard);
         }
-        if self.turn.is_none() {
+        if !self.turn.has_started() {
             self.context
                 .trace_event(|| "Waiting for earlier transactions on the partition".to_owned());
             let turn =
                 Box::pin(runtime.timeout(self.time_remaining(), paxos.queue.lock(&key))).await;
-            self.turn = Some(turn.ok_or_else(|| self.contention_timeout())?);
+            let guard = turn.ok_or_else(|| self.contention_timeout())?;
+            self.turn.start(guard);
         }
         Ok(())
     }
@@ -986,6 +1020,72 @@ impl Proposer {
             Interruption::Shadowed(timestamp) => self.pass_timestamp(timestamp).await?,
         }
         if self.time_remaining().is_zero() { Err(self.contention_timeout()) } else { Ok(()) }
+    }
+
+    /// Gives the owner of `lock` time to commit it or, after a few such waits, resolves it. Only a
+    /// round that starts afterwards can tell whether the lock is dead.
+    async fn pass_lock(&mut self, lock: &Lock) -> Result<()> {
+        self.record_preemption(lock.ballot);
+        let paxos = self.paxos.clone();
+        let metrics = &paxos.metrics.transactions;
+        if self.lock_waits < LOCK_WAITS_MAX {
+            self.context
+                .trace_event(|| format!("Waiting for the lock of ballot {}", lock.ballot.0));
+            metrics.lock_waits.increment();
+            let delay = paxos.round_time().max(ROUND_TIME_MIN) * (1 << self.lock_waits);
+            self.lock_waits += 1;
+            paxos.coordinator.runtime.sleep(delay.min(self.time_remaining())).await;
+            return Ok(());
+        }
+        self.resolve(lock).await?;
+        metrics.locks_resolved.increment();
+        self.resolved_locks = lock.ballot;
+        Ok(())
+    }
+
+    /// Like [`Self::recover`], for the proposers of one transaction. Each interruption has the index
+    /// of its proposer. It waits only once, and resolves each other transaction only once.
+    pub(super) async fn recover_all(
+        proposers: &mut [&mut Proposer],
+        mut interruptions: Vec<(usize, Interruption)>,
+    ) -> Result<()> {
+        interruptions
+            .sort_by_key(|(_, interruption)| !matches!(interruption, Interruption::Failed(_)));
+        let mut resolved: Vec<Lock> = Vec::new();
+        let mut has_waited = false;
+        let mut lock_waits = proposers[0].lock_waits;
+        for (index, interruption) in interruptions {
+            let proposer = &mut *proposers[index];
+            proposer.lock_waits = lock_waits;
+            match interruption {
+                Interruption::Locked(lock) if resolved.contains(&lock) => {
+                    proposer.resolved_locks = lock.ballot;
+                }
+                Interruption::Locked(lock) if has_waited => proposer.record_preemption(lock.ballot),
+                Interruption::Round(RoundError::Preempted(ballot)) if has_waited => {
+                    proposer.record_preemption(ballot);
+                }
+                Interruption::Locked(lock) => {
+                    proposer.recover(Interruption::Locked(lock.clone())).await?;
+                    has_waited = proposer.resolved_locks < lock.ballot;
+                    if !has_waited {
+                        resolved.push(*lock);
+                    }
+                }
+                interruption => {
+                    has_waited |= matches!(interruption, Interruption::Round(_));
+                    proposer.recover(interruption).await?;
+                }
+            }
+            lock_waits = proposer.lock_waits;
+        }
+        // The oldest transaction must win on all its partitions at once.
+        let contentions = proposers.iter().map(|proposer| proposer.contentions).max();
+        for proposer in proposers {
+            proposer.contentions = contentions.unwrap_or_default();
+            proposer.lock_waits = lock_waits;
+        }
+        Ok(())
     }
 
     /// Converts the error of a step, such as the commit of an earlier value, to that of the request.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::{Partition, PartitionGuard};
+use helenus_coordinator::Partition;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
@@ -16,11 +16,8 @@ use helenus_request::error::Result;
 
 use crate::electorate::RoundError;
 use crate::message::{Phase, Proposal, Role};
-use crate::proposer::{Attempt, Interruption, Proposer, ROUND_TIME_MIN};
+use crate::proposer::{Attempt, Interruption, Proposer};
 use crate::transaction::CONCURRENT_ROUNDS_MAX;
-
-/// A proposer waits for one round and then for two: a lock's owner needs two more to commit it.
-const LOCK_WAITS_MAX: u32 = 2;
 
 /// Identifies a transaction that has proposed locks.
 #[derive(Clone, PartialEq, Eq)]
@@ -39,33 +36,12 @@ impl Proposer {
             return Ok(());
         }
         if let Role::Lock { primary } = &proposal.role
-            && proposal.origin > self.resolved_locks
+            && proposal.origin > self.resolved_locks()
         {
             let primary = primary.clone();
             let lock = Lock { ballot: proposal.origin, primary, epoch: proposal.write_epoch };
             return Err(Interruption::Locked(Box::new(lock)));
         }
-        Ok(())
-    }
-
-    /// Gives the owner of `lock` time to commit it or, after a few such waits, resolves it. Only a
-    /// round that starts afterwards can tell whether the lock is dead.
-    pub(super) async fn pass_lock(&mut self, lock: &Lock) -> Result<()> {
-        self.record_preemption(lock.ballot);
-        let paxos = self.paxos.clone();
-        let metrics = &paxos.metrics.transactions;
-        if self.lock_waits < LOCK_WAITS_MAX {
-            self.context
-                .trace_event(|| format!("Waiting for the lock of ballot {}", lock.ballot.0));
-            metrics.lock_waits.increment();
-            let delay = paxos.round_time().max(ROUND_TIME_MIN) * (1 << self.lock_waits);
-            self.lock_waits += 1;
-            paxos.coordinator.runtime.sleep(delay.min(self.time_remaining())).await;
-            return Ok(());
-        }
-        self.resolve(lock).await?;
-        metrics.locks_resolved.increment();
-        self.resolved_locks = lock.ballot;
         Ok(())
     }
 
@@ -85,7 +61,7 @@ impl Proposer {
                         let ballot = lock.ballot;
                         chain.pop();
                         if let Some((_, blocked)) = chain.last_mut() {
-                            blocked.resolved_locks = ballot;
+                            blocked.record_resolved_lock(ballot);
                         }
                     }
                     Err(Interruption::Locked(next)) => {
@@ -97,17 +73,6 @@ impl Proposer {
             }
             Ok(outcome)
         })
-    }
-
-    fn resolver(&self, lock: &Lock) -> Proposer {
-        let mut resolver = self.for_partition(lock.primary.clone());
-        resolver.has_new_value = false;
-        resolver.highest = lock.ballot;
-        // The lock's owner got past every earlier lock on the primary.
-        resolver.resolved_locks = lock.ballot;
-        // The holder of the turn may be waiting for this request.
-        resolver.turn = Some(PartitionGuard::default());
-        resolver
     }
 
     async fn try_resolve(&mut self, lock: &Lock) -> Attempt<Option<bool>> {

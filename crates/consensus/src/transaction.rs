@@ -218,7 +218,7 @@ impl Paxos {
         let mut participants =
             Participants::new(self, context, selection, params, access, keeps_rows)?;
         for member in &mut participants.members {
-            member.proposer.extra_timestamps = update.timestamp_count() - 1;
+            member.proposer.reserve_timestamps(update);
         }
         match Box::pin(participants.run(update)).await {
             Ok(completion) => Ok(completion),
@@ -280,7 +280,8 @@ impl Participant {
         // Read repair needs the values of all columns.
         command.read.columns = ColumnSet::All;
         let (promise, pages) = self.prepare(ballot, Some(command)).await?;
-        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0 - self.proposer.extra_timestamps);
+        let earliest =
+            ballot.map_or(i64::MAX, |ballot| ballot.0 - self.proposer.extra_timestamps());
         let mut pages = Some(pages);
         let mut results = Vec::with_capacity(self.reads.len());
         for (index, read) in self.reads.iter().enumerate() {
@@ -378,7 +379,7 @@ impl Participants {
         self.wait_until_enabled().await;
         let paxos = self.paxos.clone();
         let coordinator = &paxos.coordinator;
-        if self.first().extra_timestamps == 0
+        if self.first().extra_timestamps() == 0
             && self.members.iter().all(|member| paxos.is_only_voter(member.partition()))
             && let Some(completion) = Box::pin(self.run_locally(update)).await?
         {
@@ -470,7 +471,7 @@ impl Participants {
         let turns = runtime.timeout(self.first().time_remaining(), paxos.queue.lock(&keys)).await;
         let mut turns = turns.ok_or_else(|| self.first().contention_timeout())?;
         for (member, key) in self.members.iter_mut().zip(keys) {
-            member.proposer.turn = Some(turns.split_off(key));
+            member.proposer.turn.start(turns.split_off(key));
         }
         Ok(())
     }
@@ -478,10 +479,10 @@ impl Participants {
     /// Waits for the other coordinators of the contended partitions. The order avoids deadlock.
     async fn wait_for_leases(&mut self) {
         for member in &mut self.members {
-            member.proposer.lease = None;
+            member.proposer.turn.return_lease();
         }
         // An arbiter that is down must not delay every partition in every attempt.
-        if self.members.iter().any(|member| member.proposer.has_missed_lease) {
+        if self.members.iter().any(|member| member.proposer.turn.has_missed_lease()) {
             return;
         }
         let mut previous = None;
@@ -490,7 +491,7 @@ impl Participants {
             if key != previous {
                 proposer.wait_for_lease(LEASE_ROUNDS).await;
             }
-            if proposer.has_missed_lease {
+            if proposer.turn.has_missed_lease() {
                 return;
             }
             previous = key;
@@ -528,6 +529,10 @@ impl Participants {
     /// Evaluates the update once more, to learn which partitions the injected fault neglects.
     #[cfg(feature = "fault-injection")]
     async fn skip_read_set<U: Update>(&mut self, update: &mut U) -> Step<()> {
+        for member in &mut self.members {
+            member.proposer.turn.end();
+            member.proposer.turn.start_borrowed();
+        }
         let state = self.paxos.coordinator.metadata.state();
         let (_, rows) = self.read(&state, None).await?;
         let (mutations, _) = update.apply(&rows, self.params.timestamp).map_err(failed)?;
@@ -571,20 +576,16 @@ impl Participants {
     async fn attempt<U: Update>(&mut self, update: &mut U) -> Step<Completion<U>> {
         #[cfg(feature = "fault-injection")]
         if InjectedFault::TransactionSkipsReadSet.is_active() {
-            for member in &mut self.members {
-                member.proposer.lease = None;
-                member.proposer.turn = Some(helenus_coordinator::PartitionGuard::default());
-            }
             Box::pin(self.skip_read_set(update)).await?;
         }
         let state = self.paxos.coordinator.metadata.state();
         let ballots = self.members.iter().map(|member| member.proposer.next_ballot());
         let ballot = ballots.max().unwrap_or_default();
         for member in &mut self.members {
-            member.proposer.highest = ballot;
+            member.proposer.adopt_ballot(ballot);
         }
         let (promises, mut rows) = self.read(&state, Some(ballot)).await?;
-        let timestamp = ballot.0 - self.first().extra_timestamps;
+        let timestamp = ballot.0 - self.first().extra_timestamps();
         if timestamp < ballot.0 && promises.iter().any(|promise| promise.highest >= timestamp) {
             // The promises cover only the last timestamp. The next ballot leaves room for all.
             return Err(vec![(0, Interruption::Restart)]);
@@ -823,7 +824,7 @@ impl Participants {
         let ballot = decision.origin;
         // There is a next attempt only if these locks are dead.
         for member in &mut self.members {
-            member.proposer.resolved_locks = ballot;
+            member.proposer.record_resolved_lock(ballot);
         }
         let members = &self.members;
         let propose = |index: usize| {
@@ -925,53 +926,17 @@ impl Participants {
         }
         for (index, member) in self.members.iter_mut().enumerate() {
             if index != primary {
-                member.proposer.lease = None;
-                member.proposer.turn = None;
+                member.proposer.turn.end();
             }
         }
         self.members[primary].proposer.finish(decision.origin, decision, self.params).await
     }
 
-    /// Prepares the next attempt, or returns the error that ends the transaction. It waits only
-    /// once, and resolves each other transaction only once.
-    async fn recover(&mut self, mut interruptions: Interruptions) -> Result<()> {
-        interruptions
-            .sort_by_key(|(_, interruption)| !matches!(interruption, Interruption::Failed(_)));
-        let mut resolved: Vec<Lock> = Vec::new();
-        let mut has_waited = false;
-        let mut lock_waits = self.first().lock_waits;
-        for (index, interruption) in interruptions {
-            let proposer = &mut self.members[index].proposer;
-            proposer.lock_waits = lock_waits;
-            match interruption {
-                Interruption::Locked(lock) if resolved.contains(&lock) => {
-                    proposer.resolved_locks = lock.ballot;
-                }
-                Interruption::Locked(lock) if has_waited => proposer.record_preemption(lock.ballot),
-                Interruption::Round(RoundError::Preempted(ballot)) if has_waited => {
-                    proposer.record_preemption(ballot);
-                }
-                Interruption::Locked(lock) => {
-                    proposer.recover(Interruption::Locked(lock.clone())).await?;
-                    has_waited = proposer.resolved_locks < lock.ballot;
-                    if !has_waited {
-                        resolved.push(*lock);
-                    }
-                }
-                interruption => {
-                    has_waited |= matches!(interruption, Interruption::Round(_));
-                    proposer.recover(interruption).await?;
-                }
-            }
-            lock_waits = proposer.lock_waits;
-        }
-        // The oldest transaction must win on all its partitions at once.
-        let contentions = self.members.iter().map(|member| member.proposer.contentions).max();
-        for member in &mut self.members {
-            member.proposer.contentions = contentions.unwrap_or_default();
-            member.proposer.lock_waits = lock_waits;
-        }
-        Ok(())
+    /// Prepares the next attempt, or returns the error that ends the transaction.
+    async fn recover(&mut self, interruptions: Interruptions) -> Result<()> {
+        let mut proposers: Vec<_> =
+            self.members.iter_mut().map(|member| &mut member.proposer).collect();
+        Proposer::recover_all(&mut proposers, interruptions).await
     }
 
     /// Runs the transaction under this node's partition locks, and writes it as one commit log

@@ -42,7 +42,6 @@ struct Ticket {
 }
 
 /// Holds one request's partition locks and releases them on drop.
-#[derive(Default)]
 #[must_use]
 pub struct PartitionGuard(SmallVec<[Ticket; 1]>);
 
@@ -112,7 +111,7 @@ impl PartitionLocks {
 impl PartitionGuard {
     /// Moves the lock of `key`, if this guard still holds it, to a guard of its own.
     pub fn split_off(&mut self, key: LockKey) -> PartitionGuard {
-        let mut guard = PartitionGuard::default();
+        let mut guard = PartitionGuard(SmallVec::new());
         if let Ok(index) = self.0.binary_search_by_key(&key, |ticket| ticket.key) {
             guard.0.push(self.0.remove(index));
         }
