@@ -49,8 +49,8 @@ pub struct PendingCas<U: Update> {
 }
 
 impl Paxos {
-    /// Like [`Coordinator::update`], but linearizable at `serial_consistency`. `selection` must cover
-    /// one partition, and `params.consistency` applies to the commit.
+    /// Like [`Coordinator::update`], but linearizable at `serial_consistency`. `selection` must
+    /// cover one partition, and `params.consistency` applies to the commit.
     ///
     /// # Errors
     ///

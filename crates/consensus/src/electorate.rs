@@ -378,9 +378,8 @@ impl Electorate {
                 }
                 if contact_spares(&mut remote) {
                     continue;
-                } else {
-                    return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
                 }
+                return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
             };
             if result.is_err() && !is_hurried {
                 self.deprioritize(coordinator, index);

@@ -1043,8 +1043,8 @@ impl Proposer {
         Ok(())
     }
 
-    /// Like [`Self::recover`], for the proposers of one transaction. Each interruption has the index
-    /// of its proposer. It waits only once, and resolves each other transaction only once.
+    /// Like [`Self::recover`], for the proposers of one transaction. Each interruption has the
+    /// index of its proposer. It waits only once, and resolves each other transaction only once.
     pub(super) async fn recover_all(
         proposers: &mut [&mut Proposer],
         mut interruptions: Vec<(usize, Interruption)>,

@@ -55,8 +55,8 @@ impl SerialReader for Paxos {
 }
 
 impl Paxos {
-    /// Plans a linearizable read at the serial level `params.consistency`. No request is sent before
-    /// the read is polled.
+    /// Plans a linearizable read at the serial level `params.consistency`. No request is sent
+    /// before the read is polled.
     ///
     /// # Errors
     ///

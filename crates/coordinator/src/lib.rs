@@ -1,7 +1,7 @@
 //! Request coordination: replicated reads and writes, counters, hints and the batchlog.
 //!
-//! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`] and
-//! [`CounterWriter::start`]. None of them blocks: each works inline as far as it can and
+//! Requests enter through [`Coordinator::read`], [`Coordinator::write`], [`Coordinator::update`]
+//! and [`CounterWriter::start`]. None of them blocks: each works inline as far as it can and
 //! returns what remains to be awaited.
 //!
 //! Conditional updates, serial reads and transactions are in `helenus-consensus`, which builds them

@@ -82,7 +82,8 @@ impl Error {
         self.remedy == Some(Remedy::Restart)
     }
 
-    /// Creates an Overloaded error for a statement that has had no effect, because its plan is outdated.
+    /// Creates an Overloaded error for a statement that has had no effect, because its plan is
+    /// outdated.
     pub fn outdated_plan(message: impl Into<String>) -> Error {
         Error { remedy: Some(Remedy::Replan), ..Error::overloaded(message) }
     }

@@ -153,8 +153,8 @@ impl ReadPlanner {
         Ok(groups.into_iter().filter_map(to_range).collect())
     }
 
-    /// Returns the subreads that [`Coordinator::read`](crate::Coordinator::read) would start now, or `None` if this node would read
-    /// alone. Sends no request.
+    /// Returns the subreads that [`Coordinator::read`](crate::Coordinator::read) would start now,
+    /// or `None` if this node would read alone. Sends no request.
     ///
     /// # Errors
     ///

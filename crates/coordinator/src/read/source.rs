@@ -107,7 +107,8 @@ impl QuorumPages {
     }
 }
 
-/// Runs the reads at a serial level that the coordinator starts itself: those of a view's base rows.
+/// Runs the reads at a serial level that the coordinator starts itself: those of a view's base
+/// rows.
 pub trait SerialReader: Send + Sync {
     /// Like [`Coordinator::read`], but linearizable.
     ///
@@ -132,7 +133,8 @@ pub struct Read {
     consistency: Consistency,
     command: ReadCommand,
     source: Source,
-    /// A failure of [`Read::fetch`] or of a deferred read, which the next [`Read::try_read`] reports.
+    /// A failure of [`Read::fetch`] or of a deferred read, which the next [`Read::try_read`]
+    /// reports.
     pending_error: Option<Error>,
     /// Covers a local read, until it is dropped.
     _span: Option<Span>,
@@ -168,7 +170,8 @@ impl Read {
         Read::new(keyspace, Consistency::One, command, source)
     }
 
-    /// Creates a read that waits for `read`, which must be of the same `command`, and continues as it.
+    /// Creates a read that waits for `read`, which must be of the same `command`, and continues as
+    /// it.
     #[inline]
     pub fn deferred(
         keyspace: KeyspaceId,
@@ -474,8 +477,8 @@ impl Coordinator {
         self.read(context, keyspace, command, params)
     }
 
-    /// Like [`Self::read`], but always contacts replicas. With `first_pages`, it continues the read of
-    /// one partition that has returned them.
+    /// Like [`Self::read`], but always contacts replicas. With `first_pages`, it continues the read
+    /// of one partition that has returned them.
     ///
     /// # Errors
     ///
