@@ -10,8 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_client::Endpoint;
+use helenus_data_dir::open::INIT_PROGRESS_FILE;
+use helenus_node::Node;
 use helenus_node::config::Config;
-use helenus_node::{INIT_PROGRESS_FILE, Node};
 use helenus_platform::channel;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::MemoryNetwork;

@@ -25,7 +25,7 @@ pub(super) enum InspectError {
     #[error(transparent)]
     Storage(helenus_storage::Error),
     #[error(transparent)]
-    Snapshot(helenus_node::SnapshotError),
+    Snapshot(helenus_data_dir::snapshots::SnapshotError),
     #[error(transparent)]
     Hints(hints::HintFileError),
     #[error(transparent)]
@@ -89,7 +89,11 @@ fn open_disk(
 ) -> Result<Arc<dyn Disk>, Box<dyn std::error::Error>> {
     let random: Arc<dyn Random> = Arc::new(RealRandom::new()?);
     let config = EncryptionConfig { key_file, ..EncryptionConfig::default() };
-    let disk = helenus_node::with_keyring(Arc::new(RealDisk::new()), random.clone(), &config)?;
+    let disk = helenus_data_dir::encryption::with_keyring(
+        Arc::new(RealDisk::new()),
+        random.clone(),
+        &config,
+    )?;
     let Some(keyring) = disk.keyring() else { return Ok(disk) };
     let mut dirs = BTreeSet::new();
     for file in files {
@@ -151,7 +155,7 @@ fn inspect_file(
         }
         Some("LOCK") => return inspect_lock(disk.as_ref(), path, emit_line),
         Some("manifest.json") => {
-            return helenus_node::inspect_snapshot(disk.as_ref(), path, emit_line)
+            return helenus_data_dir::snapshots::inspect_snapshot(disk.as_ref(), path, emit_line)
                 .map_err(InspectError::Snapshot);
         }
         Some(name) if name.ends_with(".keys") => {

@@ -33,3 +33,29 @@ pub mod random;
 pub mod runtime;
 pub mod signal;
 pub mod stop;
+
+use std::sync::Arc;
+
+use clock::Clock;
+use disk::Disk;
+use random::Random;
+use runtime::Runtime;
+
+/// The disk, clock, randomness and runtime that a node runs on, real or simulated.
+#[derive(Clone)]
+pub struct Platform {
+    /// The file system.
+    pub disk: Arc<dyn Disk>,
+    /// The wall and monotonic clocks.
+    pub clock: Arc<dyn Clock>,
+    /// The source of randomness.
+    pub random: Arc<dyn Random>,
+    /// The task executor.
+    pub runtime: Arc<dyn Runtime>,
+}
+
+impl std::fmt::Debug for Platform {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Platform")
+    }
+}

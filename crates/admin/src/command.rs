@@ -4,9 +4,10 @@ use std::any::Any;
 use std::sync::Arc;
 
 use helenus_auth::audit::Category;
+use helenus_data_dir::store::LocalStore;
 use helenus_jobs::task::{TaskId, TaskStatus};
 use helenus_node::Node;
-use helenus_node::managed::{LocalStore, ManagedServices};
+use helenus_node::managed::ManagedServices;
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::error::Error;
 use serde::Serialize;

@@ -30,7 +30,7 @@ use serde_json::{Map, Value};
 use crate::command::{AnyCommand, Command, decode_command};
 use crate::error::Result;
 
-pub use helenus_node::managed::REMOTE_STATEMENT;
+pub use helenus_frontend::remote_admin::REMOTE_STATEMENT;
 
 /// The protocol version.
 pub const VERSION: u32 = 1;

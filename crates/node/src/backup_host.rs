@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use helenus_backup::BackupHost;
+use helenus_data_dir::run_history::RollbackPhase;
+use helenus_data_dir::store::LocalStore;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_storage::model::TableId;
 use helenus_topology::RangeMovementDriver;
-
-use crate::run_history::RollbackPhase;
-use crate::store::LocalStore;
 
 pub(crate) struct NodeBackupHost {
     pub(crate) store: Arc<LocalStore>,

@@ -1,49 +1,16 @@
 //! Enforcement of `disk_failure_policy` and `commit_failure_policy`.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
+use helenus_data_dir::failure_state::FailureState;
+use helenus_membership::Membership;
 use helenus_platform::runtime::Supervisor;
-use helenus_platform::signal::Signal;
 use helenus_storage::{Engine, ErrorKind};
 
-use crate::cluster::Membership;
 use crate::config::{CommitFailurePolicy, DiskFailurePolicy, FailurePolicies};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The actions that the failure policies have triggered.
-#[derive(Debug, Default)]
-pub(super) struct FailureState {
-    /// The reason the process must exit.
-    fatal_reason: OnceLock<String>,
-    /// The reason the node stopped serving requests.
-    stop_reason: OnceLock<String>,
-    changed: Signal,
-}
-
-impl FailureState {
-    /// Returns the reason the process must exit, if any.
-    pub(super) fn fatal_reason(&self) -> Option<&str> {
-        self.fatal_reason.get().map(String::as_str)
-    }
-
-    /// Returns the disk failure that stopped the node from serving requests, if any.
-    pub(super) fn stop_reason(&self) -> Option<&str> {
-        self.stop_reason.get().map(String::as_str)
-    }
-
-    /// Makes the process exit with `reason`, unless it already has one.
-    pub(super) fn set_fatal(&self, reason: String) {
-        drop(self.fatal_reason.set(reason));
-        self.changed.notify_all();
-    }
-
-    /// Signaled when a fatal failure is recorded.
-    pub(super) fn changed(&self) -> &Signal {
-        &self.changed
-    }
-}
 
 /// A policy action, ordered by severity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -82,7 +49,7 @@ impl DiskFailureWatcher {
                         "disk failure policy triggered; not serving requests until \
                          restart: {reason}"
                     );
-                    drop(self.failure_state.stop_reason.set(reason));
+                    self.failure_state.set_stopped(reason);
                     self.engine.drain();
                     self.membership.stop_messaging().await;
                     return;

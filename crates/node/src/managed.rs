@@ -6,65 +6,40 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use cql_lite::wire::{ResponseWriter, Values};
 use helenus_auth::audit::AuditSwitch;
 use helenus_backup::BackupService;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_config::Settings;
 use helenus_consensus::Paxos;
 use helenus_coordinator::hints::Hints;
+use helenus_data_dir::encryption::EncryptionService;
+use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
+use helenus_data_dir::store::LocalStore;
+use helenus_frontend::handler::RequestState;
+use helenus_frontend::request_history::RequestSamples;
 use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::TaskRegistry;
+use helenus_membership::{ClockSkews, Membership};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Supervisor;
-use helenus_query::Services;
-use helenus_repair::RepairAge;
-use helenus_request::error::Error;
 use helenus_storage::model::LogPosition;
 use helenus_telemetry::Counter;
+use helenus_repair::RepairAge;
 use helenus_topology::StreamingProgress;
-use helenus_transport::{Clients, ConnectionContext, HandlerOutcome, Server, ServerMetrics};
+use helenus_transport::{Clients, Server, ServerMetrics};
 use helenus_views::ViewService;
 use helenus_workload_stats::TableLatencies;
 
-use crate::MaintenanceError;
 use crate::config::Config;
+pub use crate::readiness::Readiness;
+pub use crate::replication::Replication;
 use crate::settings::ServerProcess;
 use crate::tls::NodeTls;
 
-pub use crate::cluster::{Addresses, ClockSkews, Membership};
-pub use crate::corruption::RecoveryError;
-pub use crate::encryption::{EncryptionReport, EncryptionService};
-pub use crate::handler::RequestState;
-pub use crate::maintenance::StorageMaintenance;
-pub use crate::readiness::Readiness;
-pub use crate::replication::Replication;
-pub use crate::request_history::RequestSamples;
-pub use crate::snapshots::{PendingSnapshot, Snapshots};
-pub use crate::store::LocalStore;
-
-/// The text of a native protocol `QUERY` that carries an admin request.
-pub const REMOTE_STATEMENT: &str = "HELENUS ADMIN ?";
 /// Maximum number of concurrent timed partition samplings. Each occupies one of the slots that all
 /// remote admin commands share.
 pub const TIMED_SAMPLINGS_MAX: usize = 4;
-
-/// Serves the queries for [`REMOTE_STATEMENT`].
-pub trait AdminHandler: Send + Sync {
-    /// Authorizes and starts the request in `values`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request is malformed or denied, or too many commands are running.
-    fn start(
-        &self,
-        services: &Arc<Services>,
-        connection: &ConnectionContext<'_>,
-        values: &Values<'_>,
-        out: &mut ResponseWriter<'_>,
-    ) -> Result<HandlerOutcome, Error>;
-}
 
 /// The services of a node. A reference keeps its data directory locked until the node is closed.
 #[expect(missing_docs, reason = "the undocumented fields are described by their types")]
@@ -86,7 +61,6 @@ pub struct ManagedServices {
     pub readiness: Arc<Readiness>,
     pub server_metrics: Arc<ServerMetrics>,
     pub request_history: Arc<RequestSamples>,
-    /// Per-table client request latencies.
     pub latencies: Arc<TableLatencies>,
     pub requests: RequestState,
     /// Has [`TIMED_SAMPLINGS_MAX`] permits.

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use crate::handler::RequestState;
 use crate::managed::ManagedServices;
-use crate::reports::pool_rows;
+use crate::pools::pool_rows;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::health::Condition;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
+use helenus_frontend::handler::RequestState;
 use helenus_gossip::HostId;
 use helenus_internode::{Channel, ConnectionInfo, Direction};
 use helenus_repair::RepairAge;
@@ -64,6 +64,7 @@ impl NodeMetrics {
         self.register_engine(registry);
         self.register_tasks(registry);
         self.register_members(registry);
+        self.register_metadata(registry);
         self.register_connections(registry);
         self.register_hints(registry);
         self.register_repair(registry);
@@ -73,7 +74,7 @@ impl NodeMetrics {
             "helenus_prepared_statements",
             "Prepared statements in the cache.",
             MetricKind::Gauge,
-            move || unlabeled(requests.statements.len() as f64),
+            move || unlabeled(requests.statements.count() as f64),
         );
         let requests = self.requests.clone();
         registry.callback(
@@ -142,7 +143,6 @@ impl NodeMetrics {
         }
     }
 
-    #[expect(clippy::too_many_lines, reason = "a flat list of metric registrations")]
     fn register_members(&self, registry: &Registry) {
         let managed = self.managed.clone();
         registry.callback(
@@ -232,6 +232,9 @@ impl NodeMetrics {
             };
             Condition::ALL.map(sample).to_vec()
         });
+    }
+
+    fn register_metadata(&self, registry: &Registry) {
         let definitions: [MetricDef<Metadata, u64>; 8] = [
             ("helenus_feature_level", "The feature level of the cluster.", |metadata| {
                 u64::from(metadata.state().feature_level)

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use futures_util::future::{Either, join, select};
 use helenus_auth::HashPool;
@@ -16,13 +17,32 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
-use helenus_config::Live;
+use helenus_config::{Live, Settings};
 use helenus_consensus::Paxos;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::read::ReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
+use helenus_data_dir::applier::EngineApplier;
+use helenus_data_dir::clock::GuardedClock;
+use helenus_data_dir::encryption::{EncryptionService, with_keyring};
+use helenus_data_dir::failure_state::FailureState;
+use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
+use helenus_data_dir::open::{OpenError, explain_write_denied};
+use helenus_data_dir::purge_delay::PurgeDelayPolicy;
+use helenus_data_dir::repair_times::RepairTimesApplier;
+use helenus_data_dir::reserve::Reserve;
+use helenus_data_dir::store::LocalStore;
+use helenus_frontend::handler::{RequestHandler, RequestState, StatementCache};
+use helenus_frontend::login::{LoginService, superuser};
+use helenus_frontend::serve::{ClientServer, ServerHandle};
+use helenus_frontend::serving::ServingStatus;
+use helenus_frontend::virtual_tables::NodeVirtualTables;
 use helenus_internode::Internode;
 use helenus_jobs::task::TaskRegistry;
+use helenus_membership::{
+    Addresses, ClockMonitor, ClockSkews, ClusterWatcher, InternalAddresses, Membership, Messaging,
+    ShutdownReason, fencing, follow_seed_names, local_member, open_member, open_standalone,
+};
 use helenus_platform::net::{MemoryNetwork, Network};
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_platform::signal::wait_for;
@@ -31,38 +51,20 @@ use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
 use helenus_topology::{TransactionModeContext, TransactionModeService};
-use helenus_transport::{EventHub, ServerMetrics};
+use helenus_transport::{EventHub, Limits, ServerMetrics};
 use helenus_workload_stats::{PartitionSampler, TableLatencies};
 
 use crate::Platform;
-use crate::applier::EngineApplier;
 use crate::backup_host::NodeBackupHost;
-use crate::clock::GuardedClock;
-use crate::cluster::{
-    Addresses, ClockMonitor, ClockSkews, ClusterWatcher, InternalAddresses, Membership, Messaging,
-    ShutdownReason, fencing, follow_seed_names, open_member,
-};
 use crate::config::{Config, Seed};
-use crate::encryption::{EncryptionService, with_keyring};
-use crate::failure_policy::{DiskFailureWatcher, FailureState};
-use crate::handler::{RequestHandler, RequestState, StatementCache};
-use crate::login::{LoginService, superuser};
-use crate::maintenance::{MaintenanceError, StorageMaintenance};
+use crate::failure_policy::DiskFailureWatcher;
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
 use crate::metrics::{MetricsService, NodeMetrics};
-use crate::open::{OpenError, explain_write_denied, local_member, open_standalone};
-use crate::purge_delay::PurgeDelayPolicy;
 use crate::queues::{QueueUsage, queue_usage};
 use crate::readiness::{NotReady, Readiness};
-use crate::repair_times::RepairTimesApplier;
 use crate::replication::Replication;
-use crate::reserve::Reserve;
-use crate::serve::{ClientServer, ServerHandle};
-use crate::serving::ServingStatus;
-use crate::settings::SettingTargets;
-use crate::store::LocalStore;
+use crate::settings::{ServerProcess, SettingTargets};
 use crate::tls::{self, NodeTls};
-use crate::virtual_tables::NodeVirtualTables;
 
 /// A handle to an open node. Clones share the same state.
 #[derive(Clone)]
@@ -247,7 +249,6 @@ impl Node {
     }
 
     /// Constructs the services. No task runs until they are started.
-    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     fn new(
         platform: Platform,
         config: Config,
@@ -259,299 +260,47 @@ impl Node {
     ) -> Result<Node, OpenError> {
         let config = Arc::new(config);
         let tasks = Supervisor::nested(platform.runtime.clone());
-        let task_registry = store.task_registry.clone();
         let failure_state = Arc::<FailureState>::default();
         let maintenance = StorageMaintenance::new(store.clone(), &config.compaction, tasks.clone());
         let membership =
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
-        let gossip = membership.gossip().map(|gossip| gossip.reader());
-
         let tracer =
             Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
-        let liveness = membership.gossip().map(|gossip| gossip.liveness());
-        let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
-            .with_outbox(store.outbox.clone());
-        let internode = membership.messaging().map(|messaging| messaging.internode.clone());
-        let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
-        let write_queue = WriteWaitQueue::for_clients(
-            replica.clone(),
-            platform.clock.clone(),
-            platform.runtime.clone(),
-        );
-        let coordinator_services = CoordinatorServices {
-            write_queue: write_queue.clone(),
-            replica: replica.clone(),
-            locator: locator.clone(),
-            clock: platform.clock.clone(),
-            random: platform.random.clone(),
-            runtime: platform.runtime.clone(),
-            workers: store.workers.clone(),
-            timestamps: store.timestamps.clone(),
-            counter_id: store.counter_id.clone(),
-            address: addresses.internode,
-            view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(&registry),
-        };
-        let (paxos, replication) = match membership.messaging() {
-            None => {
-                let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
-                (Arc::new(Paxos::open(Arc::new(coordinator), &registry)), None)
-            }
-            Some(messaging) => {
-                let replication = Replication::new(
-                    &platform,
-                    &config,
-                    &store,
-                    messaging,
-                    &registry,
-                    &tasks,
-                    coordinator_services,
-                )?;
-                (replication.paxos.clone(), Some(Arc::new(replication)))
-            }
-        };
-        let coordinator = paxos.coordinator.clone();
-
-        coordinator.pointer_metrics.register(&registry);
-        let transaction_mode = TransactionModeService::new(TransactionModeContext {
-            services: ClusterContext {
-                replica: replica.clone(),
-                locator: locator.clone(),
-                internode: internode.clone(),
-                clock: platform.clock.clone(),
-                tasks: tasks.clone(),
-            },
-            coordinator: coordinator.clone(),
-            paxos: paxos.clone(),
-            workers: store.workers.clone(),
-            repair: replication.as_ref().map(|replication| replication.repair.clone()),
-            task_registry: store.task_registry.clone(),
-        });
-
-        let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
-            Recovery::LostWrites
-        } else if store.may_have_lost_hints {
-            Recovery::Crashed
-        } else {
-            Recovery::Clean
-        };
-        let cdc_context = CdcContext {
-            coordinator: coordinator.clone(),
-            replica: replica.clone(),
-            metadata: store.metadata.clone(),
-            locator: locator.clone(),
-            internode: internode.clone(),
-            outbox: store.outbox.clone(),
-            workers: store.workers.clone(),
-            clock: platform.clock.clone(),
-            runtime: platform.runtime.clone(),
-            random: platform.random.clone(),
-        };
-        let cdc = CdcService::new(cdc_context, recovery, &registry);
-
-        let audit = crate::audit::start(&platform, &config, &registry)?;
-        let guardrails = Live::new(Guardrails::new(config.guardrails.clone()));
-        let client_limits = Arc::new(crate::serve::limits(&platform, &config));
-        let slow_query_threshold = Live::new(config.log.slow_query_log_timeout);
-        let process = Arc::new(OnceLock::new());
-        let setting_targets = SettingTargets {
-            platform: platform.clone(),
-            process: process.clone(),
-            engine: store.engine.clone(),
-            tracer: tracer.clone(),
-            audit: audit.clone(),
-            coordinator: coordinator.clone(),
-            guardrails: guardrails.clone(),
-            client_limits: client_limits.clone(),
-            slow_query_threshold: slow_query_threshold.clone(),
-            streams: replication.as_ref().map(|replication| replication.streams.clone()),
-            hints: replication.as_ref().map(|replication| replication.hints.clone()),
-            counter_tombstones_max: replication
-                .as_ref()
-                .map(|replication| replication.counter_leader.tombstones_max.clone()),
-        };
-        let settings = setting_targets.connect(&config);
-        let requests = RequestState {
-            statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
-            running: Arc::default(),
-            rejections: Arc::default(),
-            write_queue,
-            tracer,
-            statement_stats: Arc::default(),
-            partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
-        };
-        let clients = store.clients.clone();
-        let latencies = Arc::<TableLatencies>::default();
-        let virtual_tables = NodeVirtualTables {
-            settings: settings.clone(),
-            timeouts: coordinator.timeouts().clone(),
-            config: config.clone(),
-            identity: store.identity.clone(),
-            addresses,
-            metadata: store.metadata.clone(),
-            engine: store.engine.clone(),
-            tracer: requests.tracer.clone(),
-            statement_stats: requests.statement_stats.clone(),
-            statements: requests.statements.clone(),
-            clients: clients.clone(),
-            gossip: gossip.clone(),
-            internode: internode.clone(),
-            locator: locator.clone(),
-            latencies: latencies.clone(),
-            running: requests.running.clone(),
-            task_registry: task_registry.clone(),
-            clock: platform.clock.clone(),
-            workers: store.workers.clone(),
-        };
-        let services = Services {
-            coordinator: coordinator.clone(),
-            paxos: paxos.clone(),
-            replica: replica.clone(),
-            locator: locator.clone(),
-            internode: internode.clone(),
-            workers: store.workers.clone(),
-            runtime: platform.runtime.clone(),
-            clock: platform.clock.clone(),
-            random: platform.random.clone(),
-            timestamps: store.timestamps.clone(),
-            guardrails,
-            data_center: config.data_center.clone(),
-            internal_clients: config.internal_clients(),
-            auth: config.auth.clone(),
-            hash_pool: HashPool::new(
-                platform.runtime.clone(),
-                platform.clock.clone(),
-                platform.random.clone(),
-                config.auth.bcrypt_cost,
-            ),
-            audit,
-            partitions: requests.partitions.clone(),
-            aggregate_metrics: helenus_query::AggregateMetrics::new(&registry),
-            memory: client_limits.memory_pool(),
-            page_bytes_max: config.limits.page_bytes_max,
-            virtual_tables: Arc::new(virtual_tables),
-        };
-        let status = ServingStatus {
-            runs: store.runs.clone(),
-            clock: store.guarded_clock.clone(),
-            pauses: store.pauses.clone(),
-            engine: store.engine.clone(),
-            metadata: store.metadata.clone(),
-            gossip,
-            failure_state: failure_state.clone(),
-        };
-
-        let readiness = Arc::new(Readiness::new(
-            store.engine.clone(),
-            membership.clone(),
-            failure_state.clone(),
-            store.health.clone(),
-            tasks.clone(),
-            config.cluster_name.clone(),
-        ));
-        let server_metrics = Arc::new(ServerMetrics::new(&registry, latencies.clone()));
-        if let Some(replication) = &replication {
-            replication.streams.protect_latency(server_metrics.latency_histograms());
-        }
-        let views = crate::views::service(&services, &config, &store, &maintenance, &registry);
-        let range_movements = replication.as_ref().map(|r| r.range_movements.clone());
-        let backup_context = BackupContext {
-            config: config.backup.clone(),
-            write_timeout: Box::new(move || coordinator.longest_timeouts().write),
-            clock_skew_max: config.clock.skew_max(),
-            data_dir: config.data_dir.clone(),
-            disk: platform.disk.clone(),
-            clock: platform.clock.clone(),
-            random: platform.random.clone(),
-            tasks: tasks.clone(),
-            engine: store.engine.clone(),
-            metadata: store.metadata.clone(),
-            locator: locator.clone(),
-            internode,
-            task_registry: store.task_registry.clone(),
-            host: Box::new(NodeBackupHost { store: store.clone(), replica, range_movements }),
-        };
-        let backups = BackupService::new(backup_context, &registry);
-        let encryption = Arc::new(EncryptionService {
-            disk: platform.disk.clone(),
-            data_dir: config.data_dir.clone(),
-            store: store.clone(),
-            maintenance: maintenance.clone(),
-            backups: backups.clone(),
-            backup_url: config.backup.url.clone(),
-            tasks: tasks.clone(),
-        });
-        encryption.register_metrics(&registry);
-        let managed = Arc::new(ManagedServices {
-            settings,
-            backups,
-            views,
-            encryption,
-            config: config.clone(),
-            store: store.clone(),
-            maintenance: maintenance.clone(),
-            membership: membership.clone(),
-            clock_skews: Arc::<ClockSkews>::default(),
-            locator,
-            paxos,
-            replication: replication.clone(),
-            readiness: readiness.clone(),
-            server_metrics: server_metrics.clone(),
-            request_history: Arc::default(),
-            task_registry,
-            supervisor: tasks.clone(),
-            audit: services.audit.clone(),
-            clients: clients.clone(),
-            client_server: async_lock::Mutex::new(Weak::new()),
-            process,
-            reload_failures: registry.counter(
-                "helenus_config_reload_failures_total",
-                "Reloads of the configuration that were rejected.",
-                Vec::new(),
-            ),
-            random: platform.random.clone(),
-            tls: Arc::new(tls),
-            timed_samplings: async_lock::Semaphore::new(TIMED_SAMPLINGS_MAX),
-            requests: requests.clone(),
-            latencies: latencies.clone(),
-        });
-        let handler = RequestHandler::new(
-            services,
-            store.workers.clone(),
-            status,
-            requests.clone(),
-            tasks.clone(),
-            slow_query_threshold,
-        );
-        let server = ClientServer {
-            login: LoginService::new(handler.services(), &platform.runtime, &config, &registry),
-            handler,
-            events: EventHub::with_translator(InternalAddresses {
-                clients: config.internal_clients(),
-                metadata: Arc::downgrade(&store.metadata),
-            }),
-            clients,
-            limits: client_limits,
-            metrics: server_metrics,
-            registry: registry.clone(),
-        };
-        let metric_sources = NodeMetrics { managed: managed.clone(), requests };
-        let metrics = MetricsService::new(registry, metric_sources);
-        let services = NodeServices {
+        let builder = NodeBuilder {
             platform,
             config,
+            registry,
             tasks,
-            is_closing: AtomicBool::new(false),
             failure_state,
             maintenance,
             membership,
-            replication,
+            store,
+        };
+
+        let data_path = builder.data_path()?;
+        let transaction_mode = builder.transaction_mode(&data_path);
+        let cdc = builder.cdc(&data_path);
+        let query_path = builder.query_path(&data_path, tracer)?;
+        let managed = builder.managed(&data_path, &query_path, tls);
+        let server = builder.client_server(query_path, managed.server_metrics.clone());
+        let metric_sources =
+            NodeMetrics { managed: managed.clone(), requests: managed.requests.clone() };
+        let services = NodeServices {
+            platform: builder.platform,
+            config: builder.config,
+            tasks: builder.tasks,
+            is_closing: AtomicBool::new(false),
+            failure_state: builder.failure_state,
+            maintenance: builder.maintenance,
+            membership: builder.membership,
+            replication: data_path.replication,
             cdc,
             transaction_mode,
-            readiness,
+            readiness: managed.readiness.clone(),
             server,
             managed,
-            metrics,
-            store,
+            metrics: MetricsService::new(builder.registry, metric_sources),
+            store: builder.store,
         };
         Ok(Node { shared: Arc::new(services) })
     }
@@ -599,7 +348,7 @@ impl Node {
         let failure_state = self.shared.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
         let virtual_tables = self.services().virtual_tables.clone();
-        crate::remote_traces::register_verbs(
+        helenus_frontend::remote_traces::register_verbs(
             &messaging.verbs,
             virtual_tables,
             store.metadata.clone(),
@@ -672,7 +421,7 @@ impl Node {
     fn start_disk_monitor(&self, reserve: Arc<Reserve>) {
         let NodeServices { store, config, tasks, .. } = &*self.shared;
         let guardrails = self.services().guardrails.clone();
-        crate::disk_monitor::start(store, config, guardrails, reserve, tasks);
+        helenus_data_dir::disk_monitor::start(store, config, guardrails, reserve, tasks);
     }
 
     fn clock_monitor(&self) -> ClockMonitor {
@@ -981,5 +730,392 @@ impl Node {
     #[must_use]
     pub fn hints(&self) -> Option<&Arc<Hints>> {
         self.shared.replication.as_ref().map(|replication| &replication.hints)
+    }
+}
+
+/// The services that all others are built on. Its methods are the steps of [`Node::new`].
+struct NodeBuilder {
+    platform: Platform,
+    config: Arc<Config>,
+    registry: Arc<Registry>,
+    tasks: Supervisor,
+    failure_state: Arc<FailureState>,
+    maintenance: Arc<StorageMaintenance>,
+    membership: Arc<Membership>,
+    store: Arc<LocalStore>,
+}
+
+/// The services that read and write data, on this node and on other replicas.
+struct DataPath {
+    replica: LocalReplica,
+    locator: Arc<ReplicaLocator>,
+    internode: Option<Arc<Internode>>,
+    paxos: Arc<Paxos>,
+    write_queue: WriteWaitQueue,
+    coordinator: Arc<Coordinator>,
+    replication: Option<Arc<Replication>>,
+}
+
+/// The services that execute statements, and the settings that adjust them.
+struct QueryPath {
+    services: Services,
+    requests: RequestState,
+    latencies: Arc<TableLatencies>,
+    settings: Arc<Settings<Config>>,
+    process: Arc<OnceLock<Arc<dyn ServerProcess>>>,
+    client_limits: Arc<Limits>,
+    slow_query_threshold: Live<Duration>,
+}
+
+impl NodeBuilder {
+    fn data_path(&self) -> Result<DataPath, OpenError> {
+        let NodeBuilder { platform, config, registry, tasks, membership, store, .. } = self;
+        let liveness = membership.gossip().map(|gossip| gossip.liveness());
+        let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
+            .with_outbox(store.outbox.clone());
+        let internode = membership.messaging().map(|messaging| messaging.internode.clone());
+        let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
+        let write_queue = WriteWaitQueue::for_clients(
+            replica.clone(),
+            platform.clock.clone(),
+            platform.runtime.clone(),
+        );
+        let coordinator_services = CoordinatorServices {
+            write_queue: write_queue.clone(),
+            replica: replica.clone(),
+            locator: locator.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            runtime: platform.runtime.clone(),
+            workers: store.workers.clone(),
+            timestamps: store.timestamps.clone(),
+            counter_id: store.counter_id.clone(),
+            address: membership.addresses.internode,
+            view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(registry),
+        };
+        let (paxos, replication) = match membership.messaging() {
+            None => {
+                let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
+                (Arc::new(Paxos::open(Arc::new(coordinator), registry)), None)
+            }
+            Some(messaging) => {
+                let replication = Replication::new(
+                    platform,
+                    config,
+                    store,
+                    messaging,
+                    registry,
+                    tasks,
+                    coordinator_services,
+                )?;
+                (replication.paxos.clone(), Some(Arc::new(replication)))
+            }
+        };
+        let coordinator = paxos.coordinator.clone();
+        coordinator.pointer_metrics.register(registry);
+        Ok(DataPath { replica, locator, internode, paxos, write_queue, coordinator, replication })
+    }
+
+    fn transaction_mode(&self, data_path: &DataPath) -> Arc<TransactionModeService> {
+        let NodeBuilder { platform, tasks, store, .. } = self;
+        let DataPath { replica, locator, internode, paxos, coordinator, replication, .. } =
+            data_path;
+        TransactionModeService::new(TransactionModeContext {
+            services: ClusterContext {
+                replica: replica.clone(),
+                locator: locator.clone(),
+                internode: internode.clone(),
+                clock: platform.clock.clone(),
+                tasks: tasks.clone(),
+            },
+            coordinator: coordinator.clone(),
+            paxos: paxos.clone(),
+            workers: store.workers.clone(),
+            repair: replication.as_ref().map(|replication| replication.repair.clone()),
+            task_registry: store.task_registry.clone(),
+        })
+    }
+
+    fn cdc(&self, data_path: &DataPath) -> Arc<CdcService> {
+        let NodeBuilder { platform, registry, store, .. } = self;
+        let DataPath { replica, locator, internode, coordinator, .. } = data_path;
+        let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
+            Recovery::LostWrites
+        } else if store.may_have_lost_hints {
+            Recovery::Crashed
+        } else {
+            Recovery::Clean
+        };
+        let cdc_context = CdcContext {
+            coordinator: coordinator.clone(),
+            replica: replica.clone(),
+            metadata: store.metadata.clone(),
+            locator: locator.clone(),
+            internode: internode.clone(),
+            outbox: store.outbox.clone(),
+            workers: store.workers.clone(),
+            clock: platform.clock.clone(),
+            runtime: platform.runtime.clone(),
+            random: platform.random.clone(),
+        };
+        CdcService::new(cdc_context, recovery, registry)
+    }
+
+    fn query_path(
+        &self,
+        data_path: &DataPath,
+        tracer: Arc<Tracer>,
+    ) -> Result<QueryPath, OpenError> {
+        let NodeBuilder { platform, config, registry, store, .. } = self;
+        let DataPath { replica, locator, internode, write_queue, coordinator, replication, .. } =
+            data_path;
+        let audit = helenus_frontend::audit::start(platform, config, registry)?;
+        let guardrails = Live::new(Guardrails::new(config.guardrails.clone()));
+        let client_limits = Arc::new(helenus_frontend::serve::limits(platform, config));
+        let slow_query_threshold = Live::new(config.log.slow_query_log_timeout);
+        let process = Arc::new(OnceLock::new());
+        let setting_targets = SettingTargets {
+            platform: platform.clone(),
+            process: process.clone(),
+            engine: store.engine.clone(),
+            tracer: tracer.clone(),
+            audit: audit.clone(),
+            coordinator: coordinator.clone(),
+            guardrails: guardrails.clone(),
+            client_limits: client_limits.clone(),
+            slow_query_threshold: slow_query_threshold.clone(),
+            streams: replication.as_ref().map(|replication| replication.streams.clone()),
+            hints: replication.as_ref().map(|replication| replication.hints.clone()),
+            counter_tombstones_max: replication
+                .as_ref()
+                .map(|replication| replication.counter_leader.tombstones_max.clone()),
+        };
+        let settings = setting_targets.connect(config);
+        let requests = RequestState {
+            statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
+            running: Arc::default(),
+            rejections: Arc::default(),
+            write_queue: write_queue.clone(),
+            tracer,
+            statement_stats: Arc::default(),
+            partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
+        };
+        let latencies = Arc::<TableLatencies>::default();
+        let virtual_tables = self.virtual_tables(data_path, &settings, &requests, &latencies);
+        let services = Services {
+            coordinator: coordinator.clone(),
+            paxos: data_path.paxos.clone(),
+            replica: replica.clone(),
+            locator: locator.clone(),
+            internode: internode.clone(),
+            workers: store.workers.clone(),
+            runtime: platform.runtime.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            timestamps: store.timestamps.clone(),
+            guardrails,
+            data_center: config.data_center.clone(),
+            internal_clients: config.internal_clients(),
+            auth: config.auth.clone(),
+            hash_pool: HashPool::new(
+                platform.runtime.clone(),
+                platform.clock.clone(),
+                platform.random.clone(),
+                config.auth.bcrypt_cost,
+            ),
+            audit,
+            partitions: requests.partitions.clone(),
+            aggregate_metrics: helenus_query::AggregateMetrics::new(registry),
+            memory: client_limits.memory_pool(),
+            page_bytes_max: config.limits.page_bytes_max,
+            virtual_tables: Arc::new(virtual_tables),
+        };
+        Ok(QueryPath {
+            services,
+            requests,
+            latencies,
+            settings,
+            process,
+            client_limits,
+            slow_query_threshold,
+        })
+    }
+
+    fn virtual_tables(
+        &self,
+        data_path: &DataPath,
+        settings: &Arc<Settings<Config>>,
+        requests: &RequestState,
+        latencies: &Arc<TableLatencies>,
+    ) -> NodeVirtualTables {
+        let NodeBuilder { platform, config, membership, store, .. } = self;
+        let DataPath { locator, internode, coordinator, .. } = data_path;
+        NodeVirtualTables {
+            settings: settings.clone(),
+            timeouts: coordinator.timeouts().clone(),
+            config: config.clone(),
+            identity: store.identity.clone(),
+            addresses: membership.addresses,
+            metadata: store.metadata.clone(),
+            engine: store.engine.clone(),
+            tracer: requests.tracer.clone(),
+            statement_stats: requests.statement_stats.clone(),
+            statements: requests.statements.clone(),
+            clients: store.clients.clone(),
+            gossip: membership.gossip().map(|gossip| gossip.reader()),
+            internode: internode.clone(),
+            locator: locator.clone(),
+            latencies: latencies.clone(),
+            running: requests.running.clone(),
+            task_registry: store.task_registry.clone(),
+            clock: platform.clock.clone(),
+            workers: store.workers.clone(),
+        }
+    }
+
+    fn backups(&self, data_path: &DataPath) -> Arc<BackupService> {
+        let NodeBuilder { platform, config, registry, tasks, store, .. } = self;
+        let DataPath { replica, locator, internode, replication, .. } = data_path;
+        let range_movements = replication.as_ref().map(|r| r.range_movements.clone());
+        let coordinator = data_path.coordinator.clone();
+        let backup_context = BackupContext {
+            config: config.backup.clone(),
+            write_timeout: Box::new(move || coordinator.longest_timeouts().write),
+            clock_skew_max: config.clock.skew_max(),
+            data_dir: config.data_dir.clone(),
+            disk: platform.disk.clone(),
+            clock: platform.clock.clone(),
+            random: platform.random.clone(),
+            tasks: tasks.clone(),
+            engine: store.engine.clone(),
+            metadata: store.metadata.clone(),
+            locator: locator.clone(),
+            internode: internode.clone(),
+            task_registry: store.task_registry.clone(),
+            host: Box::new(NodeBackupHost {
+                store: store.clone(),
+                replica: replica.clone(),
+                range_movements,
+            }),
+        };
+        BackupService::new(backup_context, registry)
+    }
+
+    fn managed(
+        &self,
+        data_path: &DataPath,
+        query_path: &QueryPath,
+        tls: NodeTls,
+    ) -> Arc<ManagedServices> {
+        let NodeBuilder {
+            platform,
+            config,
+            registry,
+            tasks,
+            failure_state,
+            maintenance,
+            membership,
+            store,
+            ..
+        } = self;
+        let DataPath { locator, paxos, replication, .. } = data_path;
+        let QueryPath { services, requests, latencies, settings, process, .. } = query_path;
+        let readiness = Arc::new(Readiness::new(
+            store.engine.clone(),
+            membership.clone(),
+            failure_state.clone(),
+            store.health.clone(),
+            tasks.clone(),
+            config.cluster_name.clone(),
+        ));
+        let server_metrics = Arc::new(ServerMetrics::new(registry, latencies.clone()));
+        if let Some(replication) = replication {
+            replication.streams.protect_latency(server_metrics.latency_histograms());
+        }
+        let views = crate::views::service(services, config, store, maintenance, registry);
+        let backups = self.backups(data_path);
+        let encryption = Arc::new(EncryptionService {
+            disk: platform.disk.clone(),
+            data_dir: config.data_dir.clone(),
+            store: store.clone(),
+            maintenance: maintenance.clone(),
+            backups: backups.clone(),
+            backup_url: config.backup.url.clone(),
+            tasks: tasks.clone(),
+        });
+        encryption.register_metrics(registry);
+        Arc::new(ManagedServices {
+            settings: settings.clone(),
+            backups,
+            views,
+            encryption,
+            config: config.clone(),
+            store: store.clone(),
+            maintenance: maintenance.clone(),
+            membership: membership.clone(),
+            clock_skews: Arc::<ClockSkews>::default(),
+            locator: locator.clone(),
+            paxos: paxos.clone(),
+            replication: replication.clone(),
+            readiness,
+            server_metrics,
+            request_history: Arc::default(),
+            task_registry: store.task_registry.clone(),
+            supervisor: tasks.clone(),
+            audit: services.audit.clone(),
+            clients: store.clients.clone(),
+            client_server: async_lock::Mutex::new(Weak::new()),
+            process: process.clone(),
+            reload_failures: registry.counter(
+                "helenus_config_reload_failures_total",
+                "Reloads of the configuration that were rejected.",
+                Vec::new(),
+            ),
+            random: platform.random.clone(),
+            tls: Arc::new(tls),
+            timed_samplings: async_lock::Semaphore::new(TIMED_SAMPLINGS_MAX),
+            requests: requests.clone(),
+            latencies: latencies.clone(),
+        })
+    }
+
+    fn client_server(
+        &self,
+        query_path: QueryPath,
+        server_metrics: Arc<ServerMetrics>,
+    ) -> ClientServer {
+        let NodeBuilder {
+            platform, config, registry, tasks, failure_state, membership, store, ..
+        } = self;
+        let QueryPath { services, requests, client_limits, slow_query_threshold, .. } = query_path;
+        let status = ServingStatus {
+            runs: store.runs.clone(),
+            clock: store.guarded_clock.clone(),
+            pauses: store.pauses.clone(),
+            engine: store.engine.clone(),
+            metadata: store.metadata.clone(),
+            gossip: membership.gossip().map(|gossip| gossip.reader()),
+            failure_state: failure_state.clone(),
+        };
+        let handler = RequestHandler::new(
+            services,
+            store.workers.clone(),
+            status,
+            requests,
+            tasks.clone(),
+            slow_query_threshold,
+        );
+        ClientServer {
+            login: LoginService::new(handler.services(), &platform.runtime, config, registry),
+            handler,
+            events: EventHub::with_translator(InternalAddresses {
+                clients: config.internal_clients(),
+                metadata: Arc::downgrade(&store.metadata),
+            }),
+            clients: store.clients.clone(),
+            limits: client_limits,
+            metrics: server_metrics,
+            registry: registry.clone(),
+        }
     }
 }

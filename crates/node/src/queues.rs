@@ -1,6 +1,6 @@
 //! Sizes and limits of the node's internal queues, for checking that they stay bounded.
 
-use super::store::POOL_QUEUE_CAPACITY;
+use helenus_data_dir::store::POOL_QUEUE_CAPACITY;
 use helenus_internode::{Direction, FORWARD_TARGETS_MAX, Internode};
 use helenus_replica::{Workers, WriteWaitQueue};
 

@@ -5,12 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_cluster::health::{Condition, Health};
 use helenus_cluster::members::MemberState;
+use helenus_data_dir::disk_monitor::{FAILURE_REMEDY, SPACE_REMEDY};
+use helenus_data_dir::failure_state::FailureState;
+use helenus_membership::Membership;
 use helenus_platform::runtime::Supervisor;
 use helenus_storage::Engine;
-
-use crate::cluster::Membership;
-use crate::disk_monitor::{FAILURE_REMEDY, SPACE_REMEDY};
-use crate::failure_policy::FailureState;
 
 /// The reason a node does not serve clients as a normal cluster member.
 #[derive(Debug, thiserror::Error)]

@@ -6,18 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::{Either, select};
-use helenus_platform::runtime::Supervisor;
-use helenus_platform::signal::wait_for;
-use helenus_storage::Engine;
-use parking_lot::Mutex;
-
-use super::cluster::Messaging;
-use super::corruption::CorruptionRecovery;
-use super::failure_policy::FailureState;
-use super::rollback::RollbackRecovery;
-use super::store::LocalStore;
-use super::{OpenError, Platform};
-use crate::config::Config;
+use helenus_cluster::locator::ReplicaLocator;
 use helenus_config::Live;
 use helenus_consensus::Paxos;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
@@ -25,25 +14,34 @@ use helenus_coordinator::read::{ReadMetrics, ReadServices};
 use helenus_coordinator::{
     BatchlogReplayer, Coordinator, CoordinatorServices, CounterLeader, Peers,
 };
+use helenus_data_dir::failure_state::FailureState;
+use helenus_data_dir::store::LocalStore;
 use helenus_internode::VerbRegistry;
+use helenus_membership::Messaging;
+use helenus_platform::runtime::Supervisor;
+use helenus_platform::signal::wait_for;
+use helenus_recovery::corruption::CorruptionRecovery;
+use helenus_recovery::rollback::RollbackRecovery;
+use helenus_storage::Engine;
+use helenus_telemetry::Registry;
 use helenus_repair::{RepairContext, RepairService};
 use helenus_replica::{ClusterContext, ReplicaVerbHandler};
 use helenus_streaming::StreamService;
-use helenus_telemetry::Registry;
 use helenus_topology::{RangeMovementContext, RangeMovementDriver};
+use parking_lot::Mutex;
+
+use crate::config::Config;
+use crate::{OpenError, Platform};
 
 /// The services of a node that replicates data with peers.
+#[expect(missing_docs, reason = "the types describe the fields")]
 pub struct Replication {
     pub(crate) coordinator: Arc<Coordinator>,
-    /// Hinted handoff.
     pub hints: Arc<Hints>,
     /// This node's part in topology operations.
     pub range_movements: Arc<RangeMovementDriver>,
-    /// The stream transport.
     pub streams: Arc<StreamService>,
-    /// Anti-entropy repair.
     pub repair: Arc<RepairService>,
-    /// The metrics of replicated reads.
     pub read_metrics: Arc<ReadMetrics>,
     pub(crate) rollback: Arc<RollbackRecovery>,
     reads: Arc<ReadServices>,
@@ -57,7 +55,6 @@ pub struct Replication {
 
 impl Replication {
     /// Opens the hint store and constructs the services. Blocks on disk I/O.
-    #[expect(clippy::too_many_lines, reason = "constructs the services in dependency order")]
     pub(crate) fn new(
         platform: &Platform,
         config: &Config,
@@ -68,21 +65,9 @@ impl Replication {
         services: CoordinatorServices,
     ) -> Result<Replication, OpenError> {
         let internode = &messaging.internode;
-        let liveness = messaging.gossip.liveness();
-        let (hint_store, downtime) = open_hints(platform, config)?;
+        let hints = open_hints(platform, config, messaging, tasks, &services, store)?;
         let clock = &platform.clock;
         let runtime = &platform.runtime;
-        let hints_context = HintsContext {
-            clock: clock.clone(),
-            tasks: tasks.clone(),
-            metadata: store.metadata.clone(),
-            liveness: liveness.clone(),
-            internode: internode.clone(),
-            locator: services.locator.clone(),
-            replica: services.replica.clone(),
-        };
-        let host_id = store.metadata.host_id();
-        let hints = Arc::new(Hints::new(hint_store, downtime, host_id, hints_context));
         let reads = Arc::new(ReadServices {
             replica: services.replica.clone(),
             internode: internode.clone(),
@@ -104,7 +89,7 @@ impl Replication {
         };
         let peers = Peers {
             internode: internode.clone(),
-            liveness,
+            liveness: messaging.gossip.liveness(),
             reads: reads.clone(),
             hints: hints.clone(),
         };
@@ -115,20 +100,7 @@ impl Replication {
         let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
         streams.protect_latency(vec![internode.metrics().replica_latency.clone()]);
         record_crash_losses(store, &hints);
-        let rollback = Arc::new(RollbackRecovery {
-            store: store.clone(),
-            internode: internode.clone(),
-            locator: locator.clone(),
-            paxos: paxos.clone(),
-            hints: hints.clone(),
-            tasks: tasks.clone(),
-            gossip: messaging.gossip.reader(),
-            was_sole_voter: is_sole_voter(store),
-            allow_stale_directory: config.repair.allow_stale_directory,
-            seen_epoch: 0.into(),
-            checked: Mutex::default(),
-            must_withdraw: Mutex::new(store.runs.is_catching_up()),
-        });
+        let rollback = rollback_recovery(config, store, messaging, tasks, &locator, &paxos, &hints);
         let repair_context = RepairContext {
             data_dir: &config.data_dir,
             replica: replica.clone(),
@@ -252,6 +224,31 @@ impl Replication {
     }
 }
 
+fn rollback_recovery(
+    config: &Config,
+    store: &Arc<LocalStore>,
+    messaging: &Messaging,
+    tasks: &Supervisor,
+    locator: &Arc<ReplicaLocator>,
+    paxos: &Arc<Paxos>,
+    hints: &Arc<Hints>,
+) -> Arc<RollbackRecovery> {
+    Arc::new(RollbackRecovery {
+        store: store.clone(),
+        internode: messaging.internode.clone(),
+        locator: locator.clone(),
+        paxos: paxos.clone(),
+        hints: hints.clone(),
+        tasks: tasks.clone(),
+        gossip: messaging.gossip.reader(),
+        was_sole_voter: is_sole_voter(store),
+        allow_stale_directory: config.repair.allow_stale_directory,
+        seen_epoch: 0.into(),
+        checked: Mutex::default(),
+        must_withdraw: Mutex::new(store.runs.is_catching_up()),
+    })
+}
+
 fn is_sole_voter(store: &LocalStore) -> bool {
     let state = store.metadata.state();
     let voters = state.members.active().filter(|member| member.voter);
@@ -261,7 +258,11 @@ fn is_sole_voter(store: &LocalStore) -> bool {
 fn open_hints(
     platform: &Platform,
     config: &Config,
-) -> Result<(HintStore, DowntimeTracker), OpenError> {
+    messaging: &Messaging,
+    tasks: &Supervisor,
+    services: &CoordinatorServices,
+    store: &LocalStore,
+) -> Result<Arc<Hints>, OpenError> {
     let options = HintOptions {
         config: config.cluster.hints.clone(),
         ..HintOptions::new(config.data_dir.join("hints"))
@@ -271,7 +272,17 @@ fn open_hints(
         .map_err(|error| OpenError::Hints(error.into()))?;
     let downtime = DowntimeTracker::open(platform.disk.clone(), &dir, platform.clock.monotonic())
         .map_err(|error| OpenError::Hints(error.into()))?;
-    Ok((hint_store, downtime))
+    let hints_context = HintsContext {
+        clock: platform.clock.clone(),
+        tasks: tasks.clone(),
+        metadata: store.metadata.clone(),
+        liveness: messaging.gossip.liveness(),
+        internode: messaging.internode.clone(),
+        locator: services.locator.clone(),
+        replica: services.replica.clone(),
+    };
+    let host_id = store.metadata.host_id();
+    Ok(Arc::new(Hints::new(hint_store, downtime, host_id, hints_context)))
 }
 
 /// Records the nodes that may lack writes because this node crashed.

@@ -68,7 +68,7 @@ impl SettingTargets {
                             through the application's tracing subscriber"
                     .to_owned());
             }
-            crate::audit::configure(&self.audit, &self.platform, config)
+            helenus_frontend::audit::configure(&self.audit, &self.platform, config)
                 .map_err(|error| error.to_string())?;
             self.apply(config);
             Ok(())

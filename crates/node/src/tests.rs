@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::frame::HEADER_BYTES;
@@ -9,9 +10,9 @@ use cql_lite::wire::{
     Consistency, ProtocolVersion, QueryOptions, Response, ResultBody, decode_response,
 };
 use helenus_platform::clock::ManualClock;
-use helenus_platform::disk::FaultyDisk;
+use helenus_platform::disk::{Disk, FaultyDisk};
 use helenus_platform::random::SeededRandom;
-use helenus_platform::runtime::SimRuntime;
+use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_storage::{Budget, JobKind};
 
 mod authorization;
@@ -19,10 +20,12 @@ mod compaction_boost;
 mod corruption;
 mod format_versions;
 mod full_disk;
+mod login;
 mod policies;
 mod populated_directory;
 mod read_only;
 mod schema_limits;
+mod snapshots;
 mod virtual_tables;
 
 use super::*;
@@ -145,7 +148,7 @@ fn execute_as(
     let mut response = cql_lite::wire::DetachedResponse::new(ProtocolVersion::V5, 0);
     let mut budget = Budget::UNLIMITED;
     let execution = response.with_writer(|out| execute(&request, prepared, &mut budget, out))?;
-    let mut pending = crate::handler::PendingResponse::new(response);
+    let mut pending = helenus_frontend::handler::PendingResponse::new(response);
     let (hold, mut pending) = match execution {
         Execution::Complete { hold_until: hold } => (Ok(hold), pending),
         Execution::Deferred(deferred) => wait_for(async move {

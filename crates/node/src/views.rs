@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use helenus_data_dir::maintenance::StorageMaintenance;
+use helenus_data_dir::store::LocalStore;
 use helenus_platform::runtime::BoxFuture;
 use helenus_query::Services;
 use helenus_storage::model::TableId;
@@ -10,8 +12,6 @@ use helenus_telemetry::Registry;
 use helenus_views::{ViewContext, ViewService};
 
 use crate::config::Config;
-use crate::maintenance::StorageMaintenance;
-use crate::store::LocalStore;
 
 pub(crate) fn service(
     services: &Services,

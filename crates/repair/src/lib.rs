@@ -41,7 +41,6 @@ use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
-use helenus_consensus::Paxos;
 use helenus_coordinator::hints::Hints;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helenus_frontend::reports::{ActiveCompaction, sstable_tasks};
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
-use helenus_node::reports::{ActiveCompaction, sstable_tasks};
 use helenus_schema::{Schema, Table};
 use helenus_storage::Engine;
 use helenus_storage::options::StrategyOptions;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use helenus_backup::BackupError;
 use helenus_backup::config::BackupUrl;
-pub use helenus_node::managed::EncryptionReport;
+pub use helenus_data_dir::encryption::EncryptionReport;
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use helenus_cluster::members::Member;
 use helenus_coordinator::hints::Hints;
 use helenus_gossip::HostId;
-use helenus_node::managed::{ManagedServices, Membership};
+use helenus_membership::Membership;
+use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;

@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use helenus_data_dir::store::LocalStore;
 use helenus_jobs::task::Task;
-use helenus_node::managed::{LocalStore, ManagedServices, RecoveryError};
+use helenus_node::managed::ManagedServices;
+use helenus_recovery::corruption::{RecoveryError, Salvage};
 use helenus_schema::Table;
 use helenus_storage::SalvageMode;
 use helenus_storage::model::Token;

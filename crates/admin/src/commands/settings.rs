@@ -31,25 +31,25 @@ const COMPONENTS: &[(&str, &[&str])] = &[
         "bootstrap",
         &[
             "helenus_cluster",
-            "helenus_node::cluster",
+            "helenus_membership",
             "helenus_repair",
             "helenus_streaming",
             "helenus_topology",
         ],
     ),
-    ("compaction", &["helenus_storage", "helenus_node::maintenance"]),
+    ("compaction", &["helenus_storage", "helenus_data_dir::maintenance"]),
     (
         "cql",
         &[
             "helenus_consensus",
             "helenus_coordinator",
-            "helenus_node::handler",
+            "helenus_frontend::handler",
             "helenus_query",
             "helenus_transport",
         ],
     ),
     ("repair", &["helenus_repair"]),
-    ("ring", &["helenus_cluster", "helenus_gossip", "helenus_node::cluster"]),
+    ("ring", &["helenus_cluster", "helenus_gossip", "helenus_membership"]),
     ("streaming", &["helenus_repair", "helenus_streaming", "helenus_topology"]),
 ];
 

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use helenus_node::ListedSnapshot;
-use helenus_node::managed::{LocalStore, ManagedServices};
+use helenus_data_dir::snapshots::ListedSnapshot;
+use helenus_data_dir::store::LocalStore;
+use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;

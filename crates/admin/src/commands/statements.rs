@@ -6,8 +6,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 
 use cql_lite::types::text::parse_uuid;
+use helenus_frontend::reports::{StatementSummary, statement_summaries};
 use helenus_node::managed::ManagedServices;
-use helenus_node::reports::{StatementSummary, statement_summaries};
 use helenus_query::owns_trace;
 use helenus_request::error::Error;
 use helenus_telemetry::SpanData;

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use helenus_cluster::members::MemberState;
+use helenus_data_dir::store::LocalStore;
 use helenus_node::ResourceUsage;
-use helenus_node::managed::{LocalStore, ManagedServices};
+use helenus_node::managed::ManagedServices;
 use helenus_platform::histogram::DecayedSnapshot;
 use helenus_request::RELEASE_VERSION;
 use helenus_schema::Table;

@@ -188,7 +188,7 @@ fn queued_ddl_is_authorized_against_the_state_that_it_commits_on() {
     let execution = response.with_writer(|out| execute(&request, &drop_table, &mut budget, out));
     let Ok(Execution::Deferred(deferred)) = execution else { panic!("{execution:?}") };
     secured.admin(&["REVOKE DROP ON k.t FROM r"]);
-    let mut pending = crate::handler::PendingResponse::new(response);
+    let mut pending = helenus_frontend::handler::PendingResponse::new(response);
     let result =
         wait_for(async move { deferred.complete(&services, &context, &mut pending).await });
     assert_denied(result, "no DROP permission");

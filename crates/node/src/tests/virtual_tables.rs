@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::*;
-use crate::handler::RunningRequests;
+use helenus_frontend::handler::RunningRequests;
 
 /// Runs a query and returns its first column as bigints.
 fn bigints(node: &Node, statement: &str) -> Vec<i64> {

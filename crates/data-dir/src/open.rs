@@ -1,0 +1,349 @@
+//! Opening and initializing a data directory. ARCHITECTURE.md describes the sequence.
+
+use std::error::Error as _;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::time::Duration;
+
+use helenus_cluster::feature_level::{RequiredLevel, UnsupportedLevel};
+use helenus_cluster::identity::{Identity, IdentityError};
+use helenus_cluster::metadata::Metadata;
+use helenus_cluster::pending_join;
+use helenus_node_config::Config;
+use helenus_platform::Platform;
+use helenus_platform::disk::{Disk, DiskLock, LockError};
+
+/// Entries that an interrupted initialization or join may leave in the directory.
+const INIT_LEFTOVERS: &[&str] = &[
+    "LOCK",
+    "IDENTITY.tmp",
+    "admin.sock",
+    "metadata",
+    INIT_PROGRESS_FILE,
+    crate::reserve::FILE_NAME,
+    pending_join::FILE_NAME,
+    pending_join::TEMP_FILE_NAME,
+    REJOIN_FILE,
+    ABANDONED_DIR,
+];
+
+const PASSWORD_FILE_BYTES_MAX: u64 = 4096;
+
+/// Marks a directory whose node must abandon its cluster and join another at the next start.
+pub const REJOIN_FILE: &str = "REJOIN";
+/// Holds the files of clusters that were initialized by mistake, by cluster id.
+pub const ABANDONED_DIR: &str = "abandoned";
+/// The file in the data directory that exists while this node still has to run the scripts in
+/// `init_dir`. It lists the completed ones, one name per line.
+pub const INIT_PROGRESS_FILE: &str = "INIT_SCRIPTS";
+
+/// An error opening a data directory or joining the cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    /// The directory is locked by another process or cannot be locked.
+    #[error("{0}")]
+    Locked(LockError),
+    /// A file system operation failed.
+    #[error("{operation} {path}: {source}")]
+    Io {
+        /// The operation that failed.
+        operation: &'static str,
+        /// The affected path.
+        path: String,
+        /// The underlying error.
+        source: std::io::Error,
+    },
+    /// The directory or a file in it is not writable.
+    #[error(
+        "{source}; the data directory {dir} must be writable: mount its file system \
+         read-write, make the node's user the owner of all its contents, or choose \
+         another directory with --data-dir"
+    )]
+    NotWritable {
+        /// The data directory.
+        dir: String,
+        /// The operation that failed.
+        source: Box<OpenError>,
+    },
+    /// The path, or one of its ancestors, is a file.
+    #[error("cannot use {path} as the data directory: it or a parent is not a directory")]
+    NotADirectory {
+        /// The configured path.
+        path: String,
+    },
+    /// The directory is neither empty nor a data directory.
+    #[error(
+        "{path} is not empty and is not a data directory (it has no IDENTITY but contains \
+         '{entry}'); choose another directory, or restore the missing file"
+    )]
+    NotADataDirectory {
+        /// The directory.
+        path: String,
+        /// The name of an unexpected entry.
+        entry: String,
+    },
+    /// The directory belongs to a cluster that has finalized an upgrade to a newer release.
+    #[error("the data directory {dir} {cause}")]
+    UnsupportedLevel {
+        /// The data directory.
+        dir: String,
+        /// The levels, and the release that is needed.
+        cause: UnsupportedLevel,
+    },
+    /// The identity file is corrupt or has a newer format.
+    #[error("{0}")]
+    Identity(IdentityError),
+    /// The metadata log is corrupt, unreadable or has a newer format.
+    #[error("{0}")]
+    Metadata(helenus_cluster::error::MetadataError),
+    /// An automatic snapshot cannot be deferred, or the record of a deferred one is unreadable.
+    #[error(
+        "cannot keep the data of a TRUNCATE or DROP for its automatic snapshot: {0}; see \
+         \"Recover from a startup failure\" in docs/operations.md"
+    )]
+    Snapshot(crate::snapshots::SnapshotError),
+    /// The commit log is corrupt or incomplete.
+    #[error(
+        "{0}; restore the file from a backup, or start once with --set \
+         commit_log.skip_corrupt=true to skip the unreadable records"
+    )]
+    CommitLogCorrupt(helenus_storage::Error),
+    /// The storage engine's files are corrupt or have a newer format.
+    #[error("{0}")]
+    Engine(helenus_storage::Error),
+    /// A master key cannot be read or is malformed.
+    #[error("cannot load {setting}: {cause}")]
+    MasterKey {
+        /// The configuration key, and its file if it names one.
+        setting: String,
+        /// The underlying error.
+        cause: std::io::Error,
+    },
+    /// The configured master keys do not unwrap the cluster's data keys.
+    #[error("{0}")]
+    DataKeys(helenus_platform::encryption::KeyError),
+    /// The hint store cannot be opened.
+    #[error("hints: {0}")]
+    Hints(Box<dyn std::error::Error + Send + Sync>),
+    /// The TLS certificates cannot be loaded, or this build has no TLS.
+    #[error("{0}")]
+    Tls(Box<dyn std::error::Error + Send + Sync>),
+    /// Authentication is enabled, but no client could log in.
+    #[error(
+        "authentication is enabled, but the cluster has no roles and there is no default password; \
+         set auth.superuser_password_file or auth.superuser_password to create the first superuser"
+    )]
+    NoSuperuserPassword,
+    /// The first superuser's password file is unreadable or malformed.
+    #[error("cannot read auth.superuser_password_file {path}: {cause}")]
+    SuperuserPasswordFile {
+        /// The file.
+        path: String,
+        /// The underlying error.
+        cause: std::io::Error,
+    },
+    /// The node cannot join its cluster. The message gives the cause and the remedy.
+    #[error("{0}")]
+    Cluster(String),
+}
+
+/// Wraps permission and read-only file system errors in [`OpenError::NotWritable`].
+pub fn explain_write_denied(dir: &Path, error: OpenError) -> OpenError {
+    let cause = match &error {
+        OpenError::Locked(LockError { source: Some(source), .. })
+        | OpenError::Io { source, .. }
+        | OpenError::Identity(IdentityError::Io { source, .. }) => Some(source),
+        OpenError::Engine(engine) => engine.source().and_then(|cause| cause.downcast_ref()),
+        _ => None,
+    };
+    let write_denied_kinds = [ErrorKind::PermissionDenied, ErrorKind::ReadOnlyFilesystem];
+    if cause.is_some_and(|cause: &std::io::Error| write_denied_kinds.contains(&cause.kind())) {
+        let dir = dir.display().to_string();
+        return OpenError::NotWritable { dir, source: Box::new(error) };
+    }
+    error
+}
+
+/// Returns a function that converts the failure of `operation` on `path` to [`OpenError::Io`].
+pub fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> OpenError {
+    let path = path.display().to_string();
+    move |source| OpenError::Io { operation, path, source }
+}
+
+/// Atomically and durably replaces the file `name` in `dir`.
+pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
+    let temporary = dir.join(format!("{name}.tmp"));
+    if disk.exists(&temporary)? {
+        disk.remove(&temporary)?;
+    }
+    let file = disk.create(&temporary)?;
+    file.write_all_at(0, bytes)?;
+    file.sync_data()?;
+    disk.rename(&temporary, &dir.join(name))?;
+    disk.sync_dir(dir)
+}
+
+/// Reads up to `bytes_max` bytes of a file, if it exists.
+pub fn read_file(disk: &dyn Disk, path: &Path, bytes_max: u64) -> std::io::Result<Option<Vec<u8>>> {
+    if !disk.exists(path)? {
+        return Ok(None);
+    }
+    let file = disk.open(path)?;
+    let mut bytes = vec![0; file.len()?.min(bytes_max) as usize];
+    file.read_exact_at(0, &mut bytes)?;
+    Ok(Some(bytes))
+}
+
+/// Reads a file that holds one line of text, such as a password.
+pub fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<String> {
+    let file = disk.open(path)?;
+    let mut bytes = vec![0; file.len()?.min(PASSWORD_FILE_BYTES_MAX) as usize];
+    file.read_exact_at(0, &mut bytes)?;
+    let text = helenus_config::text::decode(&bytes).map_err(std::io::Error::other)?;
+    let password = text.trim_end_matches(['\r', '\n']);
+    if password.is_empty() || password.contains(['\n', '\0']) {
+        return Err(std::io::Error::other("expected one non-empty line of UTF-8 text"));
+    }
+    Ok(password.to_owned())
+}
+
+/// A data directory locked by this process.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct LockedDirectory {
+    pub lock: Box<dyn DiskLock>,
+    /// Monotonic time at which opening started.
+    pub started_at: Duration,
+}
+
+/// The identity and metadata stored in a data directory.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct DirectoryState {
+    pub identity: Identity,
+    pub metadata: Metadata,
+}
+
+/// Creates `dir` and its missing ancestors, syncing each parent. Otherwise a power loss could drop
+/// the directory along with the synced files in it.
+fn create_dir_durably(disk: &dyn Disk, dir: &Path) -> std::io::Result<()> {
+    let is_missing = |dir: &&Path| !dir.as_os_str().is_empty() && !disk.exists(dir).unwrap_or(true);
+    let missing_dirs: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
+    disk.create_dir_all(dir)?;
+    for parent in missing_dirs.iter().rev().filter_map(|dir| dir.parent()) {
+        let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
+        disk.sync_dir(parent)?;
+    }
+    Ok(())
+}
+
+/// Creates and locks the data directory, and loads its identity if it has one.
+pub fn lock_directory(
+    platform: &Platform,
+    config: &Config,
+) -> Result<(LockedDirectory, Option<Identity>), OpenError> {
+    let started_at = platform.clock.monotonic();
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
+    if let Err(error) = create_dir_durably(disk, dir) {
+        if matches!(error.kind(), ErrorKind::AlreadyExists | ErrorKind::NotADirectory) {
+            return Err(OpenError::NotADirectory { path: dir.display().to_string() });
+        }
+        return Err(io_error("cannot create", dir)(error));
+    }
+    let lock = disk.lock(&dir.join("LOCK"), "helenus").map_err(OpenError::Locked)?;
+    let identity = Identity::load(disk, dir).map_err(OpenError::Identity)?;
+    if let Some(identity) = &identity {
+        check_level(config, &identity.required_level)?;
+        make_private(disk, dir)?;
+    }
+    Ok((LockedDirectory { lock, started_at }, identity))
+}
+
+fn check_level(config: &Config, required: &RequiredLevel) -> Result<(), OpenError> {
+    required.check(config.supported_level).map_err(|cause| OpenError::UnsupportedLevel {
+        dir: config.data_dir.display().to_string(),
+        cause,
+    })
+}
+
+/// Revokes the access of other users to `dir`. It must be known to be a data directory, so that a
+/// mistyped path does not change the mode of an unrelated one.
+fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    let Err(error) = disk.make_private(dir) else { return Ok(()) };
+    // The root of a volume often belongs to another user. Its entries can still be private.
+    tracing::warn!(
+        dir = %dir.display(), %error,
+        "cannot make the data directory private, so other users may list it or, if it is writable \
+         for them, delete its files; make the node's user its owner, or use a subdirectory"
+    );
+    for entry in disk.list(dir).map_err(io_error("cannot list", dir))? {
+        let path = dir.join(&entry.name);
+        if let Err(error) = disk.make_private(&path) {
+            tracing::warn!(
+                path = %path.display(), %error,
+                "other users may read this part of the data directory; make the node's user its owner"
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Opens the metadata log of an initialized directory.
+pub fn read_metadata(
+    platform: &Platform,
+    config: &Config,
+    identity: Identity,
+) -> Result<DirectoryState, OpenError> {
+    let metadata = Metadata::open(
+        platform.disk.clone(),
+        platform.clock.clone(),
+        &config.data_dir.join("metadata"),
+        identity.cluster_id,
+        identity.host_id,
+        identity.metadata_epoch,
+    );
+    let metadata = metadata.map_err(OpenError::Metadata)?;
+    // The identity is behind if the node stopped before it applied a finalization.
+    check_level(config, &metadata.state().required_level())?;
+    Ok(DirectoryState { identity, metadata })
+}
+
+/// Prepares a directory without an identity by recreating an empty metadata directory. Fails if it
+/// contains anything but leftovers of an interrupted initialization.
+pub fn prepare_empty_directory(platform: &Platform, config: &Config) -> Result<(), OpenError> {
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
+    let entries = disk.list(dir).map_err(io_error("cannot list", dir))?;
+    if let Some(unexpected_entry) =
+        entries.iter().find(|e| !INIT_LEFTOVERS.contains(&e.name.as_str()))
+    {
+        let path = dir.display().to_string();
+        let entry = unexpected_entry.name.clone();
+        return Err(OpenError::NotADataDirectory { path, entry });
+    }
+    make_private(disk, dir)?;
+    if entries.iter().any(|entry| entry.name == INIT_PROGRESS_FILE) {
+        let path = dir.join(INIT_PROGRESS_FILE);
+        disk.remove(&path).map_err(io_error("cannot remove", &path))?;
+    }
+    let metadata_dir = dir.join("metadata");
+    if entries.iter().any(|entry| entry.name == "metadata") {
+        disk.remove_dir_all(&metadata_dir).map_err(io_error("cannot remove", &metadata_dir))?;
+    }
+    disk.create_dir_all(&metadata_dir).map_err(io_error("cannot create", &metadata_dir))
+}
+
+/// Completes initialization by writing the identity file. It is written last, so that an
+/// interrupted initialization starts over.
+pub fn commit_identity(
+    platform: &Platform,
+    config: &Config,
+    identity: Identity,
+    metadata: Metadata,
+) -> Result<DirectoryState, OpenError> {
+    let disk = platform.disk.as_ref();
+    let dir = &config.data_dir;
+    disk.sync_dir(dir).map_err(io_error("cannot sync", dir))?;
+    identity.store(disk, dir).map_err(OpenError::Identity)?;
+    pending_join::remove(disk, dir).map_err(io_error("cannot clean up", dir))?;
+    Ok(DirectoryState { identity, metadata })
+}

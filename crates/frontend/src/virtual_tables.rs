@@ -1,0 +1,253 @@
+//! Virtual tables: system tables computed from the node's live state.
+//!
+//! A row holds its values in column order: partition key, clustering key, then the remaining
+//! columns by name.
+
+mod annotations;
+mod clients;
+mod estimates;
+mod gossip;
+mod indexes;
+mod peers;
+mod stats;
+mod traces;
+mod views;
+
+use std::sync::Arc;
+
+use cql_lite::ast::AnnotationKind;
+use helenus_config::{Live, Settings};
+use helenus_coordinator::config::Timeouts;
+use helenus_internode::Internode;
+use helenus_platform::clock::Clock;
+use helenus_storage::Engine;
+use helenus_storage::model::PartitionKey;
+
+use crate::handler::{RunningRequests, StatementCache};
+use crate::remote_traces;
+use helenus_cluster::gossip_service::GossipReader;
+use helenus_cluster::identity::{Identity, IdentityFile};
+use helenus_cluster::locator::ReplicaLocator;
+use helenus_cluster::metadata::Metadata;
+use helenus_jobs::task::{TaskRegistry, TaskStatus};
+use helenus_membership::Addresses;
+use helenus_node_config::Config;
+use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
+use helenus_query::system_auth;
+use helenus_replica::Workers;
+use helenus_request::error::Result;
+use helenus_request::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
+use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
+use helenus_schema::{Schema, Table};
+use helenus_telemetry::{OperationType, Tracer};
+use helenus_transport::Clients;
+use helenus_workload_stats::{StatementStatsTable, TableLatencies};
+
+/// The live state from which virtual tables are computed.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct NodeVirtualTables {
+    pub config: Arc<Config>,
+    pub settings: Arc<Settings<Config>>,
+    pub timeouts: Live<Timeouts>,
+    pub identity: Arc<IdentityFile>,
+    /// The advertised addresses.
+    pub addresses: Addresses,
+    pub metadata: Arc<Metadata>,
+    pub engine: Engine,
+    pub tracer: Arc<Tracer>,
+    pub statement_stats: Arc<StatementStatsTable>,
+    pub statements: Arc<StatementCache>,
+    pub clients: Arc<Clients>,
+    pub gossip: Option<GossipReader>,
+    pub internode: Option<Arc<Internode>>,
+    pub locator: Arc<ReplicaLocator>,
+    pub workers: Arc<Workers>,
+    pub latencies: Arc<TableLatencies>,
+    pub running: Arc<RunningRequests>,
+    pub task_registry: Arc<TaskRegistry>,
+    pub clock: Arc<dyn Clock>,
+}
+
+impl VirtualTableProvider for NodeVirtualTables {
+    fn rows(
+        &self,
+        schema: &Schema,
+        table: &Table,
+        keys: Option<&[PartitionKey]>,
+    ) -> Result<Vec<VirtualRow>> {
+        let key_bytes: Option<Vec<&[u8]>> = keys.map(|keys| keys.iter().map(|k| &*k.key).collect());
+        let key_filter = key_bytes.as_deref();
+        Ok(match (table.keyspace.as_str(), table.name.as_str()) {
+            ("system", "local") => vec![self.local_row(schema)],
+            ("system", "peers") => self.peers(schema),
+            ("system", "peers_v2") => self.peers_v2(schema),
+            ("system", "IndexInfo") => self.index_info(schema),
+            ("system", "built_views") => views::built_views(&self.metadata.state()),
+            ("system", "view_builds_in_progress") => {
+                views::builds_in_progress(&self.metadata.state())
+            }
+            ("system_distributed", "view_build_status") => {
+                views::build_status(&self.metadata.state())
+            }
+            ("system", "size_estimates") => self.size_estimates(schema, &[None], key_filter),
+            ("system", "table_estimates") => {
+                // With several data centers, Cassandra's local primary ranges are wider than these.
+                self.size_estimates(schema, &[Some("primary"), Some("local_primary")], key_filter)
+            }
+            ("system_auth", name) => {
+                system_auth::rows(&self.metadata.roles(), name, self.config.auth.authenticator)
+            }
+            ("system_traces", "sessions") => self.trace_sessions(keys),
+            ("system_traces", "events") => self.trace_events(keys),
+            ("system_views", "settings") => self.settings(),
+            ("system", "prepared_statements") => self.prepared_statements(),
+            ("system_views", "clients") => self.clients(),
+            ("system_views", "caches") => self.caches(),
+            ("system_views", "thread_pools") => self.thread_pools(),
+            ("system_views", "sstable_tasks") => self.sstable_tasks(schema),
+            ("system_views", "tasks") => self.task_registry.list().iter().map(task_row).collect(),
+            ("system_views", "indexes") => self.indexes(schema),
+            ("system_views", "sai_column_indexes") => self.sai_column_indexes(schema),
+            ("system_views", "disk_usage") => self.disk_usage(schema),
+            ("system_views", "max_partition_size") => self.max_partition_size(schema),
+            ("system_views", "local_read_latency") => {
+                self.local_latency(schema, OperationType::Read)
+            }
+            ("system_views", "local_scan_latency") => {
+                self.local_latency(schema, OperationType::Range)
+            }
+            ("system_views", "local_write_latency") => {
+                self.local_latency(schema, OperationType::Write)
+            }
+            ("system_views", "coordinator_read_latency") => {
+                self.coordinator_latency(schema, OperationType::Read)
+            }
+            ("system_views", "coordinator_scan_latency") => {
+                self.coordinator_latency(schema, OperationType::Range)
+            }
+            ("system_views", "coordinator_write_latency") => {
+                self.coordinator_latency(schema, OperationType::Write)
+            }
+            ("system_views", "statement_stats") => self.statement_stats(schema),
+            ("system_views", "schema_comments") => {
+                annotations::rows(schema, AnnotationKind::Comment)
+            }
+            ("system_views", "schema_security_labels") => {
+                annotations::rows(schema, AnnotationKind::SecurityLabel)
+            }
+            ("system_views", "queries") => self.queries(),
+            ("system_views", "system_properties") => system_properties(),
+            ("system_views", "helenus") => self.helenus_rows(),
+            ("system_views", "gossip_info") => self.gossip_info(table),
+            _ => Vec::new(),
+        })
+    }
+
+    fn remote_rows(&self, table: &Arc<Table>, keys: &[PartitionKey]) -> Option<RemoteRows> {
+        let internode = self.internode.as_ref()?;
+        let timeout = self.timeouts.read;
+        remote_traces::fetch(&self.metadata, internode, &self.locator, timeout, table, keys)
+    }
+}
+
+impl NodeVirtualTables {
+    fn identity(&self) -> Identity {
+        self.identity.get()
+    }
+
+    fn local_row(&self, schema: &Schema) -> Vec<Cell> {
+        let config = &self.config;
+        let identity = self.identity();
+        let state = self.metadata.state();
+        let member = state.members.get(&identity.host_id);
+        let clients = self.addresses.clients;
+        let internode = self.addresses.internode;
+        vec![
+            text("local"),
+            text("COMPLETED"),
+            inet(internode.ip()),
+            int(i32::from(internode.port())),
+            text(&config.cluster_name),
+            text(CQL_VERSION),
+            text(&config.data_center),
+            int(i32::try_from(identity.gossip_generation).unwrap_or(i32::MAX)),
+            uuid(identity.host_id.0),
+            inet(internode.ip()),
+            int(i32::from(internode.port())),
+            text(NATIVE_PROTOCOL_VERSION),
+            text(PARTITIONER),
+            text(&config.rack),
+            text(RELEASE_VERSION),
+            inet(clients.ip()),
+            int(i32::from(clients.port())),
+            uuid(schema.schema_version),
+            token_set(member.map_or(&identity.tokens, |member| member.target_tokens())),
+            None,
+        ]
+    }
+
+    /// Returns every configuration key. Guardrails and timeouts use Cassandra's unprefixed names.
+    fn settings(&self) -> Vec<Vec<Cell>> {
+        let display_name = |name: &'static str| {
+            let unprefixed = name.strip_prefix("guardrails.").or(name.strip_prefix("timeouts."));
+            unprefixed.unwrap_or(name)
+        };
+        self.settings
+            .values()
+            .into_iter()
+            .map(|(name, value)| vec![text(display_name(name)), text(value)])
+            .collect()
+    }
+
+    /// Returns Helenus-specific state that has no Cassandra table.
+    fn helenus_rows(&self) -> Vec<Vec<Cell>> {
+        let state = self.metadata.state();
+        let leader = self.metadata.raft_status().leader;
+        let voters = state.members.raft_config().voters.len();
+        let rows = [
+            ("version", env!("CARGO_PKG_VERSION").to_owned()),
+            ("feature_level", state.feature_level.to_string()),
+            ("metadata_epoch", state.epoch.to_string()),
+            ("metadata_leader", leader.map(|host| host.to_string()).unwrap_or_default()),
+            ("metadata_voters", voters.to_string()),
+        ];
+        rows.into_iter().map(|(name, value)| vec![text(name), text(value)]).collect()
+    }
+}
+
+fn task_row(task: &TaskStatus) -> Vec<Cell> {
+    let number = |value: u64| bigint(saturating_i64(value));
+    vec![
+        number(task.id.0),
+        task.activity.as_ref().and_then(text),
+        number(task.bytes),
+        number(task.completed),
+        text(&task.description),
+        number(task.elapsed_millis),
+        task.error.as_ref().and_then(text),
+        text(&task.kind),
+        bigint(task.started_at_micros / 1000),
+        text(task.state.to_string()),
+        task.total.and_then(number),
+        task.total.and(text(&task.unit)),
+        task.waiting.as_ref().and_then(text),
+    ]
+}
+
+/// Encodes tokens as the `set<text>` that drivers expect.
+fn token_set(tokens: &[i64]) -> Cell {
+    let mut tokens: Vec<String> = tokens.iter().map(ToString::to_string).collect();
+    // A set<text> is sorted lexicographically, not numerically.
+    tokens.sort_unstable();
+    texts(tokens)
+}
+
+/// Returns the build's target architecture and operating system.
+fn system_properties() -> Vec<Vec<Cell>> {
+    let properties = [("os.arch", std::env::consts::ARCH), ("os.name", std::env::consts::OS)];
+    properties.map(|(name, value)| vec![text(name), text(value)]).into()
+}
+
+fn saturating_i64(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,222 @@
+//! Keeps a data directory out of service once its node must no longer serve. No data is deleted.
+//!
+//! Two text files, each created by rename after sync, make the decision survive a restart:
+//!
+//! ```text
+//! FENCED  the reason that peers gave when they fenced the node
+//! REJOIN  the id of a cluster that this node initialized by mistake, a space, and the address of
+//!         a node of the cluster that it belonged to before it lost its data
+//! ```
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use helenus_cluster::fence::Fence;
+use helenus_cluster::identity::Identity;
+use helenus_cluster::state::ClusterState;
+use helenus_data_dir::open::{
+    ABANDONED_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata, replace_file,
+};
+use helenus_gossip::{ClusterId, GossipView};
+use helenus_internode::{Internode, RejectReason, Rejection};
+use helenus_node_config::Config;
+use helenus_platform::Platform;
+use helenus_platform::disk::Disk;
+use helenus_schema::KeyspaceKind;
+
+const FENCED_FILE: &str = "FENCED";
+/// Ends the reason for a fence that is not permanent.
+const PROVISIONAL: &str = ", and cannot start unless that operation is aborted";
+const MARKER_BYTES_MAX: u64 = 4096;
+
+/// Makes `internode` reject the members that `state` fences.
+pub(crate) fn fence_peers(internode: &Internode, state: &ClusterState, view: &GossipView) {
+    let rejections = state.fenced_members().into_iter().filter_map(|(host, fence)| {
+        // A member that is ahead has been readmitted. It may be the leader, in which case only it
+        // can replicate the abort to this node.
+        let peer_epoch = view.get(host).and_then(|node| node.metadata_epoch);
+        let (reason, epoch) = match fence {
+            Fence::Left => (RejectReason::Left, 0),
+            _ if fence.is_permanent() => (RejectReason::Fenced, u64::MAX),
+            _ if peer_epoch > Some(state.epoch) => return None,
+            _ => (RejectReason::Fenced, state.epoch),
+        };
+        Some((host, Rejection { reason: Some(reason), text: fence.describe(host), epoch }))
+    });
+    let lost = state.lost_members.iter().filter_map(|host| state.members.get(host));
+    let mut lost: BTreeSet<SocketAddr> = lost.map(|member| member.internode_address).collect();
+    lost.retain(|address| {
+        let mut users =
+            state.members.active().filter(|member| member.internode_address == *address);
+        users.all(|member| state.lost_members.contains(&member.host_id))
+    });
+    internode.admission().set_lost_addresses(lost);
+    internode.set_fenced(state.epoch, rejections.collect());
+}
+
+/// Records that the node is fenced, and returns the message for the operator.
+pub fn record_fence(
+    disk: &dyn Disk,
+    dir: &Path,
+    internode: Option<&Internode>,
+    reason: &str,
+) -> String {
+    let rejection = internode.and_then(|internode| internode.admission().local_fence());
+    let is_provisional = rejection.is_some_and(|rejection| {
+        rejection.reason == Some(RejectReason::Fenced) && rejection.epoch != u64::MAX
+    });
+    let marker = if is_provisional { format!("{reason}{PROVISIONAL}") } else { reason.to_owned() };
+    if let Err(error) = write_marker(disk, dir, FENCED_FILE, &marker) {
+        tracing::warn!(%error, "cannot write {FENCED_FILE}; the next start relies on the peers");
+    }
+    fenced_message(dir, &marker)
+}
+
+fn fenced_message(dir: &Path, marker: &str) -> String {
+    format!(
+        "{marker}. Its files in {} are kept, but are out of date and are not served: to rejoin, \
+         move that directory aside. Keep it, since it may hold writes that no other node has",
+        dir.display()
+    )
+}
+
+/// Checks whether the node was fenced in an earlier run. If that fence may have been lifted since,
+/// returns the error to fail with unless a member accepts the node.
+///
+/// # Errors
+///
+/// Fails if the fence is permanent.
+pub(crate) fn check_recorded_fence(
+    disk: &dyn Disk,
+    dir: &Path,
+) -> Result<Option<OpenError>, OpenError> {
+    let Some(marker) = read_marker(disk, dir, FENCED_FILE)? else { return Ok(None) };
+    let error = OpenError::Cluster(fenced_message(dir, &marker));
+    if marker.ends_with(PROVISIONAL) { Ok(Some(error)) } else { Err(error) }
+}
+
+/// Forgets a fence that has been lifted.
+pub(crate) fn clear_fence(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    tracing::info!("the node is no longer fenced");
+    let path = dir.join(FENCED_FILE);
+    disk.remove(&path).map_err(io_error("cannot remove", &path))
+}
+
+/// Records that the local cluster must be abandoned for that of `peer` at the next start.
+pub fn request_rejoin(
+    disk: &dyn Disk,
+    dir: &Path,
+    local_cluster: ClusterId,
+    peer: SocketAddr,
+) -> io::Result<()> {
+    write_marker(disk, dir, REJOIN_FILE, &format!("{local_cluster} {peer}"))
+}
+
+/// Carries out a [`request_rejoin`]: moves the local cluster's files to [`ABANDONED_DIR`], and
+/// returns the peer through which to rejoin. Resumes after an interruption.
+///
+/// # Errors
+///
+/// Fails, and changes nothing, if the local cluster has been used.
+pub(crate) fn prepare_rejoin(
+    platform: &Platform,
+    config: &Config,
+    identity: Option<&Identity>,
+) -> Result<Option<SocketAddr>, OpenError> {
+    let disk = platform.disk.as_ref();
+    let dir = config.data_dir.as_path();
+    let Some(marker) = read_marker(disk, dir, REJOIN_FILE)? else { return Ok(None) };
+    let path = dir.join(REJOIN_FILE);
+    let is_id = |id: &str| id.chars().all(|c| c.is_ascii_hexdigit() || c == '-');
+    let fields = marker.split_once(' ').filter(|(id, _)| is_id(id));
+    let Some((cluster, peer)) = fields.and_then(|(id, peer)| Some((id, peer.parse().ok()?))) else {
+        return Err(OpenError::Cluster(format!("{} is corrupt: delete it", path.display())));
+    };
+    let target = dir.join(ABANDONED_DIR).join(cluster);
+    match identity {
+        Some(identity) if identity.cluster_id.to_string() != cluster => {
+            finish_rejoin(disk, dir)?;
+            return Ok(None);
+        }
+        Some(identity) => {
+            let state = read_metadata(platform, config, identity.clone())?.metadata.state();
+            let mut keyspaces = state.schema.keyspaces().values();
+            if keyspaces.any(|keyspace| keyspace.kind == KeyspaceKind::User)
+                || state.members.all().count() > 1
+            {
+                return Err(OpenError::Cluster(format!(
+                    "this node initialized cluster {cluster}, but the cluster of {peer} has the \
+                     same name and a member at this address: the node probably lost its data and \
+                     was its own only seed, or reached no other within cluster.seed_timeout. It \
+                     has been used since, so it keeps its files and does not serve. To rejoin, \
+                     move {} away, add {peer} to cluster.seeds and start the node while that \
+                     runs. If the clusters are unrelated, change cluster_name and \
+                     delete the file {REJOIN_FILE}",
+                    dir.display()
+                )));
+            }
+            tracing::warn!(%peer, moved_to = %target.display(), "abandoning the unused cluster");
+        }
+        None => {}
+    }
+    abandon(disk, dir, &target).map_err(io_error("cannot move files to", &target))?;
+    Ok(Some(peer))
+}
+
+/// Ends a rejoin, once the directory has its new identity.
+pub(crate) fn finish_rejoin(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    let path = dir.join(REJOIN_FILE);
+    disk.remove(&path).map_err(io_error("cannot remove", &path))
+}
+
+fn abandon(disk: &dyn Disk, dir: &Path, target: &Path) -> io::Result<()> {
+    const RETAINED: [&str; 4] =
+        ["LOCK", helenus_data_dir::reserve::FILE_NAME, REJOIN_FILE, ABANDONED_DIR];
+    // The file exists only after the move, and what lies beside it belongs to the join.
+    if disk.exists(&dir.join(helenus_cluster::pending_join::FILE_NAME))?
+        && !disk.exists(&dir.join("IDENTITY"))?
+    {
+        return Ok(());
+    }
+    disk.create_dir_all(target)?;
+    disk.sync_dir(&dir.join(ABANDONED_DIR))?;
+    disk.sync_dir(dir)?;
+    // Move the identity first: without it, the next start does not open the other files.
+    move_entries(disk, dir, target, &|name| name == "IDENTITY")?;
+    move_entries(disk, dir, target, &|name| !RETAINED.contains(&name))
+}
+
+/// Moves the selected entries of `from` into the directory `to`, file by file.
+fn move_entries(
+    disk: &dyn Disk,
+    from: &Path,
+    to: &Path,
+    select: &dyn Fn(&str) -> bool,
+) -> io::Result<()> {
+    for entry in disk.list(from)?.into_iter().filter(|entry| select(&entry.name)) {
+        let source = from.join(&entry.name);
+        let target = to.join(&entry.name);
+        if entry.is_dir {
+            disk.create_dir_all(&target)?;
+            disk.sync_dir(to)?;
+            move_entries(disk, &source, &target, &|_| true)?;
+            disk.remove_dir_all(&source)?;
+        } else {
+            disk.rename(&source, &target)?;
+        }
+    }
+    disk.sync_dir(to)?;
+    disk.sync_dir(from)
+}
+
+fn write_marker(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    replace_file(disk, dir, name, format!("{text}\n").as_bytes())
+}
+
+fn read_marker(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<String>, OpenError> {
+    let path = dir.join(name);
+    let bytes = read_file(disk, &path, MARKER_BYTES_MAX).map_err(io_error("cannot read", &path))?;
+    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).trim_end().to_owned()))
+}

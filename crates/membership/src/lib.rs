@@ -1,0 +1,37 @@
+//! Cluster membership of a node: discovery, cluster initialization, bootstrap and decommission.
+//!
+//! ```text
+//! open_member (start.rs)
+//!   directory has an identity    listen, check that the node is not fenced (fencing.rs), open
+//!                                the engine, check for conflicts in a shadow round
+//!   empty, no seeds              initialize a single-node cluster, listen
+//!   empty, seeds (discovery.rs)  listen, run shadow rounds, then initialize or join a cluster,
+//!                                possibly as the replacement of a dead member
+//! then, as a member
+//!   membership.rs                announces the node, bootstraps and decommissions it
+//!   watch.rs                     publishes application states, fences departed nodes and
+//!                                notifies drivers (topology_events.rs)
+//! ```
+
+mod addresses;
+mod authentication;
+mod clock_skew;
+mod discovery;
+pub mod fencing;
+pub mod gossip_states;
+mod init;
+mod membership;
+mod messaging;
+mod start;
+mod topology_events;
+mod watch;
+
+pub use addresses::Addresses;
+pub use clock_skew::ClockMonitor;
+pub use clock_skew::ClockSkews;
+pub use init::{local_member, open_standalone};
+pub use membership::{Membership, MembershipCommandError, ShutdownReason};
+pub use messaging::Messaging;
+pub use start::open_member;
+pub use topology_events::{InternalAddresses, visible_members};
+pub use watch::{ClusterWatcher, follow_seed_names};

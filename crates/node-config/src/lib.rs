@@ -1,0 +1,187 @@
+//! The configuration of a node, composed of the sections that the crates declare.
+//!
+//! The sections declared here belong to the services that read several sections (`data-dir`,
+//! `membership` and `frontend`), to the libraries that they construct, and to the programs that run
+//! a node.
+
+mod clock;
+mod cluster;
+mod encryption;
+mod listen;
+mod log_levels;
+mod memory;
+mod storage;
+mod telemetry;
+#[cfg(test)]
+mod tests;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use helenus_auth::config::{AuditConfig, AuthConfig};
+use helenus_backup::config::BackupConfig;
+use helenus_cluster::members::FEATURE_LEVEL;
+use helenus_config::config_section;
+use helenus_config::format::{NAME, Number, OPTIONAL_PATH, PATH, Time};
+use helenus_config::units::{HOUR, MILLISECOND};
+use helenus_config::{Keys, MutableNested, Nested, Section, TlsConfig, key};
+use helenus_coordinator::config::Timeouts;
+use helenus_platform::runtime::{Runtime, SHUTDOWN_TIMEOUT_DEFAULT};
+use helenus_query::InternalClients;
+use helenus_query::config::GuardrailConfig;
+use helenus_repair::config::RepairConfig;
+use helenus_transport::config::LimitsConfig;
+use helenus_views::config::ViewConfig;
+
+pub use clock::ClockConfig;
+pub use cluster::{ClusterConfig, ClusterSecretConfig, Seed};
+pub use encryption::EncryptionConfig;
+pub use listen::{HttpConfig, ListenConfig};
+pub use log_levels::LogLevels;
+pub use storage::{
+    CacheConfig, CommitFailurePolicy, CommitLogConfig, CompactionConfig, DiskConfig,
+    DiskFailurePolicy, DurabilityMode, FailurePolicies, MemtableConfig, SnapshotConfig,
+};
+pub use telemetry::{LogConfig, TracingConfig};
+
+config_section! {
+    /// The complete configuration of a node, in the order of the configuration file.
+    pub struct Config {
+        /// Name of the cluster. Must be the same on every node; drivers verify it.
+        cluster_name: String = "Helenus".into() => key("cluster_name", NAME),
+        /// Directory for this node's data, commit log and snapshots. Must not be shared.
+        /// Initialized if empty.
+        data_dir: PathBuf = "./helenus-data".into() => key("data_dir", PATH),
+        /// Directory of *.cql scripts. The node that initializes the cluster runs them once, in
+        /// name order, before it accepts clients.
+        init_dir: Option<PathBuf> = None => key("init_dir", OPTIONAL_PATH),
+        /// Data center of this node, used by drivers for routing.
+        data_center: String = "datacenter1".into() => key("data_center", NAME),
+        /// Rack of this node.
+        rack: String = "rack1".into() => key("rack", NAME),
+        /// Number of request threads; 0 means one per core.
+        worker_threads: usize = 0 => key("worker_threads", Number(0, 1024)),
+        /// Time allowed for a graceful shutdown. After it, the process exits with code 1, and the
+        /// next start replays the commit log. No acknowledged write is lost.
+        shutdown_timeout: Duration = SHUTDOWN_TIMEOUT_DEFAULT
+            => key("shutdown_timeout", Time(100 * MILLISECOND, HOUR)),
+        /// The actions taken when the disk fails.
+        failure_policies: FailurePolicies => Nested,
+        /// The `[cluster]` section.
+        cluster: ClusterConfig => Nested,
+        /// The `[clock]` section.
+        clock: ClockConfig => Nested,
+        /// The `[listen]` section.
+        listen: ListenConfig => Nested,
+        /// The `[timeouts]` section.
+        timeouts: Timeouts => MutableNested,
+        /// The `[http]` section.
+        http: HttpConfig => Nested,
+        /// The `[commit_log]` section.
+        commit_log: CommitLogConfig => Nested,
+        /// The `[memtable]` section.
+        memtable: MemtableConfig => Nested,
+        /// The `[compaction]` section.
+        compaction: CompactionConfig => Nested,
+        /// The `[cache]` section.
+        cache: CacheConfig => Nested,
+        /// The `[limits]` section.
+        limits: LimitsConfig => Nested,
+        /// The `[disk]` section.
+        disk: DiskConfig => Nested,
+        /// The `[log]` section.
+        log: LogConfig => MutableNested,
+        /// The `[tracing]` section.
+        tracing: TracingConfig => Nested,
+        /// The `[repair]` section.
+        repair: RepairConfig => Nested,
+        /// The `[views]` section.
+        views: ViewConfig => Nested,
+        /// The `[snapshot]` section.
+        snapshot: SnapshotConfig => Nested,
+        /// The `[backup]` section.
+        backup: BackupConfig => Nested,
+        /// The `[auth]` section.
+        auth: AuthConfig => Nested,
+        /// The `[tls]` section.
+        tls: TlsConfig => Nested,
+        /// The `[encryption]` section.
+        encryption: EncryptionConfig => Nested,
+        /// The `[audit]` section.
+        audit: AuditConfig => Nested,
+        /// The `[guardrails]` section.
+        guardrails: GuardrailConfig => MutableNested,
+        /// The highest feature level that the node supports. Tests lower it to imitate an older
+        /// release. It is not a configuration key.
+        supported_level: u32 = FEATURE_LEVEL => NoKey,
+    }
+}
+
+/// Declares a field that no file, option or table shows or sets.
+struct NoKey;
+
+impl NoKey {
+    fn bind<T>(self, _help: &str, _field: &mut T, _keys: &mut Keys<'_>) {}
+}
+
+impl Config {
+    /// Parses `value` and assigns it to `key`.
+    ///
+    /// # Errors
+    ///
+    /// Fails on an unknown key, suggesting the closest name, or an invalid value, stating the valid
+    /// range.
+    pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        self.keys().set(key, value)
+    }
+
+    /// Validates constraints that span several keys.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message with the full names of the conflicting keys, by which
+    /// [`Sources`](helenus_config::Sources) finds their lines.
+    pub fn validate(&self) -> Result<(), String> {
+        if !(1..=FEATURE_LEVEL).contains(&self.supported_level) {
+            return Err(format!("the supported feature level must be from 1 to {FEATURE_LEVEL}"));
+        }
+        self.memtable.validate()?;
+        self.limits.validate()?;
+        if !self.cluster.seeds.is_empty() {
+            self.listen.check_fixed_ports()?;
+        }
+        self.cluster.secret.validate()?;
+        self.auth.validate()?;
+        self.tls.validate()?;
+        self.encryption.validate()?;
+        self.audit.validate()?;
+        self.clone().keys().check_conflicts()
+    }
+
+    /// Renders this configuration as a TOML file that documents every key.
+    #[must_use]
+    pub fn to_toml(&self) -> String {
+        self.clone().keys().to_toml(&Config::for_server().keys())
+    }
+
+    /// Returns the number of threads that execute requests on `runtime`.
+    pub fn request_threads(&self, runtime: &dyn Runtime) -> usize {
+        match self.worker_threads {
+            0 => runtime.parallelism(),
+            threads => threads,
+        }
+    }
+
+    /// Returns the clients selected by `cluster.internal_client_networks`.
+    pub fn internal_clients(&self) -> InternalClients {
+        InternalClients {
+            networks: self.cluster.internal_client_networks.clone(),
+            port: self.listen.native_transport_port,
+        }
+    }
+
+    /// Returns the seeds, using this node's internode port as the default port.
+    pub fn parsed_seeds(&self) -> impl Iterator<Item = Seed> + '_ {
+        self.cluster.seeds.iter().filter_map(|text| Seed::parse(text, self.listen.storage_port))
+    }
+}
