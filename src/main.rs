@@ -5,7 +5,6 @@
     reason = "commands write their output to stdout and stderr"
 )]
 
-mod admin;
 mod aliases;
 mod allocator;
 mod bench;
@@ -21,6 +20,8 @@ mod options;
 mod otlp;
 mod reload;
 mod serve;
+#[cfg(test)]
+mod tests;
 
 use std::fmt::Display;
 use std::path::PathBuf;
@@ -79,7 +80,7 @@ enum Command {
     #[command(after_help = demo::HELP)]
     Demo(demo::DemoOptions),
     #[command(flatten)]
-    Admin(Box<admin::AdminCommand>),
+    Admin(Box<helenus_admin::AdminCommand>),
     /// Run a load test against a node and report throughput and latency
     #[command(after_help = BENCH_HELP)]
     Bench(bench::BenchOptions),
@@ -149,7 +150,7 @@ fn redact_stray_argument(error: &mut clap::Error, has_settings: bool) {
 fn main() -> ExitCode {
     let arguments =
         aliases::translate(std::env::args_os().collect(), |name| std::env::var(name).ok());
-    let arguments = match admin::translate_arguments(arguments) {
+    let arguments = match helenus_admin::translate_arguments(arguments) {
         Ok(arguments) => arguments,
         Err(message) => return usage_error(&message),
     };
@@ -186,7 +187,7 @@ fn main() -> ExitCode {
             Ok(code) => code,
             Err(error) => report(Err(error)),
         },
-        Command::Admin(admin_command) => report(admin::run(*admin_command)),
+        Command::Admin(admin_command) => report(admin_command.run()),
         Command::Bench(options) => report(bench::run(&options)),
         Command::Migrate(options) => report(helenus_migrate::run(&options)),
         Command::Cdc(command) => {

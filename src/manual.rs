@@ -5,29 +5,19 @@ use std::io::{self, Write};
 use clap::Command;
 use clap_complete::Shell;
 
-use crate::admin;
-use Entry::{Named, Topic};
+use Entry::{Admin, Named};
 
-/// One command, or all commands of an admin topic.
+/// One command, or all admin commands that are registered under the same heading.
 enum Entry {
     Named(&'static str),
-    Topic(admin::Topic),
+    Admin,
 }
 
 /// The headings of `helenus --help` and the commands under each.
 const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
-    (
-        "Server",
-        &[
-            Named("serve"),
-            Named("demo"),
-            Named("config"),
-            Topic(admin::server::TOPIC),
-            Named("version"),
-        ],
-    ),
-    ("Settings", &[Topic(admin::settings::TOPIC)]),
-    ("Client connections", &[Topic(admin::clients::TOPIC)]),
+    ("Server", &[Named("serve"), Named("demo"), Named("config"), Admin, Named("version")]),
+    ("Settings", &[Admin]),
+    ("Client connections", &[Admin]),
     (
         "Client tools",
         &[
@@ -40,42 +30,22 @@ const COMMAND_GROUPS: &[(&str, &[Entry])] = &[
             Named("help"),
         ],
     ),
-    (
-        "Cluster",
-        &[
-            Topic(admin::cluster::TOPIC),
-            Topic(admin::ring::TOPIC),
-            Topic(admin::repair::TOPIC),
-            Topic(admin::operations::TOPIC),
-        ],
-    ),
-    ("Storage and compaction", &[Topic(admin::storage::TOPIC)]),
-    ("Materialized views", &[Topic(admin::views::TOPIC)]),
-    ("Security", &[Named("cert"), Topic(admin::security::TOPIC)]),
-    ("Backups", &[Topic(admin::backup::TOPIC)]),
-    ("Snapshots", &[Topic(admin::snapshots::TOPIC)]),
-    ("Hints", &[Topic(admin::hints::TOPIC)]),
-    (
-        "Diagnostics",
-        &[
-            Topic(admin::info::TOPIC),
-            Topic(admin::tables::TOPIC),
-            Topic(admin::statements::TOPIC),
-            Topic(admin::traffic::TOPIC),
-            Named("inspect"),
-        ],
-    ),
+    ("Cluster", &[Admin]),
+    ("Storage and compaction", &[Admin]),
+    ("Materialized views", &[Admin]),
+    ("Security", &[Named("cert"), Admin]),
+    ("Backups", &[Admin]),
+    ("Snapshots", &[Admin]),
+    ("Hints", &[Admin]),
+    ("Diagnostics", &[Admin, Named("inspect")]),
 ];
 
-fn command_names<'a>(program: &'a Command, entries: &[Entry]) -> Vec<&'a str> {
+fn command_names(heading: &str, entries: &[Entry]) -> Vec<&'static str> {
     let mut names = Vec::new();
     for entry in entries {
         match entry {
             Named(name) => names.push(*name),
-            Topic(topic) => {
-                let all = program.get_subcommands().map(Command::get_name);
-                names.extend(all.filter(|name| (topic.has_command)(name)));
-            }
+            Admin => names.extend(helenus_admin::subcommand_names(heading)),
         }
     }
     names
@@ -90,7 +60,7 @@ pub(super) fn group_commands(program: Command) -> Command {
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (heading, entries) in COMMAND_GROUPS {
         template += &format!("\n{header}{heading}:{header:#}\n");
-        for name in command_names(&program, entries) {
+        for name in command_names(heading, entries) {
             // clap adds the `help` command later.
             let about = program.find_subcommand(name).and_then(Command::get_about);
             let about = about.map_or("Print help for a command".to_owned(), ToString::to_string);
@@ -163,7 +133,7 @@ mod tests {
         program.build();
         let mut commands: Vec<_> = program.get_subcommands().map(Command::get_name).collect();
         let mut grouped: Vec<_> =
-            COMMAND_GROUPS.iter().flat_map(|group| command_names(&program, group.1)).collect();
+            COMMAND_GROUPS.iter().flat_map(|group| command_names(group.0, group.1)).collect();
         commands.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, commands);

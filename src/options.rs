@@ -114,7 +114,7 @@ impl ServeOptions {
 
 /// Rejects what a configuration key would not accept as a [`PATH`], such as a URL, because later
 /// errors would show its credentials.
-pub(super) fn check_path(option: &'static str, path: &Path) -> Result<(), OptionsError> {
+fn check_path(option: &'static str, path: &Path) -> Result<(), OptionsError> {
     if (PATH.parse)(&path.to_string_lossy()).is_none() {
         return Err(OptionsError::Flag { option, reason: format!("{REDACTED} is not a path") });
     }

@@ -1,12 +1,14 @@
-//! The [`Command`] trait, and the dispatch of requests to its implementations.
+//! The [`Command`] trait, and the helpers that its implementations share.
 
 use std::any::Any;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use clap::Args;
 use helenus_auth::audit::Category;
+use helenus_jobs::task::TaskId;
 use helenus_data_dir::store::LocalStore;
-use helenus_jobs::task::{TaskId, TaskStatus};
-use helenus_node::Node;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::runtime::BoxFuture;
 use helenus_request::error::Error;
@@ -15,14 +17,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::access::{Access, RemoteClient};
-use crate::commands::all_commands;
-use crate::commands::all_nodes::Gather;
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::Out;
 use crate::error::{AdminError, Result};
 use crate::protocol::{Request, StartedTask};
 
 /// An admin command. Its fields are its arguments.
 ///
-/// A node accepts the commands that are listed in the `COMMANDS` of their module.
+/// A node accepts the commands that are listed in `registry.rs`. One that derives [`clap::Args`] is
+/// also a subcommand of `helenus`, and its doc comments are the help.
 pub trait Command: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name in requests and audit records.
     const NAME: &str;
@@ -61,6 +64,63 @@ pub trait Command: Serialize + DeserializeOwned + Send + Sync + 'static {
     fn audit_category(&self) -> Category {
         Category::Admin
     }
+
+    /// Writes the output as the command line shows it without `--json`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `out` does.
+    fn print(&self, _out: Out<'_>, _output: Self::Output) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Runs the subcommand in the client's process. By default, it sends itself to `node` and prints
+    /// the output.
+    ///
+    /// # Errors
+    ///
+    /// Returns the message for the operator.
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute(self)
+    }
+}
+
+impl<C: Command> From<C> for Request {
+    fn from(command: C) -> Request {
+        command.to_request()
+    }
+}
+
+/// A subcommand of `helenus` whose arguments differ from those of the commands that it sends.
+pub(crate) trait Invoke: Args {
+    /// Adds the options that select the node, and then the subcommand's own.
+    fn define(command: clap::Command) -> clap::Command {
+        Self::augment_args(NodeArgs::augment_args(command))
+    }
+
+    /// Like [`Command::invoke`].
+    fn invoke(self, node: &NodeArgs) -> Result<(), String>;
+}
+
+impl NodeArgs {
+    /// Runs a command to completion and returns its output.
+    pub(crate) fn request<C: Command>(&self, command: C) -> Result<C::Output, String> {
+        self.complete(command.into())
+    }
+
+    /// Runs a command and prints its output, or with `--detach` the task that it started.
+    pub(crate) fn execute(&self, command: impl Command) -> Result<(), String> {
+        self.complete_and_print(command.to_request(), |out, output| command.print(out, output))
+    }
+
+    /// Like [`NodeArgs::execute`], for an output that depends on more than the command.
+    pub(crate) fn execute_and_print<C: Command>(
+        &self,
+        command: C,
+        render: impl FnOnce(Out<'_>, C::Output) -> io::Result<()>,
+    ) -> Result<(), String> {
+        self.complete_and_print(command.into(), render)
+    }
 }
 
 /// See [`Command::FILTER`]. An error withholds the whole output.
@@ -86,6 +146,19 @@ pub enum Scope<C> {
     Cluster(for<'a> fn(&'a C, &'a ManagedServices) -> EncodedOutput<'a>),
     /// It runs only on the node that the client is connected to.
     Direct,
+}
+
+/// A command whose output is merged from a part of every member. Its scope is [`Scope::cluster`].
+pub(crate) trait Gather: Command {
+    type Part: Serialize + DeserializeOwned + Send;
+
+    /// Returns this node's part.
+    fn part(&self, node: &ManagedServices) -> impl Future<Output = Result<Self::Part>> + Send;
+
+    /// Returns the time for which [`Gather::part`] collects samples.
+    fn sampling_period(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 impl<C> Scope<C> {
@@ -135,7 +208,7 @@ impl<C: Command> AnyCommand for C {
     }
 
     fn to_request(&self) -> Request {
-        Request::new(self)
+        Request::new(C::NAME, serde_json::to_value(self))
     }
 
     fn category(&self) -> Category {
@@ -177,34 +250,6 @@ fn encode_reply<T: Serialize>(reply: Result<Reply<T>>) -> Result<Value> {
     }
 }
 
-/// An entry in a module's list of commands.
-pub(crate) struct Registration {
-    pub(crate) name: &'static str,
-    decode: fn(Value) -> serde_json::Result<Box<dyn AnyCommand>>,
-}
-
-pub(crate) const fn register<C: Command>() -> Registration {
-    Registration {
-        name: C::NAME,
-        decode: |arguments| {
-            // A command without arguments is a unit struct, which serde reads only from null.
-            let arguments = if size_of::<C>() == 0 { Value::Null } else { arguments };
-            Ok(Box::new(serde_json::from_value::<C>(arguments)?))
-        },
-    }
-}
-
-/// Returns the command that `request` names.
-pub(crate) fn decode_command(request: &Request) -> serde_json::Result<Box<dyn AnyCommand>> {
-    let Some(name) = request.name() else {
-        return Err(serde::de::Error::missing_field("command"));
-    };
-    let Some(registration) = all_commands().find(|command| command.name == name) else {
-        return Err(serde::de::Error::custom(format!("unknown command `{name}`")));
-    };
-    (registration.decode)(Value::Object(request.arguments()))
-}
-
 /// Runs an authorized command, unless the node is not ready for it.
 pub(crate) async fn run_command(
     node: &Arc<ManagedServices>,
@@ -214,32 +259,6 @@ pub(crate) async fn run_command(
         return Err(AdminError::Starting);
     }
     command.start(node).await
-}
-
-/// Runs `command` in this process, without authorization or an audit record, and waits for any task
-/// that it starts.
-///
-/// # Errors
-///
-/// Returns the message of the failed command or task.
-pub async fn execute<C: Command>(node: &Node, command: C) -> Result<C::Output, String> {
-    let output = execute_request(node.managed(), command.into()).await;
-    let output = output.map_err(|error| error.to_string())?;
-    serde_json::from_value(output).map_err(|error| error.to_string())
-}
-
-/// Not generic, so that handlers are compiled only in this crate.
-fn execute_request(node: &Arc<ManagedServices>, request: Request) -> EncodedOutput<'_> {
-    Box::pin(async move {
-        let command = decode_command(&request)?;
-        let output = run_command(node, &*command).await?;
-        let Some(StartedTask { task }) = StartedTask::from_result(&output) else {
-            return Ok(output);
-        };
-        node.task_registry.finished(task).await;
-        let outcome = node.task_registry.get(task).and_then(TaskStatus::into_outcome);
-        outcome.ok_or(AdminError::UnknownTask(task))?.map_err(AdminError::TaskFailed)
-    })
 }
 
 /// Runs blocking work on the disk pool.

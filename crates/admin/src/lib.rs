@@ -8,22 +8,33 @@
 //! | A native protocol client | [`serve_remote`] | yes | yes |
 //! | A peer, for a cluster-wide command | [`serve_remote`] | by that peer | by that peer |
 //! | The same process | [`execute`] | no | no |
+//!
+//! The same type holds the command's side of the command line, which [`AdminCommand`] parses and runs.
 
 mod access;
 mod audit;
+mod cli;
 mod command;
 mod commands;
 mod error;
+mod in_process;
+mod nodetool;
+mod peers;
+mod percentiles;
 pub mod protocol;
+mod registration;
+mod registry;
 mod remote;
 mod selection;
 mod socket;
+mod subcommand;
 #[cfg(test)]
 mod tests;
 
 pub use access::{Access, RemoteClient};
 pub use audit::reload_config;
-pub use command::{Command, Filter, Reply, Scope, execute};
+pub use cli::args::NodeArgs;
+pub use command::{Command, Filter, Reply, Scope};
 pub use commands::*;
 pub use error::{AdminError, OperationError};
 pub use helenus_backup::{RestoreOptions, UndropOptions};
@@ -32,12 +43,19 @@ pub use helenus_frontend::reports::StatementSummary;
 pub use helenus_frontend::request_history::RequestSample;
 pub use helenus_node::ResourceUsage;
 pub use helenus_repair::RepairSummary;
+pub use in_process::execute;
+pub use nodetool::translate_arguments;
+pub use peers::NodeResult;
+pub use percentiles::Percentiles;
+pub use protocol::WaitTask;
+pub use registry::AllNodes;
 pub use remote::serve_remote;
 pub use selection::TableSelection;
 pub use socket::AdminSocket;
+pub use subcommand::{AdminCommand, subcommand_names};
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
-    AdminRequest: commands::all_nodes::PeerRequest,
-    AdminResponse: commands::all_nodes::PeerResponse,
+    AdminRequest: peers::PeerRequest,
+    AdminResponse: peers::PeerResponse,
 ];

@@ -14,7 +14,7 @@
 //! with an unsupported version receives an error that names the supported one.
 //!
 //! A long-running command responds with a [`StartedTask`] at once. The client then repeats
-//! [`crate::WaitTask`] until the task has finished with the command's result.
+//! [`WaitTask`] until the task has finished with the command's result.
 
 use std::future::poll_fn;
 use std::io;
@@ -27,7 +27,6 @@ use helenus_platform::net::Stream;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use crate::command::{AnyCommand, Command, decode_command};
 use crate::error::Result;
 
 pub use helenus_frontend::remote_admin::REMOTE_STATEMENT;
@@ -45,16 +44,10 @@ pub fn socket_path(data_dir: &Path) -> PathBuf {
     data_dir.join("admin.sock")
 }
 
-/// The name and arguments of a [`Command`] in their wire format. `Debug` omits secrets.
+/// The name and arguments of a [`crate::Command`] in their wire format. `Debug` omits secrets.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Request(Map<String, Value>);
-
-impl<C: Command> From<C> for Request {
-    fn from(command: C) -> Request {
-        Request::new(&command)
-    }
-}
 
 impl std::fmt::Debug for Request {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -63,11 +56,7 @@ impl std::fmt::Debug for Request {
 }
 
 impl Request {
-    pub(crate) fn new<C: Command>(command: &C) -> Request {
-        Request::from_parts(C::NAME, serde_json::to_value(command))
-    }
-
-    fn from_parts(name: &str, arguments: serde_json::Result<Value>) -> Request {
+    pub(crate) fn new(name: &str, arguments: serde_json::Result<Value>) -> Request {
         let mut fields = match arguments {
             Ok(Value::Object(fields)) => fields,
             unit => {
@@ -157,22 +146,6 @@ pub struct Response {
     pub error: Option<String>,
 }
 
-pub(crate) fn parse_request(bytes: &[u8]) -> Result<Box<dyn AnyCommand>, String> {
-    // Check the version first, since a newer request may not deserialize.
-    let value: Value =
-        serde_json::from_slice(bytes).map_err(|error| format!("malformed request: {error}"))?;
-    let version = value.get("version").and_then(Value::as_u64);
-    if version != Some(u64::from(VERSION)) {
-        return Err(format!(
-            "the node supports admin protocol version {VERSION}, not {}: use a \
-                 matching helenus binary",
-            version.map_or("none".to_string(), |version| version.to_string())
-        ));
-    }
-    let command = serde_json::from_value(value).and_then(|request| decode_command(&request));
-    command.map_err(|error| format!("malformed request: {error}"))
-}
-
 pub(crate) fn to_response(outcome: Result<Value>) -> Response {
     match outcome {
         Ok(result) => Response { version: VERSION, result: Some(result), error: None },
@@ -209,17 +182,14 @@ pub async fn read_line(stream: &mut dyn Stream, bytes_max: usize) -> io::Result<
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::{Flush, TableSelection};
+/// The name of [`WaitTask`].
+pub(crate) const WAIT_TASK: &str = "waittask";
 
-    #[test]
-    fn documented_request_round_trips() {
-        let line = r#"{"command":"flush","keyspace":"shop","tables":["orders"],"version":1}"#;
-        let scope = TableSelection { keyspace: Some("shop".into()), tables: vec!["orders".into()] };
-        assert_eq!(Request::from(Flush(scope)).encode(), line.as_bytes());
-        assert_eq!(parse_request(line.as_bytes()).unwrap().to_request().encode(), line.as_bytes());
-        assert!(parse_request(br#"{"version":1,"command":"explode"}"#).is_err());
-    }
+/// Returns a task's status as soon as it has finished, or after a timeout.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct WaitTask {
+    /// The task.
+    pub id: TaskId,
+    /// The maximum time to wait. The node waits for at most ten seconds.
+    pub timeout_millis: u64,
 }

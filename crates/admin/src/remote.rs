@@ -7,10 +7,12 @@ use cql_lite::types::CqlType;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ErrorBody, ResponseWriter, Values};
 use helenus_auth::audit::Outcome;
 use helenus_frontend::remote_admin::AdminHandler;
+use helenus_internode::{Failure, VerbRegistry};
 use helenus_node::Node;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::channel::bounded;
 use helenus_query::Services;
+use helenus_replica::failure;
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_request::identity::Identity;
 use helenus_transport::{ConnectionContext, DeferredResponse, HandlerOutcome, overloaded_error};
@@ -19,9 +21,10 @@ use serde_json::Value;
 use crate::access::RemoteClient;
 use crate::audit::{Caller, record, run_audited};
 use crate::command::AnyCommand;
-use crate::commands::all_nodes::register_verbs;
 use crate::error::AdminError;
-use crate::protocol::{REQUEST_BYTES_MAX, parse_request, to_response};
+use crate::peers::{PeerRequest, PeerResponse};
+use crate::protocol::{REQUEST_BYTES_MAX, to_response};
+use crate::registry::parse_request;
 use crate::socket::COMMANDS_MAX;
 
 /// Serves the admin requests of a node's client connections.
@@ -160,4 +163,20 @@ fn visible_result(
         return Ok(result);
     }
     command.filter(&client, result)
+}
+
+/// Registers the handler for [`Verb::Admin`].
+fn register_verbs(node: &Arc<ManagedServices>, verbs: &VerbRegistry) {
+    let node = Arc::downgrade(node);
+    verbs.serve(move |request: PeerRequest, _, responder| {
+        let command = parse_request(&request.json);
+        let command = command.ok().filter(|command| command.properties().is_allowed_from_peer);
+        let (Some(node), Some(command)) = (node.upgrade(), command) else {
+            return Err(Failure::new(failure::MALFORMED, "unsupported admin command"));
+        };
+        responder.defer(async move {
+            let response = to_response(command.start_part(&node).await);
+            Ok(PeerResponse { json: serde_json::to_vec(&response).unwrap_or_default() })
+        })
+    });
 }

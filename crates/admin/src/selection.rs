@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_schema::{Schema, Table, TableSource};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{AdminError, Result};
 
 /// A selection of tables.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
 pub struct TableSelection {
-    /// The keyspace, or `None` for all keyspaces.
+    /// Keyspace [default: all]
     pub keyspace: Option<String>,
-    /// Tables in the keyspace. Empty selects all.
+    /// Tables in the keyspace [default: all]
     pub tables: Vec<String>,
 }
 

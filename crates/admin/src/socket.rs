@@ -18,11 +18,11 @@ use helenus_platform::runtime::Supervisor;
 
 use crate::audit::{Caller, run_audited};
 use crate::command::{AnyCommand, run_command};
-use crate::commands::tasks::WaitTask;
 use crate::error::Result;
 use crate::protocol::{
-    REQUEST_BYTES_MAX, Response, error_response, parse_request, read_line, socket_path, to_response,
+    REQUEST_BYTES_MAX, Response, WaitTask, error_response, read_line, socket_path, to_response,
 };
+use crate::registry::parse_request;
 
 /// Time allowed for a client to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

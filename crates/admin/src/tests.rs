@@ -14,14 +14,13 @@ use helenus_platform::net::{MemoryNetwork, Network, write_all};
 use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::{Runtime, SimRuntime};
 
-use crate::command::decode_command;
-use crate::commands::all_commands;
-use crate::commands::all_nodes::AllNodes;
+use crate::commands::compactions::Flush;
 use crate::commands::lifecycle::Drain;
 use crate::commands::statements::StatementStats;
 use crate::commands::stats::Info;
-use crate::commands::tasks::WaitTask;
-use crate::protocol::{REQUEST_BYTES_MAX, Request, Response, parse_request, read_line};
+use crate::protocol::{REQUEST_BYTES_MAX, Request, Response, WaitTask, read_line};
+use crate::registry::{AllNodes, all_requests, decode_command, parse_request};
+use crate::selection::TableSelection;
 use crate::socket::{AdminSocket, COMMANDS_MAX};
 
 #[test]
@@ -83,18 +82,18 @@ fn invalid_and_excess_requests_are_rejected() {
 #[test]
 fn command_names_are_unique() {
     let mut names = BTreeSet::new();
-    for command in all_commands() {
-        assert!(names.insert(command.name), "{} is registered twice", command.name);
+    for (name, _) in all_requests() {
+        assert!(names.insert(name), "{name} is registered twice");
     }
 }
 
 #[test]
 fn peers_run_only_read_only_commands() {
     for (request, from_peer, in_all_nodes) in [
-        (Request::from(Info), true, true),
+        (Request::from(Info::default()), true, true),
         (StatementStats { cluster: true }.into(), true, false),
         (WaitTask { id: TaskId(1), timeout_millis: 0 }.into(), false, false),
-        (AllNodes { inner: Info.into() }.into(), false, false),
+        (AllNodes { inner: Info::default().into() }.into(), false, false),
         (Drain.into(), false, false),
     ] {
         let properties = decode_command(&request).unwrap().properties();
@@ -105,7 +104,16 @@ fn peers_run_only_read_only_commands() {
 
 #[test]
 fn all_nodes_does_not_nest() {
-    let inner = Request::from(AllNodes { inner: Info.into() });
+    let inner = Request::from(AllNodes { inner: Info::default().into() });
     assert!(parse_request(&inner.encode()).is_ok());
     assert!(parse_request(&Request::from(AllNodes { inner }).encode()).is_err());
+}
+
+#[test]
+fn documented_request_round_trips() {
+    let line = r#"{"command":"flush","keyspace":"shop","tables":["orders"],"version":1}"#;
+    let scope = TableSelection { keyspace: Some("shop".into()), tables: vec!["orders".into()] };
+    assert_eq!(Request::from(Flush { tables: scope }).encode(), line.as_bytes());
+    assert_eq!(parse_request(line.as_bytes()).unwrap().to_request().encode(), line.as_bytes());
+    assert!(parse_request(br#"{"version":1,"command":"explode"}"#).is_err());
 }

@@ -1,19 +1,20 @@
 //! Commands that list client connections, and close and open the native protocol port.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_node::managed::ManagedServices;
 use helenus_transport::ClientState;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{Out, header_row, write_columns};
+use crate::command::{Command, Invoke, Reply};
 use crate::error::Result;
-
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<ClientStats>(), register::<DisableBinary>(), register::<EnableBinary>()];
 
 /// The clients of a node (`nodetool clientstats`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,8 +85,34 @@ impl Command for ClientStats {
     }
 }
 
-/// Closes the native protocol port and its connections until the next restart.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the connected clients
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  helenus clientstats\n  helenus clientstats --all")]
+pub(crate) struct ClientStatsArgs {
+    /// List each connection
+    #[arg(long)]
+    all: bool,
+    /// List each connection with its STARTUP options
+    #[arg(long)]
+    client_options: bool,
+}
+
+impl Invoke for ClientStatsArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let command = ClientStats { list_connections: self.all || self.client_options };
+        node.execute_and_print(command, |out, report| {
+            write_clientstats(out, &report, self.client_options)
+        })
+    }
+}
+
+/// Close the native protocol port and its connections; the node remains a replica
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Requests in flight complete. The node is not ready, and its peers report it as \
+    down to their clients, until `helenus enablebinary` or a restart. Run it on the node's \
+    host: --host uses the port that it closes.\n\nExamples:\n  helenus disablebinary"
+)]
 pub struct DisableBinary;
 
 impl Command for DisableBinary {
@@ -100,8 +127,8 @@ impl Command for DisableBinary {
     }
 }
 
-/// Opens the native protocol port again.
-#[derive(Debug, Serialize, Deserialize)]
+/// Open the native protocol port again
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct EnableBinary;
 
 impl Command for EnableBinary {
@@ -113,4 +140,64 @@ impl Command for EnableBinary {
         node.enable_native_transport().await?;
         Ok(Reply::Done(()))
     }
+}
+
+fn write_clientstats(
+    out: Out<'_>,
+    report: &ClientStatsReport,
+    with_options: bool,
+) -> io::Result<()> {
+    if !report.connections.is_empty() {
+        let mut header = header_row([
+            "Address",
+            "SSL",
+            "Cipher",
+            "Protocol",
+            "Version",
+            "User",
+            "Keyspace",
+            "Requests",
+            "Driver-Name",
+            "Driver-Version",
+        ]);
+        if with_options {
+            header.push("Client-Options".to_owned());
+        }
+        let mut rows = vec![header];
+        for connection in &report.connections {
+            rows.push(connection_row(connection, with_options));
+        }
+        write_columns(out, &rows)?;
+        writeln!(out)?;
+    }
+    let total: u64 = report.connections_by_user.values().sum();
+    writeln!(out, "Total connected clients: {total}\n")?;
+    let mut rows = vec![header_row(["User", "Connections"])];
+    for (user, count) in &report.connections_by_user {
+        rows.push(vec![user.clone(), count.to_string()]);
+    }
+    write_columns(out, &rows)
+}
+
+fn connection_row(connection: &ClientConnection, with_options: bool) -> Vec<String> {
+    // A client chooses its options, which must not send control characters to the terminal.
+    let printable = |text: &str| text.replace(char::is_control, "?");
+    let or_undefined = |text: Option<&String>| printable(text.map_or("undefined", String::as_str));
+    let mut row = vec![
+        format!("/{}", connection.address),
+        connection.protocol.is_some().to_string(),
+        or_undefined(connection.cipher.as_ref()),
+        or_undefined(connection.protocol.as_ref()),
+        connection.version.to_string(),
+        connection.user.clone(),
+        connection.keyspace.clone().unwrap_or_default(),
+        connection.requests.to_string(),
+        or_undefined(connection.options.get("DRIVER_NAME")),
+        or_undefined(connection.options.get("DRIVER_VERSION")),
+    ];
+    if with_options {
+        let options = connection.options.iter().map(|(name, value)| format!("{name}={value}"));
+        row.push(printable(&options.collect::<Vec<_>>().join(", ")));
+    }
+    row
 }

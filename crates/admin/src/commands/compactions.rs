@@ -1,9 +1,12 @@
 //! Commands that flush and compact tables, and that inspect and control compactions.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
 use helenus_frontend::reports::{ActiveCompaction, sstable_tasks};
+use clap::Args;
+use clap::builder::TypedValueParser;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_schema::{Schema, Table};
@@ -12,22 +15,12 @@ use helenus_storage::options::StrategyOptions;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, change_setting, register};
+use crate::cli::args::{NodeArgs, only_value};
+use crate::cli::layout::{Out, SizeFormat, format_remaining, header_row, write_columns};
+use crate::command::{Command, Invoke, Reply, change_setting};
 use crate::commands::tasks::{begin_table, spawn_task};
 use crate::error::{AdminError, Result};
 use crate::selection::{TableSelection, resolve_selection};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<CompactionStats>(),
-    register::<Flush>(),
-    register::<Compact>(),
-    register::<CompactFiles>(),
-    register::<GarbageCollect>(),
-    register::<SetAutoCompaction>(),
-    register::<StatusAutoCompaction>(),
-    register::<StopCompaction>(),
-    register::<SetCompactionThroughput>(),
-];
 
 /// Compaction statistics (`nodetool compactionstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -68,9 +61,14 @@ fn stats(engine: &Engine, schema: &Schema, compactors: usize) -> CompactionStats
     }
 }
 
-/// Returns [`CompactionStatsReport`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct CompactionStats;
+/// Show active and pending compactions, and index builds
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus compactionstats")]
+pub struct CompactionStats {
+    #[command(flatten)]
+    #[serde(skip)]
+    sizes: SizeFormat,
+}
 
 impl Command for CompactionStats {
     const NAME: &str = "compactionstats";
@@ -81,11 +79,72 @@ impl Command for CompactionStats {
         let schema = node.store.metadata.schema();
         Ok(Reply::Done(stats(&node.store.engine, &schema, node.maintenance.compactors)))
     }
+
+    fn print(&self, out: Out<'_>, stats: Self::Output) -> io::Result<()> {
+        let row = |name: &str, value: String| vec![name.to_owned(), value];
+        let throughput = match stats.compaction_throughput {
+            Some(rate) => format!("{:?}", rate as f64 / f64::from(1 << 20)),
+            None => "throttling disabled (0)".to_owned(),
+        };
+        let mut rows = vec![
+            row("concurrent compactors", stats.concurrent_compactors.to_string()),
+            row("pending tasks", stats.pending_tasks.values().sum::<u64>().to_string()),
+        ];
+        let pending = stats.pending_tasks.iter();
+        rows.extend(
+            pending.map(|(name, count)| row(&name.replacen('.', " ", 1), count.to_string())),
+        );
+        rows.extend([
+            row("compactions completed", stats.compactions_completed.to_string()),
+            row("data compacted", self.sizes.number(stats.bytes_compacted)),
+            row("compactions aborted", stats.compactions_stopped.to_string()),
+            row("compactions failed", stats.compactions_failed.to_string()),
+            row("compaction throughput (MiB/s)", throughput),
+        ]);
+        write_columns(out, &rows)?;
+        if stats.active.is_empty() {
+            return Ok(());
+        }
+        let mut rows = vec![header_row([
+            "id",
+            "compaction type",
+            "keyspace",
+            "table",
+            "completed",
+            "total",
+            "unit",
+            "progress",
+        ])];
+        for task in &stats.active {
+            rows.push(vec![
+                task.id.clone(),
+                task.compaction_type.clone(),
+                task.keyspace.clone(),
+                task.table.clone(),
+                self.sizes.number(task.completed),
+                self.sizes.number(task.total),
+                "bytes".to_owned(),
+                format!("{:.2}%", 100.0 * task.completed as f64 / task.total.max(1) as f64),
+            ]);
+        }
+        write_columns(out, &rows)?;
+        let remaining =
+            stats.active.iter().filter_map(|task| task.remaining_seconds).reduce(f64::max);
+        let remaining = remaining.map_or_else(|| "n/a".to_owned(), format_remaining);
+        writeln!(out, "active compaction remaining time  {remaining}")
+    }
 }
 
-/// Flushes memtables and waits for completion.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Flush(pub TableSelection);
+/// Flush memtables to SSTables and wait for completion
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus flush\n  helenus flush shop\n  \
+                        helenus flush shop orders customers")]
+pub struct Flush {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+}
 
 impl Command for Flush {
     const NAME: &str = "flush";
@@ -93,7 +152,7 @@ impl Command for Flush {
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
         for table in tables {
             node.maintenance.flush(Some(table.id)).await?;
         }
@@ -126,6 +185,45 @@ impl Command for Compact {
         spawn_task(node, "compact", selection.to_string(), |node, task| async move {
             compact_tables(&node, &tables, Goal::Merge(tokens), &task).await
         })
+    }
+}
+
+/// Force a major compaction and wait for completion
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Purges tombstones older than gc_grace_seconds. A large table is compacted one \
+        token range at a time and needs free disk space for one range.\n\nExamples:\n  \
+        helenus compact shop orders\n  helenus compact\n  helenus compact --start-token \
+        0 --end-token 4611686018427387904 shop\n  helenus compact --user-defined \
+        helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
+)]
+pub(crate) struct CompactArgs {
+    #[command(flatten)]
+    tables: TableSelection,
+    /// First token of the range to compact (also -st)
+    #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
+    start_token: Option<i64>,
+    /// Last token of the range to compact (also -et)
+    #[arg(long, value_name = "TOKEN", allow_hyphen_values = true)]
+    end_token: Option<i64>,
+    /// Treat the positional arguments as paths or file names of the SSTables to compact
+    #[arg(long, conflicts_with_all = ["start_token", "end_token"], requires = "keyspace")]
+    user_defined: bool,
+}
+
+impl Invoke for CompactArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let TableSelection { keyspace, tables } = self.tables;
+        if self.user_defined {
+            let files = keyspace.into_iter().chain(tables).collect();
+            return node.execute(CompactFiles { files });
+        }
+        // nodetool's range includes its start; the request's includes only the minimum token.
+        let tokens = self.start_token.or(self.end_token).map(|_| {
+            let start = self.start_token.unwrap_or(i64::MIN).saturating_sub(1);
+            (start, self.end_token.unwrap_or(i64::MAX))
+        });
+        node.execute(Compact { keyspace, tables, tokens })
     }
 }
 
@@ -172,10 +270,28 @@ async fn compact_tables(
     Ok(())
 }
 
-/// Removes deleted and overwritten data from each table, as a task. Tombstones are purged under the
-/// same conditions as in any compaction.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GarbageCollect(pub TableSelection);
+/// Remove deleted and overwritten data, and wait for completion
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Runs a major compaction, except that each SSTable of a table with time windows is \
+    rewritten by itself. Tombstones stay until gc_grace_seconds have passed and, with more \
+    than one replica, a repair has covered them.\n\nExamples:\n  helenus garbagecollect \
+    shop orders"
+)]
+pub struct GarbageCollect {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+    /// Has no effect: cells are always removed too
+    #[arg(short, long, value_parser = ["ROW", "CELL"], ignore_case = true)]
+    #[serde(skip)]
+    pub granularity: Option<String>,
+    /// Has no effect: compaction.concurrent_compactors applies
+    #[arg(short, long)]
+    #[serde(skip)]
+    pub jobs: Option<u32>,
+}
 
 impl Command for GarbageCollect {
     const NAME: &str = "garbagecollect";
@@ -183,8 +299,8 @@ impl Command for GarbageCollect {
     type Output = ();
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
-        spawn_task(node, "garbagecollect", self.0.to_string(), |node, task| async move {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
+        spawn_task(node, "garbagecollect", self.tables.to_string(), |node, task| async move {
             compact_tables(&node, &tables, Goal::CollectGarbage, &task).await
         })
     }
@@ -214,6 +330,36 @@ impl Command for SetAutoCompaction {
     }
 }
 
+/// Resume automatic compaction, unless a table's options disable it
+#[derive(Debug, Args)]
+pub(crate) struct EnableAutoCompactionArgs {
+    #[command(flatten)]
+    tables: TableSelection,
+}
+
+impl Invoke for EnableAutoCompactionArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute(SetAutoCompaction { selection: self.tables, enabled: true })
+    }
+}
+
+/// Stop starting automatic compactions until the next restart
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Running compactions continue, and `helenus compact` still works. Tables that are \
+    created later are not affected.\n\nExamples:\n  helenus disableautocompaction shop orders"
+)]
+pub(crate) struct DisableAutoCompactionArgs {
+    #[command(flatten)]
+    tables: TableSelection,
+}
+
+impl Invoke for DisableAutoCompactionArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute(SetAutoCompaction { selection: self.tables, enabled: false })
+    }
+}
+
 /// Whether a table is compacted automatically.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AutoCompactionStatus {
@@ -225,9 +371,18 @@ pub struct AutoCompactionStatus {
     pub running: bool,
 }
 
-/// Returns an [`AutoCompactionStatus`] for each table.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct StatusAutoCompaction(pub TableSelection);
+/// Show whether tables are compacted automatically
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+pub struct StatusAutoCompaction {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+    /// Show the status of each table
+    #[arg(short, long)]
+    #[serde(skip)]
+    pub all: bool,
+}
 
 impl Command for StatusAutoCompaction {
     const NAME: &str = "statusautocompaction";
@@ -236,7 +391,7 @@ impl Command for StatusAutoCompaction {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let mut statuses = Vec::new();
-        for table in resolve_selection(&node.store.metadata.schema(), &self.0)? {
+        for table in resolve_selection(&node.store.metadata.schema(), &self.tables)? {
             if let Some(running) = node.maintenance.compacts_automatically(table.id)? {
                 let keyspace = table.keyspace.clone();
                 statuses.push(AutoCompactionStatus {
@@ -247,6 +402,14 @@ impl Command for StatusAutoCompaction {
             }
         }
         Ok(Reply::Done(statuses))
+    }
+
+    fn print(&self, out: Out<'_>, tables: Self::Output) -> io::Result<()> {
+        if self.all {
+            write_each_autocompaction(out, tables)
+        } else {
+            write_autocompaction(out, tables)
+        }
     }
 }
 
@@ -268,13 +431,23 @@ impl Command for CompactFiles {
     }
 }
 
-/// Stops the running compactions and returns their number.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct StopCompaction;
+/// Stop running compactions
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Partial output is discarded. Compactions resume after one minute; to prevent that, \
+    run `helenus disableautocompaction` first.\n\nExamples:\n  helenus stop COMPACTION"
+)]
+pub struct StopCompaction {
+    /// Type of operation to stop
+    #[arg(value_name = "COMPACTION", value_parser = only_value("COMPACTION"))]
+    #[serde(skip)]
+    operation: String,
+}
 
 impl Command for StopCompaction {
     const NAME: &str = "stopcompaction";
     const ACCESS: Access = Access::Execute;
+    /// The number of compactions that were stopped.
     type Output = usize;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
@@ -284,10 +457,16 @@ impl Command for StopCompaction {
     }
 }
 
-/// Sets the compaction rate limit until the next reload or restart.
-#[derive(Debug, Serialize, Deserialize)]
+/// Set the total compaction throughput limit until the next reload or restart
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "To persist the limit, configure compaction.throughput.\n\n\
+                        Examples:\n  helenus setcompactionthroughput 64\n  \
+                        helenus setcompactionthroughput 0")]
 pub struct SetCompactionThroughput {
-    /// The limit; 0 is unlimited.
+    // The command line takes MiB/s, and the request holds bytes.
+    /// Limit in MiB/s; 0 disables throttling
+    #[arg(id = "mib_per_second", value_name = "MIB_PER_SECOND")]
+    #[arg(value_parser = clap::value_parser!(u32).map(|mib| u64::from(mib) << 20))]
     pub bytes_per_second: u64,
 }
 
@@ -301,5 +480,58 @@ impl Command for SetCompactionThroughput {
         change_setting(node, "compaction.throughput", &self.bytes_per_second.to_string()).await?;
         tracing::info!(bytes_per_second = self.bytes_per_second, "compaction throughput changed");
         Ok(Reply::Done(()))
+    }
+}
+
+fn write_autocompaction(out: Out<'_>, tables: Vec<AutoCompactionStatus>) -> io::Result<()> {
+    let status = if tables.iter().all(|table| table.running) {
+        "running"
+    } else if tables.iter().any(|table| table.running) {
+        "partially running"
+    } else {
+        "not running"
+    };
+    writeln!(out, "{status}")
+}
+
+fn write_each_autocompaction(out: Out<'_>, tables: Vec<AutoCompactionStatus>) -> io::Result<()> {
+    let mut rows = vec![header_row(["Keyspace", "Table", "Status"])];
+    for AutoCompactionStatus { keyspace, table, running } in tables {
+        let status = if running { "running" } else { "not running" };
+        rows.push(vec![keyspace, table, status.to_owned()]);
+    }
+    write_columns(out, &rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn compactionstats_shows_progress_and_remaining_time() {
+        let mut out = Vec::new();
+        let stats = json!({
+            "concurrent_compactors": 2, "compaction_throughput": 67_108_864,
+            "pending_tasks": {"shop.orders": 3}, "compactions_completed": 5, "compactions_failed": 0,
+            "compactions_stopped": 0, "bytes_compacted": 2048,
+            "active": [{
+                "id": "x", "compaction_type": "compaction", "keyspace": "shop", "table": "orders",
+                "sstables": 4, "completed": 1024, "total": 4096, "remaining_seconds": 3724.2,
+            }],
+        });
+        let sizes = SizeFormat { human_readable: true };
+        CompactionStats { sizes }.print(&mut out, serde_json::from_value(stats).unwrap()).unwrap();
+        let out = String::from_utf8(out).unwrap();
+        for line in [
+            "compaction throughput (MiB/s)  64.0\n",
+            "pending tasks                  3\n",
+            "shop orders                    3\n",
+            "x   compaction       shop      orders  1.00 KiB   4.00 KiB  bytes  25.00%\n",
+            "active compaction remaining time  1h02m05s\n",
+        ] {
+            assert!(out.contains(line), "{line}{out}");
+        }
     }
 }

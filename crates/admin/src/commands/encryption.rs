@@ -1,7 +1,9 @@
 //! Commands that report on encryption at rest and finish a change of its keys.
 
+use std::io;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_backup::BackupError;
 use helenus_backup::config::BackupUrl;
 pub use helenus_data_dir::encryption::EncryptionReport;
@@ -9,15 +11,12 @@ use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register, run_blocking};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::Out;
+use crate::command::{Command, Invoke, Reply, run_blocking};
+use crate::commands::backups::absolute;
 use crate::commands::tasks::spawn_task;
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<EncryptionStatus>(),
-    register::<EncryptionRewrite>(),
-    register::<EncryptionRewrap>(),
-];
 
 fn report(node: &ManagedServices) -> Result<EncryptionReport> {
     let report = node.encryption.report();
@@ -45,6 +44,35 @@ impl Command for EncryptionStatus {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let services = node.clone();
         Ok(Reply::Done(run_blocking(node, move |_| report(&services)).await?))
+    }
+}
+
+/// Show the state of encryption at rest, or finish a change of its keys
+#[derive(Debug, Args)]
+#[command(after_help = ENCRYPTION_HELP)]
+pub(crate) struct EncryptionArgs {
+    #[command(subcommand)]
+    action: EncryptionCommand,
+}
+
+impl Invoke for EncryptionArgs {
+    /// Only the actions take the options that select the node.
+    fn define(command: clap::Command) -> clap::Command {
+        Self::augment_args(command)
+    }
+
+    fn invoke(self, _: &NodeArgs) -> Result<(), String> {
+        match self.action {
+            EncryptionCommand::Status(node) => {
+                node.execute_and_print(EncryptionStatus, write_report)
+            }
+            EncryptionCommand::Rewrite(node) => {
+                node.execute_and_print(EncryptionRewrite, write_report)
+            }
+            EncryptionCommand::Rewrap { node, url } => {
+                node.execute(EncryptionRewrap { url: absolute(&node, url)? })
+            }
+        }
     }
 }
 
@@ -94,4 +122,64 @@ impl Command for EncryptionRewrap {
             Err(AdminError::Invalid(format!("{url} holds no data keys of this cluster")))
         })
     }
+
+    fn print(&self, out: Out<'_>, (): Self::Output) -> io::Result<()> {
+        writeln!(out, "The data keys are wrapped with the current master key")
+    }
+}
+
+const ENCRYPTION_HELP: &str = "Encryption starts, and a new master key takes effect, once every \
+    node has been started with the same encryption.key_file or encryption.key_command. \
+    docs/encryption.md has the steps.\n\nExamples:\n  helenus encryption status\n  helenus \
+    encryption rewrite\n  helenus encryption rewrap s3://backups/production";
+
+#[derive(Debug, clap::Subcommand)]
+enum EncryptionCommand {
+    /// Show the keys in use and this node's unencrypted files
+    Status(NodeArgs),
+    /// Rewrite this node's SSTables and commit log with the current data key
+    Rewrite(NodeArgs),
+    /// Wrap the data keys in a backup repository with the current master key
+    Rewrap {
+        #[command(flatten)]
+        node: NodeArgs,
+        /// Repository or copied snapshot: s3://BUCKET/PREFIX or a directory
+        url: String,
+    },
+}
+
+fn write_report(out: Out<'_>, report: EncryptionReport) -> io::Result<()> {
+    match report.master_key.as_ref().zip(report.data_key.as_ref()) {
+        Some((master, data)) => {
+            writeln!(out, "Encryption is on: master key {master}, data key {data}")?;
+        }
+        None => writeln!(out, "Encryption is off")?,
+    }
+    if let Some(configured) = &report.configured_master_key
+        && report.configured_master_key != report.master_key
+    {
+        writeln!(out, "Master key {configured} takes effect once every member has it")?;
+        for member in &report.awaited_members {
+            writeln!(out, "  waiting for {member}")?;
+        }
+    }
+    if report.master_key.is_none() {
+        return Ok(());
+    }
+    writeln!(out, "SSTables without the current data key: {}", report.sstables_to_rewrite)?;
+    writeln!(out, "Unencrypted files: {}", report.unencrypted_files.values().sum::<u64>())?;
+    for (dir, count) in &report.unencrypted_files {
+        let remedy = match dir.as_str() {
+            "snapshots" => "remove them with `helenus clearsnapshot`",
+            "hints" => "wait for their delivery, or run `helenus truncatehints`",
+            "engine/quarantine" => "move them to encrypted storage, since they may hold lost rows",
+            "engine/log" => {
+                "run `helenus encryption rewrite` while backup.url, if set, is reachable, and \
+                 move any corrupt-*.log to encrypted storage"
+            }
+            _ => "run `helenus encryption rewrite`",
+        };
+        writeln!(out, "  {count} in {dir}: {remedy}")?;
+    }
+    Ok(())
 }

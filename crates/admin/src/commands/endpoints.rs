@@ -1,8 +1,10 @@
 //! Replica lookup for a partition key (`getendpoints`) and for token ranges (`describering`).
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use clap::Args;
 use cql_lite::types::partition_key::compose;
 use cql_lite::types::text::parse;
 use helenus_cluster::locator::ReplicaLocator;
@@ -14,12 +16,11 @@ use helenus_schema::{KeyspaceKind, Table};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{AddressFormatter, Out};
+use crate::command::{Command, Reply};
 use crate::error::{AdminError, Result};
 use crate::selection::resolve_table;
-
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<GetEndpoints>(), register::<DescribeRing>()];
 
 /// A natural or pending replica of a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,14 +114,20 @@ fn endpoints(
     Ok(natural.chain(pending).filter_map(endpoint).collect())
 }
 
-/// Returns an [`Endpoint`] for each replica of a partition.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the replicas that own a partition key
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Write the key as in cqlsh, without quotes. Separate the components of a composite \
+    key with colons, and escape a literal colon as \\:.\n\nExamples:\n  helenus \
+    getendpoints shop orders 42\n  helenus getendpoints shop visits berlin:2024-01-31"
+)]
 pub struct GetEndpoints {
-    /// The keyspace.
+    /// Keyspace name
     pub keyspace: String,
-    /// The table.
+    /// Table name
     pub table: String,
-    /// The partition key, with components separated by colons.
+    /// Partition key
+    #[arg(allow_hyphen_values = true)]
     pub key: String,
 }
 
@@ -133,6 +140,10 @@ impl Command for GetEndpoints {
         let state = node.store.metadata.state();
         let table = resolve_table(&state.schema, &self.keyspace, &self.table)?;
         Ok(Reply::Done(endpoints(&node.locator, &state, &table, &self.key)?))
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute_and_print(self, |out, output| write_getendpoints(out, output, node.print_port))
     }
 }
 
@@ -169,10 +180,11 @@ pub struct RingReplica {
     pub rack: String,
 }
 
-/// Returns [`RingDescription`].
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the token ranges of a keyspace and their replicas
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus describering shop")]
 pub struct DescribeRing {
-    /// The keyspace.
+    /// Keyspace name
     pub keyspace: String,
 }
 
@@ -210,10 +222,61 @@ impl Command for DescribeRing {
         let schema_version = schema_version_at(&state, state.epoch).unwrap_or_default();
         Ok(Reply::Done(RingDescription { schema_version, ranges }))
     }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute_and_print(self, |out, output| {
+            write_describering(out, &output, node.print_port)
+        })
+    }
+}
+
+fn write_getendpoints(out: Out<'_>, endpoints: Vec<Endpoint>, print_port: bool) -> io::Result<()> {
+    let pairs =
+        endpoints.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.host_id.as_str()));
+    let addresses = AddressFormatter::new(pairs, print_port);
+    for endpoint in &endpoints {
+        let pending = if endpoint.pending { " (pending)" } else { "" };
+        writeln!(out, "{}{pending}", addresses.format(&endpoint.address, endpoint.port))?;
+    }
+    Ok(())
+}
+
+fn write_describering(out: Out<'_>, ring: &RingDescription, print_port: bool) -> io::Result<()> {
+    let format_address = |address: SocketAddr| {
+        if print_port { address.to_string() } else { address.ip().to_string() }
+    };
+    writeln!(out, "Schema Version:{}", ring.schema_version)?;
+    writeln!(out, "TokenRange: ")?;
+    for range in &ring.ranges {
+        let mut endpoints = Vec::new();
+        let mut client_endpoints = Vec::new();
+        let mut details = Vec::new();
+        for RingReplica { address, client_address, datacenter, rack } in &range.replicas {
+            let host = format_address(*address);
+            details.push(format!(
+                "EndpointDetails(host:{host}, datacenter:{datacenter}, rack:{rack})"
+            ));
+            endpoints.push(host);
+            client_endpoints.push(format_address(*client_address));
+        }
+        writeln!(
+            out,
+            "\tTokenRange(start_token:{}, end_token:{}, endpoints:[{}], rpc_endpoints:[{}], \
+             endpoint_details:[{}])",
+            range.start_token,
+            range.end_token,
+            endpoints.join(", "),
+            client_endpoints.join(", "),
+            details.join(", ")
+        )?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -222,5 +285,19 @@ mod tests {
         assert_eq!(split_key_components(r"10\:30:x"), ["10:30", "x"]);
         assert_eq!(split_key_components(r"a\b:"), [r"a\b", ""]);
         assert_eq!(split_key_components(""), [""]);
+    }
+
+    #[test]
+    fn getendpoints_prints_ports_only_for_shared_addresses() {
+        let render = |endpoints| {
+            let mut out = Vec::new();
+            write_getendpoints(&mut out, serde_json::from_value(endpoints).unwrap(), false)
+                .unwrap();
+            String::from_utf8(out).unwrap()
+        };
+        let endpoint = |port, host: &str, pending| json!({"address": "10.0.0.1", "port": port, "host_id": host, "pending": pending});
+        let endpoints = json!([endpoint(7000, "a", false), endpoint(7001, "b", true)]);
+        assert_eq!(render(endpoints), "10.0.0.1:7000\n10.0.0.1:7001 (pending)\n");
+        assert_eq!(render(json!([endpoint(7000, "a", false)])), "10.0.0.1\n");
     }
 }

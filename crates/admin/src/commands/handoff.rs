@@ -1,27 +1,22 @@
 //! Admin commands for hinted handoff.
 
+use std::io;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_cluster::members::Member;
 use helenus_coordinator::hints::Hints;
 use helenus_gossip::HostId;
-use helenus_membership::Membership;
 use helenus_node::managed::ManagedServices;
+use helenus_membership::Membership;
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, change_setting, register, run_blocking};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{Out, format_size, header_row, write_columns};
+use crate::command::{Command, Invoke, Reply, change_setting, run_blocking};
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<ListPendingHints>(),
-    register::<StatusHandoff>(),
-    register::<EnableHandoff>(),
-    register::<DisableHandoff>(),
-    register::<GetMaxHintWindow>(),
-    register::<SetMaxHintWindow>(),
-    register::<TruncateHints>(),
-];
 
 /// Hints stored for one node (`nodetool listpendinghints`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,8 +71,8 @@ fn pending_hints(hints: &Hints, membership: &Membership) -> Vec<PendingHints> {
     backlogs.into_iter().map(to_row).collect()
 }
 
-/// Returns [`PendingHints`] for each node with stored hints.
-#[derive(Debug, Serialize, Deserialize)]
+/// List the pending hints stored on this node
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct ListPendingHints;
 
 impl Command for ListPendingHints {
@@ -88,10 +83,47 @@ impl Command for ListPendingHints {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(pending_hints(require_hints(node)?, &node.membership)))
     }
+
+    fn print(&self, out: Out<'_>, targets: Self::Output) -> io::Result<()> {
+        if targets.is_empty() {
+            return writeln!(out, "This node does not have any pending hints");
+        }
+        let time = |micros: Option<i64>| {
+            let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
+            time.map_or_else(|| "-".to_owned(), |time| time.strftime("%F %T,%3f").to_string())
+        };
+        let mut rows = vec![header_row([
+            "Host ID",
+            "Address",
+            "Rack",
+            "DC",
+            "Status",
+            "Total files",
+            "Newest",
+            "Oldest",
+            "Size",
+            "Unflushed",
+        ])];
+        for target in &targets {
+            rows.push(vec![
+                target.host_id.clone(),
+                target.address.clone(),
+                target.rack.clone(),
+                target.datacenter.clone(),
+                target.status.clone(),
+                target.total_files.to_string(),
+                time(target.newest_micros),
+                time(target.oldest_micros),
+                format_size(target.bytes),
+                target.pending.to_string(),
+            ]);
+        }
+        write_columns(out, &rows)
+    }
 }
 
-/// Returns whether hinted handoff is enabled.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show whether hinted handoff is enabled
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct StatusHandoff;
 
 impl Command for StatusHandoff {
@@ -102,10 +134,15 @@ impl Command for StatusHandoff {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(require_hints(node)?.is_enabled()))
     }
+
+    fn print(&self, out: Out<'_>, running: Self::Output) -> io::Result<()> {
+        let negation = if running { "" } else { "not " };
+        writeln!(out, "Hinted handoff is {negation}running")
+    }
 }
 
-/// Enables hinted handoff.
-#[derive(Debug, Serialize, Deserialize)]
+/// Resume storing hints for unavailable nodes
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct EnableHandoff;
 
 impl Command for EnableHandoff {
@@ -120,8 +157,8 @@ impl Command for EnableHandoff {
     }
 }
 
-/// Stops storing new hints until re-enabled or restarted. Stored hints are still delivered.
-#[derive(Debug, Serialize, Deserialize)]
+/// Stop storing new hints until restart; existing hints are still delivered
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct DisableHandoff;
 
 impl Command for DisableHandoff {
@@ -138,24 +175,31 @@ impl Command for DisableHandoff {
     }
 }
 
-/// Returns the hint window in milliseconds.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show how long a node may be down before no more hints are stored for it
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct GetMaxHintWindow;
 
 impl Command for GetMaxHintWindow {
     const NAME: &str = "getmaxhintwindow";
     const ACCESS: Access = Access::Read;
+    /// The window in milliseconds.
     type Output = u64;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(require_hints(node)?.window().as_millis() as u64))
     }
+
+    fn print(&self, out: Out<'_>, millis: Self::Output) -> io::Result<()> {
+        writeln!(out, "Current max hint window: {millis} ms")
+    }
 }
 
-/// Sets the hint window until the next restart.
-#[derive(Debug, Serialize, Deserialize)]
+/// Set the hint window until the next reload or restart
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "To persist the window, configure cluster.max_hint_window.\n\n\
+                        Examples:\n  helenus setmaxhintwindow 21600000")]
 pub struct SetMaxHintWindow {
-    /// The window; 0 disables hints.
+    /// Window in milliseconds; 0 disables hints
     pub millis: u64,
 }
 
@@ -191,6 +235,30 @@ impl Command for TruncateHints {
         run_blocking(node, move |_| Ok(hints.truncate(host_id)?)).await?;
         tracing::warn!(peer = target.unwrap_or("all"), "hints truncated by operator");
         Ok(Reply::Done(()))
+    }
+}
+
+/// Delete all hints on this node, or those for the given nodes
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The hinted writes remain on the other replicas; a QUORUM read propagates them to the \
+    replica that missed them through read repair.\n\nExamples:\n  helenus \
+    truncatehints\n  helenus truncatehints 10.0.0.3"
+)]
+pub(crate) struct TruncateHintsArgs {
+    /// Addresses or host ids of the target nodes [default: all]
+    endpoints: Vec<String>,
+}
+
+impl Invoke for TruncateHintsArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        if self.endpoints.is_empty() {
+            return node.execute(TruncateHints { target: None });
+        }
+        for target in self.endpoints {
+            node.execute(TruncateHints { target: Some(target) })?;
+        }
+        Ok(())
     }
 }
 

@@ -1,7 +1,9 @@
 //! Per-table latency and partition size histograms, for `tablehistograms` and `tablestats`.
 
+use std::io;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::histogram::BucketCounts;
 use helenus_schema::Table;
@@ -9,12 +11,12 @@ use helenus_storage::Engine;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
-use crate::commands::traffic::Percentiles;
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::Out;
+use crate::command::{Command, Reply};
 use crate::error::Result;
+use crate::percentiles::{PERCENTILE_ROWS, Percentiles, percentiles};
 use crate::selection::resolve_names;
-
-pub(super) static COMMANDS: &[Registration] = &[register::<TableHistograms>()];
 
 /// Table histograms (`nodetool tablehistograms`).
 ///
@@ -36,21 +38,6 @@ pub struct TableHistogramsReport {
     pub partition_size: Percentiles,
     /// Cells per partition.
     pub cell_count: Percentiles,
-}
-
-/// Returns the percentiles of `counts`, with values divided by `divisor`.
-pub(crate) fn percentiles(counts: &BucketCounts, divisor: f64) -> Percentiles {
-    let value_at = |quantile| counts.quantile(quantile) as f64 / divisor;
-    Percentiles {
-        count: counts.count(),
-        p50: value_at(0.5),
-        p75: value_at(0.75),
-        p95: value_at(0.95),
-        p98: value_at(0.98),
-        p99: value_at(0.99),
-        min: counts.min() as f64 / divisor,
-        max: counts.max() as f64 / divisor,
-    }
 }
 
 fn table_histograms(engine: &Engine, tables: &[Arc<Table>]) -> Vec<TableHistogramsReport> {
@@ -76,10 +63,17 @@ fn table_histograms(engine: &Engine, tables: &[Arc<Table>]) -> Vec<TableHistogra
     histograms.collect()
 }
 
-/// Returns [`TableHistogramsReport`] for each table.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show latency and partition size histograms for tables
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Latencies are local to the storage engine. The SSTables column counts the files consulted per \
+        single-partition read. Both cover the last few minutes. A partition is counted \
+        once for each SSTable that contains it.\n\nExamples:\n  helenus tablehistograms \
+        shop orders\n  helenus tablehistograms shop.orders"
+)]
 pub struct TableHistograms {
-    /// Keyspace or `keyspace.table` names. Empty selects all.
+    /// A keyspace and a table, or KEYSPACE.TABLE [default: all]
+    #[arg(id = "name", num_args = 0..=2, value_name = "KEYSPACE TABLE")]
     pub names: Vec<String>,
 }
 
@@ -91,5 +85,34 @@ impl Command for TableHistograms {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let tables = resolve_names(&node.store.metadata.schema(), &self.names)?;
         Ok(Reply::Done(table_histograms(&node.store.engine, &tables)))
+    }
+
+    fn print(&self, out: Out<'_>, tables: Self::Output) -> io::Result<()> {
+        for entry in &tables {
+            writeln!(out, "{}/{} histograms", entry.keyspace, entry.table)?;
+            let line = |out: Out<'_>, name: &str, cells: [String; 5]| {
+                let [read, write, files, size, cells] = cells;
+                writeln!(out, "{name:<10}{read:>18}{write:>18}{files:>18}{size:>18}{cells:>18}")
+            };
+            let titles =
+                ["Read Latency", "Write Latency", "SSTables", "Partition Size", "Cell Count"];
+            line(out, "Percentile", titles.map(str::to_owned))?;
+            line(out, "", ["(micros)", "(micros)", "", "(bytes)", ""].map(str::to_owned))?;
+            for (name, percentile) in PERCENTILE_ROWS {
+                let [read, write, files] =
+                    [&entry.read_latency, &entry.write_latency, &entry.sstables_per_read]
+                        .map(|entry| format!("{:.2}", percentile(entry)));
+                let [size, cells] = [&entry.partition_size, &entry.cell_count]
+                    .map(|entry| format!("{:.0}", percentile(entry)));
+                line(out, name, [read, write, files, size, cells])?;
+            }
+            writeln!(out)?;
+        }
+        Ok(())
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let names = if self.names.len() == 2 { vec![self.names.join(".")] } else { self.names };
+        node.execute(TableHistograms { names })
     }
 }

@@ -1,18 +1,21 @@
 //! The command that imports Cassandra's SSTables.
 
+use std::io;
+use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_import::{ImportError, ImportOptions, ImportSummary};
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{Out, counted, format_size};
+use crate::command::{Command, Invoke, Reply};
 use crate::commands::tasks::spawn_task;
 use crate::error::Result;
-
-pub(super) static COMMANDS: &[Registration] = &[register::<Import>()];
 
 /// Starts a task that loads Cassandra's SSTables from directories on this node.
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,4 +48,70 @@ impl Command for Import {
             Ok(helenus_import::run(&node.backups, &options, &task).await?)
         })
     }
+
+    fn print(&self, out: Out<'_>, summary: Self::Output) -> io::Result<()> {
+        let ImportSummary { tables, sstables, resumed_sstables, bytes, warnings } = summary;
+        let sstables = counted(sstables, "SSTable");
+        let size = format_size(bytes);
+        writeln!(out, "Imported {sstables} of {size} into {}", counted(tables.len(), "table"))?;
+        for table in &tables {
+            writeln!(out, "  {table}")?;
+        }
+        if resumed_sstables > 0 {
+            writeln!(out, "Reused the conversion of {}", counted(resumed_sstables, "SSTable"))?;
+        }
+        warnings.iter().try_for_each(|warning| writeln!(out, "Warning: {warning}"))
+    }
+}
+
+/// Load the SSTables of Cassandra 3.11 to 5.0 into the running cluster
+#[derive(Debug, Args)]
+#[command(after_help = IMPORT_HELP)]
+pub(crate) struct ImportArgs {
+    /// Cassandra's snapshot, table, keyspace or data directories
+    #[arg(required = true, value_name = "DIRECTORY")]
+    directories: Vec<String>,
+    /// Read this snapshot of each table instead of its live SSTables
+    #[arg(long, value_name = "TAG")]
+    snapshot: Option<String>,
+    /// Load into this keyspace or table instead of the original one
+    #[arg(long = "as", value_name = "KEYSPACE[.TABLE]")]
+    rename: Option<String>,
+    /// Create missing keyspaces with this many replicas in each data center
+    #[arg(long, value_name = "COUNT")]
+    replication_factor: Option<NonZeroUsize>,
+    /// Accept that deleted rows return if a table has purged their tombstones
+    #[arg(long)]
+    allow_resurrection: bool,
+}
+
+impl Invoke for ImportArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let directories = self.directories.iter().map(|dir| absolute_directory(node, dir));
+        let options = ImportOptions {
+            directories: directories.collect::<Result<_, _>>()?,
+            snapshot: self.snapshot,
+            rename: self.rename,
+            replication_factor: self.replication_factor,
+            allow_resurrection: self.allow_resurrection,
+        };
+        node.execute(Import(options))
+    }
+}
+
+const IMPORT_HELP: &str = "The directories must be on the node that runs the command. Pass \
+    the snapshots of all Cassandra nodes at once; their copies are merged. Missing tables are \
+    created from schema.cql. Every file is verified before anything changes, and every node must \
+    be up. Repeat an interrupted command to resume it.\n\nExamples:\n  helenus import /mnt/node1 \
+    /mnt/node2 /mnt/node3 --snapshot export --replication-factor 3\n  helenus import ./orders \
+    --as shop.old_orders";
+
+/// Resolves a relative path, since the node has another working directory.
+fn absolute_directory(node: &NodeArgs, dir: &str) -> Result<String, String> {
+    if node.host.is_some() && !dir.starts_with('/') {
+        return Err(format!("'{dir}' is relative; with --host, use an absolute path on the node"));
+    }
+    let path =
+        std::path::absolute(dir).map_err(|error| format!("invalid path '{dir}': {error}"))?;
+    Ok(path.display().to_string())
 }

@@ -3,18 +3,17 @@
 use std::sync::Arc;
 
 use helenus_frontend::reports::pending_build;
+use clap::Args;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_schema::Table;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::command::{Command, Reply};
 use crate::commands::tasks::{begin_table, spawn_task};
 use crate::error::{AdminError, Result};
 use crate::selection::resolve_table;
-
-pub(super) static COMMANDS: &[Registration] = &[register::<RebuildIndex>()];
 
 /// Checks that `table` has indexes, including those in `names`.
 fn check_names(table: &Table, names: &[String]) -> Result<()> {
@@ -45,14 +44,21 @@ async fn rebuild_indexes(node: &ManagedServices, table: &Table, task: &Task) -> 
     Ok(())
 }
 
-/// Rebuilds all indexes of a table, as a task.
-#[derive(Debug, Serialize, Deserialize)]
+/// Rebuild the secondary indexes of a table on this node
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Rarely needed: missing and corrupt index files are rebuilt automatically. The \
+    indexes of a table share their files, so all of them are rebuilt. Queries remain complete \
+    meanwhile, but are slower.\n\nExamples:\n  helenus rebuild_index shop orders\n  helenus \
+    rebuild_index shop orders orders_status_idx"
+)]
 pub struct RebuildIndex {
-    /// The keyspace.
+    /// Keyspace name
     pub keyspace: String,
-    /// The table.
+    /// Table name
     pub table: String,
-    /// Indexes that the table must have.
+    /// Index names, which must exist
+    #[arg(value_name = "INDEX", value_delimiter = ',')]
     pub indexes: Vec<String>,
 }
 

@@ -1,9 +1,11 @@
 //! Commands that describe the members and the ring, `finalizeupgrade` and `recovermetadata`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::metadata::{ChangeOutcome, Finalization};
 use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
@@ -20,17 +22,10 @@ use helenus_schema::{Keyspace, KeyspaceKind};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{AddressFormatter, Out, header_row, size_or_unknown, write_columns};
+use crate::command::{Command, Reply};
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<Status>(),
-    register::<Ring>(),
-    register::<DescribeCluster>(),
-    register::<GossipInfo>(),
-    register::<FinalizeUpgrade>(),
-    register::<RecoverMetadata>(),
-];
 
 /// The status of one member (`nodetool status`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -249,11 +244,16 @@ impl Ownership {
     }
 }
 
-/// Returns a [`NodeStatus`] for each member.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the status, load and token count of each node in the cluster
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "The Owns column shows the share of a keyspace's data that a node replicates. It is shown if a \
+    keyspace is given or all keyspaces have the same replication \
+    settings.\n\nExamples:\n  helenus status\n  helenus status shop\n  helenus status \
+    --json | jq '.[].status'"
+)]
 pub struct Status {
-    /// The keyspace for effective ownership. If `None`, all keyspaces, provided they are
-    /// replicated identically.
+    /// Keyspace for which to compute effective ownership
     pub keyspace: Option<String>,
 }
 
@@ -270,6 +270,10 @@ impl Command for Status {
             member.unrepaired = ages.remove(&member.host_id);
         }
         Ok(Reply::Done(members))
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute_and_print(self, |out, output| write_status(out, output, node.print_port))
     }
 }
 
@@ -328,10 +332,14 @@ fn status(
     Ok(members_by_address(&state).into_iter().map(status).collect())
 }
 
-/// Returns a [`RingToken`] for each token in the ring.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the token ring
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "The Owns column is explained in `helenus status`.\n\nExamples:\n  helenus ring\n  \
+        helenus ring shop"
+)]
 pub struct Ring {
-    /// See [`Status`].
+    /// Keyspace for which to compute effective ownership
     pub keyspace: Option<String>,
 }
 
@@ -342,6 +350,10 @@ impl Command for Ring {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(ring_tokens(&node.store, &node.membership, self.keyspace.as_deref())?))
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute_and_print(self, |out, output| write_ring(out, output, node.print_port))
     }
 }
 
@@ -378,8 +390,9 @@ fn ring_tokens(
     Ok(ring.ranges().filter_map(token).collect())
 }
 
-/// Returns a [`ClusterDescription`].
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the cluster name, schema versions, members and metadata log roles
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus describecluster")]
 pub struct DescribeCluster;
 
 impl Command for DescribeCluster {
@@ -389,6 +402,87 @@ impl Command for DescribeCluster {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(describe_cluster(&node.config, &node.membership, &node.clock_skews)))
+    }
+
+    fn print(&self, out: Out<'_>, cluster: Self::Output) -> io::Result<()> {
+        writeln!(out, "Cluster Information:")?;
+        writeln!(out, "\tName: {}\n\tID: {}", cluster.name, cluster.id)?;
+        writeln!(out, "\tPartitioner: {}", cluster.partitioner)?;
+        writeln!(out, "\tSchema versions:")?;
+        for (version, addresses) in &cluster.schema_versions {
+            writeln!(out, "\t\t{version}: [{}]\n", addresses.join(", "))?;
+        }
+        let count = |predicate: &dyn Fn(&DescribedMember) -> bool| {
+            cluster.members.iter().filter(|member| predicate(member)).count()
+        };
+        writeln!(out, "Stats for all nodes:")?;
+        writeln!(out, "\tLive: {}", count(&|member| member.up))?;
+        writeln!(out, "\tJoining: {}", count(&|member| member.state == "joining"))?;
+        writeln!(out, "\tMoving: {}", count(&|member| member.state == "moving"))?;
+        writeln!(out, "\tLeaving: {}", count(&|member| member.state == "leaving"))?;
+        writeln!(out, "\tUnreachable: {}", count(&|member| !member.up))?;
+        writeln!(out, "\nData Centers:")?;
+        let members = cluster.members.iter();
+        let datacenters: BTreeSet<&str> =
+            members.map(|member| member.datacenter.as_str()).collect();
+        for name in datacenters {
+            let nodes = count(&|member| member.datacenter == name);
+            let down = count(&|member| member.datacenter == name && !member.up);
+            writeln!(out, "\t{name} #Nodes: {nodes} #Down: {down}")?;
+        }
+        writeln!(out, "\nDatabase versions:")?;
+        for (version, addresses) in &cluster.database_versions {
+            writeln!(out, "\t{version}: [{}]\n", addresses.join(", "))?;
+        }
+        writeln!(out, "Metadata:")?;
+        let leader = cluster.leader.as_deref().unwrap_or("unknown");
+        writeln!(out, "\tVersion: {}\n\tTerm: {}", cluster.metadata_epoch, cluster.term)?;
+        writeln!(out, "\tLeader: {leader}\n\tFeature level: {}", cluster.feature_level)?;
+        if let Some(level) = cluster.pending_feature_level {
+            writeln!(
+                out,
+                "\tUpgrade to level {level}: not finalized; run `helenus finalizeupgrade` once every \
+                 node is upgraded"
+            )?;
+        }
+        let mut rows = vec![header_row([
+            "\tAddress",
+            "Up",
+            "State",
+            "Role",
+            "Version",
+            "Clock",
+            "Feature level",
+            "Host ID",
+        ])];
+        for member in &cluster.members {
+            let version = member.metadata_epoch.map(|version| version.to_string());
+            rows.push(vec![
+                format!("\t{}", member.address),
+                member.up.to_string(),
+                member.state.clone(),
+                member.role.clone(),
+                version.unwrap_or_else(|| "?".to_owned()),
+                member.clock_skew_ms.map_or_else(|| "-".to_owned(), |ms| format!("{ms:+} ms")),
+                member.feature_level.to_string(),
+                member.host_id.clone(),
+            ]);
+        }
+        write_columns(out, &rows)?;
+        writeln!(out, "\nKeyspaces:")?;
+        for (name, options) in &cluster.keyspaces {
+            let class = options.get("class").map_or("?", String::as_str);
+            let class = class.rsplit('.').next().unwrap_or(class);
+            let replication_options = options.iter().filter(|(option, _)| *option != "class");
+            let replication_options: Vec<String> =
+                replication_options.map(|(name, value)| format!("{name}={value}")).collect();
+            writeln!(
+                out,
+                "\t{name} -> Replication class: {class} {{{}}}",
+                replication_options.join(", ")
+            )?;
+        }
+        Ok(())
     }
 }
 
@@ -463,8 +557,12 @@ fn describe_cluster(
     }
 }
 
-/// Returns [`GossipInfoReport`] for each known endpoint.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the gossip state of every node
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Phi is the failure detector's suspicion level; a node is marked down when it \
+        reaches 4.\n\nExamples:\n  helenus gossipinfo"
+)]
 pub struct GossipInfo;
 
 impl Command for GossipInfo {
@@ -474,6 +572,25 @@ impl Command for GossipInfo {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(gossip_info(&node.membership)))
+    }
+
+    fn print(&self, out: Out<'_>, nodes: Self::Output) -> io::Result<()> {
+        for node in &nodes {
+            writeln!(out, "/{}", node.address)?;
+            writeln!(out, "  host id:{}", node.host_id)?;
+            writeln!(out, "  generation:{}\n  heartbeat:{}", node.generation, node.heartbeat)?;
+            let liveness = if node.up { "up" } else { "down" };
+            match node.phi {
+                Some(phi) => {
+                    writeln!(out, "  seen:{liveness}, phi {phi:.2}, silent {} ms", node.silent_ms)?
+                }
+                None => writeln!(out, "  seen:{liveness}")?,
+            }
+            for state in &node.states {
+                writeln!(out, "  {}:{}:{}", state.name, state.version, state.value)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -514,8 +631,13 @@ fn release_version(node: &EndpointView, state: &ClusterState) -> Option<String> 
     states.into_iter().find(|entry| entry.name == "RELEASE_VERSION").map(|entry| entry.value)
 }
 
-/// Raises the cluster's feature level to that of its members, which rules out a rollback.
-#[derive(Debug, Serialize, Deserialize)]
+/// Complete an upgrade: turn on the new release's features and rule out a rollback
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Until this command, nodes write only the formats of the previous release, so that you can roll \
+    them back. Run it once, on any node, when every member is up and upgraded. It cannot be \
+    undone.\n\nExamples:\n  helenus finalizeupgrade"
+)]
 pub struct FinalizeUpgrade;
 
 impl Command for FinalizeUpgrade {
@@ -529,6 +651,14 @@ impl Command for FinalizeUpgrade {
             result.map_err(helenus_request::error::Error::from)?;
         Ok(Reply::Done(FinalizedUpgrade { previous_level, level }))
     }
+
+    fn print(&self, out: Out<'_>, upgrade: Self::Output) -> io::Result<()> {
+        let FinalizedUpgrade { previous_level, level } = upgrade;
+        if level == previous_level {
+            return writeln!(out, "No upgrade is pending: the cluster is at feature level {level}");
+        }
+        writeln!(out, "Finalized the upgrade from feature level {previous_level} to {level}")
+    }
 }
 
 /// The result of `finalizeupgrade`. The levels are equal if no upgrade was pending.
@@ -540,11 +670,18 @@ pub struct FinalizedUpgrade {
     pub level: u32,
 }
 
-/// Restores the Raft group after the loss of its majority. Returns a
-/// [`MetadataRecovery`].
-#[derive(Debug, Serialize, Deserialize)]
+/// Restore schema and topology changes after losing a majority of the metadata voters
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Run it on any surviving node, with all other survivors up. The survivor with the \
+    newest metadata becomes the only voter. The lost nodes are fenced permanently, and changes \
+    that only they knew are lost. Replace or remove them afterwards. Without arguments, it \
+    lists the unreachable nodes.\n\nExamples:\n  helenus recovermetadata\n  helenus \
+    recovermetadata 10.0.0.2 10.0.0.3"
+)]
 pub struct RecoverMetadata {
-    /// The addresses or host ids of all members that are permanently lost.
+    /// Addresses or host ids of all permanently lost nodes
+    #[arg(value_name = "ID")]
     pub lost: Vec<String>,
 }
 
@@ -556,6 +693,16 @@ impl Command for RecoverMetadata {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let outcome = node.membership.recover_metadata(&self.lost).await?;
         Ok(Reply::Done(MetadataRecovery::new(&outcome)))
+    }
+
+    fn print(&self, out: Out<'_>, recovery: Self::Output) -> io::Result<()> {
+        writeln!(out, "The metadata log accepts changes again, as of epoch {}.", recovery.epoch)?;
+        for address in recovery.fenced {
+            writeln!(out, "Fenced: {address}. Replace it, or run `helenus removenode {address}`.")?;
+        }
+        let mut lagging = recovery.lagging.iter();
+        lagging
+            .try_for_each(|address| writeln!(out, "Not confirmed by {address} yet; check its log."))
     }
 }
 
@@ -584,5 +731,173 @@ impl MetadataRecovery {
         }
         fenced.sort_unstable();
         MetadataRecovery { epoch: outcome.state.epoch, fenced, lagging }
+    }
+}
+
+/// The note that nodetool prints when effective ownership is undefined.
+const NO_OWNERSHIP: &str = "Note: Non-system keyspaces don't have the same replication settings, \
+                            effective ownership information is meaningless";
+
+/// Formats a percentage, or `?` if it is unknown.
+fn format_percent(percent: Option<f64>, digits: usize) -> String {
+    percent.map_or_else(|| "?".to_owned(), |percent| format!("{percent:.digits$}%"))
+}
+
+fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::Result<()> {
+    let pairs = nodes.iter().map(|node| (node.address.as_str(), node.host_id.as_str()));
+    let addresses = AddressFormatter::new(pairs, print_port);
+    let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
+    let is_effective = nodes.iter().any(|node| node.effective);
+    let drained_legend =
+        if nodes.iter().any(|node| node.status.ends_with('D')) { "/Drained" } else { "" };
+    let owns_header = if is_effective { "Owns (effective)" } else { "Owns" };
+    for datacenter in datacenters {
+        let title = format!("Datacenter: {datacenter}");
+        writeln!(out, "{title}\n{}", "=".repeat(title.chars().count()))?;
+        writeln!(out, "Status=Up/Down\n|/ State=Normal/Leaving/Joining/Moving{drained_legend}")?;
+        let mut rows =
+            vec![header_row(["--", "Address", "Load", "Tokens", owns_header, "Host ID", "Rack"])];
+        for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
+            rows.push(vec![
+                node.status.clone(),
+                addresses.format(&node.address, node.port),
+                size_or_unknown(node.load),
+                node.tokens.to_string(),
+                format_percent(node.owns, 1),
+                node.host_id.clone(),
+                node.rack.clone(),
+            ]);
+        }
+        write_columns(out, &rows)?;
+        writeln!(out)?;
+    }
+    if nodes.iter().any(|node| node.owns.is_none()) {
+        writeln!(out, "{NO_OWNERSHIP}")?;
+    }
+    write_oldest_unrepaired(out, &nodes)?;
+    for node in nodes.iter().filter(|node| !node.conditions.is_empty()) {
+        let address = addresses.format(&node.address, node.port);
+        let conditions = node.conditions.join(", ");
+        writeln!(
+            out,
+            "Node {address} reports {conditions}: `helenus ready` there says what to do"
+        )?;
+    }
+    match nodes.iter().map(|node| node.corrupt_sstables).sum::<usize>() {
+        0 => Ok(()),
+        count => writeln!(out, "Corrupt SSTables: {count} (see `helenus info`)"),
+    }
+}
+
+fn write_ring(out: Out<'_>, tokens: Vec<RingToken>, print_port: bool) -> io::Result<()> {
+    let mut ports: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
+    for entry in &tokens {
+        ports.entry(&entry.address).or_default().insert(entry.port);
+    }
+    let pairs = ports.iter().flat_map(|(ip, ports)| ports.iter().map(|port| (*ip, *port)));
+    let ids: Vec<(&str, String)> = pairs.map(|(ip, port)| (ip, port.to_string())).collect();
+    let addresses =
+        AddressFormatter::new(ids.iter().map(|(ip, id)| (*ip, id.as_str())), print_port);
+    let datacenters: BTreeSet<&str> =
+        tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
+    let address = |entry: &RingToken| addresses.format(&entry.address, entry.port);
+    let width = tokens.iter().map(|entry| address(entry).len()).max().unwrap_or(0);
+    let write_row = |out: Out<'_>, [address, rack, status, state, load, owns, token]: [&str; 7]| {
+        writeln!(
+            out,
+            "{address:<width$}  {rack:<11} {status:<7}{state:<8}{load:<16}{owns:<20}{token}"
+        )
+    };
+    writeln!(out)?;
+    for datacenter in datacenters {
+        let entries: Vec<_> =
+            tokens.iter().filter(|entry| entry.datacenter == datacenter).collect();
+        writeln!(out, "Datacenter: {datacenter}\n==========")?;
+        write_row(out, ["Address", "Rack", "Status", "State", "Load", "Owns", "Token"])?;
+        // Like nodetool, print the last token first: it is the start of the range that wraps
+        // around.
+        if let [_, .., last] = entries[..] {
+            write_row(out, ["", "", "", "", "", "", &last.token.to_string()])?;
+        }
+        for entry in entries {
+            let load = size_or_unknown(entry.load);
+            let owns = format_percent(entry.owns, 2);
+            let address = address(entry);
+            let token = entry.token.to_string();
+            write_row(
+                out,
+                [&address, &entry.rack, &entry.status, &entry.state, &load, &owns, &token],
+            )?;
+        }
+        writeln!(out)?;
+    }
+    if tokens.iter().any(|entry| entry.owns.is_none()) {
+        writeln!(out, "  {NO_OWNERSHIP}")
+    } else {
+        Ok(())
+    }
+}
+
+fn write_oldest_unrepaired(out: Out<'_>, nodes: &[NodeStatus]) -> io::Result<()> {
+    let ages = || nodes.iter().filter_map(|node| node.unrepaired.as_ref());
+    let Some(oldest) = ages().max_by_key(|age| age.seconds) else { return Ok(()) };
+    let note = if ages().any(|age| age.ranges_never_repaired > 0) {
+        "; some ranges have never been repaired"
+    } else {
+        ""
+    };
+    let age = format_age(oldest.seconds);
+    let table = &oldest.table;
+    writeln!(out, "Oldest unrepaired range: {age} ({table}){note}")
+}
+
+fn format_age(seconds: u64) -> String {
+    match seconds {
+        0..60 => format!("{seconds}s"),
+        60..3600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        3600..86_400 => format!("{}h {}m", seconds / 3600, seconds / 60 % 60),
+        _ => format!("{}d {}h", seconds / 86_400, seconds / 3600 % 24),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn node(address: &str, status: &str, owns: Option<f64>) -> Value {
+        json!({
+            "datacenter": "dc1", "status": status, "address": address, "port": 7000,
+            "native_address": "10.0.0.1:9042", "load": 2048, "tokens": 16, "owns": owns,
+            "effective": owns.is_some(), "host_id": address, "rack": "r1",
+        })
+    }
+
+    fn render_to_string<T: DeserializeOwned>(
+        render: fn(Out<'_>, T, bool) -> io::Result<()>,
+        value: Value,
+    ) -> String {
+        let mut out = Vec::new();
+        render(&mut out, serde_json::from_value(value).unwrap(), false).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn status_matches_nodetool_layout() {
+        let nodes =
+            json!([node("10.0.0.1", "UN", Some(100.0)), node("10.0.0.12", "DL", Some(5.0))]);
+        assert_eq!(
+            render_to_string(write_status, nodes),
+            "Datacenter: dc1\n===============\nStatus=Up/Down\n\
+             |/ State=Normal/Leaving/Joining/Moving\n\
+             --  Address    Load      Tokens  Owns (effective)  Host ID    Rack\n\
+             UN  10.0.0.1   2.00 KiB  16      100.0%            10.0.0.1   r1\n\
+             DL  10.0.0.12  2.00 KiB  16      5.0%              10.0.0.12  r1\n\n"
+        );
+        let unknown = render_to_string(write_status, json!([node("10.0.0.1", "UN", None)]));
+        assert!(unknown.contains("Owns  Host ID"), "{unknown}");
+        assert!(unknown.ends_with(&format!("{NO_OWNERSHIP}\n")), "{unknown}");
     }
 }

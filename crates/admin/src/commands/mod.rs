@@ -1,6 +1,6 @@
-//! The commands, by topic. Each module lists its own in `COMMANDS`.
+//! The commands, by topic. Each has its arguments, its handler and its printed output here, and a
+//! line in `registry.rs`. The arguments follow those of Cassandra 5.0's nodetool.
 
-pub(crate) mod all_nodes;
 pub(crate) mod backups;
 pub(crate) mod clients;
 pub(crate) mod compactions;
@@ -25,7 +25,6 @@ pub(crate) mod tasks;
 pub(crate) mod traffic;
 pub(crate) mod views;
 
-pub use all_nodes::*;
 pub use backups::*;
 pub use clients::*;
 pub use compactions::*;
@@ -49,35 +48,3 @@ pub use stats::*;
 pub use tasks::*;
 pub use traffic::*;
 pub use views::*;
-
-use crate::command::Registration;
-
-pub(crate) fn all_commands() -> impl Iterator<Item = &'static Registration> {
-    let topics = [
-        all_nodes::COMMANDS,
-        backups::COMMANDS,
-        clients::COMMANDS,
-        compactions::COMMANDS,
-        encryption::COMMANDS,
-        endpoints::COMMANDS,
-        handoff::COMMANDS,
-        histograms::COMMANDS,
-        import::COMMANDS,
-        indexes::COMMANDS,
-        lifecycle::COMMANDS,
-        members::COMMANDS,
-        operations::COMMANDS,
-        partitions::COMMANDS,
-        repair::COMMANDS,
-        scrub::COMMANDS,
-        security::COMMANDS,
-        settings::COMMANDS,
-        snapshots::COMMANDS,
-        statements::COMMANDS,
-        stats::COMMANDS,
-        tasks::COMMANDS,
-        traffic::COMMANDS,
-        views::COMMANDS,
-    ];
-    topics.into_iter().flatten()
-}

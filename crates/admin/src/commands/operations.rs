@@ -1,8 +1,10 @@
 //! Admin commands that start, follow, list, resume and abort topology operations.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::Args;
 use futures_util::future::join_all;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
@@ -21,22 +23,12 @@ use helenus_topology::{OperationProgress, StreamStatus, plan_rebuild, plan_remov
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{Out, format_remaining, format_size, header_row, write_columns};
+use crate::command::{Command, Reply};
 use crate::commands::tasks::spawn_task;
 use crate::error::{OperationError, Result};
 use crate::selection::{TableSelection, resolve_selection};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<Operations>(),
-    register::<Decommission>(),
-    register::<RemoveNode>(),
-    register::<ForceRemovals>(),
-    register::<Rebuild>(),
-    register::<SetWeight>(),
-    register::<AbortOperation>(),
-    register::<ResumeOperation>(),
-    register::<Cleanup>(),
-];
 
 /// Interval at which a command that follows an operation polls its receivers.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -185,9 +177,20 @@ fn require_cluster(node: &ManagedServices) -> Result<(), OperationError> {
     node.replication.as_ref().map(drop).ok_or(OperationError::Standalone)
 }
 
-/// Returns the topology operations in progress and the most recent finished ones, oldest first.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Operations;
+/// List, resume or abort topology operations
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Bootstrap, decommission, removenode, replace, rebuild, setweight and \
+    replication changes are recorded in the metadata log. Any node lists them, with what \
+    each is waiting for.\n\nExamples:\n  helenus operations\n  helenus operations resume 7 \
+    --force\n  helenus operations abort 7",
+    mut_args = |argument| argument.global(true)
+)]
+pub struct Operations {
+    #[command(subcommand)]
+    #[serde(skip)]
+    action: Option<OperationAction>,
+}
 
 impl Command for Operations {
     const NAME: &str = "operations";
@@ -199,12 +202,32 @@ impl Command for Operations {
         let statuses = state.operations.all().map(|operation| status(node, &state, operation));
         Ok(Reply::Done(join_all(statuses).await))
     }
+
+    fn print(&self, out: Out<'_>, operations: Self::Output) -> io::Result<()> {
+        write_operations(out, operations)
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        match self.action {
+            None => node.execute(self),
+            Some(OperationAction::Resume { id, force }) => {
+                node.execute(ResumeOperation { id, force })
+            }
+            Some(OperationAction::Abort { id }) => node.execute(AbortOperation { id }),
+        }
+    }
 }
 
-/// Decommissions this node, as a task.
-#[derive(Debug, Serialize, Deserialize)]
+/// Stream this node's data to other nodes and remove it from the cluster
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "The node serves requests until its ranges have been streamed, and then exits. It \
+        can rejoin only with a new data directory.\n\nExamples:\n  helenus \
+        decommission\n  helenus decommission --force"
+)]
 pub struct Decommission {
-    /// Proceeds even if fewer nodes remain than a keyspace's replication factor.
+    /// Decommission even if a keyspace would fall below its replication factor
+    #[arg(short, long)]
     pub force: bool,
 }
 
@@ -241,12 +264,20 @@ async fn start_decommission(
     Ok(latest_operation(node, &OperationKind::Decommission { host }))
 }
 
-/// Removes a dead node, as a task.
-#[derive(Debug, Serialize, Deserialize)]
+/// Remove a dead node; other nodes take over its ranges
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Rejected if the node holds the only replica of a range, or if too few other \
+    replicas are up, unless it is forced. `removenode status` shows the removals in progress, \
+    and `removenode force` forces them.\n\nExamples:\n  helenus removenode 10.0.0.4\n  \
+    helenus removenode --force 10.0.0.4\n  helenus removenode status"
+)]
 pub struct RemoveNode {
-    /// The node's address or host id.
+    /// Address or host id of the node to remove, `status` or `force`
+    #[arg(value_name = "ID")]
     pub target: String,
-    /// Proceeds even if acknowledged writes may be lost.
+    /// Remove the node even if acknowledged writes may be lost
+    #[arg(short, long)]
     #[serde(default)]
     pub force: bool,
 }
@@ -258,6 +289,25 @@ impl Command for RemoveNode {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         spawn_follower(node, start_removal(node, &self.target, self.force).await?)
+    }
+
+    fn print(&self, out: Out<'_>, (): Self::Output) -> io::Result<()> {
+        writeln!(out, "Removed node {}", self.target)
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        match self.target.as_str() {
+            "status" => {
+                let mut removals: Vec<OperationStatus> = node.request(Operations::default())?;
+                removals.retain(|status| {
+                    status.kind == "removenode"
+                        && !matches!(&*status.phase, "completed" | "aborted")
+                });
+                node.print(removals, write_removal_status)
+            }
+            "force" => node.execute(ForceRemovals),
+            _ => node.execute(self),
+        }
     }
 }
 
@@ -321,12 +371,18 @@ async fn force_removals(node: &ManagedServices, task: &Task) -> Result<(), Opera
     Ok(())
 }
 
-/// Fetches what this node lacks of its ranges, as a task.
-#[derive(Debug, Serialize, Deserialize)]
+/// Fetch the data that this node lacks from the other replicas of its ranges
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Not needed after adding a data center to a keyspace: ALTER KEYSPACE streams the \
+    data.\n\nExamples:\n  helenus rebuild\n  helenus rebuild --keyspace shop datacenter1"
+)]
 pub struct Rebuild {
-    /// The data center to fetch from, or `None` for all.
+    /// Data center to fetch from [default: all]
+    #[arg(id = "source_dc", value_name = "SOURCE_DC")]
     pub source_data_center: Option<String>,
-    /// The keyspace, or `None` for all.
+    /// Keyspace to rebuild (also -ks) [default: all]
+    #[arg(long)]
     pub keyspace: Option<String>,
 }
 
@@ -360,16 +416,24 @@ async fn start_rebuild(
     Ok(id)
 }
 
-/// Changes this node's share of the data, as a task. Returns its new number of tokens.
-#[derive(Debug, Serialize, Deserialize)]
+/// Change this node's share of the data while it serves requests
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "The node gains or gives up tokens, a few at a time, until it has WEIGHT times \
+    its cluster.num_tokens. That survives restarts. It is rejected if a node lacks the disk \
+    space for what it would receive. `helenus status KEYSPACE` shows the tokens and \
+    shares.\n\nExamples:\n  helenus setweight 2\n  helenus setweight 0.75"
+)]
 pub struct SetWeight {
-    /// The node's new number of tokens, as a multiple of its `cluster.num_tokens`.
+    /// The new weight; a node joins with 1
+    #[arg(value_parser = parse_weight, allow_negative_numbers = true)]
     pub weight: f64,
 }
 
 impl Command for SetWeight {
     const NAME: &str = "setweight";
     const ACCESS: Access = Access::Execute;
+    /// The node's new number of tokens.
     type Output = usize;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
@@ -386,6 +450,10 @@ impl Command for SetWeight {
             let member = state.members.get(&node.store.metadata.host_id());
             Ok(member.map_or(0, |member| member.tokens.len()))
         })
+    }
+
+    fn print(&self, out: Out<'_>, tokens: Self::Output) -> io::Result<()> {
+        writeln!(out, "Tokens of this node: {tokens}")
     }
 }
 
@@ -450,10 +518,23 @@ async fn resume_operation(
     Ok(())
 }
 
-/// Removes the data that this node no longer replicates, as a task. Returns a
-/// [`CleanupReport`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Cleanup(pub TableSelection);
+/// Remove the data that this node no longer replicates
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Runs automatically after each topology change. The command waits until that has \
+    finished and reports the space freed meanwhile.\n\nExamples:\n  helenus cleanup\n  helenus \
+    cleanup shop orders"
+)]
+pub struct Cleanup {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+    /// Has no effect: the compaction threads do the work
+    #[arg(short, long, value_name = "COUNT")]
+    #[serde(skip)]
+    pub jobs: Option<u16>,
+}
 
 impl Command for Cleanup {
     const NAME: &str = "cleanup";
@@ -461,10 +542,14 @@ impl Command for Cleanup {
     type Output = CleanupReport;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
-        spawn_task(node, "cleanup", self.0.to_string(), |node, task| async move {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
+        spawn_task(node, "cleanup", self.tables.to_string(), |node, task| async move {
             Ok(cleanup(&node, &tables, &task).await?)
         })
+    }
+
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        writeln!(out, "Freed {}", format_size(report.bytes_freed))
     }
 }
 
@@ -513,4 +598,80 @@ fn check_remaining_replicas(state: &ClusterState, host: &HostId) -> Result<(), E
         }
     }
     Ok(())
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum OperationAction {
+    /// Retry an operation at once and follow it until it finishes
+    Resume {
+        /// Operation id, as shown by `helenus operations`
+        id: u64,
+        /// Proceed without the replicas that are down, and lose the writes that only they hold
+        #[arg(short, long)]
+        force: bool,
+    },
+    /// Abort an operation; the steps that have changed ownership remain
+    Abort {
+        /// Operation id, as shown by `helenus operations`
+        id: u64,
+    },
+}
+
+fn parse_weight(text: &str) -> Result<f64, &'static str> {
+    let weight = text.parse::<f64>().ok().filter(|weight| weight.is_finite());
+    weight.ok_or("expected a number, such as 0.5 or 2")
+}
+
+fn write_operations(out: Out<'_>, operations: Vec<OperationStatus>) -> io::Result<()> {
+    if operations.is_empty() {
+        return writeln!(out, "There are no topology operations");
+    }
+    let mut rows = vec![header_row(["ID", "Kind", "Subject", "Phase", "Progress"])];
+    for status in &operations {
+        rows.push(vec![
+            status.id.to_string(),
+            status.kind.clone(),
+            status.subject.clone(),
+            format!("{}{}", status.phase, if status.forced { " (forced)" } else { "" }),
+            format_progress(status),
+        ]);
+    }
+    write_columns(out, &rows)?;
+    for status in &operations {
+        if let Some(reason) = &status.waiting {
+            writeln!(out, "Operation {} is waiting: {reason}", status.id)?;
+        }
+    }
+    Ok(())
+}
+
+fn format_progress(status: &OperationStatus) -> String {
+    let mut parts = Vec::new();
+    if let Some((owned, target)) = status.tokens {
+        parts.push(format!("tokens {owned} -> {target}"));
+    }
+    if status.ranges_total > 0 {
+        let scope = if status.tokens.is_some() { " of this step" } else { "" };
+        parts.push(format!("{}/{} ranges{scope}", status.ranges_completed, status.ranges_total));
+        let received = format_size(status.bytes);
+        parts.push(match status.bytes_total {
+            Some(total) => format!("{received} of about {}", format_size(total)),
+            None => received,
+        });
+    }
+    if let Some(seconds) = status.remaining_seconds {
+        parts.push(format!("{} left", format_remaining(seconds as f64)));
+    }
+    if parts.is_empty() {
+        return "-".to_owned();
+    }
+    parts.join(", ")
+}
+
+fn write_removal_status(out: Out<'_>, removals: Vec<OperationStatus>) -> io::Result<()> {
+    if removals.is_empty() {
+        return writeln!(out, "RemovalStatus: No removals in progress.");
+    }
+    writeln!(out, "RemovalStatus: Removing {} node(s).", removals.len())?;
+    write_operations(out, removals)
 }

@@ -2,9 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::Args;
 use cql_lite::types::partition_key::split;
 use cql_lite::types::text::cast_text;
 use helenus_node::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
@@ -14,12 +16,14 @@ use helenus_workload_stats::{PartitionAccess, PartitionCounts};
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, RemoteClient};
-use crate::command::{Command, Filter, Registration, Reply, Scope, register};
-use crate::commands::all_nodes::{Gather, gather};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{
+    Out, format_size, header_row, printable, write_columns, write_unreachable,
+};
+use crate::command::{Command, Filter, Gather, Invoke, Reply, Scope};
 use crate::error::{AdminError, Result};
+use crate::peers::gather;
 use crate::selection::resolve_names;
-
-pub(super) static COMMANDS: &[Registration] = &[register::<TopPartitions>()];
 
 const DURATION_MAX: Duration = Duration::from_secs(300);
 const COUNT_MAX: usize = 256;
@@ -145,6 +149,77 @@ impl Command for TopPartitions {
             large: top_per_table(large, count, |partition| (&partition.name, partition.bytes)),
             unreachable,
         }))
+    }
+
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        let name_cells = |name: &PartitionName| {
+            let key = name.key.as_deref().map_or_else(|| "(masked)".to_owned(), printable);
+            vec![format!("{}.{}", name.keyspace, name.table), key]
+        };
+        let seconds = report.window_millis as f64 / 1000.0;
+        for (kind, partitions) in [("reads", &report.reads), ("writes", &report.writes)] {
+            writeln!(out, "Frequency of {kind} by partition, over {seconds:.1} s:")?;
+            let mut rows =
+                vec![header_row(["Table", "Partition", "Count", "+/-", "Share of table"])];
+            for hot in partitions {
+                let share = format!("{:.1}%", hot.share * 100.0);
+                let counts = vec![hot.count.to_string(), hot.error.to_string(), share];
+                rows.push([name_cells(&hot.name), counts].concat());
+            }
+            if partitions.is_empty() {
+                writeln!(out, "Nothing recorded during sampling period...")?;
+            } else {
+                write_columns(out, &rows)?;
+            }
+            writeln!(out)?;
+        }
+        writeln!(out, "Largest partitions on disk:")?;
+        let mut rows = vec![header_row(["Table", "Partition", "Size"])];
+        for large in &report.large {
+            rows.push([name_cells(&large.name), vec![format_size(large.bytes)]].concat());
+        }
+        if report.large.is_empty() {
+            writeln!(out, "No partition has 1 MiB in an SSTable.")?;
+        } else {
+            write_columns(out, &rows)?;
+        }
+        write_unreachable(out, &report.unreachable)
+    }
+}
+
+/// Show the most frequently accessed partitions and the largest ones
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Counts the client requests that the node coordinates. Without a duration, it reports \
+    the last 30 to 60 seconds at once.\n\nExamples:\n  helenus toppartitions --cluster\n  \
+    helenus toppartitions -k 3 shop orders 5000"
+)]
+pub(crate) struct TopPartitionsArgs {
+    /// A keyspace and a table (* for all), then the milliseconds to sample for; each is optional
+    #[arg(num_args = 0..=3)]
+    arguments: Vec<String>,
+    /// Number of partitions to show per table
+    #[arg(short = 'k', long = "top", default_value_t = 10)]
+    count: usize,
+    /// Merge the counts of all nodes
+    #[arg(long)]
+    cluster: bool,
+}
+
+impl Invoke for TopPartitionsArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let TopPartitionsArgs { mut arguments, count, cluster } = self;
+        let duration_millis = arguments.last().and_then(|last| last.parse().ok());
+        arguments.truncate(arguments.len() - usize::from(duration_millis.is_some()));
+        let names = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+            [] | ["*"] | ["*", "*"] => vec![],
+            [keyspace] | [keyspace, "*"] => vec![keyspace.to_owned()],
+            [keyspace, table] => vec![format!("{keyspace}.{table}")],
+            [.., duration] => {
+                return Err(format!("duration '{duration}' is not a number of milliseconds"));
+            }
+        };
+        node.execute(TopPartitions { names, count, duration_millis, cluster })
     }
 }
 

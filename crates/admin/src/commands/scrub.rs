@@ -1,8 +1,10 @@
 //! The `verify`, `scrub` and `quarantine` commands.
 
+use std::io;
 use std::sync::Arc;
 
 use helenus_data_dir::store::LocalStore;
+use clap::Args;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_recovery::corruption::{RecoveryError, Salvage};
@@ -12,13 +14,11 @@ use helenus_storage::model::Token;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register, run_blocking};
+use crate::cli::layout::Out;
+use crate::command::{Command, Reply, run_blocking};
 use crate::commands::tasks::{begin_table, spawn_task};
 use crate::error::{AdminError, Result};
 use crate::selection::{TableSelection, resolve_selection};
-
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<Verify>(), register::<Scrub>(), register::<Quarantine>()];
 
 /// The result of `scrub`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -55,19 +55,37 @@ pub(crate) fn token_pairs(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
     ranges.iter().map(|(first, last)| (first.0, last.0)).collect()
 }
 
-/// Verifies the SSTables and index files of each table in full, as a task. Returns the number of
-/// SSTables, or an error that lists the corrupt files.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Verify(pub TableSelection);
+/// Verify SSTables and index files in full and report corrupt files
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Runs in the background while the node serves requests. Memtables are not checked. \
+    Exits with 1 if corruption is found.\n\nExamples:\n  helenus verify\n  helenus \
+    verify shop orders"
+)]
+pub struct Verify {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+    /// Has no effect: all data is always read
+    #[arg(short, long)]
+    #[serde(skip)]
+    pub extended_verify: bool,
+    /// Has no effect: verification is always enabled
+    #[arg(short, long)]
+    #[serde(skip)]
+    pub force: bool,
+}
 
 impl Command for Verify {
     const NAME: &str = "verify";
     const ACCESS: Access = Access::Execute;
+    /// The number of SSTables. An error lists the corrupt files.
     type Output = usize;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
-        spawn_task(node, "verify", self.0.to_string(), |node, task| async move {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
+        spawn_task(node, "verify", self.tables.to_string(), |node, task| async move {
             verify_tables(&node, &tables, &task).await
         })
     }
@@ -110,10 +128,24 @@ async fn verify_tables(
     Err(AdminError::CorruptSsTables { corrupt, verified: sstable_count, details })
 }
 
-/// Rewrites the corrupt SSTables of each table without their unreadable blocks, as a task.
-/// Returns a [`ScrubReport`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Scrub(pub TableSelection);
+/// Rewrite corrupt SSTables without their unreadable blocks
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Verifies every SSTable, replaces each corrupt one with its readable part, and \
+    moves the original to DATA_DIR/engine/quarantine. Lost ranges are repaired from other \
+    replicas. Where there is none, the loss is accepted: rows are missing, and rows that they \
+    deleted may reappear.\n\nExamples:\n  helenus scrub\n  helenus scrub shop orders"
+)]
+pub struct Scrub {
+    /// The tables to process.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub tables: TableSelection,
+    /// Has no effect: unreadable blocks are always skipped
+    #[arg(short, long)]
+    #[serde(skip)]
+    pub skip_corrupted: bool,
+}
 
 impl Command for Scrub {
     const NAME: &str = "scrub";
@@ -121,10 +153,36 @@ impl Command for Scrub {
     type Output = ScrubReport;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let tables = resolve_selection(&node.store.metadata.schema(), &self.0)?;
-        spawn_task(node, "scrub", self.0.to_string(), |node, task| async move {
+        let tables = resolve_selection(&node.store.metadata.schema(), &self.tables)?;
+        spawn_task(node, "scrub", self.tables.to_string(), |node, task| async move {
             scrub(&node, &tables, &task).await
         })
+    }
+
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        let verified = report.sstables_verified;
+        let rewritten = report.rewritten.len();
+        writeln!(out, "Verified {verified} SSTables and rewrote {rewritten}.")?;
+        for error in report.corrupt_index_files {
+            writeln!(out, "Rebuilding an index file: {error}")?;
+        }
+        for file in report.rewritten {
+            let lost = file.rows_lost.map_or("all".to_owned(), |rows| rows.to_string());
+            writeln!(out, "{}: salvaged {} rows, lost {lost}", file.table, file.rows_salvaged)?;
+            writeln!(out, "  Original: {}", file.original)?;
+            for (first, last) in file.lost_ranges {
+                writeln!(out, "  Data was lost in tokens {first} to {last}")?;
+            }
+            if !file.repairing_ranges.is_empty() {
+                writeln!(out, "  Repairing from other replicas; see `helenus tasks`")?;
+            }
+        }
+        for (table, ranges) in report.accepted_ranges {
+            for (first, last) in ranges {
+                writeln!(out, "{table}: accepted the earlier loss in tokens {first} to {last}")?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -175,10 +233,19 @@ async fn scrub(node: &ManagedServices, tables: &[Arc<Table>], task: &Task) -> Re
     Ok(report)
 }
 
-/// Quarantines corrupt SSTables and returns their new paths.
-#[derive(Debug, Serialize, Deserialize)]
+/// Remove corrupt SSTables from service without deleting the files
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Corrupt SSTables are reported in the log and by `helenus info` and `helenus \
+    tablestats`; prefer `helenus scrub`, which keeps their readable part. The file's \
+    token range is repaired from other replicas. Where there is none, data stored only in \
+    that file is missing and rows that it deleted may reappear. The file is moved to \
+    DATA_DIR/engine/quarantine.\n\nExamples:\n  helenus quarantine \
+    helenus-data/engine/tables/00000400/c34d0bff901502800000000000000000.sst"
+)]
 pub struct Quarantine {
-    /// SSTable paths or file names.
+    /// Paths or file names of the SSTables
+    #[arg(required = true, value_name = "FILE")]
     pub files: Vec<String>,
 }
 
@@ -190,6 +257,10 @@ impl Command for Quarantine {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let files = self.files.clone();
         Ok(Reply::Done(run_blocking(node, move |store| quarantine(store, &files)).await?))
+    }
+
+    fn print(&self, out: Out<'_>, paths: Self::Output) -> io::Result<()> {
+        paths.iter().try_for_each(|path| writeln!(out, "Quarantined: {path}"))
     }
 }
 

@@ -1,7 +1,9 @@
 //! Commands that reload certificates and recover a lost password.
 
+use std::io::{self, IsTerminal};
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_auth::audit::Category;
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
@@ -10,14 +12,16 @@ use helenus_request::error::Error;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register, run_blocking};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::Out;
+use crate::command::{Command, Reply, run_blocking};
 use crate::error::{AdminError, Result};
 
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<ReloadSsl>(), register::<ResetPassword>()];
-
-/// Reloads the TLS certificate, key and CA files.
-#[derive(Debug, Serialize, Deserialize)]
+/// Reload the TLS certificate, key and CA files
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "New connections use the new files. If one is invalid, the node keeps \
+    the previous certificates. It also checks the files every tls.reload_interval.\n\n\
+    Examples:\n  helenus reloadssl")]
 pub struct ReloadSsl;
 
 impl Command for ReloadSsl {
@@ -34,7 +38,7 @@ impl Command for ReloadSsl {
 }
 
 /// A password, which `Debug` omits.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Password(pub String);
 
 impl std::fmt::Debug for Password {
@@ -43,21 +47,27 @@ impl std::fmt::Debug for Password {
     }
 }
 
-/// Lets a superuser log in with a new password, and returns its name.
-#[derive(Debug, Serialize, Deserialize)]
+/// Set a new password for a superuser whose password is lost
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Run it on the host of any running node; it does not work with --host. \
+    The password is read from a prompt, or from the first line of standard input.\n\n\
+    Examples:\n  helenus resetpassword\n  helenus resetpassword admin < password.txt")]
 pub struct ResetPassword {
-    /// The role. Defaults to `auth.superuser_name`.
+    /// The role [default: auth.superuser_name]
     pub role: Option<String>,
-    /// Creates the role or makes it a superuser, if necessary.
+    /// Create the role, or make it a superuser, if necessary
+    #[arg(long)]
     #[serde(default)]
     pub create: bool,
     /// The new password.
+    #[arg(skip)]
     pub password: Password,
 }
 
 impl Command for ResetPassword {
     const NAME: &str = "resetpassword";
     const ACCESS: Access = Access::SocketOnly;
+    /// The role's name.
     type Output = String;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
@@ -90,5 +100,33 @@ impl Command for ResetPassword {
 
     fn audit_category(&self) -> Category {
         Category::Role
+    }
+
+    fn print(&self, out: Out<'_>, role: Self::Output) -> io::Result<()> {
+        writeln!(out, "Role {role} is a superuser and can log in with the new password")
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        if node.host.is_some() {
+            return Err(
+                "resetpassword does not work with --host; run it on a node's host".to_owned()
+            );
+        }
+        let read_error = |error| format!("cannot read the password: {error}");
+        let password = if io::stdin().is_terminal() {
+            let password = rpassword::prompt_password("New password: ").map_err(read_error)?;
+            if rpassword::prompt_password("Repeat the password: ").map_err(read_error)? != password
+            {
+                return Err("the passwords differ".to_owned());
+            }
+            password
+        } else {
+            let mut line = Vec::new();
+            io::BufRead::read_until(&mut io::stdin().lock(), b'\n', &mut line)
+                .map_err(read_error)?;
+            let text = helenus_config::text::decode(&line).map_err(io::Error::other);
+            text.map_err(read_error)?.trim_end_matches(['\r', '\n']).to_owned()
+        };
+        node.execute(ResetPassword { password: Password(password), ..self })
     }
 }

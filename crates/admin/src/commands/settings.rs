@@ -1,26 +1,20 @@
 //! Commands that reload the configuration, and change log levels, timeouts and the audit log.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 
-use helenus_config::ReloadReport;
+use clap::Args;
+use helenus_config::{ChangedKey, ReloadReport};
 use helenus_node::config::{Config, LogLevels};
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, change_setting, register, run_blocking};
+use crate::cli::args::{NodeArgs, unsupported};
+use crate::cli::layout::Out;
+use crate::command::{Command, Invoke, Reply, change_setting, run_blocking};
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<ReloadConfig>(),
-    register::<GetLoggingLevels>(),
-    register::<SetLoggingLevel>(),
-    register::<GetTimeout>(),
-    register::<SetTimeout>(),
-    register::<EnableAuditLog>(),
-    register::<DisableAuditLog>(),
-];
 
 /// The name of the logger from which all modules inherit their level.
 const ROOT_LOGGER: &str = "ROOT";
@@ -53,8 +47,13 @@ const COMPONENTS: &[(&str, &[&str])] = &[
     ("streaming", &["helenus_repair", "helenus_streaming", "helenus_topology"]),
 ];
 
-/// Reads the configuration again and applies its mutable keys.
-#[derive(Debug, Serialize, Deserialize)]
+/// Read the configuration again, apply it, and list the keys that need a restart
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Like SIGHUP. The node's environment and command line still override the file. \
+    Values that admin commands have set are replaced, and TLS certificates are reloaded. An \
+    invalid configuration changes nothing, and exits with 1.\n\nExamples:\n  helenus reloadconfig"
+)]
 pub struct ReloadConfig;
 
 impl Command for ReloadConfig {
@@ -70,10 +69,23 @@ impl Command for ReloadConfig {
             run_blocking(node, move |_| services.reload_config().map_err(AdminError::Reload));
         Ok(Reply::Done(report.await?))
     }
+
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        if report.changed.is_empty() {
+            writeln!(out, "No setting has changed")?;
+        }
+        for ChangedKey { key, old, new } in report.changed {
+            writeln!(out, "Changed {key} from '{old}' to '{new}'")?;
+        }
+        for key in report.needs_restart {
+            writeln!(out, "Needs a restart: {key}")?;
+        }
+        Ok(())
+    }
 }
 
-/// Returns the level of the root logger and of each module that has its own, in upper case.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the log levels
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct GetLoggingLevels;
 
 impl Command for GetLoggingLevels {
@@ -89,14 +101,26 @@ impl Command for GetLoggingLevels {
         }
         Ok(Reply::Done(modules))
     }
+
+    fn print(&self, out: Out<'_>, levels: Self::Output) -> io::Result<()> {
+        writeln!(out, "\n{:<50}{:>10}", "Logger Name", "Log Level")?;
+        for (logger, level) in levels {
+            writeln!(out, "{logger:<50}{level:>10}")?;
+        }
+        Ok(())
+    }
 }
 
-/// Changes `log.level` until the next reload or restart.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// Set a log level until the next reload or restart
+#[derive(Clone, Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "To persist levels, configure log.level.\n\nExamples:\n  \
+    helenus setlogginglevel ROOT DEBUG\n  helenus setlogginglevel compaction DEBUG\n  \
+    helenus setlogginglevel helenus_internode TRACE\n  helenus setlogginglevel")]
 pub struct SetLoggingLevel {
-    /// `ROOT`, one of nodetool's components or a module. `None` restores all configured levels.
+    /// ROOT, a module, or one of bootstrap, compaction, cql, repair, ring and streaming
+    /// [default: restore all configured levels]
     pub logger: Option<String>,
-    /// The level. `None` restores the logger's configured level.
+    /// OFF, ERROR, WARN, INFO, DEBUG or TRACE [default: the configured level]
     pub level: Option<String>,
 }
 
@@ -105,7 +129,7 @@ impl SetLoggingLevel {
         let Some(logger) = self.logger.as_deref() else { return Ok(configured.clone()) };
         let level = self.level.as_deref().map(parse_level).transpose()?;
         let mut levels = current.clone();
-        if logger.eq_ignore_ascii_case(ROOT_LOGGER) || logger == "org.apache.cassandra" {
+        if is_root(logger) {
             levels.root = level.unwrap_or_else(|| configured.root.clone());
             return Ok(levels);
         }
@@ -117,6 +141,14 @@ impl SetLoggingLevel {
         }
         Ok(levels)
     }
+}
+
+fn is_root(logger: &str) -> bool {
+    logger.eq_ignore_ascii_case(ROOT_LOGGER) || logger == "org.apache.cassandra"
+}
+
+fn component_names() -> Vec<&'static str> {
+    COMPONENTS.iter().map(|(name, _)| *name).collect()
 }
 
 fn parse_level(text: &str) -> Result<String, String> {
@@ -134,7 +166,7 @@ fn modules_of(logger: &str) -> Result<Vec<&str>, String> {
     if LogLevels::is_module(logger) && parse_level(logger).is_err() {
         return Ok(vec![logger]);
     }
-    let components: Vec<&str> = COMPONENTS.iter().map(|(name, _)| *name).collect();
+    let components = component_names();
     Err(format!(
         "'{logger}' is not a logger of Helenus; use {ROOT_LOGGER}, a component ({}) or a module \
          such as helenus_storage, followed by the level",
@@ -160,6 +192,16 @@ impl Command for SetLoggingLevel {
         .await?;
         tracing::info!(levels = %node.settings.current().log.level, "log levels changed");
         Ok(Reply::Done(()))
+    }
+
+    #[expect(clippy::print_stderr, reason = "runs on the command line")]
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let warning = self.logger.as_deref().and_then(unknown_logger_warning);
+        node.execute(self)?;
+        if let Some(warning) = warning {
+            eprintln!("{warning}");
+        }
+        Ok(())
     }
 }
 
@@ -204,6 +246,25 @@ impl Command for GetTimeout {
     }
 }
 
+/// Show a request timeout
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  helenus gettimeout read")]
+pub(crate) struct GetTimeoutArgs {
+    /// read, range, write, counterwrite or truncate
+    #[arg(value_name = "TYPE")]
+    name: String,
+}
+
+impl Invoke for GetTimeoutArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let name = self.name;
+        let command = GetTimeout { timeout: parse_timeout_type(&name)? };
+        node.execute_and_print(command, |out, millis| {
+            writeln!(out, "Current timeout for type {name}: {millis} ms")
+        })
+    }
+}
+
 /// Sets a request timeout until the next reload or restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct SetTimeout {
@@ -233,8 +294,27 @@ impl Command for SetTimeout {
     }
 }
 
-/// Turns the audit log on until the next reload or restart.
-#[derive(Debug, Serialize, Deserialize)]
+/// Set a request timeout until the next reload or restart
+#[derive(Debug, Args)]
+#[command(after_help = "To persist it, configure the [timeouts] section.\n\nExamples:\n  \
+    helenus settimeout write 5000")]
+pub(crate) struct SetTimeoutArgs {
+    /// read, range, write, counterwrite or truncate
+    #[arg(value_name = "TYPE")]
+    name: String,
+    /// Timeout in milliseconds, from 10 to 3600000
+    #[arg(value_parser = parse_millis)]
+    millis: u64,
+}
+
+impl Invoke for SetTimeoutArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute(SetTimeout { timeout: parse_timeout_type(&self.name)?, millis: self.millis })
+    }
+}
+
+/// Turn the audit log on until the next reload or restart
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct EnableAuditLog;
 
 impl Command for EnableAuditLog {
@@ -250,8 +330,8 @@ impl Command for EnableAuditLog {
     }
 }
 
-/// Turns the audit log off until the next reload or restart.
-#[derive(Debug, Serialize, Deserialize)]
+/// Turn the audit log off until the next reload or restart
+#[derive(Debug, Args, Serialize, Deserialize)]
 pub struct DisableAuditLog;
 
 impl Command for DisableAuditLog {
@@ -267,6 +347,32 @@ impl Command for DisableAuditLog {
     }
 }
 
+/// Returns a warning if `logger` is probably misspelled. The node accepts any module name, because
+/// its dependencies log too.
+fn unknown_logger_warning(logger: &str) -> Option<String> {
+    let components = component_names();
+    let is_module = logger.starts_with("helenus") || logger.starts_with("cql_lite");
+    if is_root(logger) || is_module || components.contains(&logger) {
+        return None;
+    }
+    Some(format!(
+        "Warning: '{logger}' is not ROOT, a module of Helenus or a component ({}), so its level \
+         may have no effect",
+        components.join(", ")
+    ))
+}
+
+fn parse_millis(text: &str) -> Result<u64, &'static str> {
+    text.parse().map_err(|_| "expected milliseconds without a unit, such as 9000 for 9 seconds")
+}
+
+fn parse_timeout_type(name: &str) -> Result<TimeoutType, String> {
+    serde_json::from_value(name.into()).map_err(|_| {
+        let problem = unsupported(&format!("the timeout type '{name}'"));
+        format!("{problem}; use read, range, write, counterwrite or truncate")
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -276,5 +382,20 @@ mod tests {
         for access in [DisableAuditLog::ACCESS, ReloadConfig::ACCESS] {
             assert!(matches!(access, Access::Superuser));
         }
+    }
+
+    #[test]
+    fn only_unknown_loggers_get_a_warning() {
+        for logger in ["root", "org.apache.cassandra", "compaction", "helenus_node", "cql_lite"] {
+            assert_eq!(unknown_logger_warning(logger), None, "{logger}");
+        }
+        let warning = unknown_logger_warning("compacton");
+        assert!(warning.is_some_and(|warning| warning.contains("bootstrap, compaction")));
+    }
+
+    #[test]
+    fn a_timeout_with_a_unit_is_rejected_with_the_expected_unit() {
+        assert_eq!(parse_millis("9000"), Ok(9000));
+        assert!(parse_millis("9s").is_err_and(|error| error.contains("milliseconds")));
     }
 }

@@ -1,19 +1,20 @@
 //! Commands that take, list and delete snapshots.
 
+use std::io;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_data_dir::snapshots::ListedSnapshot;
 use helenus_data_dir::store::LocalStore;
 use helenus_node::managed::ManagedServices;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register, run_blocking};
+use crate::cli::args::{NodeArgs, unsupported};
+use crate::cli::layout::{Out, format_size, header_row, write_columns};
+use crate::command::{Command, Invoke, Reply, run_blocking};
 use crate::error::Result;
 use crate::selection::resolve_names;
-
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<Snapshot>(), register::<ListSnapshots>(), register::<ClearSnapshot>()];
 
 /// Takes a snapshot and returns its tag.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,6 +37,41 @@ impl Command for Snapshot {
             node.maintenance.check_running()?;
         }
         Ok(Reply::Done(tag))
+    }
+}
+
+/// Take a snapshot of keyspaces or tables using hard links
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The snapshot is point-in-time consistent across its tables. It is stored in \
+    DATA_DIR/snapshots/TAG; use `helenus restore` to restore it.\n\nExamples:\n  helenus \
+    snapshot -t before-upgrade\n  helenus snapshot -t orders -kt shop.orders,shop.customers"
+)]
+pub(crate) struct SnapshotArgs {
+    /// Snapshot name [default: the current time in milliseconds]
+    #[arg(short, long, value_name = "TAG")]
+    tag: Option<String>,
+    /// Table to snapshot; requires exactly one keyspace (also -cf)
+    #[arg(long, visible_alias = "column-family", conflicts_with = "kt_list")]
+    table: Option<String>,
+    /// Comma-separated tables to snapshot (also -kt, -kc)
+    #[arg(long, alias = "kc.list", value_name = "KEYSPACE.TABLE", value_delimiter = ',')]
+    kt_list: Vec<String>,
+    /// Keyspaces [default: all]
+    #[arg(conflicts_with = "kt_list")]
+    keyspaces: Vec<String>,
+}
+
+impl Invoke for SnapshotArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let requested = [self.keyspaces, self.kt_list].concat();
+        let names = match (self.table, requested.as_slice()) {
+            (None, _) => requested.clone(),
+            (Some(table), [keyspace]) => vec![format!("{keyspace}.{table}")],
+            (Some(_), _) => return Err("--table requires exactly one keyspace".to_owned()),
+        };
+        let command = Snapshot { tag: self.tag, names };
+        node.execute_and_print(command, |out, tag: String| write_snapshot(out, &requested, &tag))
     }
 }
 
@@ -71,9 +107,20 @@ async fn try_snapshot(node: &ManagedServices, tag: &str, names: Vec<String>) -> 
     Ok(created)
 }
 
-/// Returns a list of [`ListedSnapshot`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ListSnapshots;
+/// List snapshots and their disk usage
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "True size is the space that clearing the snapshot would free.\n\n\
+                        Examples:\n  helenus listsnapshots")]
+pub struct ListSnapshots {
+    /// Has no effect: snapshots have no TTL (also -nt)
+    #[arg(long)]
+    #[serde(skip)]
+    no_ttl: bool,
+    /// Has no effect: there are no ephemeral snapshots
+    #[arg(short, long)]
+    #[serde(skip)]
+    ephemeral: bool,
+}
 
 impl Command for ListSnapshots {
     const NAME: &str = "listsnapshots";
@@ -83,18 +130,60 @@ impl Command for ListSnapshots {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(run_blocking(node, |store| Ok(store.snapshots.list()?)).await?))
     }
+
+    fn print(&self, out: Out<'_>, snapshots: Self::Output) -> io::Result<()> {
+        writeln!(out, "Snapshot Details: ")?;
+        if snapshots.is_empty() {
+            return writeln!(out, "There are no snapshots");
+        }
+        let header = [
+            "Snapshot name",
+            "Keyspace name",
+            "Column family name",
+            "True size",
+            "Size on disk",
+            "Creation time",
+            "Expiration time",
+        ];
+        let mut rows = vec![header_row(header)];
+        for snapshot in &snapshots {
+            rows.push(vec![
+                snapshot.snapshot_name.clone(),
+                snapshot.keyspace_name.clone(),
+                snapshot.column_family_name.clone(),
+                format_size(snapshot.true_size),
+                format_size(snapshot.size_on_disk),
+                snapshot.creation_time.clone(),
+            ]);
+        }
+        write_columns(out, &rows)?;
+        let total: u64 = snapshots.iter().map(|snapshot| snapshot.true_size).sum();
+        writeln!(out, "\nTotal TrueDiskSpaceUsed: {}\n", format_size(total))
+    }
 }
 
-/// Deletes snapshots and returns their tags.
-#[derive(Debug, Serialize, Deserialize)]
+/// Remove one snapshot or all snapshots
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus clearsnapshot -t before-upgrade\n  \
+                        helenus clearsnapshot --all")]
 pub struct ClearSnapshot {
-    /// The snapshot to delete, or `None` for all.
+    /// Name of the snapshot to remove
+    #[arg(short, long, value_name = "TAG", required_unless_present = "all")]
     pub tag: Option<String>,
+    /// Remove all snapshots
+    #[arg(long, conflicts_with = "tag")]
+    #[serde(skip)]
+    pub all: bool,
+    #[expect(missing_docs, reason = "a doc comment would become help")]
+    #[arg(hide = true)]
+    #[serde(skip)]
+    pub keyspaces: Vec<String>,
 }
 
 impl Command for ClearSnapshot {
     const NAME: &str = "clearsnapshot";
     const ACCESS: Access = Access::Execute;
+    /// The tags of the deleted snapshots.
     type Output = Vec<String>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
@@ -102,4 +191,28 @@ impl Command for ClearSnapshot {
         let clear = move |store: &LocalStore| Ok(store.snapshots.clear(tag.as_deref())?);
         Ok(Reply::Done(run_blocking(node, clear).await?))
     }
+
+    fn print(&self, out: Out<'_>, _: Self::Output) -> io::Result<()> {
+        let snapshots = self
+            .tag
+            .as_ref()
+            .map_or("[all snapshots]".to_owned(), |tag| format!("snapshot name [{tag}]"));
+        writeln!(out, "Requested clearing snapshot(s) for [all keyspaces] with {snapshots}")
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        if !self.keyspaces.is_empty() {
+            return Err(unsupported("clearing part of a snapshot"));
+        }
+        node.execute(self)
+    }
+}
+
+fn write_snapshot(out: Out<'_>, names: &[String], tag: &str) -> io::Result<()> {
+    let names = if names.is_empty() { "all keyspaces".to_owned() } else { names.join(", ") };
+    writeln!(
+        out,
+        "Requested creating snapshot(s) for [{names}] with snapshot name [{tag}] and options \
+         {{skipFlush=false}}\nSnapshot directory: {tag}"
+    )
 }

@@ -3,28 +3,26 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
+use clap::{Args, ValueEnum};
 use cql_lite::types::text::parse_uuid;
 use helenus_frontend::reports::{StatementSummary, statement_summaries};
 use helenus_node::managed::ManagedServices;
+use helenus_platform::runtime::Runtime;
 use helenus_query::owns_trace;
 use helenus_request::error::Error;
 use helenus_telemetry::SpanData;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, RemoteClient};
-use crate::command::{Command, Filter, Registration, Reply, Scope, change_setting, register};
-use crate::commands::all_nodes::{Gather, gather, node_name};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::{Out, header_row, printable, write_columns, write_unreachable};
+use crate::command::{Command, Filter, Gather, Invoke, Reply, Scope, change_setting};
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<StatementStats>(),
-    register::<TraceStatement>(),
-    register::<Trace>(),
-    register::<GetTraceProbability>(),
-    register::<SetTraceProbability>(),
-];
+use crate::peers::{gather, node_name};
 
 /// Maximum number of statements that a node reports to the admin API.
 const STATEMENTS_MAX: usize = 1000;
@@ -130,6 +128,41 @@ impl Command for StatementStats {
     }
 }
 
+/// Show the calls, latency, rows and tombstones of each statement
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Totals count from the start of the coordinator. Literals are removed.\n\nExamples:\n  \
+    helenus statementstats --cluster\n  helenus statementstats --sort tombstones --top 5"
+)]
+pub(crate) struct StatementStatsArgs {
+    /// Merge the statistics of all nodes
+    #[arg(long)]
+    cluster: bool,
+    /// Order of the statements, descending
+    #[arg(short, long, value_enum, default_value = "time")]
+    sort: StatementOrder,
+    /// Number of statements to show
+    #[arg(short, long, default_value_t = 20)]
+    top: usize,
+}
+
+impl Invoke for StatementStatsArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let mut report: StatementReport = node.request(StatementStats { cluster: self.cluster })?;
+        let weight = |statement: &StatementSummary| match self.sort {
+            StatementOrder::Time => statement.total_micros as f64,
+            StatementOrder::Calls => statement.calls as f64,
+            StatementOrder::Errors => statement.errors as f64,
+            StatementOrder::P99 => statement.p99_micros as f64,
+            StatementOrder::Rows => statement.rows_read as f64 / statement.calls as f64,
+            StatementOrder::Tombstones => statement.tombstones as f64 / statement.calls as f64,
+        };
+        report.statements.sort_by(|a, b| weight(b).total_cmp(&weight(a)));
+        report.statements.truncate(self.top);
+        node.print(report, write_statementstats)
+    }
+}
+
 impl Gather for StatementStats {
     type Part = Vec<StatementSummary>;
 
@@ -182,11 +215,12 @@ fn request_trace(node: &ManagedServices, id: &str) -> bool {
     true
 }
 
-/// Returns a [`TraceReport`] with the spans of all members. A client needs no permission
-/// for a trace that it started.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the spans of a trace, or trace the next execution of a statement
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus trace 5f0c2b1e9a7d3c44\n  \
+    helenus trace 0b7e5a10-e2f1-11f1-8000-00009c41d2aa")]
 pub struct Trace {
-    /// The tracing session id, a UUID.
+    /// A statement id from `helenus statementstats`, or a tracing session id
     pub id: String,
 }
 
@@ -212,11 +246,53 @@ impl Command for Trace {
         }
     }
 
+    /// A client needs no permission for a trace that it started.
     fn authorize(&self, _: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
         if self.is_owned_by(client) {
             return Ok(());
         }
         client.require(Self::ACCESS)
+    }
+
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        let Some(root) = report.root() else { return Ok(()) };
+        if let Some(statement) = root.attributes.get("db.query.text") {
+            writeln!(out, "{}\n", printable(statement))?;
+        }
+        let mut rows = vec![header_row(["Node", "Start (ms)", "Time (ms)", "Timeline", "Span"])];
+        let mut stack = vec![(root, 0)];
+        // The limit guards against a cycle of parents.
+        for _ in 0..report.spans.len() {
+            let Some((span, depth)) = stack.pop() else { break };
+            let start = span.start_micros.saturating_sub(root.start_micros);
+            let indent = "  ".repeat(depth);
+            let error =
+                span.error.as_ref().map_or_else(String::new, |error| format!(" FAILED: {error}"));
+            rows.push(vec![
+                span.node.clone(),
+                millis(start),
+                millis(span.duration_micros),
+                timeline(root, start, span),
+                printable(&format!("{indent}{}{error}", span.name)),
+            ]);
+            for event in &span.events {
+                let at = millis(event.at_micros.saturating_sub(root.start_micros));
+                let activity = format!("{indent}- {}", printable(&event.activity));
+                rows.push(vec![String::new(), at, String::new(), String::new(), activity]);
+            }
+            let children =
+                report.spans.iter().filter(|child| child.parent.as_ref() == Some(&span.id));
+            stack.extend(children.rev().map(|child| (child, depth + 1)));
+        }
+        write_columns(out, &rows)?;
+        write_unreachable(out, &report.unreachable)
+    }
+
+    /// Prints the trace with this id, or waits for a new trace of the statement with this id.
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let is_statement_id = self.id.len() == 16;
+        let id = if is_statement_id { await_trace(node, &self.id)? } else { self.id };
+        node.execute(Trace { id })
     }
 }
 
@@ -267,8 +343,9 @@ impl Trace {
     }
 }
 
-/// Returns the fraction of requests that are traced.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the fraction of requests that are traced
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus gettraceprobability")]
 pub struct GetTraceProbability;
 
 impl Command for GetTraceProbability {
@@ -279,12 +356,17 @@ impl Command for GetTraceProbability {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(node.requests.tracer.probability()))
     }
+
+    fn print(&self, out: Out<'_>, probability: Self::Output) -> io::Result<()> {
+        writeln!(out, "Current trace probability: {probability:?}")
+    }
 }
 
-/// Sets the fraction of requests that are traced until the next reload or restart.
-#[derive(Debug, Serialize, Deserialize)]
+/// Set the fraction of requests that are traced until the next reload or restart
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus settraceprobability 0.01")]
 pub struct SetTraceProbability {
-    /// A number from 0 to 1.
+    /// From 0 (no request) to 1 (all requests)
     pub probability: f64,
 }
 
@@ -303,4 +385,91 @@ impl Command for SetTraceProbability {
         tracing::info!(probability, "trace probability changed");
         Ok(Reply::Done(()))
     }
+}
+
+const TRACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum StatementOrder {
+    /// Total time
+    Time,
+    /// Number of calls
+    Calls,
+    /// Number of errors
+    Errors,
+    /// 99th percentile of the latency
+    P99,
+    /// Rows read per call
+    Rows,
+    /// Tombstones per call
+    Tombstones,
+}
+
+#[expect(clippy::print_stderr, reason = "runs on the command line")]
+fn await_trace(node: &NodeArgs, id: &str) -> Result<String, String> {
+    let latest_trace = || {
+        let report: StatementReport = node.request(StatementStats { cluster: true })?;
+        let statement = report.statements.into_iter().find(|statement| statement.id == id);
+        let unknown =
+            || format!("unknown statement {id}; `helenus statementstats --cluster` lists the ids");
+        statement.map(|statement| statement.trace_id).ok_or_else(unknown)
+    };
+    let previous = latest_trace()?;
+    node.request(TraceStatement { id: id.to_owned() })?;
+    eprintln!("Waiting for the next execution of the statement; press Ctrl-C to stop.");
+    loop {
+        let runtime = &node.client()?.runtime;
+        runtime.block_on(async { runtime.sleep(TRACE_POLL_INTERVAL).await });
+        if let Some(trace) = latest_trace()?.filter(|trace| previous.as_ref() != Some(trace)) {
+            return Ok(trace);
+        }
+    }
+}
+
+/// Width of the timeline of a trace, in characters.
+const TIMELINE_WIDTH: u64 = 30;
+
+fn millis(micros: u64) -> String {
+    format!("{:.3}", micros as f64 / 1000.0)
+}
+
+fn write_statementstats(out: Out<'_>, report: StatementReport) -> io::Result<()> {
+    let mut rows = vec![header_row([
+        "ID",
+        "Calls",
+        "Errors",
+        "Total (s)",
+        "p50 (ms)",
+        "p99 (ms)",
+        "Read/call",
+        "Returned/call",
+        "Tombstones/call",
+        "Keyspace",
+        "Statement",
+    ])];
+    for statement in &report.statements {
+        let per_call = |total: u64| format!("{:.1}", total as f64 / statement.calls as f64);
+        rows.push(vec![
+            statement.id.clone(),
+            statement.calls.to_string(),
+            statement.errors.to_string(),
+            format!("{:.3}", statement.total_micros as f64 / 1e6),
+            millis(statement.p50_micros),
+            millis(statement.p99_micros),
+            per_call(statement.rows_read),
+            per_call(statement.rows_returned),
+            per_call(statement.tombstones),
+            statement.keyspace.clone(),
+            printable(&statement.statement),
+        ]);
+    }
+    write_columns(out, &rows)?;
+    write_unreachable(out, &report.unreachable)
+}
+
+fn timeline(root: &TraceSpan, start: u64, span: &TraceSpan) -> String {
+    let column = |micros: u64| micros.saturating_mul(TIMELINE_WIDTH) / root.duration_micros.max(1);
+    let first = column(start).min(TIMELINE_WIDTH - 1);
+    let width = column(span.duration_micros).clamp(1, TIMELINE_WIDTH - first);
+    " ".repeat(first as usize) + &"#".repeat(width as usize)
 }

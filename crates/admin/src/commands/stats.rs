@@ -1,7 +1,11 @@
 //! Node and table statistics, named as in nodetool.
 
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::io;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_cluster::members::MemberState;
 use helenus_data_dir::store::LocalStore;
 use helenus_node::ResourceUsage;
@@ -13,11 +17,11 @@ use helenus_storage::model::LogPosition;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register, run_blocking};
+use crate::cli::args::{NodeArgs, only_value, unsupported};
+use crate::cli::layout::{Out, SizeFormat, format_size, write_json};
+use crate::command::{Command, Invoke, Reply, run_blocking};
 use crate::error::Result;
 use crate::selection::resolve_names;
-
-pub(super) static COMMANDS: &[Registration] = &[register::<Info>(), register::<TableStats>()];
 
 /// Node information (`nodetool info`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -156,9 +160,15 @@ fn corrupt_sstables(store: &LocalStore) -> Vec<CorruptSsTable> {
     corruptions.collect()
 }
 
-/// Returns [`crate::NodeInfo`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Info;
+/// Show node information (uptime, load, memory usage, ...)
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus info\n  helenus info --tokens")]
+pub struct Info {
+    /// List all tokens
+    #[arg(short = 'T', long)]
+    #[serde(skip)]
+    tokens: bool,
+}
 
 impl Command for Info {
     const NAME: &str = "info";
@@ -167,6 +177,75 @@ impl Command for Info {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(info(node)))
+    }
+
+    fn print(&self, out: Out<'_>, info: Self::Output) -> io::Result<()> {
+        let mut line = |name: &str, value: &dyn Display| writeln!(out, "{name:<23}: {value}");
+        line("ID", &info.id)?;
+        line("Gossip active", &info.gossip_active)?;
+        line("Native Transport active", &info.native_transport_active)?;
+        line("Load", &format_size(info.load))?;
+        line("Generation No", &info.generation_no)?;
+        line("Uptime (seconds)", &info.uptime_seconds)?;
+        line("Data Center", &info.data_center)?;
+        line("Rack", &info.rack)?;
+        line("Cluster", &format_args!("{} ({})", info.cluster_name, info.cluster_id))?;
+        line("Version", &format_args!("{} (Cassandra {})", info.version, info.release_version))?;
+        line("Address", &info.address)?;
+        line("State", &info.state)?;
+        line("Native Address", &info.native_address)?;
+        line("Members up", &format_args!("{} of {}", info.members_up, info.members))?;
+        let metadata = format_args!("version {}, {}", info.metadata_epoch, info.metadata_role);
+        line("Metadata", &metadata)?;
+        let memory = format_args!(
+            "{} / {}",
+            format_size(info.memtable_bytes),
+            format_size(info.memtable_bytes_max)
+        );
+        line("Memtables", &memory)?;
+        let cache = format_args!(
+            "{} / {}",
+            format_size(info.block_cache_bytes),
+            format_size(info.block_cache_bytes_max)
+        );
+        line("Block Cache", &cache)?;
+        line("Commit Log", &info.commit_log_mode)?;
+        line("Pending Compactions", &info.pending_compactions)?;
+        line("Data Directory", &info.data_dir)?;
+        if let Some(failure) = &info.failure {
+            line("Write rejection reason", failure)?;
+        }
+        if let Some(reason) = &info.disk_full {
+            line("Disk full", reason)?;
+        }
+        for file in &info.corrupt_sstables {
+            line("Corrupt SSTable", &describe_corrupt_sstable(file))?;
+        }
+        if self.tokens || info.tokens.len() == 1 {
+            return info.tokens.iter().try_for_each(|token| line("Token", token));
+        }
+        let count = info.tokens.len();
+        line("Token", &format_args!("(invoke with -T/--tokens to see all {count} tokens)"))
+    }
+}
+
+/// Show whether the node accepts client connections
+#[derive(Debug, Args)]
+pub(crate) struct StatusBinaryArgs;
+
+impl Invoke for StatusBinaryArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        print_running(node, |info| info.native_transport_active)
+    }
+}
+
+/// Show whether gossip is running
+#[derive(Debug, Args)]
+pub(crate) struct StatusGossipArgs;
+
+impl Invoke for StatusGossipArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        print_running(node, |info| info.gossip_active)
     }
 }
 
@@ -244,6 +323,54 @@ impl Command for TableStats {
     }
 }
 
+/// Show table statistics
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  helenus tablestats shop\n  \
+                        helenus tablestats shop.orders --json")]
+pub(crate) struct TableStatsArgs {
+    /// Keyspaces, or tables as KEYSPACE.TABLE [default: all]
+    names: Vec<String>,
+    /// Show all tables except the named ones
+    #[arg(short)]
+    ignore: bool,
+    #[command(flatten)]
+    sizes: SizeFormat,
+    /// Print nodetool's JSON layout
+    #[arg(short = 'F', long, value_name = "json", value_parser = only_value("json"))]
+    format: Option<String>,
+    /// Sort in descending order by a statistic, such as space_used_live or read_latency
+    #[arg(short, long, value_name = "KEY", value_parser = parse_sort_key)]
+    sort: Option<SortKey>,
+    /// Show only the first K tables of the sort order
+    #[arg(short, long, value_name = "K", requires = "sort")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    top: Option<u16>,
+}
+
+impl Invoke for TableStatsArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let (names, ignored) =
+            if self.ignore { (vec![], self.names) } else { (self.names, vec![]) };
+        let mut tables: Vec<TableStatsReport> = node.request(TableStats { names })?;
+        let full_name = |stats: &TableStatsReport| format!("{}.{}", stats.keyspace, stats.table);
+        tables.retain(|stats| {
+            !ignored.contains(&stats.keyspace) && !ignored.contains(&full_name(stats))
+        });
+        if let Some(key) = self.sort {
+            // Descending, as in nodetool.
+            tables.sort_by(|a, b| {
+                key(b).total_cmp(&key(a)).then_with(|| full_name(b).cmp(&full_name(a)))
+            });
+            tables.truncate(self.top.map_or(usize::MAX, usize::from));
+        }
+        node.print(tables, |out, tables| match (self.format, self.sort) {
+            (Some(_), _) => write_tablestats_json(out, &tables),
+            (None, Some(_)) => write_tablestats_sorted(out, &tables, self.sizes),
+            (None, None) => write_tablestats(out, &tables, self.sizes),
+        })
+    }
+}
+
 /// Returns the statistics of `tables`. Blocks on disk I/O to read the snapshot manifests.
 fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableStatsReport>> {
     let engine = &store.engine;
@@ -293,4 +420,172 @@ fn table_stats(store: &LocalStore, tables: &[Arc<Table>]) -> Result<Vec<TableSta
         })
     });
     Ok(reports.collect())
+}
+
+fn print_running(node: &NodeArgs, is_running: fn(&NodeInfo) -> bool) -> Result<(), String> {
+    node.print(is_running(&node.request(Info::default())?), |out, is_running| {
+        writeln!(out, "{}", if is_running { "running" } else { "not running" })
+    })
+}
+
+fn describe_corrupt_sstable(file: &CorruptSsTable) -> String {
+    let CorruptSsTable { keyspace, table, file, unreadable, reason } = file;
+    let extent = if *unreadable { "unreadable" } else { "partially readable" };
+    format!("{file} of {keyspace}.{table} ({extent}): {reason}")
+}
+
+/// Extracts the statistic by which `tablestats` sorts. Ties are sorted by name.
+type SortKey = fn(&TableStatsReport) -> f64;
+
+fn parse_sort_key(key: &str) -> Result<SortKey, String> {
+    Ok(match key {
+        "bloom_filter_off_heap_memory_used" => |t| t.bloom_filter_off_heap_memory_used as f64,
+        "compacted_partition_maximum_bytes" => |t| t.compacted_partition_maximum_bytes as f64,
+        "compacted_partition_mean_bytes" => |t| t.compacted_partition_mean_bytes as f64,
+        "compacted_partition_minimum_bytes" => |t| t.compacted_partition_minimum_bytes as f64,
+        "full_name" => |_| 0.0,
+        "index_summary_off_heap_memory_used" => |t| t.index_summary_off_heap_memory_used as f64,
+        "local_read_count" | "reads" => |t| t.local_read_count as f64,
+        "local_read_latency_ms" | "read_latency" => |t| t.local_read_latency_ms.unwrap_or(0.0),
+        "local_write_count" | "writes" => |t| t.local_write_count as f64,
+        "local_write_latency_ms" | "write_latency" => |t| t.local_write_latency_ms.unwrap_or(0.0),
+        "memtable_data_size" => |t| t.memtable_data_size as f64,
+        "number_of_partitions_estimate" => |t| t.number_of_partitions_estimate as f64,
+        "pending_flushes" => |t| t.pending_flushes as f64,
+        "space_used_by_snapshots_total" => |t| t.space_used_by_snapshots_total as f64,
+        "space_used_live" => |t| t.space_used_live as f64,
+        "sstable_count" => |t| t.sstable_count as f64,
+        _ => return Err(unsupported(&format!("sorting by {key}"))),
+    })
+}
+
+const SEPARATOR: &str = "----------------";
+
+/// A keyspace's totals and tables, named as in nodetool's JSON.
+#[derive(Default, Serialize)]
+struct KeyspaceStats<'a> {
+    read_count: u64,
+    read_latency_ms: Option<f64>,
+    write_count: u64,
+    write_latency_ms: Option<f64>,
+    pending_flushes: u64,
+    tables: BTreeMap<&'a str, &'a TableStatsReport>,
+}
+
+fn group_by_keyspace(tables: &[TableStatsReport]) -> BTreeMap<&str, KeyspaceStats<'_>> {
+    let mut keyspaces = BTreeMap::<_, KeyspaceStats<'_>>::new();
+    for stats in tables {
+        let keyspace = keyspaces.entry(stats.keyspace.as_str()).or_default();
+        keyspace.read_count += stats.local_read_count;
+        keyspace.write_count += stats.local_write_count;
+        keyspace.pending_flushes += stats.pending_flushes;
+        keyspace.tables.insert(&stats.table, stats);
+    }
+    for keyspace in keyspaces.values_mut() {
+        let tables = || keyspace.tables.values();
+        keyspace.read_latency_ms =
+            weighted_mean(tables().map(|t| (t.local_read_count, t.local_read_latency_ms)));
+        keyspace.write_latency_ms =
+            weighted_mean(tables().map(|t| (t.local_write_count, t.local_write_latency_ms)));
+    }
+    keyspaces
+}
+
+fn write_tablestats(
+    out: Out<'_>,
+    tables: &[TableStatsReport],
+    sizes: SizeFormat,
+) -> io::Result<()> {
+    writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
+    for (name, keyspace) in group_by_keyspace(tables) {
+        writeln!(out, "Keyspace: {name}\n\tRead Count: {}", keyspace.read_count)?;
+        writeln!(out, "\tRead Latency: {}", format_latency(keyspace.read_latency_ms))?;
+        writeln!(out, "\tWrite Count: {}", keyspace.write_count)?;
+        writeln!(out, "\tWrite Latency: {}", format_latency(keyspace.write_latency_ms))?;
+        writeln!(out, "\tPending Flushes: {}", keyspace.pending_flushes)?;
+        for (name, stats) in keyspace.tables {
+            write_table(out, "\t\t", name, stats, sizes)?;
+        }
+        writeln!(out, "{SEPARATOR}")?;
+    }
+    Ok(())
+}
+
+/// Lists `tables` in the given order, without keyspace totals.
+fn write_tablestats_sorted(
+    out: Out<'_>,
+    tables: &[TableStatsReport],
+    sizes: SizeFormat,
+) -> io::Result<()> {
+    writeln!(out, "Total number of tables: {}\n{SEPARATOR}", tables.len())?;
+    for stats in tables {
+        write_table(out, "\t", &format!("{}.{}", stats.keyspace, stats.table), stats, sizes)?;
+    }
+    writeln!(out, "{SEPARATOR}")
+}
+
+fn write_tablestats_json(out: Out<'_>, tables: &[TableStatsReport]) -> io::Result<()> {
+    let mut report = serde_json::to_value(group_by_keyspace(tables))?;
+    report["total_number_of_tables"] = tables.len().into();
+    write_json(out, &report)
+}
+
+fn write_table(
+    out: Out<'_>,
+    indent: &str,
+    name: &str,
+    stats: &TableStatsReport,
+    sizes: SizeFormat,
+) -> io::Result<()> {
+    let mut line = |name: &str, value: &dyn Display| writeln!(out, "{indent}{name}: {value}");
+    line("Table", &name)?;
+    line("SSTable count", &stats.sstable_count)?;
+    line("Space used (live)", &sizes.number(stats.space_used_live))?;
+    line("Space used by indexes", &sizes.number(stats.space_used_by_indexes))?;
+    line("Space used by snapshots (total)", &sizes.number(stats.space_used_by_snapshots_total))?;
+    line("Number of partitions (estimate)", &stats.number_of_partitions_estimate)?;
+    line("Number of rows (estimate)", &stats.number_of_rows_estimate)?;
+    line("Number of tombstones (estimate)", &stats.number_of_tombstones_estimate)?;
+    line("Memtable data size", &sizes.number(stats.memtable_data_size))?;
+    line("Memtable count", &stats.memtable_count)?;
+    line("Local read count", &stats.local_read_count)?;
+    line("Local read latency", &format_latency(stats.local_read_latency_ms))?;
+    line("Local write count", &stats.local_write_count)?;
+    line("Local write latency", &format_latency(stats.local_write_latency_ms))?;
+    line("Pending flushes", &stats.pending_flushes)?;
+    line("Pending compactions", &stats.pending_compactions)?;
+    let ratio = format!("{:.5}", stats.droppable_tombstone_ratio);
+    line("Droppable tombstone ratio", &ratio)?;
+    line(
+        "Bloom filter off heap memory used",
+        &sizes.number(stats.bloom_filter_off_heap_memory_used),
+    )?;
+    line(
+        "Index summary off heap memory used",
+        &sizes.number(stats.index_summary_off_heap_memory_used),
+    )?;
+    line("Compacted partition minimum bytes", &stats.compacted_partition_minimum_bytes)?;
+    line("Compacted partition maximum bytes", &stats.compacted_partition_maximum_bytes)?;
+    line("Compacted partition mean bytes", &stats.compacted_partition_mean_bytes)?;
+    line("Tombstones awaiting repair (estimate)", &stats.tombstones_awaiting_repair)?;
+    for (first, last) in &stats.incomplete_ranges {
+        line("Incomplete token range", &format!("{first} to {last}"))?;
+    }
+    for file in &stats.corrupt_sstables {
+        line("Corrupt SSTable", &describe_corrupt_sstable(file))?;
+    }
+    writeln!(out)
+}
+
+/// Returns the mean latency across tables, weighted by operation count.
+fn weighted_mean(tables: impl Iterator<Item = (u64, Option<f64>)>) -> Option<f64> {
+    let samples = tables.filter_map(|(count, latency)| Some((count as f64, latency?)));
+    let (total_count, sum) =
+        samples.fold((0.0, 0.0), |(total_count, sum), (n, ms)| (total_count + n, sum + n * ms));
+    (total_count > 0.0).then(|| sum / total_count)
+}
+
+/// Formats a latency. An unknown value prints as `NaN ms`, as in nodetool.
+fn format_latency(latency: Option<f64>) -> String {
+    latency.map_or_else(|| "NaN ms".to_owned(), |latency| format!("{latency:.3} ms"))
 }

@@ -1,20 +1,24 @@
 //! Admin commands that run as tasks, and the commands that observe them.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_jobs::task::{Task, TaskId, TaskStatus};
+use clap::Args;
+use helenus_jobs::task::{Task, TaskId, TaskState, TaskStatus};
 use helenus_node::managed::ManagedServices;
 use helenus_request::error::Error;
 use helenus_schema::Table;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::access::{Access, RemoteClient};
-use crate::command::{Command, EncodedOutput, Filter, Registration, Reply, Scope, register};
+use crate::cli::args::{NodeArgs, follow};
+use crate::cli::layout::{Out, header_row, write_columns, write_json};
+use crate::cli::progress::{details, elapsed};
+use crate::command::{Command, EncodedOutput, Filter, Reply, Scope};
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<ListTasks>(), register::<WaitTask>(), register::<CancelTask>()];
+use crate::protocol::{WAIT_TASK, WaitTask};
 
 /// Each task that a command starts occupies a thread.
 const RUNNING_TASKS_MAX: usize = 64;
@@ -73,9 +77,19 @@ pub(crate) fn begin_table(task: &Task, table: &Table) -> Result<()> {
     if task.is_cancelled() { Err(AdminError::TablesSkipped) } else { Ok(()) }
 }
 
-/// Returns the status of each running or recent task.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct ListTasks;
+/// List, follow or cancel long-running operations
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Long-running commands run as tasks on the node, and continue if the command is \
+    interrupted. A restart ends all tasks and resets their ids.\n\nExamples:\n  helenus \
+    tasks\n  helenus tasks wait 3\n  helenus tasks cancel 3",
+    mut_args = |argument| argument.global(true)
+)]
+pub struct ListTasks {
+    #[command(subcommand)]
+    #[serde(skip)]
+    action: Option<TaskAction>,
+}
 
 impl Command for ListTasks {
     const NAME: &str = "listtasks";
@@ -89,19 +103,42 @@ impl Command for ListTasks {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(node.task_registry.list()))
     }
-}
 
-/// Returns a task's status as soon as it has finished, or after a timeout.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct WaitTask {
-    /// The task.
-    pub id: TaskId,
-    /// The maximum time to wait. The node waits for at most ten seconds.
-    pub timeout_millis: u64,
+    fn print(&self, out: Out<'_>, tasks: Self::Output) -> io::Result<()> {
+        if tasks.is_empty() {
+            return writeln!(out, "There are no tasks");
+        }
+        let mut rows =
+            vec![header_row(["ID", "Kind", "Description", "State", "Elapsed", "Progress"])];
+        for task in &tasks {
+            rows.push(vec![
+                task.id.to_string(),
+                task.kind.clone(),
+                task.description.clone(),
+                task.state.to_string(),
+                elapsed(task),
+                details(task).join(", "),
+            ]);
+        }
+        write_columns(out, &rows)
+    }
+
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        match self.action {
+            None => node.execute(self),
+            Some(TaskAction::Wait { id }) => {
+                node.print(follow(node, TaskId(id))?, |out, result| match result {
+                    Value::Null => Ok(()),
+                    result => write_json(out, &result),
+                })
+            }
+            Some(TaskAction::Cancel { id }) => node.execute(CancelTask { id: TaskId(id) }),
+        }
+    }
 }
 
 impl Command for WaitTask {
-    const NAME: &str = "waittask";
+    const NAME: &str = WAIT_TASK;
     const ACCESS: Access = Access::Read;
     const SCOPE: Scope<Self> = Scope::Direct;
     const IS_POLLED: bool = true;
@@ -139,6 +176,16 @@ impl Command for CancelTask {
         client.require(Self::ACCESS)?;
         authorize_task(node, client, self.id)
     }
+
+    fn print(&self, out: Out<'_>, task: Self::Output) -> io::Result<()> {
+        let TaskStatus { id, kind, state, .. } = task;
+        match state {
+            TaskState::Completed | TaskState::Failed => {
+                writeln!(out, "Task {id} ({kind}) has already {state}")
+            }
+            _ => writeln!(out, "Requested cancellation of task {id} ({kind})"),
+        }
+    }
 }
 
 /// Returns whether only a superuser may see or cancel a task of this kind.
@@ -159,4 +206,18 @@ fn authorize_task(
         client.require(Access::Superuser)?;
     }
     Ok(())
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum TaskAction {
+    /// Follow a task until it finishes and print its result; exit with 1 unless it completes
+    Wait {
+        /// Task id, as shown by `helenus tasks`
+        id: u64,
+    },
+    /// Request cancellation of a task
+    Cancel {
+        /// Task id, as shown by `helenus tasks`
+        id: u64,
+    },
 }

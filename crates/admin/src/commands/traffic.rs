@@ -2,9 +2,11 @@
 //! `proxyhistograms`, and the streaming rate limit.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::Args;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::PaxosMetrics;
@@ -20,18 +22,11 @@ use helenus_workload_stats::TableLatencies;
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, change_setting, register};
-use crate::commands::histograms::percentiles;
+use crate::cli::args::{NodeArgs, only_value};
+use crate::cli::layout::{Out, SizeFormat, header_row, write_columns, write_json};
+use crate::command::{Command, Invoke, Reply, change_setting};
 use crate::error::{AdminError, Result};
-
-pub(super) static COMMANDS: &[Registration] = &[
-    register::<NetStats>(),
-    register::<TpStats>(),
-    register::<ProxyHistograms>(),
-    register::<RequestHistory>(),
-    register::<GetStreamThroughput>(),
-    register::<SetStreamThroughput>(),
-];
+use crate::percentiles::{PERCENTILE_ROWS, Percentiles, percentiles};
 
 /// Streaming, read repair and internode statistics (`nodetool netstats`).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -178,20 +173,6 @@ pub struct ProxyHistogramsReport {
     pub cas_write: Percentiles,
 }
 
-/// A distribution summary. Each value is a bucket bound, at most 50% above the true value.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "field names are self-explanatory")]
-pub struct Percentiles {
-    pub count: u64,
-    pub p50: f64,
-    pub p75: f64,
-    pub p95: f64,
-    pub p98: f64,
-    pub p99: f64,
-    pub min: f64,
-    pub max: f64,
-}
-
 fn connection_stats(info: ConnectionInfo) -> ConnectionStats {
     let (state, reason) = match info.state {
         ConnectionState::Up => ("up", None),
@@ -336,9 +317,14 @@ fn range_movements(
     Ok(movements)
 }
 
-/// Returns streaming and internode statistics as [`NetStatsReport`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct NetStats;
+/// Show internode connections and streaming progress
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus netstats")]
+pub struct NetStats {
+    #[command(flatten)]
+    #[serde(skip)]
+    sizes: SizeFormat,
+}
 
 impl Command for NetStats {
     const NAME: &str = "netstats";
@@ -348,11 +334,107 @@ impl Command for NetStats {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         Ok(Reply::Done(net_stats(&node.membership, &node.locator, node.replication.as_deref())?))
     }
+
+    fn print(&self, out: Out<'_>, stats: Self::Output) -> io::Result<()> {
+        writeln!(out, "Mode: {}", stats.mode)?;
+        if stats.receiving.is_none() && stats.sending.is_empty() {
+            writeln!(out, "Not sending any streams.")?;
+        }
+        if let Some(receiving) = &stats.receiving {
+            let percent = 100 * receiving.ranges_done / receiving.ranges_total.max(1);
+            writeln!(
+                out,
+                "Receiving ranges: {} of {} ({percent}%), {}",
+                receiving.ranges_done,
+                receiving.ranges_total,
+                self.sizes.with_unit(receiving.bytes)
+            )?;
+            if let Some(name) = &receiving.table {
+                writeln!(out, "    current table: {name}")?;
+            }
+            if let Some(reason) = &receiving.blocked_on {
+                writeln!(out, "    blocked: {reason}")?;
+            }
+        }
+        for entry in &stats.sending {
+            writeln!(out, "Streaming to {}: {} sent", entry.to, self.sizes.with_unit(entry.bytes))?;
+        }
+        if !stats.moves.is_empty() {
+            let mut rows = vec![header_row(["Keyspace", "To", "From", "Ranges", "Received"])];
+            for movement in &stats.moves {
+                rows.push(vec![
+                    movement.keyspace.clone(),
+                    movement.to.clone(),
+                    movement.from.join(","),
+                    movement.ranges.to_string(),
+                    if movement.received { "yes" } else { "no" }.to_owned(),
+                ]);
+            }
+            writeln!(out, "Range movements in progress:")?;
+            write_columns(out, &rows)?;
+        }
+        writeln!(out, "Read Repair Statistics:")?;
+        writeln!(out, "Mismatch (Blocking): {}", stats.read_repair_blocking)?;
+        writeln!(out, "Mismatch (Background): 0")?;
+        writeln!(out, "Mutations sent: {}", stats.read_repair_mutations)?;
+        let mut rows = vec![header_row(["Pool Name", "Active", "Pending", "Completed", "Dropped"])];
+        for entry in &stats.channels {
+            let pool = match entry.channel.as_str() {
+                "urgent" => "Gossip",
+                "normal" => "Small",
+                "large" => "Large",
+                "bulk" => "Bulk",
+                other => other,
+            };
+            rows.push(vec![
+                format!("{pool} messages"),
+                "n/a".to_owned(),
+                entry.pending.to_string(),
+                entry.completed.to_string(),
+                entry.dropped.to_string(),
+            ]);
+        }
+        write_columns(out, &rows)?;
+        writeln!(out)?;
+        let mut rows = vec![header_row([
+            "Peer", "", "Channel", "State", "Queued", "Pending", "Sent", "", "Received", "",
+            "Dropped", "Timeouts", "Opened",
+        ])];
+        for entry in &stats.connections {
+            rows.push(vec![
+                entry.address.clone(),
+                entry.direction.clone(),
+                entry.channel.clone(),
+                entry.state.clone(),
+                entry.queued.to_string(),
+                entry.pending.to_string(),
+                entry.sent.to_string(),
+                self.sizes.with_unit(entry.sent_bytes),
+                entry.received.to_string(),
+                self.sizes.with_unit(entry.received_bytes),
+                entry.dropped.to_string(),
+                entry.timeouts.to_string(),
+                entry.opened.to_string(),
+            ]);
+        }
+        write_columns(out, &rows)?;
+        for entry in stats.connections.iter().filter(|entry| entry.state == "down") {
+            let reason = entry.reason.as_deref().unwrap_or("");
+            writeln!(out, "{} {}: {reason}", entry.address, entry.channel)?;
+        }
+        Ok(())
+    }
 }
 
-/// Returns thread pool statistics as [`PoolStats`].
-#[derive(Debug, Serialize, Deserialize)]
-pub struct TpStats;
+/// Show active and pending tasks per thread pool
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus tpstats")]
+pub struct TpStats {
+    /// Print nodetool's JSON layout
+    #[arg(short = 'F', long, value_name = "json", value_parser = only_value("json"))]
+    #[serde(skip)]
+    format: Option<String>,
+}
 
 impl Command for TpStats {
     const NAME: &str = "tpstats";
@@ -372,10 +454,23 @@ impl Command for TpStats {
                 .collect(),
         }))
     }
+
+    fn print(&self, out: Out<'_>, stats: Self::Output) -> io::Result<()> {
+        if self.format.is_some() {
+            write_tpstats_json(out, stats)
+        } else {
+            write_tpstats(out, stats)
+        }
+    }
 }
 
-/// Returns coordinator latencies as [`ProxyHistogramsReport`].
-#[derive(Debug, Serialize, Deserialize)]
+/// Show latency histograms of coordinated client requests
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Latency is measured from receipt of a request until its response is ready, over \
+        the last few minutes. CAS latencies cover all Paxos transactions since startup.\n\n\
+        Examples:\n  helenus proxyhistograms"
+)]
 pub struct ProxyHistograms;
 
 impl Command for ProxyHistograms {
@@ -391,6 +486,31 @@ impl Command for ProxyHistograms {
             &node.paxos.metrics,
             now,
         )))
+    }
+
+    fn print(&self, out: Out<'_>, histograms: Self::Output) -> io::Result<()> {
+        writeln!(out, "proxy histograms")?;
+        let line = |out: Out<'_>, name: &str, cells: [&str; 6]| {
+            writeln!(out, "{name:<10}{}", cells.map(|cell| format!("{cell:>19}")).concat())
+        };
+        let titles = [
+            "Read Latency",
+            "Write Latency",
+            "Range Latency",
+            "CAS Read Latency",
+            "CAS Write Latency",
+            "View Write Latency",
+        ];
+        line(out, "Percentile", titles)?;
+        line(out, "", ["(micros)"; 6])?;
+        for (name, percentile) in PERCENTILE_ROWS {
+            let ProxyHistogramsReport { read, write, range, cas_read, cas_write } = &histograms;
+            let [read, write, range, cas_read, cas_write] =
+                [read, write, range, cas_read, cas_write]
+                    .map(|entry| format!("{:.2}", percentile(entry)));
+            line(out, name, [&read, &write, &range, &cas_read, &cas_write, "NaN"])?;
+        }
+        writeln!(out)
     }
 }
 
@@ -433,9 +553,17 @@ impl Command for RequestHistory {
     }
 }
 
-/// Returns the inbound streaming rate limit.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct GetStreamThroughput;
+/// Show the inbound streaming rate limit
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Examples:\n  helenus getstreamthroughput\n  helenus getstreamthroughput -m"
+)]
+pub struct GetStreamThroughput {
+    /// Show the limit in MiB/s instead of Mb/s
+    #[arg(short, long)]
+    #[serde(skip)]
+    mib: bool,
+}
 
 impl Command for GetStreamThroughput {
     const NAME: &str = "getstreamthroughput";
@@ -445,6 +573,18 @@ impl Command for GetStreamThroughput {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let bytes_per_second = require_streams(node)?.throughput();
         Ok(Reply::Done(StreamThroughput { bytes_per_second }))
+    }
+
+    fn print(&self, out: Out<'_>, limit: Self::Output) -> io::Result<()> {
+        let (unit_bytes, unit) = stream_rate_unit(self.mib);
+        match limit.bytes_per_second {
+            0 => writeln!(out, "Current stream throughput: adaptive"),
+            bytes => writeln!(
+                out,
+                "Current stream throughput: {:.1} {unit}",
+                bytes as f64 / unit_bytes as f64
+            ),
+        }
     }
 }
 
@@ -470,6 +610,83 @@ impl Command for SetStreamThroughput {
     }
 }
 
+/// Set the inbound streaming rate limit until the next reload or restart
+#[derive(Debug, Args)]
+#[command(after_help = "As in nodetool, the limit is in megabits per second unless -m is given. \
+                        It replaces the adaptive rate of all streams that this node receives. \
+                        To persist it, configure cluster.stream_throughput.\n\n\
+                        Examples:\n  helenus setstreamthroughput -m 64\n  \
+                        helenus setstreamthroughput 0")]
+pub(crate) struct SetStreamThroughputArgs {
+    /// Limit in Mb/s; 0 adapts the rate to the latency of requests
+    limit: u32,
+    /// Read the limit as MiB/s
+    #[arg(short, long)]
+    mib: bool,
+}
+
+impl Invoke for SetStreamThroughputArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let bytes_per_second = u64::from(self.limit) * stream_rate_unit(self.mib).0;
+        node.execute(SetStreamThroughput { bytes_per_second })
+    }
+}
+
 fn require_streams(node: &ManagedServices) -> Result<&helenus_streaming::StreamService> {
     Ok(&node.replication.as_ref().ok_or(AdminError::StreamingUnavailable)?.streams)
+}
+
+fn write_tpstats(out: Out<'_>, stats: PoolStats) -> io::Result<()> {
+    let mut rows = vec![header_row([
+        "Pool Name",
+        "Active",
+        "Pending",
+        "Completed",
+        "Blocked",
+        "All time blocked",
+    ])];
+    for row in &stats.pools {
+        let counts = [row.active, row.pending, row.completed, row.blocked, row.all_time_blocked];
+        let mut cells = vec![row.pool.clone()];
+        cells.extend(counts.map(|count| count.to_string()));
+        rows.push(cells);
+    }
+    write_columns(out, &rows)?;
+    writeln!(out)?;
+    writeln!(out, "Latencies waiting in queue (micros) per dropped message types")?;
+    let mut rows = vec![header_row(["Message type", "Dropped", "50%", "95%", "99%", "Max"])];
+    for (verb, dropped) in &stats.dropped {
+        let mut cells = vec![verb.clone(), dropped.to_string()];
+        cells.extend(match stats.queue_wait.get(verb) {
+            Some(wait) => [wait.p50, wait.p95, wait.p99, wait.max].map(|us| format!("{us:.1}")),
+            None => ["N/A"; 4].map(str::to_owned),
+        });
+        rows.push(cells);
+    }
+    write_columns(out, &rows)
+}
+
+fn write_tpstats_json(out: Out<'_>, stats: PoolStats) -> io::Result<()> {
+    let mut report = serde_json::json!({
+        "ThreadPools": {}, "DroppedMessage": stats.dropped, "WaitLatencies": {},
+    });
+    for row in &stats.pools {
+        report["ThreadPools"][&row.pool] = serde_json::json!({
+            "ActiveTasks": row.active,
+            "PendingTasks": row.pending,
+            "CompletedTasks": row.completed,
+            "CurrentlyBlockedTasks": row.blocked,
+            "TotalBlockedTasks": row.all_time_blocked,
+        });
+    }
+    for (verb, wait) in &stats.queue_wait {
+        let values = PERCENTILE_ROWS.map(|(_, percentile)| percentile(wait));
+        report["WaitLatencies"][verb] = values.to_vec().into();
+    }
+    write_json(out, &report)
+}
+
+/// Returns the bytes per second and the name of MiB/s, or else of nodetool's megabits per second.
+fn stream_rate_unit(is_mib: bool) -> (u64, &'static str) {
+    if is_mib { (1 << 20, "MiB/s") } else { (125_000, "Mb/s") }
 }

@@ -1,7 +1,9 @@
 //! The commands on materialized views.
 
+use std::io;
 use std::sync::Arc;
 
+use clap::Args;
 use helenus_cluster::view_build::ScanKind;
 use helenus_node::managed::ManagedServices;
 use helenus_schema::{Schema, Table};
@@ -9,13 +11,12 @@ pub use helenus_views::{ScanStatus, ViewStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
-use crate::command::{Command, Registration, Reply, register};
+use crate::cli::args::NodeArgs;
+use crate::cli::layout::Out;
+use crate::command::{Command, Invoke, Reply};
 use crate::commands::tasks::spawn_task;
 use crate::error::{AdminError, Result};
 use crate::selection::{TableSelection, resolve_selection};
-
-pub(super) static COMMANDS: &[Registration] =
-    &[register::<ViewBuildStatus>(), register::<RebuildView>(), register::<SweepView>()];
 
 /// A materialized view, by name.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -52,6 +53,28 @@ impl Command for ViewBuildStatus {
     }
 }
 
+/// Show whether materialized views are built, and the progress of their builds and sweeps
+#[derive(Debug, Args)]
+#[command(
+    after_help = "The exit code is 1 if a selected view is not built.\n\nExamples:\n  helenus \
+    viewbuildstatus\n  helenus viewbuildstatus shop.orders_by_status"
+)]
+pub(crate) struct ViewBuildStatusArgs {
+    /// Keyspace, or KEYSPACE.VIEW [default: all]
+    keyspace: Option<String>,
+    /// View in the keyspace [default: all]
+    view: Option<String>,
+}
+
+impl Invoke for ViewBuildStatusArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        let name = self.keyspace.map(|keyspace| split_name(&keyspace, self.view.as_deref()));
+        let (keyspace, view) = name.unzip();
+        let tables = Vec::from_iter(view.flatten());
+        build_status(node, TableSelection { keyspace, tables })
+    }
+}
+
 fn start_scan(
     node: &Arc<ManagedServices>,
     task_kind: &'static str,
@@ -77,6 +100,29 @@ impl Command for RebuildView {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         start_scan(node, Self::NAME, &self.0, ScanKind::Fill)
     }
+
+    fn print(&self, out: Out<'_>, scan: Self::Output) -> io::Result<()> {
+        writeln!(out, "Wrote {} pointers", scan.live_pointers)?;
+        write_skipped_rows(out, &scan)
+    }
+}
+
+/// Build a materialized view again, on all nodes, and wait for completion
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Rarely needed: a view is rebuilt automatically after the loss of a replica. \
+    It stays readable meanwhile. Every replica must be up.\n\nExample:\n  helenus rebuildview \
+    shop.orders_by_status"
+)]
+pub(crate) struct RebuildViewArgs {
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+impl Invoke for RebuildViewArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute(RebuildView(self.view.name()?))
+    }
 }
 
 /// Deletes the stale pointers of a view, on all nodes, as a task.
@@ -91,4 +137,93 @@ impl Command for SweepView {
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         start_scan(node, Self::NAME, &self.0, ScanKind::Sweep)
     }
+
+    fn print(&self, out: Out<'_>, scan: Self::Output) -> io::Result<()> {
+        let ScanStatus { discarded, live_pointers, .. } = scan;
+        writeln!(out, "Deleted {discarded} stale pointers and kept {live_pointers}")
+    }
+}
+
+/// Delete the stale pointers of a materialized view, on all nodes, and wait for completion
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Rarely needed: views are swept automatically. Stale pointers cost space and \
+    time, but never change a result. Every replica must be up.\n\nExample:\n  helenus \
+    sweepview shop.orders_by_status"
+)]
+pub(crate) struct SweepViewArgs {
+    #[command(flatten)]
+    view: ViewArgs,
+}
+
+impl Invoke for SweepViewArgs {
+    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
+        node.execute(SweepView(self.view.name()?))
+    }
+}
+
+#[derive(Debug, Args)]
+struct ViewArgs {
+    /// Keyspace, or KEYSPACE.VIEW
+    keyspace: String,
+    /// View in the keyspace
+    view: Option<String>,
+}
+
+impl ViewArgs {
+    fn name(&self) -> Result<ViewName, String> {
+        let (keyspace, view) = split_name(&self.keyspace, self.view.as_deref());
+        let view = view.ok_or("name the view as KEYSPACE.VIEW or KEYSPACE VIEW")?;
+        Ok(ViewName { keyspace, view })
+    }
+}
+
+/// Accepts both of nodetool's forms: `KEYSPACE VIEW` and `KEYSPACE.VIEW`.
+fn split_name(first: &str, second: Option<&str>) -> (String, Option<String>) {
+    match (first.split_once('.'), second) {
+        (Some((keyspace, view)), None) => (keyspace.to_owned(), Some(view.to_owned())),
+        _ => (first.to_owned(), second.map(str::to_owned)),
+    }
+}
+
+fn build_status(node: &NodeArgs, selection: TableSelection) -> Result<(), String> {
+    let views = node.request(ViewBuildStatus(selection))?;
+    let is_built = views.iter().all(|view| view.is_built);
+    node.print(views, |out, views| {
+        if views.is_empty() {
+            writeln!(out, "There are no materialized views")?;
+        }
+        views.iter().try_for_each(|view| write_status(out, view))
+    })?;
+    if !is_built {
+        return Err("a view cannot be read until it is built; see `helenus tasks`".to_owned());
+    }
+    Ok(())
+}
+
+fn write_status(out: Out<'_>, status: &ViewStatus) -> io::Result<()> {
+    let ViewStatus { keyspace, view, build, .. } = status;
+    let percent = |scan: &ScanStatus| (scan.progress * 100.0).floor();
+    if status.is_built {
+        writeln!(out, "{keyspace}.{view} has finished building")?;
+    } else {
+        writeln!(out, "{keyspace}.{view} has not finished building: {}% done", percent(build))?;
+    }
+    if status.is_built && !build.is_complete {
+        writeln!(out, "  rebuilding: {}% done", percent(build))?;
+    }
+    if let Some(sweep) = status.sweep.as_ref().filter(|sweep| !sweep.is_complete) {
+        writeln!(out, "  sweeping: {}% done", percent(sweep))?;
+    }
+    if let Some(reason) = &status.waiting {
+        writeln!(out, "  waiting for {reason}")?;
+    }
+    write_skipped_rows(out, build)
+}
+
+fn write_skipped_rows(out: Out<'_>, build: &ScanStatus) -> io::Result<()> {
+    if build.discarded > 0 {
+        writeln!(out, "  left out {} rows whose key in the view is too long", build.discarded)?;
+    }
+    Ok(())
 }

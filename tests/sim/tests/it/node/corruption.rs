@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_admin::{
-    Compact, Quarantine, Repair, Scrub, ScrubReport, Snapshot, TableSelection, Verify,
-};
+use helenus_admin::{Compact, Quarantine, Repair, Scrub, ScrubReport, Snapshot, Verify};
 use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;
 use helenus_storage::TableSpan;
@@ -54,7 +52,7 @@ pub(super) fn await_recovery(cluster: &SimCluster, node: usize) {
 }
 
 fn scrub(cluster: &SimCluster, node: usize) -> ScrubReport {
-    let report = cluster.admin(node, Scrub(TableSelection::default())).unwrap();
+    let report = cluster.admin(node, Scrub::default()).unwrap();
     serde_json::from_value(report).unwrap()
 }
 
@@ -171,7 +169,7 @@ fn background_work_that_finds_corruption_starts_the_recovery() {
         cluster.block_on(fetch).unwrap_err();
     };
     let finders: [(&str, &dyn Fn()); 5] = [
-        ("verify", &|| drop(cluster.admin(0, Verify(TableSelection::default())))),
+        ("verify", &|| drop(cluster.admin(0, Verify::default()))),
         ("repair", &|| drop(cluster.admin(1, Repair::default()))),
         ("compaction", &|| drop(cluster.admin(0, Compact::default()))),
         ("streaming", &stream),
@@ -192,7 +190,7 @@ fn background_work_that_finds_corruption_starts_the_recovery() {
 fn deleted_sstable_is_rewritten_from_its_open_handle() {
     let cluster = setup(1, 1, 1);
     let snapshot = || cluster.admin(0, Snapshot { tag: None, names: Vec::new() });
-    let verify = || cluster.admin(0, Verify(TableSelection::default()));
+    let verify = || cluster.admin(0, Verify::default());
     for find in [&snapshot as &dyn Fn() -> _, &verify] {
         cluster.disk(0).remove(&sstable(&cluster, 0, "t").0).unwrap();
         find().unwrap_err();
@@ -209,7 +207,7 @@ fn verify_and_scrub_rebuild_corrupt_and_deleted_index_files() {
     cluster.ddl("CREATE INDEX ON k.t (b)");
     let (base, _) = sstable(&cluster, 0, "t");
     let path = base.with_file_name("index").join(base.file_name().unwrap());
-    let verify = || cluster.admin(0, Verify(TableSelection::default()));
+    let verify = || cluster.admin(0, Verify::default());
     let await_build = |count| {
         let built = || cluster.node(0).engine().metrics().index_files_built.get();
         cluster.run_until("the index is built", || built() == count);
@@ -224,7 +222,7 @@ fn verify_and_scrub_rebuild_corrupt_and_deleted_index_files() {
     await_build(2);
 
     cluster.disk(0).remove(&path).unwrap();
-    let report = cluster.admin(0, Scrub(TableSelection::default())).unwrap();
+    let report = cluster.admin(0, Scrub::default()).unwrap();
     assert_eq!(report["corrupt_index_files"].as_array().unwrap().len(), 1, "{report}");
     await_build(3);
     assert_eq!(cluster.count_rows(0, "SELECT a FROM k.t WHERE b = 7", Consistency::One), 1);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
 use cql_lite::wire::{Consistency, QueryOptions};
-use helenus_admin::{Cleanup, DisableHandoff, Repair, SweepView, TableSelection, ViewName};
+use helenus_admin::{Cleanup, DisableHandoff, Repair, SweepView, ViewName};
 use helenus_fault_injection::InjectedFault;
 use helenus_sim::SimCluster;
 
@@ -134,7 +134,7 @@ fn empty_key_moves_with_its_range() {
     cluster.run_until("the join ends", || cluster.node(0).metadata().state().transition.is_none());
     for node in cluster.nodes() {
         flush(&cluster, node);
-        cluster.admin(node, Cleanup(TableSelection::default())).unwrap();
+        cluster.admin(node, Cleanup::default()).unwrap();
     }
     assert_eq!(stored_pointers(&cluster, 0) + stored_pointers(&cluster, joiner), ROWS as u64);
     assert_eq!(read_ring(&cluster, 0, "a", "").len(), ROWS);

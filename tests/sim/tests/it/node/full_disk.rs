@@ -200,7 +200,7 @@ fn full_cluster_restarts_serves_reads_and_frees_space() {
             cluster.run_for(Duration::from_secs(2));
             assert!(write().is_err());
             for node in cluster.nodes() {
-                let cleared = cluster.admin(node, ClearSnapshot { tag: None }).unwrap();
+                let cleared = cluster.admin(node, ClearSnapshot::default()).unwrap();
                 assert_eq!(cleared.as_array().unwrap().len(), 1);
             }
         }

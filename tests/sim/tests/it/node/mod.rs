@@ -96,7 +96,7 @@ pub(crate) fn commit_truncation(cluster: &SimCluster, node: usize) {
 }
 
 pub(crate) fn net_stats(cluster: &SimCluster, node: usize) -> NetStatsReport {
-    serde_json::from_value(cluster.admin(node, NetStats).unwrap()).unwrap()
+    serde_json::from_value(cluster.admin(node, NetStats::default()).unwrap()).unwrap()
 }
 
 /// Returns the number of requests that node 0 has sent on the normal channel.
@@ -106,7 +106,7 @@ pub(crate) fn messages_sent(cluster: &SimCluster) -> u64 {
 }
 
 pub(crate) fn flush(cluster: &SimCluster, node: usize) {
-    cluster.admin(node, Flush(TableSelection::default())).unwrap();
+    cluster.admin(node, Flush { tables: TableSelection::default() }).unwrap();
 }
 
 pub(crate) fn compact(cluster: &SimCluster, node: usize) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_admin::{
     AbortOperation, Cleanup, CleanupReport, Decommission, DisableHandoff, OperationStatus,
-    Operations, Quarantine, Rebuild, RemoveNode, ResumeOperation, TableSelection,
+    Operations, Quarantine, Rebuild, RemoveNode, ResumeOperation,
 };
 use helenus_cluster::operation::OperationPhase;
 use helenus_fault_injection::InjectedFault;
@@ -64,7 +64,7 @@ fn assert_complete(cluster: &SimCluster, nodes: &[usize], expected: u32) {
 }
 
 fn operations(cluster: &SimCluster) -> Vec<OperationStatus> {
-    serde_json::from_value(cluster.admin(0, Operations).unwrap()).unwrap()
+    serde_json::from_value(cluster.admin(0, Operations::default()).unwrap()).unwrap()
 }
 
 /// Waits until the latest operation of `kind` satisfies `condition`, and returns it.
@@ -343,7 +343,7 @@ fn previous_replicas_clean_up_even_after_missing_the_change() {
     await_waiting(&cluster, "bootstrap", "gives up a range and is down");
     cluster.await_serving([joiner]);
     await_idle(&cluster);
-    let report = cluster.admin(0, Cleanup(TableSelection::default())).unwrap();
+    let report = cluster.admin(0, Cleanup::default()).unwrap();
     let report: CleanupReport = serde_json::from_value(report).unwrap();
     assert!(report.bytes_freed > 0 && report.bytes_freed == before - sstable_bytes(&cluster, 0));
     cluster.start(2);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, NodeLocal, One, Quorum};
-use helenus_admin::{Scrub, TableSelection};
+use helenus_admin::Scrub;
 use helenus_cluster::health::Condition;
 use helenus_fault_injection::InjectedFault;
 use helenus_node::config::DurabilityMode;
@@ -168,7 +168,7 @@ fn only_replica_serves_once_the_operator_accepts_the_loss() {
     cluster.restart(1);
     cluster.await_log(1, "helenus scrub");
     cluster.execute(0, SELECT, One).unwrap_err();
-    cluster.admin(1, Scrub(TableSelection::default())).unwrap();
+    cluster.admin(1, Scrub::default()).unwrap();
     await_recovery(&cluster, 1);
     assert_eq!(cluster.count_rows(0, SELECT, One), 10);
 }

@@ -184,7 +184,7 @@ fn node_that_was_down_takes_its_snapshot_later() {
     cluster.run_until("the last snapshot", || {
         cluster.node(2).metadata().schema().table("k", "t").is_none()
     });
-    cluster.admin(1, ClearSnapshot { tag: None }).unwrap();
+    cluster.admin(1, ClearSnapshot::default()).unwrap();
     assert_eq!(undrop(&cluster, named("k.t")).unwrap().removal.nodes, 2);
     for node in cluster.nodes() {
         assert_eq!(cluster.count_rows(node, "SELECT w FROM k.t", NodeLocal), 19);
@@ -216,7 +216,7 @@ fn replaced_node_does_not_count_as_a_replica() {
     cluster.await_all_up();
     assert_eq!(list(&cluster, None)[0].nodes, 2);
 
-    cluster.admin(1, ClearSnapshot { tag: None }).unwrap();
+    cluster.admin(1, ClearSnapshot::default()).unwrap();
     assert_fails(&cluster, named("k.t"), "k.t has 1 of 2 required replicas");
     assert_fails(&cluster, named("k.t"), "`helenus restore URL --at TIME --only k.t`");
     assert!(cluster.node(0).metadata().schema().table("k", "t").is_none());
@@ -235,7 +235,7 @@ fn earlier_statement_is_not_undone_in_place_of_one_without_snapshots() {
         insert(&cluster, 5..8, 1);
         remove(&cluster, statement);
         let tag = list(&cluster, Some("k")).pop().unwrap().snapshot;
-        cluster.admin(0, ClearSnapshot { tag: Some(tag) }).unwrap();
+        cluster.admin(0, ClearSnapshot { tag: Some(tag), ..Default::default() }).unwrap();
         assert_fails(&cluster, named("k.t"), "to undo the earlier TRUNCATE");
     }
     let snapshot = list(&cluster, None).pop().map(|removal| removal.snapshot);
@@ -399,7 +399,7 @@ fn clearing_a_deferred_snapshot_frees_its_space() {
     assert!(cluster.disk(1).exists(&file).unwrap());
     cluster.disk(1).set_full(true);
     let record = cluster.disk(1).list(Path::new("/data/deferred-snapshots")).unwrap().remove(0);
-    cluster.admin(1, ClearSnapshot { tag: Some(record.name) }).unwrap();
+    cluster.admin(1, ClearSnapshot { tag: Some(record.name), ..Default::default() }).unwrap();
     assert!(!cluster.disk(1).exists(&file).unwrap());
     cluster.run_until("the retries end", || !has_deferred(&cluster, 1));
 }
@@ -410,7 +410,7 @@ fn deferred_snapshot_is_listed_and_cleared_without_the_snapshot_directory() {
     populate(&cluster);
     break_snapshots(&cluster, 1);
     remove(&cluster, "TRUNCATE k.t");
-    let listed = cluster.admin(1, ListSnapshots).unwrap();
+    let listed = cluster.admin(1, ListSnapshots::default()).unwrap();
     assert_eq!(listed[0]["creation_time"], "deferred");
 
     // This stands for any other error in listing the directory.
@@ -419,7 +419,7 @@ fn deferred_snapshot_is_listed_and_cleared_without_the_snapshot_directory() {
     cluster.disk(1).set_descriptors_exhausted(false);
     assert_eq!(unlistable.unwrap().len(), 1);
 
-    let cleared = cluster.admin(1, ClearSnapshot { tag: None }).unwrap();
+    let cleared = cluster.admin(1, ClearSnapshot::default()).unwrap();
     assert_eq!(cleared[0], listed[0]["snapshot_name"]);
     assert_eq!(count(&cluster, "k.t"), 0);
 }

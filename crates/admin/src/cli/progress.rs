@@ -1,19 +1,14 @@
 //! The progress display of every command that runs as a task.
 
-use std::future::poll_fn;
 use std::io::{self, IsTerminal};
-use std::pin::pin;
-use std::task::Poll;
 
-use helenus_admin::WaitTask;
 use helenus_jobs::task::{TaskId, TaskState, TaskStatus};
-use helenus_platform::runtime::Interrupts;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
-use super::args::NodeArgs;
-use super::client::{AdminClient, decode};
-use super::layout::format_size;
+use crate::cli::client::{AdminClient, decode};
+use crate::cli::layout::format_size;
+use crate::protocol::{Request, WAIT_TASK, WaitTask};
 
 const BAR_REFRESH_MILLIS: u64 = 200;
 /// Without a terminal, the interval at which a new reason for waiting is reported.
@@ -21,41 +16,13 @@ const LINE_REFRESH_MILLIS: u64 = 1000;
 /// Without a terminal, the interval between progress lines.
 const LINE_INTERVAL_MILLIS: u64 = 10_000;
 
-/// Shows the progress of a task on standard error until it finishes, and returns its outcome.
-pub(super) fn follow(node: &NodeArgs, id: TaskId) -> Result<Value, String> {
-    let client = node.client()?;
-    client.runtime.block_on(async {
-        let mut interrupts =
-            Interrupts::new().map_err(|error| format!("cannot handle Ctrl-C: {error}"))?;
-        let mut outcome = pin!(await_outcome(client, id));
-        poll_fn(|context| match outcome.as_mut().poll(context) {
-            Poll::Pending => interrupts.poll_next(context).map(|()| {
-                Err(format!("interrupted; task {id} is still running\n{}", instructions(node, id)))
-            }),
-            ready => ready,
-        })
-        .await
-    })
-}
-
-/// Returns the commands that follow and cancel a task.
-pub(super) fn instructions(node: &NodeArgs, id: TaskId) -> String {
-    let option = match (&node.host, &node.data_dir) {
-        (Some(host), _) => format!(" --host {host}{}", node.connection.to_arguments()),
-        (None, Some(dir)) => format!(" --data-dir {}", dir.display()),
-        (None, None) => String::new(),
-    };
-    format!(
-        "Follow it with: helenus tasks wait {id}{option}\n\
-         Cancel it with: helenus tasks cancel {id}{option}"
-    )
-}
-
-async fn await_outcome(client: &AdminClient, id: TaskId) -> Result<Value, String> {
+/// Polls a task and shows its progress until it has finished.
+pub(super) async fn await_outcome(client: &AdminClient, id: TaskId) -> Result<Value, String> {
     let mut display = ProgressDisplay::new();
     loop {
         let command = WaitTask { id, timeout_millis: display.refresh_millis() };
-        let status: TaskStatus = decode(client.send(command.into()).await?)?;
+        let request = Request::new(WAIT_TASK, serde_json::to_value(command));
+        let status: TaskStatus = decode(client.send(request).await?)?;
         let state = status.state;
         if !state.is_finished() {
             display.update(&status);
@@ -93,6 +60,7 @@ impl ProgressDisplay {
         }
     }
 
+    #[expect(clippy::print_stderr, reason = "progress is shown on the command line")]
     fn update(&mut self, status: &TaskStatus) {
         let line = task_progress(status);
         match self {
@@ -128,7 +96,7 @@ fn task_progress(task: &TaskStatus) -> String {
     format!("{} (task {}): {}", task.kind, task.id, parts.join(", "))
 }
 
-pub(super) fn elapsed(task: &TaskStatus) -> String {
+pub(crate) fn elapsed(task: &TaskStatus) -> String {
     match task.elapsed_millis / 1000 {
         seconds @ ..60 => format!("{seconds}s"),
         seconds @ ..3600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
@@ -136,7 +104,7 @@ pub(super) fn elapsed(task: &TaskStatus) -> String {
     }
 }
 
-pub(super) fn details(task: &TaskStatus) -> Vec<String> {
+pub(crate) fn details(task: &TaskStatus) -> Vec<String> {
     let counts_bytes = task.unit == "bytes";
     let amount = task.total.map(|total| {
         if counts_bytes {

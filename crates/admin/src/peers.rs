@@ -8,32 +8,24 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use helenus_cluster::members::Member;
-use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb};
 use helenus_node::managed::ManagedServices;
-use helenus_replica::failure;
 use minicbor::{Decode, Encode};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::access::Access;
-use crate::command::{
-    AnyCommand, Command, Filter, Registration, Reply, Scope, decode_command, register,
-};
-use crate::error::{AdminError, Result};
-use crate::protocol::{Request, Response, parse_request, to_response};
-
-pub(super) static COMMANDS: &[Registration] = &[register::<AllNodes>()];
+use crate::command::{AnyCommand, Gather, Scope};
+use crate::error::Result;
+use crate::protocol::{Response, to_response};
 
 /// Time allowed for a peer to respond, in addition to any sampling period.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
-const UNSUPPORTED: &str = "allnodes accepts only read-only commands that report on one node";
 
 /// A request in the JSON admin protocol, forwarded to a peer.
 #[derive(Encode, Decode)]
 pub(crate) struct PeerRequest {
     #[cbor(n(0), with = "minicbor::bytes")]
-    json: Vec<u8>,
+    pub(crate) json: Vec<u8>,
 }
 
 impl Rpc for PeerRequest {
@@ -45,10 +37,10 @@ impl Rpc for PeerRequest {
 #[derive(Encode, Decode)]
 pub(crate) struct PeerResponse {
     #[cbor(n(0), with = "minicbor::bytes")]
-    json: Vec<u8>,
+    pub(crate) json: Vec<u8>,
 }
 
-/// One member's outcome of an [`AllNodes`].
+/// One member's outcome of an [`crate::AllNodes`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NodeResult {
     /// The member's internode IP address.
@@ -63,35 +55,6 @@ pub struct NodeResult {
     /// The error message, on failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-}
-
-/// Registers the handler for [`Verb::Admin`].
-pub(crate) fn register_verbs(node: &Arc<ManagedServices>, verbs: &VerbRegistry) {
-    let node = Arc::downgrade(node);
-    verbs.serve(move |request: PeerRequest, _, responder| {
-        let command = parse_request(&request.json);
-        let command = command.ok().filter(|command| command.properties().is_allowed_from_peer);
-        let (Some(node), Some(command)) = (node.upgrade(), command) else {
-            return Err(Failure::new(failure::MALFORMED, "unsupported admin command"));
-        };
-        responder.defer(async move {
-            let response = to_response(command.start_part(&node).await);
-            Ok(PeerResponse { json: serde_json::to_vec(&response).unwrap_or_default() })
-        })
-    });
-}
-
-/// A command whose output is merged from a part of every member. Its scope is [`Scope::cluster`].
-pub(crate) trait Gather: Command {
-    type Part: Serialize + DeserializeOwned + Send;
-
-    /// Returns this node's part.
-    fn part(&self, node: &ManagedServices) -> impl Future<Output = Result<Self::Part>> + Send;
-
-    /// Returns the time for which [`Gather::part`] collects samples.
-    fn sampling_period(&self) -> Duration {
-        Duration::ZERO
-    }
 }
 
 /// Returns the parts of the output of `command`, and the addresses of the members that failed.
@@ -126,7 +89,7 @@ pub(crate) fn node_name(node: &ManagedServices, ip: &str, port: u16) -> String {
     address.map_or_else(|| ip.to_owned(), ToString::to_string)
 }
 
-async fn execute_on_members(
+pub(crate) async fn execute_on_members(
     node: &Arc<ManagedServices>,
     command: &dyn AnyCommand,
     period: Duration,
@@ -178,48 +141,4 @@ async fn send_to_peer(
     let response =
         internode.call(&target, request, deadline, None).await.map_err(|e| e.to_string())?;
     serde_json::from_slice(&response.json).map_err(|error| format!("malformed response: {error}"))
-}
-
-/// Runs a read-only command on every member, and returns a [`NodeResult`] for each. A
-/// member has two seconds to respond.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct AllNodes {
-    /// A command that reports on one node.
-    #[serde(deserialize_with = "deserialize_valid")]
-    pub inner: Request,
-}
-
-impl Command for AllNodes {
-    const NAME: &str = "allnodes";
-    const ACCESS: Access = Access::Read;
-    const FILTER: Option<Filter<Self>> = Some(|command, client, members| {
-        let inner = decode_command(&command.inner)?;
-        for output in members.iter_mut().filter_map(|member| member.result.as_mut()) {
-            *output = inner.filter(client, output.take())?;
-        }
-        Ok(())
-    });
-    const SCOPE: Scope<Self> = Scope::Direct;
-    type Output = Vec<NodeResult>;
-
-    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        let inner = decode_command(&self.inner)?;
-        // The parts of a merged output cannot be filtered for the caller.
-        if !inner.properties().reports_on_one_node {
-            return Err(AdminError::Invalid(UNSUPPORTED.to_owned()));
-        }
-        Ok(Reply::Done(execute_on_members(node, &*inner, Duration::ZERO).await))
-    }
-}
-
-/// Rejects a malformed inner request with the outer one, and keeps unknown fields out of the
-/// audit log.
-fn deserialize_valid<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Request, D::Error> {
-    let request = Request::deserialize(input)?;
-    // Each level of nesting would hold another copy of the request.
-    if request.name() == Some(AllNodes::NAME) {
-        return Err(serde::de::Error::custom(UNSUPPORTED));
-    }
-    let command = decode_command(&request).map_err(serde::de::Error::custom)?;
-    Ok(command.to_request())
 }

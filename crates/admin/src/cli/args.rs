@@ -1,58 +1,49 @@
 //! The arguments that admin commands share, and how a command is sent and its output printed.
 
 use std::cell::OnceCell;
+use std::future::poll_fn;
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::pin::pin;
+use std::task::Poll;
 
 use clap::Args;
-use helenus_admin::protocol::{Request, StartedTask};
-use helenus_admin::{Command, TableSelection};
+use helenus_config::format::{PATH, REDACTED};
+use helenus_jobs::task::TaskId;
 use helenus_node::config::Config;
+use helenus_platform::runtime::Interrupts;
 use helenus_terminal::{ConnectionArgs, Host};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::client::{AdminClient, decode};
-use super::layout::write_json;
-use super::tasks::{follow, instructions};
-use crate::options::check_path;
+use crate::cli::client::{AdminClient, decode};
+use crate::cli::layout::write_json;
+use crate::cli::progress::await_outcome;
+use crate::protocol::{Request, StartedTask};
 
 /// Options shared by all admin commands: the target node and the output format.
 #[derive(Debug, Args)]
-pub(crate) struct NodeArgs {
+pub struct NodeArgs {
     /// Data directory of the node [default: HELENUS_DATA_DIR, or ./helenus-data]
     #[arg(long, value_name = "DIR")]
-    pub(super) data_dir: Option<PathBuf>,
+    pub(crate) data_dir: Option<PathBuf>,
     /// Send the command to the node's native protocol port instead of its admin socket
     #[arg(long, value_name = "HOST[:PORT]", conflicts_with = "data_dir")]
-    pub(super) host: Option<Host>,
+    pub(crate) host: Option<Host>,
     /// Print the node's full response as JSON
     #[arg(long)]
-    pub(super) json: bool,
+    pub(crate) json: bool,
     /// Show node addresses with their ports (also -pp)
     #[arg(long)]
-    pub(super) print_port: bool,
+    pub(crate) print_port: bool,
     /// If the command starts a task, print its id instead of waiting for it
     #[arg(long)]
-    pub(super) detach: bool,
+    pub(crate) detach: bool,
     #[command(flatten)]
-    pub(super) connection: ConnectionArgs,
+    pub(crate) connection: ConnectionArgs,
     #[arg(skip)]
     client: OnceCell<AdminClient>,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct TableArgs {
-    /// Keyspace [default: all]
-    pub(super) keyspace: Option<String>,
-    /// Tables in the keyspace [default: all]
-    pub(super) tables: Vec<String>,
-}
-
-impl From<TableArgs> for TableSelection {
-    fn from(TableArgs { keyspace, tables }: TableArgs) -> Self {
-        TableSelection { keyspace, tables }
-    }
 }
 
 impl NodeArgs {
@@ -61,12 +52,15 @@ impl NodeArgs {
         let Some(dir) = self.data_dir.clone().or_else(from_environment) else {
             return Ok(Config::default().data_dir);
         };
-        check_path("--data-dir or HELENUS_DATA_DIR", &dir).map_err(|error| error.to_string())?;
+        // Later errors would show the credentials in a URL.
+        if (PATH.parse)(&dir.to_string_lossy()).is_none() {
+            return Err(format!("--data-dir or HELENUS_DATA_DIR: {REDACTED} is not a path"));
+        }
         Ok(dir)
     }
 
     /// Returns the client for the selected node, connecting on first use.
-    pub(super) fn client(&self) -> Result<&AdminClient, String> {
+    pub(crate) fn client(&self) -> Result<&AdminClient, String> {
         if let Some(client) = self.client.get() {
             return Ok(client);
         }
@@ -96,13 +90,13 @@ impl NodeArgs {
         }
     }
 
-    /// Runs a command to completion and returns its output.
-    pub(super) fn request<C: Command>(&self, command: C) -> Result<C::Output, String> {
-        decode(self.await_result(self.send(command.into())?)?)
+    /// Runs a request to completion and returns its output.
+    pub(crate) fn complete<T: DeserializeOwned>(&self, request: Request) -> Result<T, String> {
+        decode(self.await_result(self.send(request)?)?)
     }
 
     /// Prints `result` with `render`, or as JSON if `--json` is given.
-    pub(super) fn print<T: Serialize>(
+    pub(crate) fn print<T: Serialize>(
         &self,
         result: T,
         render: impl FnOnce(&mut dyn Write, T) -> io::Result<()>,
@@ -132,20 +126,62 @@ impl NodeArgs {
         self.await_result(result).map(Some)
     }
 
-    /// Runs a command and prints its output, or with `--detach` the task that it started.
-    pub(super) fn execute_and_print<C: Command>(
+    /// Runs a request and prints its output, or with `--detach` the task that it started.
+    pub(crate) fn complete_and_print<T: Serialize + DeserializeOwned>(
         &self,
-        command: C,
-        render: impl FnOnce(&mut dyn Write, C::Output) -> io::Result<()>,
+        request: Request,
+        render: impl FnOnce(&mut dyn Write, T) -> io::Result<()>,
     ) -> Result<(), String> {
-        match self.complete_or_detach(command.into())? {
+        match self.complete_or_detach(request)? {
             Some(output) => self.print(decode(output)?, render),
             None => Ok(()),
         }
     }
+}
 
-    /// Runs a command whose result is printed only with `--json`.
-    pub(super) fn execute(&self, command: impl Command) -> Result<(), String> {
-        self.execute_and_print(command, |_, _| Ok(()))
+pub(crate) fn unsupported(feature: &str) -> String {
+    format!("{feature} is not supported by Helenus")
+}
+
+/// Returns a value parser that accepts only `supported`, ignoring case.
+pub(crate) fn only_value(
+    supported: &'static str,
+) -> impl Fn(&str) -> Result<String, String> + Clone {
+    move |value| {
+        if value.eq_ignore_ascii_case(supported) {
+            Ok(supported.to_owned())
+        } else {
+            Err(format!("{}; use {supported}", unsupported(value)))
+        }
     }
+}
+
+/// Shows the progress of a task on standard error until it finishes, and returns its outcome.
+pub(crate) fn follow(node: &NodeArgs, id: TaskId) -> Result<Value, String> {
+    let client = node.client()?;
+    client.runtime.block_on(async {
+        let mut interrupts =
+            Interrupts::new().map_err(|error| format!("cannot handle Ctrl-C: {error}"))?;
+        let mut outcome = pin!(await_outcome(client, id));
+        poll_fn(|context| match outcome.as_mut().poll(context) {
+            Poll::Pending => interrupts.poll_next(context).map(|()| {
+                Err(format!("interrupted; task {id} is still running\n{}", instructions(node, id)))
+            }),
+            ready => ready,
+        })
+        .await
+    })
+}
+
+/// Returns the commands that follow and cancel a task.
+fn instructions(node: &NodeArgs, id: TaskId) -> String {
+    let option = match (&node.host, &node.data_dir) {
+        (Some(host), _) => format!(" --host {host}{}", node.connection.to_arguments()),
+        (None, Some(dir)) => format!(" --data-dir {}", dir.display()),
+        (None, None) => String::new(),
+    };
+    format!(
+        "Follow it with: helenus tasks wait {id}{option}\n\
+         Cancel it with: helenus tasks cancel {id}{option}"
+    )
 }

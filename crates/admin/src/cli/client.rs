@@ -6,14 +6,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use cql_lite::wire::{BoundValue, ErrorKind, QueryOptions, ResultBody, ValuesBuilder};
-use helenus_admin::protocol::{
-    REMOTE_STATEMENT, RESPONSE_BYTES_MAX, Request, Response, read_line, socket_path,
-};
 use helenus_client::{ClientError, ConnectOptions, Connection, Endpoint};
 use helenus_platform::net::{Stream, connect_unix, write_all};
 use helenus_platform::runtime::{Runtime, TokioRuntime};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+
+use crate::protocol::{
+    REMOTE_STATEMENT, RESPONSE_BYTES_MAX, Request, Response, read_line, socket_path,
+};
 
 /// Time allowed for connecting and logging in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -21,10 +22,10 @@ const SOCKET_RETRIES: usize = 10;
 const SOCKET_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Sends admin commands to one node, one at a time.
-pub(super) struct AdminClient {
+pub(crate) struct AdminClient {
     /// Declared first, so that a connection is dropped before its runtime.
     transport: Transport,
-    pub(super) runtime: TokioRuntime,
+    pub(crate) runtime: TokioRuntime,
 }
 
 enum Transport {
@@ -47,12 +48,12 @@ impl std::fmt::Debug for AdminClient {
 
 impl AdminClient {
     /// Creates a client for the node that runs on `data_dir`.
-    pub(super) fn local(data_dir: PathBuf) -> Result<AdminClient, String> {
+    pub(crate) fn local(data_dir: PathBuf) -> Result<AdminClient, String> {
         Ok(AdminClient { transport: Transport::Socket { data_dir }, runtime: start_runtime()? })
     }
 
     /// Connects to `endpoint` and logs in.
-    pub(super) fn connect(
+    pub(crate) fn connect(
         endpoint: Endpoint,
         options: &ConnectOptions,
     ) -> Result<AdminClient, String> {
@@ -69,7 +70,7 @@ impl AdminClient {
     }
 
     /// Sends `request` and returns its result. Must be polled on [`AdminClient::runtime`].
-    pub(super) async fn send(&self, request: Request) -> Result<Value, String> {
+    pub(crate) async fn send(&self, request: Request) -> Result<Value, String> {
         let request = request.encode();
         let response = match &self.transport {
             Transport::Socket { data_dir } => {
@@ -181,7 +182,7 @@ fn connect_error(data_dir: &Path, socket: &Path, error: &io::Error) -> String {
     }
 }
 
-pub(super) fn decode<T: DeserializeOwned>(result: Value) -> Result<T, String> {
+pub(crate) fn decode<T: DeserializeOwned>(result: Value) -> Result<T, String> {
     serde_json::from_value(result).map_err(|error| malformed_response(&error))
 }
 

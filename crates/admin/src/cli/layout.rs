@@ -2,51 +2,37 @@
 
 use std::io::{self, Write};
 
-use helenus_admin::Percentiles;
 use serde::Serialize;
 
-pub(super) type Out<'a> = &'a mut dyn Write;
+pub(crate) type Out<'a> = &'a mut dyn Write;
 
-pub(super) fn write_json(out: Out<'_>, value: &impl Serialize) -> io::Result<()> {
+pub(crate) fn write_json(out: Out<'_>, value: &impl Serialize) -> io::Result<()> {
     serde_json::to_writer_pretty(&mut *out, value)?;
     writeln!(out)
 }
 
-/// A histogram row: its label and an accessor for its value.
-pub(super) type PercentileRow = (&'static str, fn(&Percentiles) -> f64);
-
-pub(super) const PERCENTILE_ROWS: [PercentileRow; 7] = [
-    ("50%", |entry| entry.p50),
-    ("75%", |entry| entry.p75),
-    ("95%", |entry| entry.p95),
-    ("98%", |entry| entry.p98),
-    ("99%", |entry| entry.p99),
-    ("Min", |entry| entry.min),
-    ("Max", |entry| entry.max),
-];
-
 /// Selects exact or human-readable sizes (nodetool's `-H`).
-#[derive(Clone, Copy, Debug, clap::Args)]
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct SizeFormat {
     /// Show sizes in KiB, MiB, GiB or TiB instead of bytes
     #[arg(short = 'H', long)]
-    pub(super) human_readable: bool,
+    pub(crate) human_readable: bool,
 }
 
 impl SizeFormat {
     /// Formats an exact size as a bare number.
-    pub(super) fn number(self, bytes: u64) -> String {
+    pub(crate) fn number(self, bytes: u64) -> String {
         if self.human_readable { format_size(bytes) } else { bytes.to_string() }
     }
 
     /// Formats an exact size with the unit `bytes`.
-    pub(super) fn with_unit(self, bytes: u64) -> String {
+    pub(crate) fn with_unit(self, bytes: u64) -> String {
         if self.human_readable { format_size(bytes) } else { format!("{bytes} bytes") }
     }
 }
 
 /// Formats a size as nodetool does: `104.55 KiB`.
-pub(super) fn format_size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     const UNITS: [&str; 4] = ["KiB", "MiB", "GiB", "TiB"];
     if bytes < 1024 {
         return format!("{bytes} bytes");
@@ -64,13 +50,13 @@ pub(super) fn format_size(bytes: u64) -> String {
 }
 
 /// Formats the remaining time as nodetool does: `0h01m05s`.
-pub(super) fn format_remaining(seconds: f64) -> String {
+pub(crate) fn format_remaining(seconds: f64) -> String {
     let seconds = seconds.ceil() as u64;
     format!("{}h{:02}m{:02}s", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 
 /// Writes rows as left-aligned columns separated by two spaces.
-pub(super) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
+pub(crate) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()> {
     let columns = rows.first().map_or(0, Vec::len);
     let widths: Vec<usize> = (0..columns)
         .map(|column| {
@@ -87,23 +73,23 @@ pub(super) fn write_columns(out: Out<'_>, rows: &[Vec<String>]) -> io::Result<()
 }
 
 /// Formats a size, or `?` if it is unknown.
-pub(super) fn size_or_unknown(bytes: Option<u64>) -> String {
+pub(crate) fn size_or_unknown(bytes: Option<u64>) -> String {
     bytes.map_or_else(|| "?".to_owned(), format_size)
 }
 
 /// Builds a table's header row.
-pub(super) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
+pub(crate) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
     names.map(str::to_owned).to_vec()
 }
 
 /// Formats node addresses, including ports if requested or if two nodes share an IP address.
-pub(super) struct AddressFormatter {
+pub(crate) struct AddressFormatter {
     with_ports: bool,
 }
 
 impl AddressFormatter {
     /// Creates a formatter from the `(address, host id)` pairs of all nodes in the output.
-    pub(super) fn new<'a>(
+    pub(crate) fn new<'a>(
         nodes: impl Iterator<Item = (&'a str, &'a str)>,
         print_port: bool,
     ) -> AddressFormatter {
@@ -118,8 +104,25 @@ impl AddressFormatter {
         AddressFormatter { with_ports }
     }
 
-    pub(super) fn format(&self, address: &str, port: u16) -> String {
+    pub(crate) fn format(&self, address: &str, port: u16) -> String {
         if self.with_ports { format!("{address}:{port}") } else { address.to_owned() }
+    }
+}
+
+pub(crate) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Escapes control characters, with which a key or a name could manipulate the terminal.
+pub(crate) fn printable(text: &str) -> String {
+    let escape = |c: char| if c.is_control() { c.escape_default().to_string() } else { c.into() };
+    text.chars().map(escape).collect()
+}
+
+pub(crate) fn write_unreachable(out: Out<'_>, addresses: &[String]) -> io::Result<()> {
+    match addresses {
+        [] => Ok(()),
+        _ => writeln!(out, "\nIncomplete: no response from {}", addresses.join(", ")),
     }
 }
 

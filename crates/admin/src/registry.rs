@@ -1,0 +1,333 @@
+//! The list of all commands, and the decoding of requests.
+//!
+//! [`AllNodes`] is defined here because it holds another command of the list.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use helenus_node::managed::ManagedServices;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::access::Access;
+use crate::command::{AnyCommand, Command, Filter, Reply, Scope};
+use crate::commands::*;
+use crate::error::{AdminError, Result};
+use crate::peers::{NodeResult, execute_on_members};
+use crate::protocol::{Request, VERSION, WaitTask};
+use crate::registration::{Decoder, Registration, SubcommandEntry, command, request, subcommand};
+
+/// Every command, under its heading and in its order in `helenus --help`.
+pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
+    (
+        "Server",
+        &[
+            command::<Ready>(),
+            command::<ListTasks>().named("tasks"),
+            request::<WaitTask>(),
+            request::<CancelTask>(),
+            request::<AllNodes>(),
+            command::<Drain>().nodetool(&[]),
+        ],
+    ),
+    (
+        "Settings",
+        &[
+            command::<ReloadConfig>().nodetool(&[]),
+            command::<GetLoggingLevels>().nodetool(&[]),
+            command::<SetLoggingLevel>().nodetool(&[]),
+            subcommand::<GetTimeoutArgs>("gettimeout").nodetool(&[]),
+            request::<GetTimeout>(),
+            subcommand::<SetTimeoutArgs>("settimeout").nodetool(&[]),
+            request::<SetTimeout>(),
+            command::<EnableAuditLog>().nodetool(&[
+                "--archive-command",
+                "--blocking",
+                "--excluded-categories",
+                "--excluded-keyspaces",
+                "--excluded-users",
+                "--included-categories",
+                "--included-keyspaces",
+                "--included-users",
+                "--logger",
+                "--max-archive-retries",
+                "--max-log-size",
+                "--max-queue-weight",
+                "--roll-cycle",
+            ]),
+            command::<DisableAuditLog>().nodetool(&[]),
+        ],
+    ),
+    (
+        "Client connections",
+        &[
+            subcommand::<ClientStatsArgs>("clientstats")
+                .nodetool(&["--by-protocol", "--clear-history"]),
+            request::<ClientStats>(),
+            command::<DisableBinary>().nodetool(&["-f", "--force"]),
+            command::<EnableBinary>().nodetool(&[]),
+        ],
+    ),
+    (
+        "Cluster",
+        &[
+            command::<Status>().nodetool(&["-r", "--resolve-ip"]),
+            command::<Ring>().nodetool(&["-r", "--resolve-ip"]),
+            command::<DescribeCluster>().nodetool(&[]),
+            command::<FinalizeUpgrade>(),
+            command::<GetEndpoints>().nodetool(&[]),
+            command::<GossipInfo>().nodetool(&["-r", "--resolve-ip"]),
+            command::<DescribeRing>().nodetool(&[]),
+            subcommand::<RepairArgs>("repair").nodetool(&[
+                "-pl",
+                "--pull",
+                "-tr",
+                "--trace",
+                "-vd",
+                "--validate",
+                "--paxos-only",
+            ]),
+            request::<Repair>(),
+            request::<RepairStatus>(),
+            command::<Decommission>().nodetool(&[]),
+            command::<RemoveNode>().nodetool(&[]),
+            request::<ForceRemovals>(),
+            command::<Rebuild>().nodetool(&[
+                "-ts",
+                "--tokens",
+                "-s",
+                "--sources",
+                "--exclude-local-dc",
+            ]),
+            command::<SetWeight>(),
+            command::<Cleanup>().nodetool(&[]),
+            command::<Operations>(),
+            request::<ResumeOperation>(),
+            request::<AbortOperation>(),
+            command::<GetStreamThroughput>().nodetool(&["-d", "--precise-mbit"]),
+            subcommand::<SetStreamThroughputArgs>("setstreamthroughput").nodetool(&[]),
+            request::<SetStreamThroughput>(),
+            command::<RecoverMetadata>(),
+        ],
+    ),
+    (
+        "Storage and compaction",
+        &[
+            command::<Flush>().nodetool(&[]),
+            subcommand::<CompactArgs>("compact").nodetool(&["-s", "--split-output", "--partition"]),
+            request::<Compact>(),
+            request::<CompactFiles>(),
+            command::<GarbageCollect>().nodetool(&[]),
+            subcommand::<DisableAutoCompactionArgs>("disableautocompaction").nodetool(&[]),
+            subcommand::<EnableAutoCompactionArgs>("enableautocompaction").nodetool(&[]),
+            request::<SetAutoCompaction>(),
+            command::<StatusAutoCompaction>().nodetool(&[]),
+            command::<CompactionStats>().nodetool(&["-V", "--vtable"]),
+            command::<StopCompaction>().named("stop").nodetool(&["-id", "--compaction-id"]),
+            command::<SetCompactionThroughput>().nodetool(&[]),
+            command::<Verify>().nodetool(&[
+                "-c",
+                "--check-version",
+                "-d",
+                "--dfp",
+                "-q",
+                "--quick",
+                "-r",
+                "--rsc",
+                "-t",
+                "--check-tokens",
+            ]),
+            command::<Scrub>().nodetool(&[
+                "-n",
+                "--no-validate",
+                "-ns",
+                "--no-snapshot",
+                "-r",
+                "--reinsert-overflowed-ttl",
+            ]),
+            command::<Quarantine>(),
+            command::<RebuildIndex>().named("rebuild_index").nodetool(&[]),
+        ],
+    ),
+    (
+        "Materialized views",
+        &[
+            subcommand::<ViewBuildStatusArgs>("viewbuildstatus").nodetool(&[]),
+            request::<ViewBuildStatus>(),
+            subcommand::<RebuildViewArgs>("rebuildview"),
+            request::<RebuildView>(),
+            subcommand::<SweepViewArgs>("sweepview"),
+            request::<SweepView>(),
+        ],
+    ),
+    (
+        "Security",
+        &[
+            subcommand::<EncryptionArgs>("encryption"),
+            request::<EncryptionStatus>(),
+            request::<EncryptionRewrite>(),
+            request::<EncryptionRewrap>(),
+            command::<ReloadSsl>().nodetool(&[]),
+            command::<ResetPassword>(),
+        ],
+    ),
+    (
+        "Backups",
+        &[
+            subcommand::<BackupArgs>("backup"),
+            request::<Backup>(),
+            request::<BackupStatus>(),
+            subcommand::<RestoreArgs>("restore"),
+            request::<Restore>(),
+            subcommand::<UndropArgs>("undrop"),
+            request::<Undrop>(),
+            request::<ListRemovals>(),
+            subcommand::<ImportArgs>("import"),
+            request::<Import>(),
+        ],
+    ),
+    (
+        "Snapshots",
+        &[
+            subcommand::<SnapshotArgs>("snapshot").nodetool(&["-sf", "--skip-flush", "--ttl"]),
+            request::<Snapshot>(),
+            command::<ListSnapshots>().nodetool(&[]),
+            command::<ClearSnapshot>().nodetool(&["--older-than", "--older-than-timestamp"]),
+        ],
+    ),
+    (
+        "Hints",
+        &[
+            command::<StatusHandoff>().nodetool(&[]),
+            command::<EnableHandoff>().nodetool(&[]),
+            command::<DisableHandoff>().nodetool(&[]),
+            command::<GetMaxHintWindow>().nodetool(&[]),
+            command::<SetMaxHintWindow>().nodetool(&[]),
+            command::<ListPendingHints>().nodetool(&[]),
+            subcommand::<TruncateHintsArgs>("truncatehints").nodetool(&[]),
+            request::<TruncateHints>(),
+        ],
+    ),
+    (
+        "Diagnostics",
+        &[
+            command::<Info>().nodetool(&["-O", "--out-of-range-ops"]),
+            subcommand::<StatusBinaryArgs>("statusbinary").nodetool(&[]),
+            subcommand::<StatusGossipArgs>("statusgossip").nodetool(&[]),
+            subcommand::<TableStatsArgs>("tablestats")
+                .nodetool(&["-l", "--sstable-location-check"]),
+            request::<TableStats>(),
+            command::<TableHistograms>().nodetool(&[]),
+            command::<ProxyHistograms>().nodetool(&[]),
+            request::<RequestHistory>(),
+            subcommand::<StatementStatsArgs>("statementstats"),
+            request::<StatementStats>(),
+            subcommand::<TopPartitionsArgs>("toppartitions").nodetool(&[
+                "-a",
+                "-s",
+                "-i",
+                "--interval",
+                "-l",
+                "--list",
+                "-t",
+                "--stop",
+            ]),
+            request::<TopPartitions>(),
+            command::<Trace>(),
+            request::<TraceStatement>(),
+            command::<GetTraceProbability>().nodetool(&[]),
+            command::<SetTraceProbability>().nodetool(&[]),
+            command::<TpStats>().nodetool(&[]),
+            command::<NetStats>().nodetool(&[]),
+        ],
+    ),
+];
+
+fn registrations() -> impl Iterator<Item = &'static Registration> {
+    TOPICS.iter().flat_map(|(_, registrations)| *registrations)
+}
+
+pub(crate) fn all_requests() -> impl Iterator<Item = (&'static str, Decoder)> {
+    registrations().filter_map(|registration| registration.request)
+}
+
+pub(crate) fn all_subcommands() -> impl Iterator<Item = SubcommandEntry> {
+    registrations().filter_map(|registration| registration.subcommand)
+}
+
+pub(crate) fn find_subcommand(name: &str) -> Option<SubcommandEntry> {
+    all_subcommands().find(|subcommand| subcommand.name == name)
+}
+
+pub(crate) fn parse_request(bytes: &[u8]) -> Result<Box<dyn AnyCommand>, String> {
+    // Check the version first, since a newer request may not deserialize.
+    let value: Value =
+        serde_json::from_slice(bytes).map_err(|error| format!("malformed request: {error}"))?;
+    let version = value.get("version").and_then(Value::as_u64);
+    if version != Some(u64::from(VERSION)) {
+        return Err(format!(
+            "the node supports admin protocol version {VERSION}, not {}: use a \
+                 matching helenus binary",
+            version.map_or("none".to_string(), |version| version.to_string())
+        ));
+    }
+    let command = serde_json::from_value(value).and_then(|request| decode_command(&request));
+    command.map_err(|error| format!("malformed request: {error}"))
+}
+
+/// Returns the command that `request` names.
+pub(crate) fn decode_command(request: &Request) -> serde_json::Result<Box<dyn AnyCommand>> {
+    let Some(name) = request.name() else {
+        return Err(serde::de::Error::missing_field("command"));
+    };
+    let Some((_, decode)) = all_requests().find(|(candidate, _)| *candidate == name) else {
+        return Err(serde::de::Error::custom(format!("unknown command `{name}`")));
+    };
+    decode(Value::Object(request.arguments()))
+}
+
+const UNSUPPORTED: &str = "allnodes accepts only read-only commands that report on one node";
+
+/// Runs a read-only command on every member, and returns a [`NodeResult`] for each. A
+/// member has two seconds to respond.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct AllNodes {
+    /// A command that reports on one node.
+    #[serde(deserialize_with = "deserialize_valid")]
+    pub inner: Request,
+}
+
+impl Command for AllNodes {
+    const NAME: &str = "allnodes";
+    const ACCESS: Access = Access::Read;
+    const FILTER: Option<Filter<Self>> = Some(|command, client, members| {
+        let inner = decode_command(&command.inner)?;
+        for output in members.iter_mut().filter_map(|member| member.result.as_mut()) {
+            *output = inner.filter(client, output.take())?;
+        }
+        Ok(())
+    });
+    const SCOPE: Scope<Self> = Scope::Direct;
+    type Output = Vec<NodeResult>;
+
+    async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
+        let inner = decode_command(&self.inner)?;
+        // The parts of a merged output cannot be filtered for the caller.
+        if !inner.properties().reports_on_one_node {
+            return Err(AdminError::Invalid(UNSUPPORTED.to_owned()));
+        }
+        Ok(Reply::Done(execute_on_members(node, &*inner, Duration::ZERO).await))
+    }
+}
+
+/// Rejects a malformed inner request with the outer one, and keeps unknown fields out of the
+/// audit log.
+fn deserialize_valid<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Request, D::Error> {
+    let request = Request::deserialize(input)?;
+    // Each level of nesting would hold another copy of the request.
+    if request.name() == Some(AllNodes::NAME) {
+        return Err(serde::de::Error::custom(UNSUPPORTED));
+    }
+    let command = decode_command(&request).map_err(serde::de::Error::custom)?;
+    Ok(command.to_request())
+}
