@@ -22,11 +22,11 @@ use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::wait_for;
 use helenus_recovery::corruption::CorruptionRecovery;
 use helenus_recovery::rollback::RollbackRecovery;
-use helenus_storage::Engine;
-use helenus_telemetry::Registry;
 use helenus_repair::{RepairContext, RepairService};
 use helenus_replica::{ClusterContext, ReplicaVerbHandler};
+use helenus_storage::Engine;
 use helenus_streaming::StreamService;
+use helenus_telemetry::Registry;
 use helenus_topology::{RangeMovementContext, RangeMovementDriver};
 use parking_lot::Mutex;
 
@@ -101,16 +101,14 @@ impl Replication {
         streams.protect_latency(vec![internode.metrics().replica_latency.clone()]);
         record_crash_losses(store, &hints);
         let rollback = rollback_recovery(config, store, messaging, tasks, &locator, &paxos, &hints);
+        let repair_paxos = paxos.clone();
         let repair_context = RepairContext {
             data_dir: &config.data_dir,
             replica: replica.clone(),
             locator: locator.clone(),
-            paxos_tombstone_bound: {
-                let paxos = paxos.clone();
-                Box::new(move |state, keyspace| {
-                    paxos.store.bounds(state, keyspace).earliest_needed_tombstone()
-                })
-            },
+            paxos_tombstone_bound: Box::new(move |state, keyspace| {
+                repair_paxos.store.bounds(state, keyspace).earliest_needed_tombstone()
+            }),
             clock: clock.clone(),
             internode: internode.clone(),
             hints: hints.clone(),

@@ -135,7 +135,9 @@ fn table_placement(metadata: &Metadata, table: TableId) -> Option<(Arc<Table>, P
 /// Returns the ranges of a table that this node replicates and that have another replica, or,
 /// if `has_peers` is `false`, those that have none.
 fn local_ranges(metadata: &Metadata, table: TableId, has_peers: bool) -> TokenRanges {
-    let Some((_, placement)) = table_placement(metadata, table) else { return TokenRanges::default() };
+    let Some((_, placement)) = table_placement(metadata, table) else {
+        return TokenRanges::default();
+    };
     let ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
     let ranges = split(metadata, &placement, &ring).into_iter();
     let selected = ranges.filter(|range| range.is_local && range.has_peers() == has_peers);

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use helenus_frontend::reports::{ActiveCompaction, sstable_tasks};
 use clap::Args;
 use clap::builder::TypedValueParser;
+use helenus_frontend::reports::{ActiveCompaction, sstable_tasks};
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_schema::{Schema, Table};

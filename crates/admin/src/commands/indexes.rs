@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use helenus_frontend::reports::pending_build;
 use clap::Args;
+use helenus_frontend::reports::pending_build;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_schema::Table;

@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use helenus_data_dir::store::LocalStore;
 use clap::Args;
+use helenus_data_dir::store::LocalStore;
 use helenus_jobs::task::Task;
 use helenus_node::managed::ManagedServices;
 use helenus_recovery::corruption::{RecoveryError, Salvage};
