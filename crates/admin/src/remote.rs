@@ -165,7 +165,7 @@ fn visible_result(
     command.filter(&client, result)
 }
 
-/// Registers the handler for [`Verb::Admin`].
+/// Registers the handler for [`Verb::Admin`](helenus_internode::Verb::Admin).
 fn register_verbs(node: &Arc<ManagedServices>, verbs: &VerbRegistry) {
     let node = Arc::downgrade(node);
     verbs.serve(move |request: PeerRequest, _, responder| {

@@ -90,7 +90,7 @@ impl ReadSelection {
         &mut self.partitions.entry((table, key)).or_insert((keyspace, RowSelection::default())).1
     }
 
-    /// Adds any read of one partition to a [transaction](Coordinator::transact), and returns its
+    /// Adds any read of one partition to a transaction (`Paxos::transact`), and returns its
     /// index in [`SelectedRows::query`]. The result is not filtered, and has all columns.
     ///
     /// It takes a round trip of its own, unless it is the partition's only read. Only a command

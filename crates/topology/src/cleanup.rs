@@ -163,9 +163,10 @@ fn unowned_tokens(state: &ClusterState, placement: &Placement, host: &HostId) ->
     // A node that is being removed or replaced keeps its files.
     let is_normal = state.members.get(host).is_some_and(|m| m.state == MemberState::Normal)
         && state.members.replacement_of(host).is_none();
-    let Some(local) = placement.local_index().filter(|_| is_normal) else {
+    if !is_normal {
         return TokenRanges::default();
-    };
+    }
+    let Some(local) = placement.local_index() else { return TokenRanges::default() };
     TokenRanges::from_iter(split_tokens(placement.end_tokens()).filter(|(_, last)| {
         let replicas = placement.replicas(last.0);
         // Without replicas, as after losing a data center, this may be the only copy.

@@ -62,7 +62,8 @@ impl ViewReader {
         if self.is_sweep {
             return coordinator.read_existing_replicas(request, *keyspace, command, params);
         }
-        if let Some(reader) = self.serial_reader.as_ref().filter(|_| params.consistency.is_serial())
+        if params.consistency.is_serial()
+            && let Some(reader) = &self.serial_reader
         {
             return reader.clone().read_serial(request, *keyspace, command, params);
         }

@@ -45,7 +45,7 @@ impl StatementAudit {
         };
         // Other errors of reads and writes may quote data.
         let is_safe = !self.is_data_access || self.outcome == Outcome::Denied;
-        self.error = error.filter(|_| is_safe).map(ToString::to_string);
+        self.error = if is_safe { error.map(ToString::to_string) } else { None };
     }
 
     /// Records nothing, because the request will be executed again.
