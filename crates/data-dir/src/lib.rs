@@ -4,7 +4,7 @@
 //! LOCK        locked by the process that has the directory open
 //! IDENTITY    host id and cluster id                cluster/identity.rs
 //! metadata/   the metadata log                      cluster/metadata_log.rs
-//! REPAIR      the repair sequence number            topology/repair/state_file.rs
+//! REPAIR      the repair sequence number            repair/state_file.rs
 //! RUNS        progress, to detect a rollback        run_history.rs
 //! RESERVE     space for a full disk                 reserve.rs
 //! snapshots/  snapshots by tag                      snapshots/
