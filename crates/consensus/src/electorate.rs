@@ -5,18 +5,18 @@
 //! previous replicas. The transition ends only after a Paxos repair, and the new replicas form
 //! quorums of their own only from then on.
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts};
 use futures_util::FutureExt;
+use futures_util::future::{Either, OptionFuture};
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::quorums::quorum;
+use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::{Coordinator, Partition};
 #[cfg(feature = "fault-injection")]
@@ -33,8 +33,8 @@ use crate::Paxos;
 use crate::message::{Phase, Report, Request, Response, Vote};
 
 /// A round contacts the spare voters once it has taken this many times the average.
-pub(super) const SPECULATION_ROUNDS: u32 = 4;
-pub(super) const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(5);
+const SPECULATION_ROUNDS: u32 = 4;
+const SPECULATION_DELAY_MIN: Duration = Duration::from_millis(5);
 
 /// Returns whether `present` replicas intersect every quorum of `factor` replicas, or are all of the
 /// `remaining` ones that have not left and are not being removed.
@@ -271,23 +271,19 @@ impl Electorate {
         Request { placement_epoch, is_local, priority: None, space, partition, phase }
     }
 
-    /// Sends `request` to the remote ones of `voters`.
-    fn send(
+    /// Returns a function that sends `request` to a voter, unless that is this node.
+    fn sender(
         &self,
         coordinator: &Coordinator,
         context: &RequestContext,
         request: &Request,
-        voters: &[NodeIndex],
-        remote: &mut Vec<(NodeIndex, Call<Encoded<Response>>)>,
-    ) {
+    ) -> impl FnMut(NodeIndex) -> Option<Call<Encoded<Response>>> {
         let mut payload = None;
-        for (index, node) in voters.iter().filter_map(|i| Some((*i, self.placement.node(*i)?))) {
-            if let Some(peers) = coordinator.peers().filter(|_| !node.is_self) {
-                let payload = payload.get_or_insert_with(|| request.encode()).clone();
-                let trace = context.trace.as_ref();
-                let vote = peers.internode.call(&node.target, payload, context.deadline, trace);
-                remote.push((index, vote));
-            }
+        move |index| {
+            let node = self.placement.node(index).filter(|node| !node.is_self)?;
+            let internode = &coordinator.peers()?.internode;
+            let payload = payload.get_or_insert_with(|| request.encode()).clone();
+            Some(internode.call(&node.target, payload, context.deadline, context.trace.as_ref()))
         }
     }
 
@@ -300,7 +296,10 @@ impl Electorate {
     /// Sends `request` to all voters without waiting for any. It may be lost.
     pub(super) fn notify(&self, paxos: &Paxos, context: &RequestContext, request: &Request) {
         let coordinator = &*paxos.coordinator;
-        self.send(coordinator, context, request, &self.voters, &mut Vec::new());
+        let mut send = self.sender(coordinator, context, request);
+        for index in &self.voters {
+            send(*index);
+        }
         if self.local_voter().is_some()
             && let Some(Ok((_, position))) =
                 paxos.vote(context, request, coordinator.metadata.host_id()).now_or_never()
@@ -320,66 +319,46 @@ impl Electorate {
         request: &Request,
     ) -> std::result::Result<Reports, RoundError> {
         let coordinator = &*paxos.coordinator;
-        let (contacts, mut spares) =
-            self.voters.split_at(self.contact_count.load(Ordering::Relaxed));
-        let mut remote = Vec::new();
-        let mut local = self.local_voter();
-        self.send(coordinator, context, request, contacts, &mut remote);
-        let mut local_vote = pin!(async {
-            let (response, position) =
-                paxos.vote(context, request, coordinator.metadata.host_id()).await?;
-            coordinator.replica.wait_until_durable(position).await?;
-            Ok::<_, ReplicaError>(response)
+        let local = self.local_voter();
+        let local_vote = pin!(async {
+            let failed = |error: ReplicaError| RequestError::Failed(error.into());
+            let (response, position) = paxos
+                .vote(context, request, coordinator.metadata.host_id())
+                .await
+                .map_err(failed)?;
+            coordinator.replica.wait_until_durable(position).await.map_err(failed)?;
+            Ok(response)
         });
+        let mut local_vote = Some(local_vote);
+        let mut send = self.sender(coordinator, context, request);
+        let mut retry = SpeculativeRetry::new(&*coordinator.runtime, &self.voters, |index| {
+            match local_vote.take_if(|_| local == Some(*index)) {
+                Some(vote) => Either::Left(vote),
+                None => Either::Right(OptionFuture::from(send(*index)).map(decode)),
+            }
+        });
+        retry.contact(self.contact_count.load(Ordering::Relaxed));
         let mut reports = Vec::new();
         let mut agreed = NodeIndexes::new();
         let mut failures = Vec::new();
         let mut incomplete = Vec::new();
-        let mut timer = None;
         let time_remaining = || context.deadline.saturating_sub(coordinator.clock.monotonic());
         let usual_delay = usual_speculation_delay(paxos);
         let speculation_delay = usual_delay.min(time_remaining() / 4);
         // A short `USING TIMEOUT` says nothing about the voters, which other requests need too.
         let is_hurried = context.timeout.is_some() && speculation_delay < usual_delay;
+        let delay = |has_spare| Some(if has_spare { speculation_delay } else { time_remaining() });
         loop {
-            let response = poll_fn(|task| {
-                if let Some(index) = local
-                    && let Poll::Ready(result) = local_vote.as_mut().poll(task)
-                {
-                    local = None;
-                    let result = result.map_err(|error| RequestError::Failed(error.into()));
-                    return Poll::Ready(Some((index, result)));
-                }
-                for slot in 0..remote.len() {
-                    if let Poll::Ready(result) = remote[slot].1.poll_unpin(task) {
-                        return Poll::Ready(Some((
-                            remote.swap_remove(slot).0,
-                            result.and_then(decode),
-                        )));
-                    }
-                }
-                let delay = || if spares.is_empty() { time_remaining() } else { speculation_delay };
-                let timer = timer.get_or_insert_with(|| coordinator.runtime.sleep(delay()));
-                timer.poll_unpin(task).map(|()| None)
-            })
-            .await;
-            let mut contact_spares = |remote: &mut Vec<_>| {
-                self.contact_count.store(self.voters.len(), Ordering::Relaxed);
-                let spares = std::mem::take(&mut spares);
-                self.send(coordinator, context, request, spares, remote);
-                timer = None;
-                !spares.is_empty()
-            };
-            let Some((index, result)) = response else {
+            let Some((&index, result)) = retry.next_response(delay).await else {
                 if !is_hurried {
-                    for (index, _) in &remote {
+                    for index in retry.pending().filter(|index| local != Some(**index)) {
                         self.deprioritize(coordinator, *index);
                     }
                 }
-                if contact_spares(&mut remote) {
-                    continue;
+                if retry.contact(self.widen_contacts()).is_empty() {
+                    return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
                 }
-                return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
+                continue;
             };
             if result.is_err() && !is_hurried {
                 self.deprioritize(coordinator, index);
@@ -407,17 +386,23 @@ impl Electorate {
             if self.is_decisive(&agreed, &incomplete) {
                 return Ok(Reports { reports, incomplete });
             }
-            let can_succeed = |remote: &[(NodeIndex, Call<Encoded<Response>>)]| {
-                let outstanding = remote.iter().map(|(index, _)| *index).chain(local);
-                let nodes: NodeIndexes = agreed.iter().copied().chain(outstanding).collect();
-                self.is_decisive(&nodes, &incomplete)
-            };
-            while !can_succeed(&remote) {
-                if !contact_spares(&mut remote) {
+            loop {
+                let pending = retry.pending().copied();
+                let possible: NodeIndexes = agreed.iter().copied().chain(pending).collect();
+                if self.is_decisive(&possible, &incomplete) {
+                    break;
+                }
+                if retry.contact(self.widen_contacts()).is_empty() {
                     return Err(RoundError::NoQuorum(self.counts(&agreed), failures));
                 }
             }
         }
+    }
+
+    /// Makes later rounds contact all voters at once, and returns their number.
+    fn widen_contacts(&self) -> usize {
+        self.contact_count.store(self.voters.len(), Ordering::Relaxed);
+        self.voters.len()
     }
 
     /// Makes later requests prefer other replicas to one that failed or was slow.
@@ -429,8 +414,11 @@ impl Electorate {
     }
 }
 
-fn decode(payload: Encoded<Response>) -> std::result::Result<Response, RequestError> {
-    Response::decode(&payload)
+/// Decodes a remote vote. `None` stands for a voter that this node has no means to contact.
+fn decode(
+    response: Option<std::result::Result<Encoded<Response>, RequestError>>,
+) -> std::result::Result<Response, RequestError> {
+    Response::decode(&response.ok_or(RequestError::Stopped)??)
         .map_err(|error| RequestError::Failed(Failure::new(failure::MALFORMED, error.to_string())))
 }
 
@@ -442,6 +430,6 @@ pub(super) fn write_quorum(serial: Consistency) -> Consistency {
     }
 }
 
-fn usual_speculation_delay(paxos: &Paxos) -> Duration {
+pub(super) fn usual_speculation_delay(paxos: &Paxos) -> Duration {
     (paxos.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN)
 }

@@ -10,8 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
+use futures_util::future::select;
 use helenus_cluster::placement::ReplicaNode;
+use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_coordinator::{Coordinator, LockKey, Partition, PartitionLocks};
 use helenus_gossip::HostId;
 use helenus_internode::{
@@ -26,7 +27,7 @@ use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
 use crate::Paxos;
-use crate::electorate::{SPECULATION_DELAY_MIN, SPECULATION_ROUNDS};
+use crate::electorate::usual_speculation_delay;
 
 /// Contended partitions that collide displace each other.
 const SLOTS: usize = 1024;
@@ -222,19 +223,20 @@ impl Paxos {
         deadline: Duration,
     ) -> Option<LeaseGrant> {
         let peers = self.coordinator.peers()?;
-        let delay = (self.round_time() * SPECULATION_ROUNDS).max(SPECULATION_DELAY_MIN);
-        let mut grant = pin!(peers.internode.call(arbiter, request, deadline, None));
-        if let Some(result) = self.coordinator.runtime.timeout(delay, grant.as_mut()).await {
-            return result.ok();
-        }
-        // If it arrives after the lease has ended, it must not hold up the queue.
-        let repetition = LeaseRequest { duration_micros: 0, ..request };
-        let refusal = peers.internode.call(arbiter, repetition, deadline, None);
-        let refusal = pin!(self.coordinator.runtime.timeout(delay, refusal));
-        match select(grant, refusal).await {
-            Either::Left((result, _)) => result.ok(),
-            Either::Right((Some(Err(RequestError::Failed(_))), grant)) => grant.await.ok(),
-            Either::Right(_) => None,
+        let delay = usual_speculation_delay(self);
+        // If the repetition arrives after the lease has ended, it must not hold up the queue.
+        let requests = [request, LeaseRequest { duration_micros: 0, ..request }];
+        let send = |request: &LeaseRequest| peers.internode.call(arbiter, *request, deadline, None);
+        let mut retry = SpeculativeRetry::new(&*self.coordinator.runtime, &requests, send);
+        let mut is_alive = false;
+        loop {
+            retry.contact(1);
+            match retry.next_response(|_| (!is_alive).then_some(delay)).await {
+                Some((sent, result)) if sent.duration_micros > 0 => return result.ok(),
+                Some((_, Err(RequestError::Failed(_)))) => is_alive = true,
+                None if !retry.spares().is_empty() => {}
+                _ => return None,
+            }
         }
     }
 

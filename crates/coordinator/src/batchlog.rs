@@ -11,8 +11,8 @@
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
-use futures_util::stream::{FuturesUnordered, StreamExt};
 use helenus_cluster::members::MemberState;
+use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transport::Liveness;
 use helenus_internode::{Encoded, Failure, Internode, RequestError};
@@ -92,22 +92,22 @@ impl Batchlog<'_> {
         self.replica.wait_until_logged(store_future.await?).await
     }
 
-    async fn store_on<'n>(
+    async fn store_on(
         &self,
         context: &RequestContext,
-        node: &'n ReplicaNode,
+        node: &ReplicaNode,
         payload: &Encoded<BatchStore>,
         deadline: Duration,
-    ) -> (&'n ReplicaNode, Result<(), RequestError>) {
+    ) -> Result<(), RequestError> {
         if node.is_self {
             let result = self.store_locally(payload).await;
-            return (node, result.map_err(|error| RequestError::Failed(error.into())));
+            return result.map_err(|error| RequestError::Failed(error.into()));
         }
         let address = node.target.address.ip();
         context.trace_event(|| format!("Sending BATCH_STORE message to {address}"));
         let response =
             self.internode.call(&node.target, payload.clone(), deadline, context.trace.as_ref());
-        (node, response.await.map(drop))
+        response.await.map(drop)
     }
 
     /// Stores a batch on `block_for` of `candidates`, asking the next one after each failure or
@@ -121,36 +121,29 @@ impl Batchlog<'_> {
     ) -> Result<Vec<ReplicaNode>, Error> {
         let deadline =
             context.deadline.min(self.internode.deadline(context.timeout_or(self.timeout)));
-        let mut untried = candidates.iter();
-        let mut requests = FuturesUnordered::new();
-        let mut holders = Vec::with_capacity(block_for);
+        let store = |node| Box::pin(self.store_on(context, node, payload, deadline));
+        let mut retry = SpeculativeRetry::new(&*self.reads.runtime, candidates, store);
+        let mut holders = retry.contact(block_for).to_vec();
         let mut stored = Vec::with_capacity(block_for);
-        let mut requests_to_send = block_for;
-        loop {
-            for node in untried.by_ref().take(requests_to_send) {
-                requests.push(self.store_on(context, node, payload, deadline));
-                holders.push(node.clone());
-            }
-            let delay = self.timeout / SPECULATION_DIVISOR;
-            let response = self.reads.runtime.timeout(delay, requests.next()).await;
+        while retry.has_pending() {
+            let response = retry.next_response(|_| Some(self.timeout / SPECULATION_DIVISOR)).await;
             let now = self.clock.monotonic();
-            requests_to_send = 1;
+            let mut spare_count = 1;
             match response {
-                Some(Some((node, Ok(())))) => {
+                Some((node, Ok(()))) => {
                     stored.push(node.host_id);
-                    requests_to_send = 0;
+                    spare_count = 0;
                 }
-                Some(Some((node, Err(error)))) => {
+                Some((node, Err(error))) => {
                     self.reads.latencies.record_failure(&node.host_id, Duration::ZERO, now);
                     // A node that rejects the batch (full disk, for example) is treated as down.
                     if let RequestError::Failed(failure) = error
                         && failure.code >= Failure::FIRST_VERB_CODE
                     {
                         holders.retain(|holder| holder.host_id != node.host_id);
-                        block_for = block_for.min(holders.len() + untried.len()).max(1);
+                        block_for = block_for.min(holders.len() + retry.spares().len()).max(1);
                     }
                 }
-                Some(None) => break,
                 None => {
                     for node in holders.iter().filter(|node| !stored.contains(&node.host_id)) {
                         self.reads.latencies.record_failure(&node.host_id, Duration::ZERO, now);
@@ -163,6 +156,7 @@ impl Batchlog<'_> {
             if now >= deadline {
                 break;
             }
+            holders.extend_from_slice(retry.contact(spare_count));
         }
         // Any node that stored the batch will replay it, so it may still be applied.
         let to_i32 = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);

@@ -3,18 +3,17 @@
 //! A member that cannot reach the leader is still up for everyone else. Without a relay, it could
 //! neither propose changes nor learn of them for as long as that one link is broken.
 
-use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use helenus_gossip::HostId;
 
 use super::shared::{Inner, MetadataContext};
+use crate::speculative_retry::SpeculativeRetry;
 use crate::transport::{Request, RequestBody, Response};
 
 /// Time without a direct response after which a request is also relayed. Together with the
 /// heartbeat interval, it is well below the election timeout.
-const HEDGE_DELAY: Duration = Duration::from_millis(300);
+const SPECULATION_DELAY: Duration = Duration::from_millis(300);
 /// The longest timeout of a request that can be relayed.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -38,47 +37,57 @@ pub(super) async fn call(
 ) -> Option<Response> {
     let (context, _) = inner.context.get()?;
     let request = inner.request(context, to, body);
-    let response =
-        context.runtime.timeout(timeout, Box::pin(hedge(inner, context, request))).await??;
+    let response = Box::pin(send_or_relay(inner, context, request));
+    let response = context.runtime.timeout(timeout, response).await??;
     inner.check_for_removal(&response);
     Some(response)
 }
 
-async fn hedge(inner: &Inner, context: &MetadataContext, request: Request) -> Option<Response> {
+async fn send_or_relay(
+    inner: &Inner,
+    context: &MetadataContext,
+    request: Request,
+) -> Option<Response> {
     let to = request.to;
     if !can_relay(&request.body) {
         return send(inner, context, to, request).await;
     }
-    let direct = async {
+    let attempt = |is_relayed: &bool| Box::pin(attempt(inner, context, &request, *is_relayed));
+    let mut retry = SpeculativeRetry::new(&*context.runtime, &[false, true], attempt);
+    let was_relayed = inner.relayed_peers.lock().contains(&to);
+    retry.contact(if was_relayed { 2 } else { 1 });
+    while retry.has_pending() {
+        let delay = |has_spare: bool| has_spare.then_some(SPECULATION_DELAY);
+        if let Some((_, Some(response))) = retry.next_response(delay).await {
+            return Some(response);
+        }
+        retry.contact(1);
+    }
+    None
+}
+
+/// Sends `request` directly or through a relay, and remembers the route if it works.
+async fn attempt(
+    inner: &Inner,
+    context: &MetadataContext,
+    request: &Request,
+    is_relayed: bool,
+) -> Option<Response> {
+    let to = request.to;
+    if !is_relayed {
         let response = send(inner, context, to, request.clone()).await?;
         inner.relayed_peers.lock().remove(&to);
-        Some(response)
-    };
-    let relayed = async {
-        let relay = choose_relay(inner, context, to)?;
-        let request = Request { relay: Some(relay), ..request.clone() };
-        let response = send(inner, context, relay, request).await?;
-        // A rejection may be the relay's own.
-        if matches!(response, Response::Unreachable | Response::Rejected(_)) {
-            return None;
-        }
-        inner.relayed_peers.lock().insert(to);
-        Some(response)
-    };
-    let mut direct = pin!(direct);
-    let was_relayed = inner.relayed_peers.lock().contains(&to);
-    if !was_relayed {
-        match context.runtime.timeout(HEDGE_DELAY, &mut direct).await {
-            Some(Some(response)) => return Some(response),
-            Some(None) => return relayed.await,
-            None => {}
-        }
+        return Some(response);
     }
-    match select(direct, pin!(relayed)).await {
-        Either::Left((Some(response), _)) | Either::Right((Some(response), _)) => Some(response),
-        Either::Left((None, relayed)) => relayed.await,
-        Either::Right((None, direct)) => direct.await,
+    let relay = choose_relay(inner, context, to)?;
+    let request = Request { relay: Some(relay), ..request.clone() };
+    let response = send(inner, context, relay, request).await?;
+    // A rejection may be the relay's own.
+    if matches!(response, Response::Unreachable | Response::Rejected(_)) {
+        return None;
     }
+    inner.relayed_peers.lock().insert(to);
+    Some(response)
 }
 
 fn choose_relay(inner: &Inner, context: &MetadataContext, to: HostId) -> Option<HostId> {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use helenus_cluster::speculative_retry::SpeculativeRetry;
 use helenus_coordinator::CoordinatorError;
 use helenus_coordinator::read::{ReadReplica, ScanRange};
 use helenus_gossip::HostId;
@@ -522,24 +523,17 @@ impl Attempts {
     /// Tries `nodes` in order and returns the first result. They include this node, whose error is
     /// final: it is that of an ordinary read at the query's consistency level.
     async fn run(self, split: u64, nodes: Vec<Node>) -> StepOutcome {
-        let runtime = &self.services.runtime;
-        let mut attempts = FuturesUnordered::new();
-        let mut untried = nodes.iter();
+        let attempt = |node| Box::pin(self.attempt(node));
+        let mut retry = SpeculativeRetry::new(&*self.services.runtime, &nodes, attempt);
         let mut failed_peers = Vec::new();
         loop {
-            let latest = untried.next();
-            if let Some(node) = latest {
-                if untried.len() + 1 < nodes.len() {
-                    self.services.aggregate_metrics.retries.increment();
-                }
-                failed_peers.extend(peer_id(node));
-                attempts.push(self.attempt(node));
+            let is_retry = retry.spares().len() < nodes.len();
+            let latest = retry.contact(1).first();
+            if is_retry && latest.is_some() {
+                self.services.aggregate_metrics.retries.increment();
             }
-            let response = match untried.len() {
-                0 => attempts.next().await,
-                _ => runtime.timeout(SPECULATION_DELAY, attempts.next()).await.flatten(),
-            };
-            match response {
+            failed_peers.extend(latest.and_then(peer_id));
+            match retry.next_response(|has_spare| has_spare.then_some(SPECULATION_DELAY)).await {
                 Some((Some(peer), Err(_))) => {
                     // The peer's error may quote values, which traces must not contain.
                     self.context.trace_event(|| {
@@ -576,15 +570,14 @@ impl Attempts {
         }
     }
 
-    async fn attempt<'n>(&self, node: &'n Node) -> (&'n Node, Result<StepOutput>) {
-        let result = match node {
+    async fn attempt(&self, node: &Node) -> Result<StepOutput> {
+        match node {
             Some(peer) => self.request(peer).await,
             None => {
                 let step = self.step.clone().run(&self.services, &self.context, self.is_replica);
                 step.await.map(|(partial, position)| StepOutput::Local(partial, position))
             }
-        };
-        (node, result)
+        }
     }
 
     async fn request(&self, peer: &ReadReplica) -> Result<StepOutput> {
