@@ -80,7 +80,7 @@ pub enum AdminError {
     #[error(transparent)]
     Recovery(#[from] RecoveryError),
     #[error("cannot remove hints: {0}")]
-    Hints(#[from] helenus_coordinator::hints::HintError),
+    Hints(#[from] helenus_coordinator::hints::HintFileError),
     #[error(transparent)]
     NotReady(#[from] NotReady),
     #[error(transparent)]

@@ -13,7 +13,7 @@ use helenus_storage::model::MutationRef;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::drain::tables_of;
-use crate::hints::{GcGraceLookup, SchemaGcGrace};
+use crate::hints::has_outlived_grace;
 use crate::requests::Coordinator;
 use crate::write::WriteOptions;
 
@@ -132,16 +132,10 @@ fn replayable_mutations(
     batch: &Batch<'_>,
     now_micros: i64,
 ) -> Option<Vec<Vec<u8>>> {
-    let gc_grace = SchemaGcGrace(state.schema.clone());
-    let grace_periods =
-        batch.records.iter().filter_map(|record| gc_grace.smallest_grace_seconds(record));
-    let age_seconds = now_micros.saturating_sub(batch.created_micros) / 1_000_000;
-    if grace_periods.min().is_some_and(|grace| age_seconds >= grace)
-        || batch
-            .records
-            .iter()
-            .any(|r| gc_grace.outlived_previous_grace(r, batch.created_micros, now_micros))
-    {
+    let is_expired = |record: &&[u8]| {
+        has_outlived_grace(&state.schema, record, batch.created_micros, now_micros) == Some(true)
+    };
+    if batch.records.iter().any(is_expired) {
         return None;
     }
     let is_excluded = |table| {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use helenus_cluster::inspect;
 use helenus_cluster::metadata::Metadata;
-use helenus_coordinator::hints::{self, GcGraceLookup, HintOptions, HintStore, NewHint};
+use helenus_coordinator::hints::{self, HintOptions, HintStore, NewHint};
 use helenus_data_dir::snapshots::inspect_snapshot;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::checksum::crc32;
@@ -26,15 +26,6 @@ const METADATA: &str = "/metadata";
 const SNAPSHOT: &str = "/snapshot";
 /// Bound on the number of hint batches read; no fuzzer input is large enough to need more.
 const BATCHES_MAX: usize = 10_000;
-
-/// A grace period long enough that no hint expires.
-struct LongGrace;
-
-impl GcGraceLookup for LongGrace {
-    fn smallest_grace_seconds(&self, _: &[u8]) -> Option<i64> {
-        Some(864_000)
-    }
-}
 
 /// One file of each kind.
 pub(crate) static AUXILIARY_FILES: LazyLock<Vec<(PathBuf, Vec<u8>)>> = LazyLock::new(|| {
@@ -100,7 +91,7 @@ pub fn run(data: &[u8]) {
 fn read_hints(disk: &Arc<dyn Disk>) {
     let Ok(store) = open_hints(disk) else { return };
     for _ in 0..BATCHES_MAX {
-        let batch = store.read(TARGET, 1 << 20, NOW_MICROS, &LongGrace);
+        let batch = store.read(TARGET, 1 << 20, |_, _| false);
         let batch = batch.expect("in-memory reads cannot fail");
         store.acknowledge(TARGET, batch.cursor).expect("in-memory writes cannot fail");
         if batch.hints.is_empty() {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_platform::disk::Disk;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 const PERSIST_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -45,7 +45,7 @@ impl Downtime {
 
 impl std::fmt::Debug for DowntimeTracker {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("DowntimeTracker").field("count", &self.lock().len()).finish()
+        formatter.debug_struct("DowntimeTracker").field("count", &self.peers.lock().len()).finish()
     }
 }
 
@@ -89,10 +89,6 @@ impl DowntimeTracker {
         Ok(DowntimeTracker { disk, dir: dir.to_owned(), peers: Mutex::new(peers) })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<HostId, Downtime>> {
-        self.peers.lock()
-    }
-
     /// Records that `target` is down. Called periodically from a single thread; may block on disk
     /// I/O.
     pub(super) fn record_down(&self, target: HostId, now: Duration) {
@@ -102,7 +98,7 @@ impl DowntimeTracker {
             persisted_at: now,
             file: None,
         };
-        let downtime = self.lock().entry(target).or_insert_with(new_entry).clone();
+        let downtime = self.peers.lock().entry(target).or_insert_with(new_entry).clone();
         if now.saturating_sub(downtime.persisted_at) < PERSIST_INTERVAL {
             return;
         }
@@ -118,14 +114,14 @@ impl DowntimeTracker {
         if let Err(error) = persist_result.and(sync_result) {
             tracing::debug!(%error, "failed to persist peer downtime");
         }
-        if let Some(downtime) = self.lock().get_mut(&target) {
+        if let Some(downtime) = self.peers.lock().get_mut(&target) {
             (downtime.persisted_at, downtime.file) = (now, file);
         }
     }
 
     /// Clears the downtime of a peer that is up or has left the cluster. May block on disk I/O.
     pub(super) fn clear(&self, target: &HostId) {
-        let Some(path) = self.lock().remove(target).and_then(|downtime| downtime.file) else {
+        let Some(path) = self.peers.lock().remove(target).and_then(|downtime| downtime.file) else {
             return;
         };
         let result = self.disk.remove(&path).and_then(|()| self.disk.sync_dir(&self.dir));
@@ -137,7 +133,7 @@ impl DowntimeTracker {
 
     /// Returns how long `target` has been down, or zero if it is up.
     pub(super) fn down_for(&self, target: &HostId, now: Duration) -> Duration {
-        self.lock().get(target).map_or(Duration::ZERO, |downtime| downtime.down_for(now))
+        self.peers.lock().get(target).map_or(Duration::ZERO, |downtime| downtime.down_for(now))
     }
 }
 

@@ -26,9 +26,8 @@ pub use dispatch::{DispatchOptions, HintDispatch, ScheduledBatch};
 pub use format::{HintFileError, is_unencrypted};
 pub use hint_window::{DowntimeTracker, describe_downtime_marker};
 pub use inspect::inspect;
-pub(super) use service::SchemaGcGrace;
+pub(super) use service::has_outlived_grace;
 pub use service::{HintStats, Hints, HintsContext};
 pub use store::{
-    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintBatch, HintCursor, HintError, HintOptions,
-    HintStore, NewHint,
+    AcceptResult, Hint, HintBacklog, HintBatch, HintCursor, HintOptions, HintStore, NewHint,
 };

@@ -16,10 +16,9 @@ use parking_lot::Mutex;
 
 use super::dispatch::{DispatchOptions, HintDispatch};
 use super::flush_tracker::FlushTracker;
+use super::format::HintFileError;
 use super::hint_window::DowntimeTracker;
-use super::store::{
-    AcceptResult, GcGraceLookup, Hint, HintBacklog, HintCursor, HintError, HintStore, NewHint,
-};
+use super::store::{AcceptResult, Hint, HintBacklog, HintCursor, HintStore, NewHint};
 use super::{fenced, redirect, transfer};
 use crate::error::CoordinatorError;
 use crate::requests::Coordinator;
@@ -31,7 +30,7 @@ use helenus_cluster::transport::Liveness;
 use helenus_internode::{Callback, Encoded, Internode, RequestError, ResponseCallback, Target};
 use helenus_replica::mutation_message::{self, HintedMutation, MutationMessage};
 use helenus_replica::{LocalReplica, WriteSpace, batchlog, failure};
-use helenus_schema::Schema;
+use helenus_schema::{Schema, Table};
 use helenus_storage::Downtime;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,9 +72,8 @@ pub struct Hints {
     pub(super) round_ended: Signal,
     stats: HintStats,
     downtime: DowntimeTracker,
-    delivery_results: Mutex<Vec<DeliveryResult>>,
-    /// Hints sent but not yet acknowledged.
-    in_flight: AtomicU64,
+    /// The batches whose outcome the worker has yet to process, at most one per target.
+    sent_batches: Mutex<Vec<Arc<InFlightBatch>>>,
     /// Per target, the cursor up to which hints were redirected and the ownership at that time.
     /// Prevents a retried batch from redirecting them twice.
     redirected: Mutex<BTreeMap<HostId, (HintCursor, redirect::OwnershipVersion)>>,
@@ -100,13 +98,6 @@ pub struct HintStats {
     pub expired: AtomicU64,
 }
 
-struct DeliveryResult {
-    target: HostId,
-    cursor: HintCursor,
-    hint_count: u64,
-    succeeded: bool,
-}
-
 /// A batch of hints awaiting acknowledgement.
 pub(super) struct InFlightBatch {
     hints: Weak<Hints>,
@@ -121,34 +112,28 @@ pub(super) struct InFlightBatch {
 
 impl ResponseCallback for InFlightBatch {
     fn respond(&self, _tag: u32, response: Result<Bytes, RequestError>) {
-        let needs_retry = match &response {
-            Ok(_) => false,
-            // The table was dropped on the target, so there is nothing to deliver.
-            Err(RequestError::Failed(remote_failure))
-                if remote_failure.code == failure::UNKNOWN_TABLE =>
-            {
-                false
+        let record_lost = || {
+            if let Some(hints) = self.hints.upgrade() {
+                hints.record_lost(self.target);
             }
+        };
+        match &response {
+            Ok(_) => {}
+            // The table was dropped on the target, so there is nothing to deliver.
+            Err(RequestError::Failed(cause)) if cause.code == failure::UNKNOWN_TABLE => {}
             // A repair has covered the table that rejected it, but not the mutation's other tables.
-            Err(RequestError::Failed(remote_failure))
-                if matches!(remote_failure.code, failure::SEALED | failure::DELAYED) =>
+            Err(RequestError::Failed(cause))
+                if matches!(cause.code, failure::SEALED | failure::DELAYED) =>
             {
-                if let Some(hints) = self.hints.upgrade() {
-                    hints.record_lost(self.target);
-                }
-                false
+                record_lost();
             }
             Err(error) if failure::is_permanent(error) => {
                 // Do not block the remaining hints.
                 tracing::warn!(%error, "dropping hint permanently rejected by its target");
-                if let Some(hints) = self.hints.upgrade() {
-                    hints.record_lost(self.target);
-                }
-                false
+                record_lost();
             }
-            Err(_) => true,
-        };
-        self.failed.fetch_or(needs_retry, Ordering::SeqCst);
+            Err(_) => self.failed.store(true, Ordering::SeqCst),
+        }
         self.complete_one();
     }
 }
@@ -161,54 +146,42 @@ impl InFlightBatch {
     }
 
     fn complete_one(&self) {
-        if self.remaining.fetch_sub(1, Ordering::SeqCst) != 1 {
-            return;
+        if self.remaining.fetch_sub(1, Ordering::SeqCst) == 1
+            && let Some(hints) = self.hints.upgrade()
+        {
+            hints.wakeup.notify_all();
         }
-        let Some(hints) = self.hints.upgrade() else { return };
-        let succeeded = !self.failed.load(Ordering::SeqCst);
-        let target = self.target;
-        let cursor = self.cursor;
-        let count = self.count;
-        hints.in_flight.fetch_sub(count, Ordering::Relaxed);
-        hints.delivery_results.lock().push(DeliveryResult {
-            target,
-            cursor,
-            hint_count: count - self.withheld.load(Ordering::SeqCst),
-            succeeded,
-        });
-        hints.wakeup.notify_all();
+    }
+
+    fn is_complete(&self) -> bool {
+        self.remaining.load(Ordering::SeqCst) == 0
     }
 }
 
-/// Looks up `gc_grace_seconds` in a schema.
-pub(crate) struct SchemaGcGrace(pub(crate) Arc<Schema>);
-
-impl GcGraceLookup for SchemaGcGrace {
-    fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64> {
-        let mutation = MutationRef::parse(mutation).ok()?;
-        let mut min_grace = None;
-        for update in mutation.tables() {
-            let table = self.0.table_by_id(update.ok()?.table());
-            let Some(table) = table else { continue };
-            let grace = i64::from(table.options.gc_grace_seconds);
-            min_grace = Some(min_grace.map_or(grace, |current: i64| current.min(grace)));
-        }
-        min_grace
+/// Returns whether `predicate` holds for a table of `mutation`, or `None` if all were dropped.
+fn any_table(schema: &Schema, mutation: &[u8], predicate: impl Fn(&Table) -> bool) -> Option<bool> {
+    let mut result = None;
+    for update in MutationRef::parse(mutation).ok()?.tables() {
+        result = result.max(schema.table_by_id(update.ok()?.table()).map(|table| predicate(table)));
     }
+    result
+}
 
-    fn outlived_previous_grace(
-        &self,
-        mutation: &[u8],
-        created_micros: i64,
-        now_micros: i64,
-    ) -> bool {
-        let Ok(mutation) = MutationRef::parse(mutation) else { return false };
-        mutation
-            .tables()
-            .filter_map(|update| self.0.table_by_id(update.ok()?.table()))
-            .filter_map(|table| table.options.expired_until(now_micros))
-            .any(|until| created_micros <= until)
-    }
+/// Returns whether a mutation has outlived the `gc_grace_seconds` of one of its tables, even one
+/// that was since raised, or `None` if all were dropped.
+///
+/// Such a mutation must not be applied, because tombstones that shadow it may have been purged.
+pub(crate) fn has_outlived_grace(
+    schema: &Schema,
+    mutation: &[u8],
+    created_micros: i64,
+    now_micros: i64,
+) -> Option<bool> {
+    let age_seconds = now_micros.saturating_sub(created_micros) / 1_000_000;
+    any_table(schema, mutation, |Table { options, .. }| {
+        age_seconds >= i64::from(options.gc_grace_seconds)
+            || options.expired_until(now_micros).is_some_and(|until| created_micros <= until)
+    })
 }
 
 impl std::fmt::Debug for Hints {
@@ -237,8 +210,7 @@ impl Hints {
             round_ended: Signal::new(),
             stats: HintStats::default(),
             downtime,
-            delivery_results: Mutex::default(),
-            in_flight: AtomicU64::new(0),
+            sent_batches: Mutex::default(),
             redirected: Mutex::default(),
             lost_targets: Mutex::default(),
             transfer_cursor: AtomicU64::new(0),
@@ -248,13 +220,12 @@ impl Hints {
     /// Accepts a hint for `target`. Returns whether it is guaranteed to be retained.
     pub fn accept(&self, target: HostId, hint: &NewHint<'_>) -> bool {
         let down_for = self.downtime.down_for(&target, self.now());
-        let metadata = &self.context.metadata;
         // With `gc_grace_seconds = 0` the hint would expire immediately.
-        let has_grace =
-            || SchemaGcGrace(metadata.schema()).smallest_grace_seconds(hint.mutation) != Some(0);
+        let lacks_grace = |table: &Table| table.options.gc_grace_seconds == 0;
         self.accept_with(target, || {
             self.is_enabled()
-                && has_grace()
+                && any_table(&self.context.metadata.schema(), hint.mutation, lacks_grace)
+                    != Some(true)
                 && !self.window().is_zero()
                 && self.store.accept(target, hint, down_for) == AcceptResult::Accepted
         })
@@ -383,7 +354,8 @@ impl Hints {
 
     /// Returns the number of hints sent but not yet acknowledged.
     pub fn in_flight(&self) -> u64 {
-        self.in_flight.load(Ordering::Relaxed)
+        let batches = self.sent_batches.lock();
+        batches.iter().filter(|batch| !batch.is_complete()).map(|batch| batch.count).sum()
     }
 
     /// Deletes all hints for `target`, or for all targets if `None`.
@@ -391,7 +363,7 @@ impl Hints {
     /// # Errors
     ///
     /// Fails if a hint file cannot be removed.
-    pub fn truncate(&self, target: Option<HostId>) -> Result<(), HintError> {
+    pub fn truncate(&self, target: Option<HostId>) -> Result<(), HintFileError> {
         let mut lost_targets = self.store.backlog();
         lost_targets.retain(|host, _| target.is_none_or(|target| target == *host));
         self.lost_targets.lock().extend(lost_targets.keys());
@@ -477,15 +449,18 @@ impl Hints {
     }
 
     fn process_delivery_results(&self, dispatch: &mut HintDispatch, now: Duration) {
-        let results = std::mem::take(&mut *self.delivery_results.lock());
-        for DeliveryResult { target, cursor, hint_count: hints, succeeded } in results {
-            if !succeeded {
+        let completed: Vec<_> =
+            self.sent_batches.lock().extract_if(.., |batch| batch.is_complete()).collect();
+        for batch in completed {
+            let InFlightBatch { target, cursor, count, .. } = *batch;
+            if batch.failed.load(Ordering::SeqCst) {
                 self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);
                 self.store.rewind(target);
                 dispatch.on_failed(target, now);
                 continue;
             }
-            self.stats.delivered.fetch_add(hints, Ordering::Relaxed);
+            let delivered = count - batch.withheld.load(Ordering::SeqCst);
+            self.stats.delivered.fetch_add(delivered, Ordering::Relaxed);
             if let Err(error) = self.store.acknowledge(target, cursor) {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
@@ -504,9 +479,11 @@ impl Hints {
     ) {
         // Reload the state: the preceding flush may have been slow.
         let state = self.context.metadata.state();
-        let gc_grace = SchemaGcGrace(state.schema.clone());
         let now_micros = self.context.replica.engine().guarded_micros(Downtime::Trusted);
-        let batch = match self.store.read(target, bytes_max, now_micros, &gc_grace) {
+        let is_expired = |mutation: &[u8], created_micros| {
+            has_outlived_grace(&state.schema, mutation, created_micros, now_micros).unwrap_or(true)
+        };
+        let batch = match self.store.read(target, bytes_max, is_expired) {
             Ok(batch) => batch,
             Err(error) => {
                 tracing::warn!(%error, "cannot read hints");
@@ -554,7 +531,7 @@ impl Hints {
             remaining: AtomicU64::new(count + 1),
             failed: AtomicBool::new(false),
         });
-        self.in_flight.fetch_add(count, Ordering::Relaxed);
+        self.sent_batches.lock().push(in_flight_batch.clone());
         let address = Target { address: member.internode_address, host_id: Some(member.host_id) };
         dispatch.on_sent(target, bytes, now);
         if is_transfer || !batch.hints.iter().any(|hint| fenced::is_fenced(&state, hint)) {

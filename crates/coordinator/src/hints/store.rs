@@ -10,7 +10,7 @@ use helenus_gossip::HostId;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::encryption::{FileCipher, active_key, new_cipher};
 use helenus_platform::random::Random;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::format::{
     HEADER_BYTES, HEADER_BYTES_MAX, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError,
@@ -57,25 +57,6 @@ pub enum AcceptResult {
     Full,
     /// The mutation exceeds the maximum mutation size.
     TooLarge,
-}
-
-/// Provides the `gc_grace_seconds` that bounds a hint's lifetime.
-pub trait GcGraceLookup {
-    /// Returns the smallest `gc_grace_seconds` of the mutation's tables, or `None` if all were
-    /// dropped.
-    ///
-    /// Older hints are not delivered, because tombstones that shadow them may have been purged.
-    fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64>;
-
-    /// Returns whether the mutation has outlived a `gc_grace_seconds` that was since raised.
-    fn outlived_previous_grace(
-        &self,
-        _mutation: &[u8],
-        _created_micros: i64,
-        _now_micros: i64,
-    ) -> bool {
-        false
-    }
 }
 
 /// A mutation to store as a hint.
@@ -147,10 +128,7 @@ pub struct HintBacklog {
     pub newest_micros: Option<i64>,
 }
 
-/// An error returned by [`HintStore`].
-pub type HintError = HintFileError;
-
-type Result<T, E = HintError> = std::result::Result<T, E>;
+type Result<T, E = HintFileError> = std::result::Result<T, E>;
 
 /// Stores hints for all targets. Accepting a hint never blocks on disk I/O; all other methods may.
 pub struct HintStore {
@@ -312,7 +290,7 @@ impl HintStore {
             return AcceptResult::TooLarge;
         }
         let bytes = hint_bytes(mutation);
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         let queue = pending.targets.entry(target).or_default();
         let used_bytes = queue.stored_bytes + queue.bytes;
         if used_bytes + bytes > self.options.target_bytes_max
@@ -334,11 +312,11 @@ impl HintStore {
     /// Fails if writing for any target fails. Its unwritten hints stay buffered and go to a new
     /// file on a later call. Other targets are still flushed.
     pub fn flush(&self) -> Result<()> {
-        let mut files = self.files();
-        let targets: Vec<HostId> = self.pending().targets.keys().copied().collect();
+        let mut files = self.files.lock();
+        let targets: Vec<HostId> = self.pending.lock().targets.keys().copied().collect();
         let mut outcome = Ok(());
         for target in targets {
-            let mut hints = match self.pending().targets.get_mut(&target) {
+            let mut hints = match self.pending.lock().targets.get_mut(&target) {
                 Some(queue) => std::mem::take(&mut queue.hints),
                 None => continue,
             };
@@ -358,7 +336,7 @@ impl HintStore {
                 }
             }
             let unwritten = hints.split_off(written);
-            let mut pending = self.pending();
+            let mut pending = self.pending.lock();
             let freed_bytes: u64 = hints.iter().map(|hint| hint_bytes(&hint.mutation)).sum();
             pending.bytes = pending.bytes.saturating_sub(freed_bytes);
             let queue = pending.targets.entry(target).or_default();
@@ -441,7 +419,8 @@ impl HintStore {
 
     /// Reads about `bytes_max` bytes of the target's next flushed hints.
     ///
-    /// `now_micros` is in microseconds since the Unix epoch.
+    /// Skips those for which `is_expired` holds, given the mutation and its creation time in
+    /// microseconds since the Unix epoch.
     ///
     /// # Errors
     ///
@@ -450,10 +429,9 @@ impl HintStore {
         &self,
         target: HostId,
         bytes_max: u64,
-        now_micros: i64,
-        grace: &dyn GcGraceLookup,
+        is_expired: impl Fn(&[u8], i64) -> bool,
     ) -> Result<HintBatch> {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let mut batch = HintBatch::default();
         let Some(target) = files.targets.get_mut(&target) else { return Ok(batch) };
         let mut bytes = 0;
@@ -486,7 +464,7 @@ impl HintStore {
             match record {
                 HintRecord::Hint { header, mutation, end } => {
                     read.offset = end as u64;
-                    if is_expired(header.created_micros, &mutation, now_micros, grace) {
+                    if is_expired(&mutation, header.created_micros) {
                         batch.expired += 1;
                         continue;
                     }
@@ -560,7 +538,7 @@ impl HintStore {
     ///
     /// Fails if a file cannot be removed. Its hints may be redelivered after a restart.
     pub fn acknowledge(&self, target: HostId, cursor: HintCursor) -> Result<()> {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let Some(target_files) = files.targets.get_mut(&target) else { return Ok(()) };
         target_files.acknowledged_cursor =
             target_files.acknowledged_cursor.max(cursor.min(target_files.read_cursor));
@@ -572,7 +550,7 @@ impl HintStore {
             outcome =
                 outcome.and(self.disk.remove(&file.path).map_err(io_error("removing", &file.path)));
         }
-        if let Some(queue) = self.pending().targets.get_mut(&target) {
+        if let Some(queue) = self.pending.lock().targets.get_mut(&target) {
             queue.stored_bytes = target_files.bytes();
         }
         outcome
@@ -580,7 +558,7 @@ impl HintStore {
 
     /// Resets the read position to the last acknowledged cursor after a failed delivery.
     pub fn rewind(&self, target: HostId) {
-        if let Some(target) = self.files().targets.get_mut(&target) {
+        if let Some(target) = self.files.lock().targets.get_mut(&target) {
             target.read_cursor = target.acknowledged_cursor;
             target.loaded_file = None;
         }
@@ -592,10 +570,10 @@ impl HintStore {
     ///
     /// Fails if a file cannot be removed. Its hints reappear after a restart.
     pub fn truncate(&self, target: Option<HostId>) -> Result<()> {
-        let mut files = self.files();
+        let mut files = self.files.lock();
         let is_selected = |id: &HostId| target.is_none_or(|target| target == *id);
         {
-            let mut pending = self.pending();
+            let mut pending = self.pending.lock();
             let queues = pending.targets.extract_if(.., |id, _| is_selected(id));
             let freed_bytes: u64 = queues.map(|(_, queue)| queue.bytes).sum();
             pending.bytes = pending.bytes.saturating_sub(freed_bytes);
@@ -614,20 +592,20 @@ impl HintStore {
 
     /// Returns the backlog of each target that has hints. Blocks while hints are read or written.
     pub fn backlog(&self) -> BTreeMap<HostId, HintBacklog> {
-        self.backlog_with(&self.files())
+        self.backlog_with(&self.files.lock())
     }
 
     /// Returns a target that may have hints with a write epoch below `epoch`. Blocks while hints
     /// are read or written.
     pub fn target_with_hints_before(&self, epoch: u64) -> Option<HostId> {
         // The lock keeps a flush from moving hints between the two searches.
-        let files = self.files();
+        let files = self.files.lock();
         for (id, target) in &files.targets {
             if target.files.iter().any(|file| file.write_epoch_min < epoch) {
                 return Some(*id);
             }
         }
-        for (id, queue) in &self.pending().targets {
+        for (id, queue) in &self.pending.lock().targets {
             if queue.hints.iter().any(|hint| hint.write_epoch < epoch) {
                 return Some(*id);
             }
@@ -654,21 +632,13 @@ impl HintStore {
             entry.oldest_micros = target.files.iter().find_map(|file| file.first_hint_micros);
             entry.newest_micros = target.files.iter().rev().find_map(|file| file.first_hint_micros);
         }
-        for (id, queue) in &self.pending().targets {
+        for (id, queue) in &self.pending.lock().targets {
             let entry = backlog.entry(*id).or_default();
             entry.pending = queue.hints.len() as u64;
             entry.pending_bytes = queue.bytes;
         }
         backlog.retain(|_, entry| *entry != HintBacklog::default());
         backlog
-    }
-
-    fn files(&self) -> MutexGuard<'_, HintFiles> {
-        self.files.lock()
-    }
-
-    fn pending(&self) -> MutexGuard<'_, PendingHints> {
-        self.pending.lock()
     }
 }
 
@@ -685,26 +655,14 @@ impl TargetFiles {
     }
 }
 
-fn is_expired(
-    created_micros: i64,
-    mutation: &[u8],
-    now_micros: i64,
-    grace: &dyn GcGraceLookup,
-) -> bool {
-    let age = now_micros.saturating_sub(created_micros) / 1_000_000;
-    grace.smallest_grace_seconds(mutation).is_none_or(|grace| age >= grace)
-        || grace.outlived_previous_grace(mutation, created_micros, now_micros)
-}
-
 fn file_name(target: HostId, sequence: u64) -> String {
-    let target: String = target.0.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{target}-{sequence:016x}.hints")
+    format!("{:032x}-{sequence:016x}.hints", target.as_u128())
 }
 
 /// Parses a hint file name into its target and sequence number.
 fn parse_name(name: &str) -> Option<(HostId, u64)> {
     let (target, sequence) = name.strip_suffix(".hints")?.split_once('-')?;
-    let target = u128::from_str_radix(target, 16).ok()?.to_be_bytes();
+    let target = HostId::from_u128(u128::from_str_radix(target, 16).ok()?);
     let sequence = u64::from_str_radix(sequence, 16).ok()?;
-    (file_name(HostId(target), sequence) == name).then_some((HostId(target), sequence))
+    (file_name(target, sequence) == name).then_some((target, sequence))
 }

@@ -15,13 +15,9 @@ const A: HostId = HostId([0xa1; 16]);
 const B: HostId = HostId([0xb2; 16]);
 const NOW: i64 = 1_700_000_000_000_000;
 
-/// Reports a `gc_grace_seconds` of ten days, or a dropped table for mutations that start with `x`.
-struct TenDayGcGrace;
-
-impl GcGraceLookup for TenDayGcGrace {
-    fn smallest_grace_seconds(&self, mutation: &[u8]) -> Option<i64> {
-        (mutation.first() != Some(&b'x')).then_some(10 * 86_400)
-    }
+/// Applies a `gc_grace_seconds` of ten days. The table of a mutation that starts with `x` is dropped.
+fn is_expired(mutation: &[u8], created_micros: i64) -> bool {
+    mutation.starts_with(b"x") || NOW.saturating_sub(created_micros) >= 10 * 86_400 * 1_000_000
 }
 
 fn options() -> HintOptions {
@@ -52,7 +48,7 @@ fn accept(store: &HintStore, target: HostId, mutation: &[u8]) {
 }
 
 fn read(store: &HintStore, target: HostId, bytes: u64) -> HintBatch {
-    store.read(target, bytes, NOW, &TenDayGcGrace).unwrap()
+    store.read(target, bytes, is_expired).unwrap()
 }
 
 fn mutation_strings(batch: &HintBatch) -> Vec<String> {
@@ -292,7 +288,7 @@ fn bit_flip_is_detected_and_reported() {
             assert!(matches!(open_result, Err(HintFileError::UnsupportedVersion { .. })));
             continue;
         };
-        let batch = store.read(A, u64::MAX, NOW, &TenDayGcGrace).unwrap();
+        let batch = store.read(A, u64::MAX, is_expired).unwrap();
         let recovered = mutation_strings(&batch);
         assert!(recovered.len() < 3, "bit {bit} went unnoticed");
         assert!(
@@ -376,7 +372,7 @@ fn io_error_between_files_loses_no_hints() {
         let mut delivered = Vec::new();
         for _ in 0..3 {
             // Like the service, acknowledge each batch that was read.
-            let Ok(batch) = store.read(A, u64::MAX, NOW, &TenDayGcGrace) else { continue };
+            let Ok(batch) = store.read(A, u64::MAX, is_expired) else { continue };
             delivered.extend(mutation_strings(&batch));
             store.acknowledge(A, batch.cursor).unwrap();
         }
