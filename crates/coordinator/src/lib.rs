@@ -27,9 +27,7 @@ mod write;
 
 pub use batchlog::Batchlog;
 pub use batchlog_replay::BatchlogReplayer;
-pub use counters::{
-    CounterLeader, CounterUpdate, CounterWriter, LocalCounterId, unassigned_counter_id,
-};
+pub use counters::{CounterUpdate, CounterWriter, LocalCounterId, unassigned_counter_id};
 pub use drain::{InFlightWrites, Undrained, WriteGuard};
 pub use error::CoordinatorError;
 pub use locks::{LockKey, PartitionGuard, PartitionLocks};

@@ -888,7 +888,7 @@ impl NodeBuilder {
             hints: replication.as_ref().map(|replication| replication.hints.clone()),
             counter_tombstones_max: replication
                 .as_ref()
-                .map(|replication| replication.counter_leader.tombstones_max.clone()),
+                .map(|replication| replication.counter_tombstones_max.clone()),
         };
         let settings = setting_targets.connect(config);
         let requests = RequestState {

@@ -11,9 +11,7 @@ use helenus_config::Live;
 use helenus_consensus::Paxos;
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
-use helenus_coordinator::{
-    BatchlogReplayer, Coordinator, CoordinatorServices, CounterLeader, Peers,
-};
+use helenus_coordinator::{BatchlogReplayer, Coordinator, CoordinatorServices, Peers, counters};
 use helenus_data_dir::failure_state::FailureState;
 use helenus_data_dir::store::LocalStore;
 use helenus_internode::VerbRegistry;
@@ -47,7 +45,7 @@ pub struct Replication {
     reads: Arc<ReadServices>,
     engine: Engine,
     replica: Arc<ReplicaVerbHandler>,
-    pub(crate) counter_leader: Arc<CounterLeader>,
+    pub(crate) counter_tombstones_max: Live<u64>,
     pub(crate) paxos: Arc<Paxos>,
     batchlog_replayer: BatchlogReplayer,
     corruption_recovery: Arc<CorruptionRecovery>,
@@ -156,11 +154,7 @@ impl Replication {
                 clock.clone(),
                 runtime.clone(),
             ),
-            counter_leader: Arc::new(CounterLeader {
-                tombstones_max: Live::new(config.guardrails.tombstone.fail()),
-                coordinator: Arc::downgrade(&coordinator),
-                clock: clock.clone(),
-            }),
+            counter_tombstones_max: Live::new(config.guardrails.tombstone.fail()),
             paxos,
             batchlog_replayer: BatchlogReplayer::new(coordinator.clone(), registry),
             coordinator,
@@ -171,7 +165,7 @@ impl Replication {
     pub(crate) fn start(self: &Arc<Self>, tasks: &Supervisor, verbs: &VerbRegistry) {
         self.replica.register_verbs(verbs);
         self.reads.register_verbs(verbs);
-        self.counter_leader.register_verbs(verbs);
+        counters::register_verbs(&self.coordinator, self.counter_tombstones_max.clone(), verbs);
         self.paxos.register_verbs(verbs);
         self.hints.register_verbs(verbs);
         self.range_movements.register_verbs(verbs);

@@ -34,12 +34,6 @@ pub(super) struct LeaderCandidates<'a> {
     candidates: Vec<Candidate<'a>>,
 }
 
-/// A replica to send the update to.
-pub(super) struct ChosenLeader<'a> {
-    pub(super) node: &'a ReplicaNode,
-    pub(super) may_decline: bool,
-}
-
 impl<'a> LeaderCandidates<'a> {
     pub(super) fn new(
         reads: &'a ReadServices,
@@ -81,8 +75,9 @@ impl<'a> LeaderCandidates<'a> {
         self.candidates.is_empty()
     }
 
-    /// Returns the next leader to try. Call it again only if that one has not applied the update.
-    pub(super) async fn choose(&mut self) -> Option<ChosenLeader<'a>> {
+    /// Returns the next leader to try, and whether it may decline. Call it again only if that one
+    /// has not applied the update.
+    pub(super) async fn choose(&mut self) -> Option<(&'a ReplicaNode, bool)> {
         if self.candidates.len() > 1 {
             let now = self.reads.clock.monotonic();
             for candidate in &self.candidates {
@@ -91,7 +86,7 @@ impl<'a> LeaderCandidates<'a> {
             let index = self.reads.wait_for_probes(|now| self.best_verified(now)).await.flatten();
             if let Some(candidate) = index.and_then(|index| self.candidates.get_mut(index)) {
                 candidate.has_declined = true;
-                return Some(ChosenLeader { node: candidate.node, may_decline: true });
+                return Some((candidate.node, true));
             }
         }
         if self.is_empty() {
@@ -99,8 +94,7 @@ impl<'a> LeaderCandidates<'a> {
         }
         // A replica that has declined is at least known to respond.
         let index = self.candidates.iter().position(|candidate| candidate.has_declined);
-        let node = self.candidates.remove(index.unwrap_or(0)).node;
-        Some(ChosenLeader { node, may_decline: false })
+        Some((self.candidates.remove(index.unwrap_or(0)).node, false))
     }
 
     /// Returns the index of the best untried candidate that has passed its probe, if there is one.

@@ -2,13 +2,14 @@
 //! the resulting shards.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use cql_lite::wire::{ErrorKind, WriteType};
 use helenus_storage::Budget;
 use helenus_storage::model::counter::{self, CounterId, Shard};
 use helenus_storage::model::{
-    Cell, CellKind, Entry, LogPosition, MutationBuilder, MutationRef, PartitionKey, PositionRange,
-    RequestStamp, RowBuilder, RowRef, Slice, TableUpdateRef,
+    Cell, CellKind, Entry, LogPosition, MutationBuilder, MutationRef, PositionRange, RequestStamp,
+    RowBuilder, RowRef, Slice, TableUpdateRef,
 };
 
 use super::CounterWriter;
@@ -22,126 +23,106 @@ use crate::update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateSt
 use helenus_cluster::metadata::Metadata;
 use helenus_config::Live;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
-use helenus_platform::clock::Clock;
 use helenus_replica::{ReplicaError, request_context, storage_error};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 
-/// Handles counter updates that peers forward to this node as their leader.
-pub struct CounterLeader {
-    /// Maximum number of tombstones that the read-before-write may scan.
-    pub tombstones_max: Live<u64>,
-    /// Applies the updates. Weak because the coordinator owns internode messaging, which owns this.
-    pub coordinator: Weak<Coordinator>,
-    /// Timestamps requests.
-    pub clock: Arc<dyn Clock>,
-}
-
-impl std::fmt::Debug for CounterLeader {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("CounterLeader")
-    }
-}
-
-/// Reason a forwarded counter update failed.
-enum LeaderError {
-    /// Nothing was applied. The sender may choose another leader.
-    Failure(Failure),
-    /// An error to forward to the client.
-    Client(Error),
-}
-
-impl From<ReplicaError> for LeaderError {
-    fn from(error: ReplicaError) -> LeaderError {
-        LeaderError::Failure(error.into())
-    }
-}
-
-impl From<Error> for LeaderError {
-    fn from(error: Error) -> LeaderError {
-        LeaderError::Client(error)
-    }
-}
-
-impl CounterLeader {
-    /// Registers the handler for [`CounterMutation`].
-    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
-        let leader = self.clone();
-        verbs.serve(move |request: Encoded<CounterMutation<'static>>, caller, responder| {
-            let mut context = request_context(caller);
-            context.timestamp_micros = leader.clock.wall_micros();
-            let leader = leader.clone();
-            responder.defer_held(async move {
-                match leader.apply_message(context, &request).await {
-                    Ok(position) => {
-                        Ok((LeaderResponse(Ok(())), position.map(|position| position.0)))
-                    }
-                    Err(LeaderError::Client(error)) => Ok((LeaderResponse(Err(error)), None)),
-                    Err(LeaderError::Failure(failure)) => Err(failure),
+/// Registers the handler for the [`CounterMutation`]s that peers forward to this node as their
+/// leader. Their reads may scan `tombstones_max` tombstones.
+pub fn register_verbs(
+    coordinator: &Arc<Coordinator>,
+    tombstones_max: Live<u64>,
+    verbs: &VerbRegistry,
+) {
+    // The coordinator owns internode messaging, which owns the handler.
+    let coordinator = Arc::downgrade(coordinator);
+    verbs.serve(move |request: Encoded<CounterMutation<'static>>, caller, responder| {
+        let context = request_context(caller);
+        let coordinator = coordinator.clone();
+        let tombstones_max = *tombstones_max;
+        responder.defer_held(async move {
+            match apply_message(&coordinator, context, &request, tombstones_max).await {
+                Ok(Ok(position)) => {
+                    Ok((LeaderResponse(Ok(())), position.map(|position| position.0)))
                 }
-            })
-        });
-    }
-
-    async fn apply_message(
-        &self,
-        context: RequestContext,
-        payload: &[u8],
-    ) -> std::result::Result<Option<LogPosition>, LeaderError> {
-        let malformed =
-            |error: &dyn std::fmt::Display| ReplicaError::malformed("counter mutation", error);
-        let request = CounterMutation::decode(payload).map_err(|error| malformed(&error))?;
-        let mutation = MutationRef::parse(request.mutation);
-        let mutation = mutation.map_err(|error| malformed(&error))?;
-        mutation.validate().map_err(|error| malformed(&error))?;
-        let coordinator = self.coordinator.upgrade();
-        let coordinator = coordinator.ok_or_else(|| Error::from(CoordinatorError::Stopping))?;
-        let Coordinator { clock, metadata, replica, .. } = &*coordinator;
-        let time_remaining = context.deadline.saturating_sub(clock.monotonic());
-        replica.catch_up(request.placement_epoch, time_remaining).await?;
-        let placement_epoch = request.placement_epoch;
-        let ring_epoch = metadata.ring_epoch();
-        if !coordinator.is_counter_leader(&mutation)? {
-            // The sender used an outdated ring, or the local disk is full or has lost data.
-            // Another replica must lead.
-            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch }.into());
-        }
-        if request.may_decline
-            && !coordinator.can_reach_replicas(request.mutation, request.consistency).await?
-        {
-            return Err(Error::overloaded("the counter leader cannot reach enough replicas").into());
-        }
-        // The message's deadline does not apply: once the local shard is written, replicating it
-        // is useful even if the sender has stopped waiting. It can only extend the timeout.
-        let now_micros = clock.wall_micros();
-        let mut context =
-            RequestContext { trace: context.trace, ..RequestContext::new(now_micros) };
-        // The shards inherit the age of the request, which release 0.9.0 does not send.
-        if let (Some(stamp), _) = RequestStamp::split(request.mutation) {
-            context.timestamp_micros = stamp.micros;
-        }
-        if time_remaining > coordinator.timeouts.counter_write {
-            let timeout = time_remaining.min(coordinator.write_timeout_max());
-            coordinator.record_write_timeout(timeout);
-            context.timeout = Some(timeout);
-        }
-        let params = UpdateParams {
-            consistency: request.consistency,
-            write_type: WriteType::Counter,
-            timestamp: now_micros,
-            client_timestamp: None,
-            now_seconds: now_micros.div_euclid(1_000_000),
-            tombstones_max: *self.tombstones_max,
-        };
-        let writer = CounterWriter { coordinator: &coordinator, context: &context, params };
-        match writer.apply_as_leader(request.mutation).await {
-            Ok(outcome) => Ok(outcome.write?.outcome().await?),
-            // The local read failed. Overloaded tells the sender that nothing was applied.
-            Err(error) if request.may_decline && *error.kind == ErrorKind::Server => {
-                Err(Error::overloaded(error.message).into())
+                Ok(Err(error)) => Ok((LeaderResponse(Err(error)), None)),
+                Err(error) => Err(Failure::from(error)),
             }
-            Err(error) => Err(error.into()),
+        })
+    });
+}
+
+/// Returns the outcome for the client. After the outer error, nothing was applied, and the sender
+/// may choose another leader.
+async fn apply_message(
+    coordinator: &Weak<Coordinator>,
+    context: RequestContext,
+    payload: &[u8],
+    tombstones_max: u64,
+) -> std::result::Result<Result<Option<LogPosition>>, ReplicaError> {
+    let malformed =
+        |error: &dyn std::fmt::Display| ReplicaError::malformed("counter mutation", error);
+    let request = CounterMutation::decode(payload).map_err(|error| malformed(&error))?;
+    let mutation = MutationRef::parse(request.mutation);
+    let mutation = mutation.map_err(|error| malformed(&error))?;
+    mutation.validate().map_err(|error| malformed(&error))?;
+    let Some(coordinator) = coordinator.upgrade() else {
+        return Ok(Err(CoordinatorError::Stopping.into()));
+    };
+    let time_remaining = context.deadline.saturating_sub(coordinator.clock.monotonic());
+    let placement_epoch = request.placement_epoch;
+    coordinator.replica.catch_up(placement_epoch, time_remaining).await?;
+    let ring_epoch = coordinator.metadata.ring_epoch();
+    match coordinator.is_counter_leader(&mutation) {
+        Ok(true) => Ok(lead(&coordinator, context, request, time_remaining, tombstones_max).await),
+        // The sender used an outdated ring, or the local disk is full or has lost data.
+        // Another replica must lead.
+        Ok(false) => Err(ReplicaError::StaleRing { placement_epoch, ring_epoch }),
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+async fn lead(
+    coordinator: &Arc<Coordinator>,
+    context: RequestContext,
+    request: CounterMutation<'_>,
+    time_remaining: Duration,
+    tombstones_max: u64,
+) -> Result<Option<LogPosition>> {
+    if request.may_decline
+        && !coordinator.can_reach_replicas(request.mutation, request.consistency).await?
+    {
+        return Err(Error::overloaded("the counter leader cannot reach enough replicas"));
+    }
+    // The message's deadline does not apply: once the local shard is written, replicating it
+    // is useful even if the sender has stopped waiting. It can only extend the timeout.
+    let now_micros = coordinator.clock.wall_micros();
+    let mut context = RequestContext { trace: context.trace, ..RequestContext::new(now_micros) };
+    // The shards inherit the age of the request, which release 0.9.0 does not send.
+    if let (Some(stamp), _) = RequestStamp::split(request.mutation) {
+        context.timestamp_micros = stamp.micros;
+    }
+    if time_remaining > coordinator.timeouts.counter_write {
+        let timeout = time_remaining.min(coordinator.write_timeout_max());
+        coordinator.record_write_timeout(timeout);
+        context.timeout = Some(timeout);
+    }
+    let params = UpdateParams {
+        consistency: request.consistency,
+        write_type: WriteType::Counter,
+        timestamp: now_micros,
+        client_timestamp: None,
+        now_seconds: now_micros.div_euclid(1_000_000),
+        tombstones_max,
+    };
+    let writer = CounterWriter { coordinator, context: &context, params };
+    match writer.apply_as_leader(request.mutation).await {
+        Ok(outcome) => outcome.write?.outcome().await,
+        // The local read failed. Overloaded tells the sender that nothing was applied.
+        Err(error) if request.may_decline && *error.kind == ErrorKind::Server => {
+            Err(Error::overloaded(error.message))
         }
+        Err(error) => Err(error),
     }
 }
 
@@ -158,7 +139,7 @@ impl CounterWriter<'_> {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
             for update in mutation.tables() {
                 let update = update.map_err(storage_error)?;
-                let key = partition_key(&mutation);
+                let key = mutation.key().to_key();
                 let rows = selection.partition(mutation.keyspace(), update.table(), key);
                 for row in update.rows() {
                     rows.select_row(row.map_err(storage_error)?.0);
@@ -209,7 +190,7 @@ impl Update for CounterUpdate {
         let mut records = Vec::with_capacity(self.records.len());
         for record in &self.records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
-            let key = partition_key(&mutation);
+            let key = mutation.key().to_key();
             let mut record = MutationBuilder::new(mutation.keyspace(), key.as_ref());
             for update in mutation.tables() {
                 let update = update.map_err(storage_error)?;
@@ -221,10 +202,6 @@ impl Update for CounterUpdate {
         }
         Ok((records, ()))
     }
-}
-
-pub(super) fn partition_key(mutation: &MutationRef<'_>) -> PartitionKey {
-    PartitionKey { token: mutation.key().token, key: Slice::copy(mutation.key().key) }
 }
 
 /// The leader's counter shards in one table and partition.

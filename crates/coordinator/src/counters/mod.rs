@@ -21,11 +21,11 @@ use helenus_replica::storage_error;
 use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use helenus_storage::{Budget, Partitions};
 
-pub use leader::{CounterLeader, CounterUpdate};
+pub use leader::{CounterUpdate, register_verbs};
 pub use local_id::LocalCounterId;
 pub use message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 
-use self::candidates::{ChosenLeader, LeaderCandidates};
+use self::candidates::LeaderCandidates;
 use super::requests::Coordinator;
 use super::update::{PendingUpdate, UpdateParams, UpdateStart};
 use super::write::{
@@ -62,7 +62,7 @@ impl Coordinator {
             placement.local_index().is_some_and(|local_number| natural.contains(&local_number));
         let engine = self.replica.engine();
         let is_incomplete = || {
-            let partition = Partitions::Single(leader::partition_key(mutation));
+            let partition = Partitions::Single(mutation.key().to_key());
             let mut updates = mutation.tables().flatten();
             updates.any(|update| engine.is_incomplete(update.table(), &partition))
         };
@@ -150,7 +150,7 @@ impl CounterWriter<'_> {
             let placement_epoch = state.required_epoch();
             let stamp = RequestStamp { micros: context.timestamp_micros, epoch: placement_epoch };
             let stamped = stamp.add_to(record);
-            while let Some(ChosenLeader { node: leader, may_decline }) = leaders.choose().await {
+            while let Some((leader, may_decline)) = leaders.choose().await {
                 let request = CounterMutation {
                     placement_epoch,
                     consistency,
