@@ -16,4 +16,4 @@ mod service;
 mod stream;
 
 pub use message::{Drain, Drained, Published, Recovery};
-pub use service::{CdcContext, CdcService};
+pub use service::CdcService;

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
+use helenus_coordinator::{Coordinator, Peers};
 use helenus_gossip::HostId;
 use helenus_internode::Target;
 use helenus_replica::outbox::{OutboxEntry, QueueId, Sequence};
@@ -25,23 +26,24 @@ const PROMOTED_ENTRIES_MAX: usize = 256;
 
 /// Processes the queue until it is empty.
 pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostId) -> Result<()> {
+    let Coordinator { metadata, locator, clock, runtime, .. } = &*service.coordinator;
     let outbox = &service.outbox;
     let mut backoff = BACKOFF;
     loop {
         let pending = outbox.pending(queue);
-        let state = service.metadata.state();
+        let state = metadata.state();
         if pending.is_empty() {
             return Ok(());
         }
-        let is_up = service.locator.is_member_up(&source);
-        let local = state.members.get(&service.metadata.host_id());
+        let is_up = locator.is_member_up(&source);
+        let local = state.members.get(&metadata.host_id());
         let is_leaving = local.is_some_and(|member| member.state == MemberState::LeftRing);
         let member = (state.members.get(&source))
             .filter(|_| !state.members.has_left(&source) && !state.lost_members.contains(&source));
         let has_log = state.schema.table_by_id(queue.table).is_some_and(|t| t.has_change_log());
-        match member.zip(service.internode.as_ref()) {
+        match member.zip(service.coordinator.peers()) {
             _ if !has_log => outbox.trim(queue, pending.end),
-            Some((member, internode)) if is_up => {
+            Some((member, Peers { internode, .. })) if is_up => {
                 let target = Target { address: member.internode_address, host_id: Some(source) };
                 let deadline = internode.deadline(DRAIN_TIMEOUT);
                 let response =
@@ -50,7 +52,7 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                 match response.await.map_err(|error| failed(error.to_string()))? {
                     Drained { recovery: Recovery::Clean, .. } => outbox.trim(queue, pending.end),
                     Drained { recovery, uptime_micros } => {
-                        let now = service.clock.wall_micros();
+                        let now = clock.wall_micros();
                         let restarted_at = now.saturating_sub_unsigned(uptime_micros);
                         // A streamed file has only acknowledged writes, but a coordinator's read
                         // repair can have its own unsynced ones.
@@ -62,9 +64,9 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                         promote(service, queue, pending, may_be_lost).await?;
                     }
                 }
-                service.runtime.sleep(DRAIN_INTERVAL).await;
+                runtime.sleep(DRAIN_INTERVAL).await;
             }
-            Some(_) if !is_leaving => service.runtime.sleep(backoff.next_delay()).await,
+            Some(_) if !is_leaving => runtime.sleep(backoff.next_delay()).await,
             _ => promote(service, queue, pending, |_| true).await?,
         }
     }

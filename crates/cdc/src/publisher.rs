@@ -123,12 +123,12 @@ impl Publisher<'_> {
         loop {
             #[cfg(feature = "fault-injection")]
             while InjectedFault::StallChangePublisher.is_active() {
-                service.runtime.sleep(BATCH_INTERVAL).await;
+                service.coordinator.runtime.sleep(BATCH_INTERVAL).await;
             }
-            let changed = any_notified([outbox.signal(), service.metadata.signal()]);
+            let changed = any_notified([outbox.signal(), service.coordinator.metadata.signal()]);
             let pending = outbox.pending(self.queue);
             // Loaded after `pending`, so that the schema is at least as new as the entries.
-            let state = service.metadata.state();
+            let state = service.coordinator.metadata.state();
             let Some(schema) = self.schema(&state) else {
                 outbox.trim(self.queue, pending.end);
                 return Ok(());
@@ -140,7 +140,7 @@ impl Publisher<'_> {
             let may_read = has_work && deferred_count < DEFERRED_IDS_MAX;
             if may_read {
                 let start = self.next;
-                let read_at = service.clock.monotonic();
+                let read_at = service.coordinator.clock.monotonic();
                 let (end, ids) = self.publish(&state, &schema, start..pending.end, true).await?;
                 if !ids.is_empty() {
                     self.deferred.push_back(DeferredBatch { range: start..end, ids, read_at });
@@ -157,7 +157,7 @@ impl Publisher<'_> {
             }
             service.set_backlog(self.queue.table, None);
             if has_work || !self.deferred.is_empty() {
-                service.runtime.sleep(BATCH_INTERVAL).await
+                service.coordinator.runtime.sleep(BATCH_INTERVAL).await
             } else {
                 changed.await
             }
@@ -179,7 +179,7 @@ impl Publisher<'_> {
         schema: &Arc<LogSchema>,
     ) -> Result<()> {
         while let Some(batch) = self.deferred.front_mut() {
-            let now = self.service.clock.monotonic();
+            let now = self.service.coordinator.clock.monotonic();
             let backlogged_at = {
                 let published = self.service.published.lock();
                 batch.ids.retain(|id| !published.contains(*id));
@@ -229,12 +229,16 @@ impl Publisher<'_> {
     ) -> Result<Batch> {
         let service = self.service;
         let table = self.queue.table;
-        let placement = service.locator.placement(state, schema.keyspace)?;
+        let placement = service.coordinator.locator.placement(state, schema.keyspace)?;
         let stream = self
             .stream
             .filter(|stream| stream.log == schema.log.id && stream.ttl == schema.ttl())
             .unwrap_or_else(|| {
-                Stream::new(schema, service.clock.wall_micros(), service.random.next_u64())
+                Stream::new(
+                    schema,
+                    service.coordinator.clock.wall_micros(),
+                    service.coordinator.random.next_u64(),
+                )
             });
         let reader = BatchReader {
             service: service.clone(),
@@ -250,7 +254,7 @@ impl Publisher<'_> {
         let mut batch = service.on_worker(move |_| reader.read(range)).await?;
         service.set_backlog(table, batch.first_captured_micros);
         // An event must not describe a write that a power loss could revert.
-        service.replica.wait_until_logged(batch.position).await?;
+        service.coordinator.replica.wait_until_logged(batch.position).await?;
         let is_last = batch.end == range_end && batch.remainder.is_none();
         self.write(schema, std::mem::take(&mut batch.mutations), is_last).await?;
         service.events_published.add(batch.event_count as u64);
@@ -261,11 +265,11 @@ impl Publisher<'_> {
             drop(service.outbox.raise(Watermark::Generation(table), batch.generation));
         }
         for (node, ids) in std::mem::take(&mut batch.published) {
-            match (placement.node(node), service.internode.as_ref()) {
-                (Some(node), Some(internode)) if !node.is_self => {
+            match (placement.node(node), service.coordinator.peers()) {
+                (Some(node), Some(peers)) if !node.is_self => {
                     let report = Published { is_backlogged: batch.end < range_end, ids };
                     // A lost report only causes duplicates.
-                    drop(internode.send(&node.target, report));
+                    drop(peers.internode.send(&node.target, report));
                 }
                 _ => service.published.lock().extend(&ids),
             }
@@ -280,19 +284,20 @@ impl Publisher<'_> {
     async fn write(&self, schema: &LogSchema, mutations: Append, is_last: bool) -> Result<()> {
         let service = &self.service;
         let retry_time = RETRY_TIME_MAX.min(Duration::from_secs(schema.ttl().into()) / 4);
-        let deadline = service.clock.monotonic() + retry_time;
+        let deadline = service.coordinator.clock.monotonic() + retry_time;
         let mut backoff = BACKOFF;
         for group in [mutations.rows, mutations.end_offset] {
             while let Err(error) =
                 try_join_all(group.iter().map(|m| self.write_once(m, is_last))).await
             {
-                let is_dropped = service.metadata.schema().table_by_id(schema.log.id).is_none();
+                let is_dropped =
+                    service.coordinator.metadata.schema().table_by_id(schema.log.id).is_none();
                 let delay = backoff.next_delay();
-                if is_dropped || service.clock.monotonic() + delay >= deadline {
+                if is_dropped || service.coordinator.clock.monotonic() + delay >= deadline {
                     return Err(error);
                 }
                 self.service.report_failure(self.queue.table, &error);
-                self.service.runtime.sleep(delay).await;
+                self.service.coordinator.runtime.sleep(delay).await;
             }
         }
         Ok(())
@@ -300,15 +305,19 @@ impl Publisher<'_> {
 
     async fn write_once(&self, mutation: &[u8], is_last: bool) -> Result<()> {
         let service = &self.service;
-        let context = RequestContext::new(service.clock.wall_micros());
+        let context = RequestContext::new(service.coordinator.clock.wall_micros());
         let space =
             if is_last { service.coordinator.space_for_backlog() } else { WriteSpace::Free };
         let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
         let options = WriteOptions { space, ..options };
-        let epoch = service.metadata.state().required_epoch();
+        let epoch = service.coordinator.metadata.state().required_epoch();
         let write = service.coordinator.write(&context, &[mutation], epoch, options)?;
         let position = write.outcome().await?;
-        Ok(service.replica.wait_until_logged(position.unwrap_or(LogPosition::START)).await?)
+        Ok(service
+            .coordinator
+            .replica
+            .wait_until_logged(position.unwrap_or(LogPosition::START))
+            .await?)
     }
 }
 
@@ -316,7 +325,7 @@ impl BatchReader {
     fn read(mut self, range: Range<Sequence>) -> Result<Batch> {
         let service = self.service.clone();
         let schema = self.schema.clone();
-        let now_micros = service.clock.wall_micros();
+        let now_micros = service.coordinator.clock.wall_micros();
         let row_bytes_max =
             service.coordinator.write_bytes_max().saturating_sub(MUTATION_OVERHEAD_BYTES);
         let mut encoder = Encoder::new(&schema, now_micros, row_bytes_max);
@@ -355,13 +364,13 @@ impl BatchReader {
         }
         #[cfg(feature = "fault-injection")]
         if InjectedFault::SkipChangeEvent.is_active()
-            && service.random.next_u64().is_multiple_of(16)
+            && service.coordinator.random.next_u64().is_multiple_of(16)
         {
             encoder.rows.pop();
         }
         (batch.generation, batch.event_count) = (self.generation, encoder.rows.len());
         if !encoder.rows.is_empty() {
-            let host = service.metadata.host_id();
+            let host = service.coordinator.metadata.host_id();
             let rows = encoder.rows.iter().filter_map(|range| encoder.bytes.get(range.clone()));
             let rows: Vec<&[u8]> = rows.collect();
             batch.mutations = batch.stream.append(
@@ -405,7 +414,8 @@ impl BatchReader {
         self.add_truncation(encoder, entry.generation, entry.captured_micros)?;
         let service = &self.service;
         if entry.mutation.is_empty() {
-            let origin = [service.metadata.host_id().0, sequence.to_be_bytes()].concat();
+            let origin =
+                [service.coordinator.metadata.host_id().0, sequence.to_be_bytes()].concat();
             let id = self.schema.change_id(entry.generation, &origin);
             // A deferred batch is read twice, and its signals were published the first time.
             return if self.may_defer {
@@ -427,7 +437,7 @@ impl BatchReader {
         let mut is_up = |index: &NodeIndex| {
             *is_up.entry(*index).or_insert_with(|| {
                 let node = self.placement.node(*index);
-                node.is_some_and(|node| service.locator.is_member_up(&node.host_id))
+                node.is_some_and(|node| service.coordinator.locator.is_member_up(&node.host_id))
             })
         };
         let first_live = replicas.natural.iter().copied().find(&mut is_up);

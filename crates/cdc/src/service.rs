@@ -8,17 +8,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
-use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::metadata::Metadata;
 use helenus_coordinator::Coordinator;
-use helenus_internode::{Failure, Internode, VerbRegistry};
+use helenus_internode::{Failure, VerbRegistry};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::clock::Clock;
-use helenus_platform::random::Random;
-use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{Outbox, QueueId, Watermark};
-use helenus_replica::{LocalReplica, ReplicaError, Workers, failure};
+use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::TableId;
 use helenus_telemetry::{Counter, LogRateLimiter, MetricKind, Registry};
 use parking_lot::Mutex;
@@ -30,34 +25,10 @@ use crate::{provisional, publisher};
 
 pub(crate) const BACKOFF: Backoff = Backoff::up_to(Duration::from_millis(500));
 
-/// Dependencies of the [`CdcService`].
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct CdcContext {
-    pub coordinator: Arc<Coordinator>,
-    pub replica: LocalReplica,
-    pub metadata: Arc<Metadata>,
-    pub locator: Arc<ReplicaLocator>,
-    /// `None` on a standalone node.
-    pub internode: Option<Arc<Internode>>,
-    pub outbox: Arc<Outbox>,
-    pub workers: Arc<Workers>,
-    pub clock: Arc<dyn Clock>,
-    pub runtime: Arc<dyn Runtime>,
-    pub random: Arc<dyn Random>,
-}
-
 /// Publishes this node's captured changes.
 pub struct CdcService {
     pub(crate) coordinator: Arc<Coordinator>,
-    pub(crate) replica: LocalReplica,
-    pub(crate) metadata: Arc<Metadata>,
-    pub(crate) locator: Arc<ReplicaLocator>,
-    pub(crate) internode: Option<Arc<Internode>>,
     pub(crate) outbox: Arc<Outbox>,
-    workers: Arc<Workers>,
-    pub(crate) clock: Arc<dyn Clock>,
-    pub(crate) runtime: Arc<dyn Runtime>,
-    pub(crate) random: Arc<dyn Random>,
     pub(crate) published: Mutex<PublishedIds>,
     pub(crate) events_published: Arc<Counter>,
     failures: Arc<Counter>,
@@ -77,9 +48,14 @@ impl std::fmt::Debug for CdcService {
 
 impl CdcService {
     /// Creates the service and registers its metrics. It publishes while [`CdcService::run`] runs.
-    pub fn new(context: CdcContext, recovery: Recovery, registry: &Registry) -> Arc<CdcService> {
+    pub fn new(
+        coordinator: Arc<Coordinator>,
+        outbox: Arc<Outbox>,
+        recovery: Recovery,
+        registry: &Registry,
+    ) -> Arc<CdcService> {
         let backlogs = Arc::<Mutex<BTreeMap<TableId, i64>>>::default();
-        let clock = context.clock.clone();
+        let clock = coordinator.clock.clone();
         let oldest = backlogs.clone();
         registry.callback(
             "helenus_cdc_publish_lag_seconds",
@@ -93,17 +69,9 @@ impl CdcService {
         let counter = |name, help| registry.counter(name, help, Vec::new());
         Arc::new(CdcService {
             recovery,
-            started_at: context.clock.monotonic(),
-            coordinator: context.coordinator,
-            replica: context.replica,
-            metadata: context.metadata,
-            locator: context.locator,
-            internode: context.internode,
-            outbox: context.outbox,
-            workers: context.workers,
-            clock: context.clock,
-            runtime: context.runtime,
-            random: context.random,
+            started_at: coordinator.clock.monotonic(),
+            coordinator,
+            outbox,
             published: Mutex::default(),
             events_published: counter(
                 "helenus_cdc_events_published_total",
@@ -126,7 +94,7 @@ impl CdcService {
             let mut published = service.published.lock();
             published.extend(&report.ids);
             if report.is_backlogged {
-                published.peer_backlogged_at = Some(service.clock.monotonic());
+                published.peer_backlogged_at = Some(service.coordinator.clock.monotonic());
             }
             responder.no_response()
         });
@@ -136,9 +104,9 @@ impl CdcService {
             // Without a log on this node, nothing was captured, and an unknown id must not add a
             // queue.
             let queue = service.table_name(table).map(|_| QueueId::changes(table));
-            let timeout = caller.deadline.saturating_sub(service.clock.monotonic());
+            let timeout = caller.deadline.saturating_sub(service.coordinator.clock.monotonic());
             responder.defer(async move {
-                match service.runtime.timeout(timeout, service.drain(queue)).await {
+                match service.coordinator.runtime.timeout(timeout, service.drain(queue)).await {
                     Some(Ok(drained)) => Ok(drained),
                     Some(Err(error)) => Err(Failure::new(failure::ENGINE, error.to_string())),
                     None => Err(ReplicaError::DeadlineExceeded.into()),
@@ -150,7 +118,7 @@ impl CdcService {
     /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are
     /// published after the next start.
     pub async fn run(self: Arc<Self>) {
-        let metadata = &self.metadata;
+        let metadata = &self.coordinator.metadata;
         let outbox = &self.outbox;
         for table in metadata.schema().tables().values() {
             if table.options.cdc && !table.has_change_log() {
@@ -184,7 +152,7 @@ impl CdcService {
             let changed = if is_recovered {
                 Either::Left(changed)
             } else {
-                Either::Right(self.runtime.sleep(backoff.next_delay()))
+                Either::Right(self.coordinator.runtime.sleep(backoff.next_delay()))
             };
             if tasks.is_empty() {
                 changed.await;
@@ -224,7 +192,7 @@ impl CdcService {
                 Err(CdcError::Log(_)) if self.table_name(queue.table).is_none() => {}
                 Err(error) => self.report_failure(queue.table, &error),
             }
-            self.runtime.sleep(backoff.next_delay()).await;
+            self.coordinator.runtime.sleep(backoff.next_delay()).await;
         }
         if queue.source.is_none() {
             self.set_backlog(queue.table, None);
@@ -239,7 +207,7 @@ impl CdcService {
             let stored = self.on_worker(|s| Ok(s.outbox.watermark(Watermark::Recovery)?)).await?;
             recovery = recovery.max(Recovery::from_code(stored));
         }
-        let uptime = self.clock.monotonic().saturating_sub(self.started_at);
+        let uptime = self.coordinator.clock.monotonic().saturating_sub(self.started_at);
         Ok(Drained { recovery, uptime_micros: uptime.as_micros() as u64 })
     }
 
@@ -249,7 +217,7 @@ impl CdcService {
         job: impl FnOnce(&CdcService) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let service = self.clone();
-        let job = self.workers.disk().run(move || job(&service));
+        let job = self.coordinator.workers.disk().run(move || job(&service));
         job.await.map_err(ReplicaError::Pool)?
     }
 
@@ -262,7 +230,7 @@ impl CdcService {
 
     pub(crate) fn report_failure(&self, table: TableId, error: &CdcError) {
         self.failures.increment();
-        if let Some(suppressed) = self.log_limiter.admit(self.clock.monotonic()) {
+        if let Some(suppressed) = self.log_limiter.admit(self.coordinator.clock.monotonic()) {
             let table = self.table_name(table);
             tracing::warn!(table, %error, suppressed, "failed to publish changes, retrying");
         }
@@ -270,7 +238,7 @@ impl CdcService {
 
     /// Returns the name of a table that has a change log.
     fn table_name(&self, table: TableId) -> Option<String> {
-        let schema = self.metadata.schema();
+        let schema = self.coordinator.metadata.schema();
         let table = schema.table_by_id(table).filter(|table| table.has_change_log())?;
         Some(format!("{}.{}", table.keyspace, table.name))
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{Either, join, select};
 use helenus_auth::HashPool;
 use helenus_backup::{BackupContext, BackupService};
-use helenus_cdc::{CdcContext, CdcService, Recovery};
+use helenus_cdc::{CdcService, Recovery};
 use helenus_cluster::identity::Identity;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::{Metadata, MetadataContext};
@@ -837,8 +837,7 @@ impl NodeBuilder {
     }
 
     fn cdc(&self, data_path: &DataPath) -> Arc<CdcService> {
-        let NodeBuilder { platform, registry, store, .. } = self;
-        let DataPath { replica, locator, internode, coordinator, .. } = data_path;
+        let NodeBuilder { registry, store, .. } = self;
         let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
             Recovery::LostWrites
         } else if store.may_have_lost_hints {
@@ -846,19 +845,7 @@ impl NodeBuilder {
         } else {
             Recovery::Clean
         };
-        let cdc_context = CdcContext {
-            coordinator: coordinator.clone(),
-            replica: replica.clone(),
-            metadata: store.metadata.clone(),
-            locator: locator.clone(),
-            internode: internode.clone(),
-            outbox: store.outbox.clone(),
-            workers: store.workers.clone(),
-            clock: platform.clock.clone(),
-            runtime: platform.runtime.clone(),
-            random: platform.random.clone(),
-        };
-        CdcService::new(cdc_context, recovery, registry)
+        CdcService::new(data_path.coordinator.clone(), store.outbox.clone(), recovery, registry)
     }
 
     fn query_path(
