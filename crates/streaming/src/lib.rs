@@ -22,7 +22,6 @@ mod pacer;
 mod receiver;
 mod sender;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join;
@@ -30,17 +29,19 @@ use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
 use helenus_platform::pool::BlockingPool;
+use helenus_platform::runtime::Runtime;
+use helenus_platform::signal::Signal;
 use helenus_replica::ClusterContext;
 use helenus_storage::TableSpan;
-use helenus_storage::model::{KeyspaceId, TableId, Token};
-use helenus_telemetry::{LatencyHistogram, Registry};
+use helenus_storage::compaction::RateLimiter;
+use helenus_storage::model::TableId;
+use helenus_telemetry::{Counter, LatencyHistogram, Registry};
 
 use crate::config::StreamConfig;
 use message::{EstimateRequest, Purpose};
 pub use message::{StreamChunk, StreamRequest};
 use pacer::Pacer;
 pub use receiver::StreamError;
-use receiver::StreamReceiver;
 use sender::StreamSender;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
@@ -56,10 +57,16 @@ const WORKER_QUEUE_CAPACITY: usize = 1024;
 
 /// Transfers all bulk data between replicas. There is one per node.
 pub struct StreamService {
+    context: Arc<ClusterContext>,
+    runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
     pacer: Arc<Pacer>,
     sender: Arc<StreamSender>,
-    receiver: StreamReceiver,
+    /// The operator's limit.
+    rate_limiter: RateLimiter,
+    rate_changed: Signal,
+    bytes_received: Arc<Counter>,
+    whole_file_bytes_received: Arc<Counter>,
 }
 
 impl std::fmt::Debug for StreamService {
@@ -93,10 +100,26 @@ impl StreamService {
             pacer.clone(),
             registry,
         );
-        let receiver =
-            StreamReceiver::new(context, runtime, workers.clone(), pacer.clone(), registry);
-        receiver.set_rate(config.throughput);
-        Arc::new(StreamService { workers, pacer, sender: Arc::new(sender), receiver })
+        let counter = |name, help| registry.counter(name, help, Vec::new());
+        let service = StreamService {
+            context,
+            runtime,
+            workers,
+            pacer,
+            sender: Arc::new(sender),
+            rate_limiter: RateLimiter::default(),
+            rate_changed: Signal::new(),
+            bytes_received: counter(
+                "helenus_stream_sessions_received_bytes_total",
+                "Bytes received by streaming.",
+            ),
+            whole_file_bytes_received: counter(
+                "helenus_stream_whole_file_bytes_received_total",
+                "Bytes received as whole SSTables and index files.",
+            ),
+        };
+        service.set_throughput(config.throughput);
+        Arc::new(service)
     }
 
     /// Starts serving [`StreamRequest`]s.
@@ -119,22 +142,6 @@ impl StreamService {
     /// Ends idle outbound sessions and samples foreground latency, until stopped.
     pub async fn run(self: Arc<Self>) {
         join(self.sender.expire_idle_sessions(), self.pacer.sample_baseline()).await;
-    }
-
-    /// Returns the estimated bytes of each table that `source`, a natural replica, has in ascending,
-    /// disjoint token ranges. A fetch of any other table of the keyspace would find nothing.
-    pub async fn estimate(
-        &self,
-        source: HostId,
-        keyspace: KeyspaceId,
-        tokens: &[(Token, Token)],
-    ) -> Result<BTreeMap<TableId, u64>, StreamError> {
-        self.receiver.estimate(source, keyspace, tokens.to_vec()).await
-    }
-
-    /// Returns the usual size of a session under the current limit, in bytes.
-    pub fn session_bytes(&self) -> u64 {
-        self.receiver.session_bytes()
     }
 
     /// Lets the worker threads exit. Call it once the supervisor is stopping.
@@ -160,7 +167,7 @@ impl StreamService {
         spans: &[TableSpan],
         task: &Task,
     ) -> Result<u64, StreamError> {
-        self.receiver.fetch(source, table, spans, Purpose::RangeMovement, task).await
+        self.fetch_with_purpose(source, table, spans, Purpose::RangeMovement, task).await
     }
 
     /// Like [`StreamService::fetch`], but accepts a source that may lack data: a pending or former
@@ -172,7 +179,7 @@ impl StreamService {
         spans: &[TableSpan],
         task: &Task,
     ) -> Result<u64, StreamError> {
-        self.receiver.fetch(source, table, spans, Purpose::Repair, task).await
+        self.fetch_with_purpose(source, table, spans, Purpose::Repair, task).await
     }
 
     /// Like [`StreamService::fetch_for_repair`], for a repair that will be recorded; see
@@ -184,17 +191,7 @@ impl StreamService {
         spans: &[TableSpan],
         task: &Task,
     ) -> Result<u64, StreamError> {
-        self.receiver.fetch(source, table, spans, Purpose::RecordedRepair, task).await
-    }
-
-    /// Fixes the combined rate of all fetches, including running ones. Zero makes it adaptive.
-    pub fn set_throughput(&self, bytes_per_second: u64) {
-        self.receiver.set_rate(bytes_per_second);
-    }
-
-    /// Returns the limit set by [`StreamService::set_throughput`].
-    pub fn throughput(&self) -> u64 {
-        self.receiver.rate()
+        self.fetch_with_purpose(source, table, spans, Purpose::RecordedRepair, task).await
     }
 
     /// Returns the bytes sent to each peer since the last ring change, including retries.

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -11,24 +10,20 @@ use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
 use helenus_jobs::task::Task;
-use helenus_platform::pool::BlockingPool;
-use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::{Signal, any_notified};
+use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::QueueId;
-use helenus_replica::{ClusterContext, ReplicaError, failure};
-use helenus_storage::compaction::RateLimiter;
+use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
 use helenus_storage::{
     Engine, ErrorKind, ExportedFile, Ingest, IngestOutcome, SpanBound, TableSpan,
 };
-use helenus_telemetry::{Counter, Registry};
 
+use super::StreamService;
 use super::ingest_guard::IngestGuard;
 use super::message::{
     CHUNK_BYTES_MAX, EstimateRequest, Purpose, RequestKind, SPANS_BYTES_TARGET, SessionOptions,
     SessionStatus, StreamChunk, StreamRequest, WINDOW,
 };
-use super::pacer::Pacer;
 use super::sender::UNKNOWN_SESSION;
 
 /// Includes the wait for the earlier requests of the window.
@@ -107,12 +102,6 @@ impl StreamError {
         }
     }
 
-    /// Returns whether the table no longer exists on this node or on the source.
-    pub fn is_unknown_table(&self) -> bool {
-        self.remote_code() == Some(failure::UNKNOWN_TABLE)
-            || matches!(self, Self::Local(error) if error.code() == failure::UNKNOWN_TABLE)
-    }
-
     /// Returns whether the source has lost some of the requested data to corruption.
     pub fn is_incomplete(&self) -> bool {
         self.remote_code() == Some(failure::INCOMPLETE) || matches!(self, Self::CorruptFile { .. })
@@ -147,21 +136,9 @@ impl StreamError {
     }
 }
 
-pub(super) struct StreamReceiver {
-    context: Arc<ClusterContext>,
-    runtime: Arc<dyn Runtime>,
-    workers: Arc<BlockingPool>,
-    pacer: Arc<Pacer>,
-    /// The operator's limit.
-    rate_limiter: RateLimiter,
-    rate_changed: Signal,
-    bytes_received: Arc<Counter>,
-    whole_file_bytes_received: Arc<Counter>,
-}
-
-/// One call of [`StreamReceiver::fetch`].
+/// One call of [`StreamService::fetch`].
 struct Fetch<'a> {
-    receiver: &'a StreamReceiver,
+    receiver: &'a StreamService,
     source: HostId,
     table: TableId,
     purpose: Purpose,
@@ -217,48 +194,19 @@ impl Drop for Session<'_> {
     }
 }
 
-impl StreamReceiver {
-    pub(super) fn new(
-        context: Arc<ClusterContext>,
-        runtime: Arc<dyn Runtime>,
-        workers: Arc<BlockingPool>,
-        pacer: Arc<Pacer>,
-        registry: &Registry,
-    ) -> StreamReceiver {
-        let bytes_received = registry.counter(
-            "helenus_stream_sessions_received_bytes_total",
-            "Bytes received by streaming.",
-            Vec::new(),
-        );
-        let whole_file_bytes_received = registry.counter(
-            "helenus_stream_whole_file_bytes_received_total",
-            "Bytes received as whole SSTables and index files.",
-            Vec::new(),
-        );
-        let rate_limiter = RateLimiter::default();
-        let rate_changed = Signal::new();
-        StreamReceiver {
-            context,
-            runtime,
-            workers,
-            pacer,
-            rate_limiter,
-            rate_changed,
-            bytes_received,
-            whole_file_bytes_received,
-        }
-    }
-
-    pub(super) fn set_rate(&self, bytes_per_second: u64) {
+impl StreamService {
+    /// Fixes the combined rate of all fetches, including running ones. Zero makes it adaptive.
+    pub fn set_throughput(&self, bytes_per_second: u64) {
         self.rate_limiter.set_rate(bytes_per_second);
         self.rate_changed.notify_all();
     }
 
-    pub(super) fn rate(&self) -> u64 {
+    /// Returns the limit set by [`StreamService::set_throughput`].
+    pub fn throughput(&self) -> u64 {
         self.rate_limiter.rate()
     }
 
-    pub(super) async fn fetch(
+    pub(super) async fn fetch_with_purpose(
         &self,
         source: HostId,
         table: TableId,
@@ -275,15 +223,17 @@ impl StreamReceiver {
         outcome.map_err(|_| StreamError::Stopping)?.ok_or(StreamError::Cancelled)?
     }
 
-    pub(super) async fn estimate(
+    /// Returns the estimated bytes of each table that `source`, a natural replica, has in ascending,
+    /// disjoint token ranges. A fetch of any other table of the keyspace would find nothing.
+    pub async fn estimate(
         &self,
         source: HostId,
         keyspace: KeyspaceId,
-        tokens: Vec<(Token, Token)>,
+        tokens: &[(Token, Token)],
     ) -> Result<BTreeMap<TableId, u64>> {
         let (internode, target) = self.resolve(source)?;
-        let request =
-            EstimateRequest { epoch: self.context.metadata().state().epoch, keyspace, tokens };
+        let epoch = self.context.metadata().state().epoch;
+        let request = EstimateRequest { epoch, keyspace, tokens: tokens.to_vec() };
         let call = internode.call(&target, request, internode.deadline(REQUEST_TIMEOUT), None);
         match self.context.tasks.unless_stopped(call).await {
             Ok(Ok(estimates)) => Ok(estimates.tables.into_iter().collect()),
@@ -292,15 +242,16 @@ impl StreamReceiver {
         }
     }
 
-    pub(super) fn session_bytes(&self) -> u64 {
-        match self.rate() {
+    /// Returns the usual size of a session under the current limit, in bytes.
+    pub fn session_bytes(&self) -> u64 {
+        match self.throughput() {
             0 => SESSION_BYTES_TARGET,
             rate => rate.saturating_mul(SESSION_SECONDS).min(SESSION_BYTES_TARGET),
         }
     }
 
     fn chunk_bytes(&self) -> usize {
-        match self.rate() {
+        match self.throughput() {
             0 => self.pacer.chunk_bytes(),
             rate => rate.div_ceil(CHUNKS_PER_SECOND_MIN).min(CHUNK_BYTES_MAX as u64) as usize,
         }
@@ -321,7 +272,7 @@ impl StreamReceiver {
 
     /// Charges `bytes` against the fixed or the adaptive rate, and waits until they are within it.
     async fn throttle(&self, bytes: u64) {
-        if self.rate() == 0 {
+        if self.throughput() == 0 {
             return self.pacer.pace(bytes).await;
         }
         self.pacer.record_exempt();
@@ -333,7 +284,7 @@ impl StreamReceiver {
         }
     }
 
-    async fn run<T: Send + 'static>(
+    async fn on_worker<T: Send + 'static>(
         &self,
         job: impl FnOnce() -> helenus_storage::Result<T> + Send + 'static,
     ) -> std::result::Result<T, ReplicaError> {
@@ -427,7 +378,7 @@ impl Fetch<'_> {
         let workers = receiver.workers.clone();
         let purpose = self.purpose;
         let (mut ingest, file) = receiver
-            .run(move || {
+            .on_worker(move || {
                 check_disk_space(&engine, purpose, 0, headroom_bytes)?;
                 let mut ingest = engine.begin_ingest(table)?;
                 let file = ingest.begin_file()?;
@@ -445,7 +396,7 @@ impl Fetch<'_> {
             chunk_bytes: receiver.chunk_bytes(),
             file_bytes: receiver.session_bytes(),
             spans: spans.clone(),
-            has_fixed_rate: receiver.rate() > 0,
+            has_fixed_rate: receiver.throughput() > 0,
         };
         let invalid = |reason: String| StreamError::InvalidResponse { peer, reason };
         let mut window = VecDeque::from([session.request(RequestKind::Open(options))]);
@@ -480,7 +431,7 @@ impl Fetch<'_> {
                 check_disk_space(&engine, purpose, bytes - chunk_bytes, chunk_bytes)?;
                 ingest.update(|ingest| ingest.write(&data))
             };
-            (ingest, ()) = receiver.run(write).await.inspect_err(|_| {
+            (ingest, ()) = receiver.on_worker(write).await.inspect_err(|_| {
                 let doubled = bytes.max(headroom_bytes).saturating_mul(2);
                 let required = doubled.min(2 * bytes.max(SESSION_BYTES_TARGET));
                 self.disk_headroom_bytes.store(required, Ordering::Relaxed);
@@ -528,7 +479,7 @@ impl Fetch<'_> {
             }
             Ok(index_error)
         };
-        match self.receiver.run(move || ingest.update(finish)).await {
+        match self.receiver.on_worker(move || ingest.update(finish)).await {
             Ok((ingest, None)) => Ok(ingest),
             Ok((ingest, Some(error))) => {
                 tracing::warn!(%peer, %error, "discarded a streamed index file, rebuilding it");
@@ -565,7 +516,7 @@ impl Fetch<'_> {
             }
             ingest.commit(epoch)
         };
-        match self.receiver.run(commit).await {
+        match self.receiver.on_worker(commit).await {
             Ok(IngestOutcome::Committed) => {
                 self.receiver.engine().use_repair_space(bytes);
                 *checkpoint = Checkpoint { bound: end, bytes: checkpoint.bytes + bytes };
