@@ -99,6 +99,17 @@ pub enum HintFileError {
     },
 }
 
+pub(super) fn io_error(
+    operation: &'static str,
+    path: &Path,
+) -> impl FnOnce(std::io::Error) -> HintFileError {
+    move |source| HintFileError::Io { operation, path: path.to_owned(), source }
+}
+
+pub(super) fn corrupt(path: &Path, offset: usize, reason: &'static str) -> HintFileError {
+    HintFileError::Corrupt { path: path.to_owned(), offset: offset as u64, reason }
+}
+
 /// Header of a hint file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
@@ -150,18 +161,13 @@ impl Header {
         path: &Path,
         bytes: &[u8],
     ) -> Result<Option<(Header, u32)>, HintFileError> {
-        let corrupt = |offset: usize, reason| HintFileError::Corrupt {
-            path: path.to_owned(),
-            offset: offset as u64,
-            reason,
-        };
-        let codec_error = |error: CodecError| corrupt(error.offset, error.expected);
+        let codec_error = |error: CodecError| corrupt(path, error.offset, error.expected);
         if bytes.len() < HEADER_BYTES {
             return Ok(None);
         }
         let mut reader = Reader::new(bytes);
         if reader.bytes(MAGIC.len()).map_err(codec_error)? != MAGIC {
-            return Err(corrupt(0, "bad magic number"));
+            return Err(corrupt(path, 0, "bad magic number"));
         }
         let version = reader.u16_le().map_err(codec_error)?;
         if version > FORMAT_VERSION {
@@ -184,7 +190,7 @@ impl Header {
         let expected_crc = crc32(bytes.get(..reader.position()).unwrap_or_default());
         let salt = reader.u32_le().map_err(codec_error)?;
         if salt != expected_crc || version != FORMAT_VERSION || flags & !ENCRYPTED != 0 {
-            return Err(corrupt(8, "header checksum mismatch"));
+            return Err(corrupt(path, 8, "header checksum mismatch"));
         }
         Ok(Some((Header { target: HostId(target), sequence, nonce, encryption }, salt)))
     }

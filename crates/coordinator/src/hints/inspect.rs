@@ -5,7 +5,9 @@ use std::path::Path;
 use helenus_platform::disk::Disk;
 use helenus_storage::model::MutationRef;
 
-use super::format::{Header, HintFileError, HintHeader, HintRecord, read_record};
+use super::format::{
+    Header, HintFileError, HintHeader, HintRecord, corrupt, io_error, read_record,
+};
 
 /// Larger files cannot be valid hint files and are not read.
 const FILE_BYTES_MAX: u64 = 1 << 30;
@@ -22,20 +24,13 @@ pub fn inspect(
     verbose: bool,
     write_line: &mut dyn FnMut(&str),
 ) -> Result<(), HintFileError> {
-    let io_error =
-        |source| HintFileError::Io { operation: "reading", path: path.to_owned(), source };
-    let corrupt = |offset: usize, reason| HintFileError::Corrupt {
-        path: path.to_owned(),
-        offset: offset as u64,
-        reason,
-    };
-    let file = disk.open(path).map_err(io_error)?;
-    let length = file.len().map_err(io_error)?;
+    let file = disk.open(path).map_err(io_error("reading", path))?;
+    let length = file.len().map_err(io_error("reading", path))?;
     if length > FILE_BYTES_MAX {
-        return Err(corrupt(0, "file is too large to be a hint file"));
+        return Err(corrupt(path, 0, "file is too large to be a hint file"));
     }
     let mut bytes = vec![0; length as usize];
-    file.read_exact_at(0, &mut bytes).map_err(io_error)?;
+    file.read_exact_at(0, &mut bytes).map_err(io_error("reading", path))?;
     let Some((header, salt)) = Header::decode(path, &bytes)? else {
         write_line("hint file with a truncated header; it contains no durable hints");
         return Ok(());
@@ -58,10 +53,10 @@ pub fn inspect(
                 offset = end;
             }
             HintRecord::Corrupt { .. } => {
-                return Err(corrupt(offset, "hint checksum mismatch"));
+                return Err(corrupt(path, offset, "hint checksum mismatch"));
             }
             HintRecord::Unreadable { is_corruption: true } => {
-                return Err(corrupt(offset, "invalid hint header"));
+                return Err(corrupt(path, offset, "invalid hint header"));
             }
             HintRecord::Unreadable { is_corruption: false } => {
                 write_line(&format!("  {count} hints, then a torn tail at {offset}"));

@@ -2,7 +2,7 @@
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::{BTreeMap, VecDeque};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 
 use super::format::{
     HEADER_BYTES, HEADER_BYTES_MAX, HINT_HEADER_BYTES, HINT_OVERHEAD_BYTES, Header, HintFileError,
-    HintHeader, HintRecord, MUTATION_BYTES_MAX, put_hint, read_record, seal_mutation,
+    HintHeader, HintRecord, MUTATION_BYTES_MAX, corrupt, io_error, put_hint, read_record,
+    seal_mutation,
 };
 use crate::config::HintConfig;
 
@@ -198,13 +199,6 @@ struct LoadedFile {
     /// `None` if the header is missing or corrupt.
     salt: Option<u32>,
     cipher: Option<FileCipher>,
-}
-
-fn io_error<'p>(
-    operation: &'static str,
-    path: &'p Path,
-) -> impl FnOnce(std::io::Error) -> HintFileError + use<'p> {
-    move |source| HintFileError::Io { operation, path: path.to_owned(), source }
 }
 
 fn hint_bytes(mutation: &[u8]) -> u64 {
@@ -456,11 +450,7 @@ impl HintStore {
                     HintRecord::Unreadable { is_corruption: loaded.bytes.len() >= HEADER_BYTES }
                 }
             };
-            let corrupt = |reason| HintFileError::Corrupt {
-                path: path.clone(),
-                offset: offset as u64,
-                reason,
-            };
+            let corrupt = |reason| corrupt(&path, offset, reason);
             match record {
                 HintRecord::Hint { header, mutation, end } => {
                     read.offset = end as u64;
