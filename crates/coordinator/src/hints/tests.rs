@@ -15,7 +15,7 @@ const A: HostId = HostId([0xa1; 16]);
 const B: HostId = HostId([0xb2; 16]);
 const NOW: i64 = 1_700_000_000_000_000;
 
-/// Applies a `gc_grace_seconds` of ten days. The table of a mutation that starts with `x` is dropped.
+/// Applies a `gc_grace_seconds` of ten days. Mutations that start with `x` are of a dropped table.
 fn is_expired(mutation: &[u8], created_micros: i64) -> bool {
     mutation.starts_with(b"x") || NOW.saturating_sub(created_micros) >= 10 * 86_400 * 1_000_000
 }
