@@ -11,7 +11,7 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_schema::{ReadRepair, Schema};
+use helenus_schema::Schema;
 use helenus_storage::model::TableId;
 use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
 
@@ -280,15 +280,8 @@ fn read_params(
 ) -> Result<ReadParams<'_>> {
     let table = schema.table_by_id(table);
     let table = table.ok_or_else(|| Error::invalid("the table does not exist"))?;
-    Ok(ReadParams {
-        consistency,
-        speculative_retry: &table.options.speculative_retry,
-        read_repair: ReadRepair::Blocking,
-        resume_point: None,
-        rows_hint: u64::MAX,
-        yield_per_page: false,
-        deferred: false,
-    })
+    let speculative_retry = &table.options.speculative_retry;
+    Ok(ReadParams { speculative_retry, ..ReadParams::new(consistency) })
 }
 
 /// Returns the error for an update whose locks on `selection` were not granted in time.

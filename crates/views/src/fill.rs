@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use cql_lite::wire::ErrorKind;
 use helenus_cluster::view_build::ViewScan;
-use helenus_coordinator::Coordinator;
-use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint, SMALL_BUDGET_UNITS};
+use helenus_coordinator::read::ReadParams;
 use helenus_coordinator::views::{ViewPosition, pointer_mutation};
-use helenus_platform::clock::Clock;
 use helenus_replica::storage_error;
-use helenus_request::context::RequestContext;
 use helenus_request::error::Error;
 use helenus_schema::{ReadRepair, RowKey, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, PartitionKey, RowRef, Slice};
-use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
+use helenus_storage::{Flow, Partitions, ReadCommand, Sink};
 
 use crate::error::{Result, ViewError};
 use crate::step::{StepOutcome, ViewScanStep};
@@ -64,30 +60,28 @@ impl ViewScanStep<'_> {
         let base = &self.mapping.base;
         let mut command = ReadCommand::new(base.id, partitions, self.ttl_now());
         command.columns = ColumnSet::new(self.mapping.key_column().map(|column| column.id));
-        let resume_point = from.map(|from| ResumePoint {
-            key: &from.partition,
-            position: from.position.as_ref(),
-            rows_returned: 0,
-        });
         let params = ReadParams {
             consistency: self.consistency,
             speculative_retry: &base.options.speculative_retry,
             read_repair: ReadRepair::Blocking,
-            resume_point,
+            resume_point: from.map(ViewPosition::resume_point),
             rows_hint: PAGE_ROWS_MAX,
             yield_per_page: false,
             deferred: false,
         };
         let read =
             coordinator.read_existing_replicas(&self.request, self.keyspace, command, params)?;
-        let pause_at = context.clock.monotonic() + read.timeout(coordinator) / 2;
+        let pause_at = coordinator.clock.monotonic() + read.timeout(coordinator) / 2;
         let page = BasePage::new(self.mapping.clone());
-        let mut task =
-            BaseScan { read: Box::new(read), page, clock: context.clock.clone(), pause_at };
-        let mut budget = Budget::new(SMALL_BUDGET_UNITS);
-        let status = task.advance(coordinator, &self.request, &mut (), &mut budget)?;
-        let BaseScan { read, mut page, .. } =
-            coordinator.complete_read(&self.request, task, status, &mut ()).await?;
+        let request = &self.request;
+        let read = read.run(coordinator, request, Poll::Pending, page, move |read, page, turn| {
+            if turn.coordinator.clock.monotonic() >= pause_at {
+                read.pause();
+            }
+            let status = read.try_read(turn.coordinator, page, turn.budget)?;
+            page.failure.take().map_or(Ok(status), Err)
+        });
+        let (read, mut page) = read.await?;
         let paused_at = read.paused_at();
         let position = read.newest_position();
         drop(read);
@@ -97,37 +91,6 @@ impl ViewScanStep<'_> {
         let paused_at = paused_at.map(|(partition, position)| ViewPosition { partition, position });
         let next = page.full_at.take().or(paused_at);
         Ok((page, next))
-    }
-}
-
-struct BaseScan {
-    read: Box<Read>,
-    page: BasePage,
-    clock: Arc<dyn Clock>,
-    /// When to end the page even if it is not full, on the monotonic clock.
-    pause_at: Duration,
-}
-
-impl ReadTask<()> for BaseScan {
-    fn read(&mut self) -> Option<&mut Read> {
-        Some(&mut self.read)
-    }
-
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        _: &RequestContext,
-        (): &mut (),
-        budget: &mut Budget,
-    ) -> std::result::Result<Poll<ReadStatus>, Error> {
-        if self.clock.monotonic() >= self.pause_at {
-            self.read.pause();
-        }
-        let status = self.read.try_read(coordinator, &mut self.page, budget)?;
-        if let Some(error) = self.page.failure.take() {
-            return Err(error);
-        }
-        Ok(status)
     }
 }
 

@@ -1,5 +1,4 @@
-//! State shared by all subreads of a read: request sending, the deadline, and the commit log
-//! position that the response must wait for.
+//! State shared by all subreads of a read: request sending, the deadline and the caller.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,19 +6,26 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_schema::ReadRepair;
 use helenus_storage::ReadTracker;
-use helenus_storage::model::{KeyspaceId, LogPosition};
-use helenus_storage::replica::{PagingPosition, ScanCounts};
+use helenus_storage::model::KeyspaceId;
+use helenus_storage::replica::ScanCounts;
 
+use super::async_read::Caller;
+use super::plan::{ReadPlan, parse_speculation};
 use super::response_queue::{ReplicaResponse, ResponseQueue, TaggedResponses};
-use super::{Planner, ReadOptions, ReadReplica, ReadServices, SpeculativeRetryPolicy};
+use super::{ReadParams, ReadPlanner, ReadReplica, ReadServices, SpeculativeRetryPolicy};
+use crate::requests::Coordinator;
 use helenus_internode::{Callback, Encoded, Payload, Rpc};
 use helenus_request::context::RequestContext;
+use helenus_request::error::Result;
 
 /// The work of a replica's page per millisecond of the timeout. A unit takes well under a
 /// microsecond, which leaves a margin for slow disks and busy replicas.
 const PAGE_WORK_UNITS_PER_MILLI: u64 = 10;
 const PAGE_WORK_UNITS_MIN: u64 = 64;
 const PAGE_WORK_UNITS_MAX: u64 = 100_000;
+
+/// Interval for polling whether this node has observed a ring change.
+pub(super) const REPLAN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Returns the work after which a replica ends its page, in a read with this timeout.
 pub fn page_work_max(timeout: Duration) -> u64 {
@@ -29,6 +35,7 @@ pub fn page_work_max(timeout: Duration) -> u64 {
 
 /// Per-read state shared by all its subreads.
 pub(super) struct ReadContext {
+    pub(super) caller: Caller,
     pub(super) services: Arc<ReadServices>,
     pub(super) responses: Arc<ResponseQueue>,
     /// Requests that could not be sent, queued as error responses.
@@ -41,53 +48,48 @@ pub(super) struct ReadContext {
     pub(super) request: RequestContext,
     /// The read's full timeout.
     pub(super) timeout: Duration,
-    speculation: SpeculativeRetryPolicy,
+    pub(super) speculation: SpeculativeRetryPolicy,
     pub(super) read_repair: ReadRepair,
-    /// See [`ReadOptions::planner`].
-    pub(super) planner: Option<(Arc<dyn Planner>, Consistency)>,
+    /// Replans the read after the ring has changed.
+    pub(super) planner: Arc<ReadPlanner>,
+    pub(super) consistency: Consistency,
     /// Whether to yield to the caller after each page.
     pub(super) yield_per_page: bool,
     /// Statistics already recorded locally, consumed by the next local read.
     pub(super) tracker: ReadTracker,
-    /// Whether the caller flushes outbound requests after this call.
-    pub(super) deferred: bool,
-    /// Commit log position that the client response must wait for.
-    pub(super) hold_until: LogPosition,
-    /// Whether to end the read instead of requesting further pages.
-    pub(super) should_pause: bool,
-    /// How far the read had come when it ended because of `should_pause`.
-    pub(super) paused_at: Option<PagingPosition>,
-    /// Whether the read has consumed a page and needed another.
-    pub(super) has_continued: bool,
-    /// The work of all rounds. Each counts with its busiest replica.
-    pub(super) scanned: ScanCounts,
 }
 
 impl ReadContext {
-    pub(super) fn new(services: Arc<ReadServices>, options: &ReadOptions) -> ReadContext {
-        let timeout = options.request.deadline.saturating_sub(services.clock.monotonic());
-        ReadContext {
-            services,
-            responses: Arc::new(ResponseQueue::default()),
+    /// Starts the `timeout` of a read. Fails on a standalone node.
+    pub(super) fn new(
+        coordinator: &Coordinator,
+        request: &RequestContext,
+        timeout: Duration,
+        params: &ReadParams<'_>,
+        plan: &ReadPlan,
+    ) -> Result<ReadContext> {
+        let now = coordinator.clock.monotonic();
+        let request = request.with_deadline(now + timeout);
+        let mut caller = Caller::default();
+        caller.progress.deferred = params.deferred;
+        Ok(ReadContext {
+            caller,
+            services: coordinator.require_peers()?.reads.clone(),
+            responses: Arc::default(),
             send_failures: Vec::new(),
             last_tag: 0,
-            keyspace: options.keyspace,
-            rows_hint: options.rows_hint.max(1),
-            placement_epoch: options.placement_epoch,
-            request: options.request.clone(),
-            timeout,
-            speculation: options.speculation,
-            read_repair: options.read_repair,
-            planner: options.planner.clone(),
-            yield_per_page: options.yield_per_page,
-            tracker: options.tracker,
-            deferred: options.deferred,
-            hold_until: LogPosition::START,
-            should_pause: false,
-            paused_at: None,
-            has_continued: false,
-            scanned: ScanCounts::default(),
-        }
+            keyspace: plan.keyspace,
+            rows_hint: params.rows_hint.max(1),
+            placement_epoch: plan.epoch,
+            timeout: request.deadline.saturating_sub(now),
+            request,
+            speculation: parse_speculation(params.speculative_retry),
+            read_repair: params.read_repair,
+            planner: coordinator.read_planner.clone(),
+            consistency: params.consistency,
+            yield_per_page: params.yield_per_page,
+            tracker: ReadTracker::default(),
+        })
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -97,7 +99,7 @@ impl ReadContext {
     /// Records that the read needs more than the pages that it has consumed. An aggregate cannot
     /// return a part of its result, so it has the full timeout for each page.
     pub(super) fn on_page_consumed(&mut self) {
-        self.has_continued = true;
+        self.caller.progress.has_continued = true;
         if self.yield_per_page {
             self.request.deadline = self.now() + self.timeout;
         }
@@ -109,8 +111,9 @@ impl ReadContext {
             *total = total.saturating_add(count.saturating_sub(*max));
             *max = count.max(*max);
         };
-        add(&mut self.scanned.rows, &mut round_max.rows, scanned.rows);
-        add(&mut self.scanned.tombstones, &mut round_max.tombstones, scanned.tombstones);
+        let total = &mut self.caller.progress.scanned;
+        add(&mut total.rows, &mut round_max.rows, scanned.rows);
+        add(&mut total.tombstones, &mut round_max.tombstones, scanned.tombstones);
     }
 
     /// Allocates a request tag that is unique within this read.
@@ -146,7 +149,7 @@ impl ReadContext {
         let deadline = self.request.deadline;
         let trace = self.request.trace.as_ref();
         let mut callback = Callback::new(self.responses.clone(), tag);
-        callback.defer_flush = self.deferred;
+        callback.defer_flush = self.caller.progress.deferred;
         let result =
             self.services.internode.call_with(&contact.target, request, deadline, trace, callback);
         if let Err(error) = result {
@@ -170,7 +173,7 @@ impl ReadContext {
 
     /// Returns whether a new plan would have a later placement epoch than `epoch`.
     pub(super) fn has_epoch_after(&self, epoch: u64) -> bool {
-        self.planner.as_ref().is_some_and(|(planner, _)| planner.epoch() > epoch)
+        self.planner.epoch() > epoch
     }
 }
 

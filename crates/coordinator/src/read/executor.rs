@@ -1,8 +1,7 @@
-//! Executes one subread of a read: fetches rounds of pages and reconciles them until the subread is
-//! exhausted or the sink stops.
+//! The state of one subread: its rounds of requests, its spare replicas and the pages that it has
+//! received. Nothing here waits; `replicated.rs` has the order of the steps.
 
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use helenus_schema::ReadRepair;
@@ -11,13 +10,12 @@ use helenus_storage::replica::{
     FilteringProtection, PageRequest, PagingPosition, PartitionProgress, ReconcileStatus,
     Reconciliation, ReplicaCommand, ReplicaRead, ScanCounts,
 };
-use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, Sink};
+use helenus_storage::{Flow, Partitions, ReadCommand, ReadStatus};
 
-use super::context::{ReadContext, page_work_max};
+use super::context::{REPLAN_POLL_INTERVAL, ReadContext, page_work_max};
 use super::local::LocalRead;
-use super::point::StartedRound;
+use super::point::LocalStats;
 use super::read_repair::{ReadRepairs, RepairBatch};
-use super::replan::{REPLAN_POLL_INTERVAL, Remainder};
 use super::response_queue::RemoteResult;
 use super::round::{Indexes, ReplicaPageRequest, RequestState, Round, RoundStatus};
 use super::{ReadError, ReadReplica, ReplicaCandidates, Subread};
@@ -36,7 +34,7 @@ pub(super) struct ReadExecutor {
     contacts: ReplicaCandidates,
     /// Template for replica requests, without the paging position.
     base_command: ReplicaCommand,
-    reconciliation: Reconciliation,
+    pub(super) reconciliation: Reconciliation,
     /// Contact index of each merge input.
     inputs: Indexes,
     /// Contacts that were inputs of any round. A read repair can span rounds.
@@ -52,8 +50,6 @@ pub(super) struct ReadExecutor {
     has_diverged: bool,
     /// Present if replicas filter rows and their responses are reconciled.
     protection: Option<FilteringProtection>,
-    /// Pages to request next.
-    needed_pages: Option<Vec<PageRequest>>,
     round: Option<Round>,
     /// The local read, unless it is on a worker pool.
     local_read: Option<LocalRead>,
@@ -62,14 +58,14 @@ pub(super) struct ReadExecutor {
     overloads: usize,
     local_error: Option<ReplicaError>,
     /// Whether replicas have confirmed ownership by responding. Later pages skip the check.
-    is_ownership_confirmed: bool,
+    pub(super) is_ownership_confirmed: bool,
     /// Whether a replica rejected the plan as stale.
-    is_plan_stale: bool,
+    pub(super) is_plan_stale: bool,
     /// The error of a replica whose data is corrupt or incomplete.
     storage_failure: Option<String>,
     /// Tombstones scanned locally for the pages consumed so far. For listed partitions, which are
     /// counted separately, it is the highest count of any page.
-    tombstones: u64,
+    pub(super) tombstones: u64,
     /// Whether the sink has consumed a whole page.
     has_continued: bool,
     /// Tombstones scanned locally in this round.
@@ -79,10 +75,9 @@ pub(super) struct ReadExecutor {
     /// The client's column selection, saved when the read widens to all columns.
     client_columns: Option<ColumnSet>,
     /// Work units needed to merge the pages received.
-    merge_cost: u64,
-    has_yielded: bool,
+    pub(super) merge_cost: u64,
     /// Outcome reached during prefetch, returned once this subread is active.
-    deferred_status: Option<ReadStatus>,
+    pub(super) deferred_status: Option<ReadStatus>,
 }
 
 impl ReadExecutor {
@@ -129,7 +124,6 @@ impl ReadExecutor {
             pages_requested_at: Duration::ZERO,
             has_diverged: false,
             protection,
-            needed_pages: None,
             round: None,
             local_read: None,
             failures: Vec::new(),
@@ -144,7 +138,6 @@ impl ReadExecutor {
             round_scanned: ScanCounts::default(),
             client_columns: None,
             merge_cost: 0,
-            has_yielded: false,
             deferred_status: None,
         }
     }
@@ -177,19 +170,28 @@ impl ReadExecutor {
         Ok(())
     }
 
-    /// Continues a first round that was sent to the leading contacts.
-    pub(super) fn adopt(&mut self, mut started: StartedRound, context: &mut ReadContext) {
-        self.round_tombstones = started.stats.tombstones;
-        context.add_scanned(&mut self.round_scanned, started.stats.scanned);
-        let sent_at = started.started_at;
+    /// Continues a first round that was sent to the leading contacts at `sent_at`. `states` has
+    /// the state of each request, by tag.
+    pub(super) fn adopt(
+        &mut self,
+        states: Vec<RequestState>,
+        mut suspended_read: Option<Box<ReplicaRead>>,
+        stats: LocalStats,
+        sent_at: Duration,
+        context: &mut ReadContext,
+    ) {
+        context.last_tag = states.len() as u32;
+        context.caller.progress.observe(stats.newest_position);
+        context.add_scanned(&mut self.round_scanned, stats.scanned);
+        self.round_tombstones = stats.tombstones;
         let mut round = Round::new(Vec::new(), true, false);
-        for (input, state) in started.states.into_iter().enumerate() {
+        for (input, state) in states.into_iter().enumerate() {
             let tag = input as u32;
             let replica = &self.contacts.replicas[input];
             let mut speculate_at = None;
             if !replica.is_self {
                 speculate_at = context.speculation_deadline(replica, sent_at);
-            } else if let Some(read) = started.suspended_read.take() {
+            } else if let Some(read) = suspended_read.take() {
                 let host_id = replica.host_id;
                 self.local_read =
                     Some(LocalRead { tag, read, pool_result: None, host_id, sent_at, span: None });
@@ -211,17 +213,14 @@ impl ReadExecutor {
 
     /// Requests the first pages before this subread becomes active.
     pub(super) fn start_prefetch(&mut self, context: &mut ReadContext) -> Result<(), ReadError> {
+        // Too few replicas is an error only if the read reaches this subread.
+        if !self.has_enough_replicas() {
+            return Ok(());
+        }
         // No rows can be emitted before any page arrives.
         let mut empty_sink = |_: &[u8], _: RowRef<'_>| Flow::Stop;
         match self.reconciliation.run(&mut empty_sink)? {
-            ReconcileStatus::NeedsPages(needed_pages) if self.has_enough_replicas() => {
-                self.begin_round(needed_pages, context)
-            }
-            // Too few replicas is an error only if the read reaches this subread.
-            ReconcileStatus::NeedsPages(needed_pages) => {
-                self.needed_pages = Some(needed_pages);
-                Ok(())
-            }
+            ReconcileStatus::NeedsPages(needed_pages) => self.begin_round(needed_pages, context),
             ReconcileStatus::Done | ReconcileStatus::Stopped => {
                 self.deferred_status = Some(ReadStatus::Done);
                 Ok(())
@@ -230,11 +229,7 @@ impl ReadExecutor {
     }
 
     /// Advances a prefetching subread. Returns `false` if the budget is exhausted.
-    pub(super) fn advance_prefetch(
-        &mut self,
-        context: &mut ReadContext,
-        budget: &mut Budget,
-    ) -> bool {
+    pub(super) fn advance_prefetch(&mut self, context: &mut ReadContext) -> bool {
         if self.round.is_none() {
             return true;
         }
@@ -242,23 +237,11 @@ impl ReadExecutor {
         if self.deferred_status.is_some() {
             return true;
         }
-        match self.advance_local_read(context, budget) {
+        match self.advance_local_read(context) {
             Some(ReadStatus::Yield) => return false,
             status => self.deferred_status = status,
         }
         true
-    }
-
-    /// Returns the count that the tombstone warning threshold applies to.
-    pub(super) fn tombstones(&self) -> u64 {
-        if self.protection.as_ref().is_some_and(FilteringProtection::is_relaxed) {
-            return 0;
-        }
-        self.tombstones
-    }
-
-    pub(super) fn reset_tombstone_count(&mut self) {
-        self.tombstones = 0;
     }
 
     fn has_listed_partitions(&self) -> bool {
@@ -288,78 +271,50 @@ impl ReadExecutor {
         self.contacts.replicas.len() >= self.contacts.block_for
     }
 
-    /// Advances as far as possible without waiting.
-    pub(super) fn try_read(
-        &mut self,
-        context: &mut ReadContext,
-        read_repairs: &mut ReadRepairs,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>, ReadError> {
-        if let Some(status) = self.deferred_status.take() {
-            return Ok(Poll::Ready(status));
-        }
+    /// Returns whether a round has begun and not ended.
+    pub(super) fn is_in_round(&self) -> bool {
+        self.round.is_some()
+    }
+
+    /// Reads the local page as far as the budget allows, and replaces slow replicas. Returns the
+    /// status of a local read that must yield or has failed the read.
+    pub(super) fn advance_requests(&mut self, context: &mut ReadContext) -> Option<ReadStatus> {
         loop {
-            if self.round.is_some() {
-                if let Some(status) = self.advance_local_read(context, budget) {
-                    return Ok(Poll::Ready(status));
-                }
-                self.speculate_on_slow_replicas(context);
-                self.reassign_redundant_replicas(context);
-                if self.local_read.is_some() {
-                    continue;
-                }
-                if !self.try_finish_round(context)? {
-                    return Ok(Poll::Pending);
-                }
-                continue;
+            if let Some(status) = self.advance_local_read(context) {
+                return Some(status);
             }
-            if let Some(needed_pages) = self.needed_pages.take() {
-                if read_repairs.is_backlogged() {
-                    self.needed_pages = Some(needed_pages);
-                    return Ok(Poll::Pending);
-                }
-                self.begin_round(needed_pages, context)?;
-                continue;
-            }
-            if self.merge_cost > budget.units && !std::mem::replace(&mut self.has_yielded, true) {
-                return Ok(Poll::Ready(ReadStatus::Yield));
-            }
-            self.has_yielded = false;
-            budget.units = budget.units.saturating_sub(std::mem::take(&mut self.merge_cost));
-            let mut status = self.reconciliation.run(sink)?;
-            self.count_round_tombstones(&status, context);
-            if let ReconcileStatus::NeedsPages(needed_pages) = &status
-                && self.is_ownership_confirmed
-            {
-                self.has_continued = true;
-                context.on_page_consumed();
-                if context.should_pause
-                    && let Some(from) = needed_pages.first().and_then(|page| page.from.as_ref())
-                    && from.progress != PartitionProgress::BeforeRows
-                {
-                    self.reconciliation.stop_at(from);
-                    context.paused_at = Some(from.clone());
-                    status = ReconcileStatus::Stopped;
-                }
-            }
-            self.send_read_repairs(context, read_repairs)?;
-            match status {
-                ReconcileStatus::Done => return Ok(Poll::Ready(ReadStatus::Done)),
-                ReconcileStatus::Stopped => return Ok(Poll::Ready(ReadStatus::Stopped)),
-                ReconcileStatus::NeedsPages(needed_pages) => {
-                    self.needed_pages = Some(needed_pages);
-                    if context.yield_per_page && self.is_ownership_confirmed {
-                        return Ok(Poll::Ready(ReadStatus::Yield));
-                    }
-                }
-            }
+            self.speculate_on_slow_replicas(context);
+            self.reassign_redundant_replicas(context);
+            // This node may have become a substitute.
+            self.local_read.as_ref()?;
         }
+    }
+
+    /// Accounts for the pages that have been reconciled with `status`. Returns the position at
+    /// which the subread has ended instead of requesting more, if the caller wants a pause.
+    pub(super) fn on_reconciled(
+        &mut self,
+        status: &ReconcileStatus,
+        context: &mut ReadContext,
+    ) -> Option<PagingPosition> {
+        self.count_round_tombstones(status, context);
+        let ReconcileStatus::NeedsPages(needed_pages) = status else { return None };
+        if !self.is_ownership_confirmed {
+            return None;
+        }
+        self.has_continued = true;
+        context.on_page_consumed();
+        let from = needed_pages.first()?.from.as_ref()?;
+        if !context.caller.progress.should_pause || from.progress == PartitionProgress::BeforeRows {
+            return None;
+        }
+        self.reconciliation.stop_at(from);
+        Some(from.clone())
     }
 
     /// Counts the tombstones of the page that has just been reconciled, unless the sink stopped in
     /// a page that may extend far beyond the rows that it needed.
-    fn count_round_tombstones(&mut self, status: &ReconcileStatus, context: &ReadContext) {
+    fn count_round_tombstones(&mut self, status: &ReconcileStatus, context: &mut ReadContext) {
         let tombstones = std::mem::take(&mut self.round_tombstones);
         if *status == ReconcileStatus::Stopped && (self.has_continued || context.yield_per_page) {
             return;
@@ -368,6 +323,10 @@ impl ReadExecutor {
             self.tombstones = self.tombstones.max(tombstones);
         } else {
             self.tombstones += tombstones;
+        }
+        if !self.protection.as_ref().is_some_and(FilteringProtection::is_relaxed) {
+            let progress = &mut context.caller.progress;
+            progress.tombstones = progress.tombstones.max(self.tombstones);
         }
     }
 
@@ -390,11 +349,6 @@ impl ReadExecutor {
         speculate_at.or_else(|| round.requests.iter().any(is_pending_local).then_some(deadline))
     }
 
-    /// Returns whether a replica rejected the plan as stale.
-    pub(super) fn is_plan_stale(&self) -> bool {
-        self.is_plan_stale
-    }
-
     /// Returns whether this is a range read that failed on a replica's storage. If it spans several
     /// token ranges, each of them may have replicas that were not candidates.
     pub(super) fn may_succeed_if_split(&self) -> bool {
@@ -412,7 +366,7 @@ impl ReadExecutor {
         &mut self,
         context: &mut ReadContext,
         read_repairs: &mut ReadRepairs,
-    ) -> Result<Option<Remainder>, ReadError> {
+    ) -> Result<Option<(ReadCommand, Option<PagingPosition>)>, ReadError> {
         let Some(page) = self.round.as_ref().and_then(|round| round.needed_pages.first()) else {
             return Ok(None);
         };
@@ -443,7 +397,7 @@ impl ReadExecutor {
         self.has_diverged || self.round.as_ref().is_some_and(Round::has_page)
     }
 
-    fn begin_round(
+    pub(super) fn begin_round(
         &mut self,
         mut needed_pages: Vec<PageRequest>,
         context: &mut ReadContext,
@@ -706,11 +660,7 @@ impl ReadExecutor {
     }
 
     /// Advances the local read, if there is one and it is not on a worker pool.
-    fn advance_local_read(
-        &mut self,
-        context: &mut ReadContext,
-        budget: &mut Budget,
-    ) -> Option<ReadStatus> {
+    fn advance_local_read(&mut self, context: &mut ReadContext) -> Option<ReadStatus> {
         let mut local = self.local_read.take()?;
         let is_from_pool = local.pool_result.is_some();
         let outcome = match local.pool_result.take() {
@@ -718,12 +668,13 @@ impl ReadExecutor {
             None => {
                 let replica = &context.services.replica;
                 let is_intact = replica.check_cleanup(context.placement_epoch);
-                is_intact.and_then(|()| replica.read_page(&mut local.read, budget))
+                is_intact
+                    .and_then(|()| replica.read_page(&mut local.read, &mut context.caller.budget))
             }
         };
         self.round_tombstones = local.read.tombstones();
         context.add_scanned(&mut self.round_scanned, local.read.scanned());
-        context.hold_until = context.hold_until.max(local.read.newest_log_position());
+        context.caller.progress.observe(local.read.newest_log_position());
         let request =
             self.round.as_mut()?.requests.iter_mut().find(|request| request.tag == local.tag)?;
         let tag = local.tag;
@@ -785,7 +736,10 @@ impl ReadExecutor {
     }
 
     /// Evaluates the current round. Returns `true` if it finished or was restarted.
-    fn try_finish_round(&mut self, context: &mut ReadContext) -> Result<bool, ReadError> {
+    pub(super) fn try_finish_round(
+        &mut self,
+        context: &mut ReadContext,
+    ) -> Result<bool, ReadError> {
         let Some(round) = &self.round else { return Ok(true) };
         let block_for = self.contacts.block_for;
         match round.status(block_for) {
@@ -914,7 +868,7 @@ impl ReadExecutor {
     }
 
     /// Sends stale replicas the emitted data that they lack.
-    fn send_read_repairs(
+    pub(super) fn send_read_repairs(
         &mut self,
         context: &mut ReadContext,
         read_repairs: &mut ReadRepairs,

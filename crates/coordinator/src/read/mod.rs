@@ -1,14 +1,13 @@
 //! Coordinator side of reads.
 //!
 //! ```text
-//! complete_read        awaits replicas and worker pools          task.rs
+//! complete_read        gives a read turns, inline or on workers  task.rs
 //! Read                 reads locally or from replicas            source.rs
 //! ReadPlanner          selects the replicas                      plan.rs
-//! Snapshot             listed partitions, read as a transaction  snapshot.rs
 //! PointRead            one partition whose replicas agree        point.rs
-//! ReplicatedRead       runs subreads, awaits read repair         replicated.rs
-//!   Replanner          replans the rest after a ring change      replan.rs
-//!   ReadExecutor       reconciles the pages of one subread       executor.rs
+//! AsyncRead            any other read, written as `async` code   async_read.rs
+//! ReplicatedRead       runs subreads, replans, awaits repairs    replicated.rs
+//!   ReadExecutor       the requests and pages of one subread     executor.rs
 //!     Round            requests and responses for one page       round.rs
 //!     LocalRead        reads the local replica's page            local.rs
 //!   ReadContext        sends requests, tracks the deadline       context.rs
@@ -24,7 +23,7 @@
 //! others a digest. On a digest mismatch, the page is requested again from all of them with all
 //! columns and reconciled. Stale replicas are updated before the read completes, which keeps quorum
 //! reads monotonic (blocking read repair). The rest of that subread uses full pages. With
-//! [`ReadRepair::None`], the pages are reconciled in the same way, but no replica is updated.
+//! `read_repair = 'NONE'`, pages are reconciled in the same way, but no replica is updated.
 //!
 //! Pending replicas may already have streamed the partition, so they receive read repairs too. The
 //! read does not wait for them: as with any write, a hint covers a loss.
@@ -39,6 +38,7 @@
 //! replicas, and repairs for the replaced replica go to its substitute, so every emitted row is on
 //! as many replicas as the consistency level requires.
 
+mod async_read;
 mod concurrency;
 mod context;
 mod error;
@@ -50,31 +50,25 @@ mod plan;
 mod point;
 pub(crate) mod probe;
 mod read_repair;
-mod replan;
 mod replicated;
 mod response_queue;
 mod round;
-mod snapshot;
 mod source;
 mod task;
 
 use std::sync::Arc;
 
-use cql_lite::wire::Consistency;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::ReplicaNode;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Runtime;
-use helenus_schema::ReadRepair;
-use helenus_storage::model::{KeyspaceId, Token};
-use helenus_storage::replica::PagingPosition;
-use helenus_storage::{ReadCommand, ReadTracker};
+use helenus_storage::ReadCommand;
 
 use helenus_internode::{Internode, Target};
 use helenus_replica::{LocalReplica, Workers};
-use helenus_request::context::RequestContext;
 
+pub(crate) use async_read::{AsyncRead, Caller, ReadProgress};
 pub use context::page_work_max;
 pub use error::ReadError;
 pub use latency::{LatencyTracker, ReplicaRank, SpeculativeRetryPolicy};
@@ -82,9 +76,8 @@ pub use metrics::ReadMetrics;
 pub use plan::{ReadPlanner, ScanRange};
 pub use point::PLAIN_PAGE_BYTES_MAX;
 pub(crate) use probe::Verification;
-pub use replicated::ReplicatedRead;
 pub use source::{QuorumPages, Read, ReadParams, ResumePoint, SerialReader};
-pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, is_finished, pool_error};
+pub use task::{ReadTask, RequestMonitor, SMALL_BUDGET_UNITS, Turn, is_finished, pool_error};
 
 /// Node services used by replicated reads.
 #[derive(Clone)]
@@ -150,55 +143,4 @@ pub struct Subread {
     pub command: ReadCommand,
     /// Replicas to read from.
     pub contacts: ReplicaCandidates,
-}
-
-/// Replans a read after the ring has changed.
-pub trait Planner: Send + Sync + std::fmt::Debug {
-    /// Returns the current placement epoch.
-    fn epoch(&self) -> u64;
-
-    /// Returns the live replicas that are streaming the range containing `token`.
-    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReadReplica>;
-
-    /// Splits `commands` into ordered subreads and returns them with their placement epoch.
-    ///
-    /// # Errors
-    ///
-    /// Fails if too few replicas are up or the keyspace was dropped.
-    fn plan(
-        &self,
-        keyspace: KeyspaceId,
-        consistency: Consistency,
-        commands: Vec<ReadCommand>,
-    ) -> helenus_request::error::Result<(Vec<Subread>, u64)>;
-}
-
-/// Options shared by all subreads of a read.
-#[derive(Debug, Clone)]
-pub struct ReadOptions {
-    /// The client request. Its deadline applies to all responses.
-    pub request: RequestContext,
-    /// The keyspace of the table.
-    pub keyspace: KeyspaceId,
-    /// Paging position to resume from. Earlier subreads are skipped.
-    pub resume_position: Option<PagingPosition>,
-    /// Live rows requested by the client, used as the replica page size.
-    pub rows_hint: u64,
-    /// Metadata epoch at which the read was planned.
-    pub placement_epoch: u64,
-    /// Speculative retry policy.
-    pub speculation: SpeculativeRetryPolicy,
-    /// See [`ReadParams::read_repair`].
-    pub read_repair: ReadRepair,
-    /// Planner and consistency level for replanning. Without one, a read planned on a stale ring
-    /// fails.
-    pub planner: Option<(Arc<dyn Planner>, Consistency)>,
-    /// Whether to yield after each page, so that the caller can reset the tombstone count
-    /// ([`ReplicatedRead::begin_page`]). Each page then has the full timeout.
-    pub yield_per_page: bool,
-    /// Statistics already recorded if the read started as a local one.
-    pub tracker: ReadTracker,
-    /// Whether the first `try_read` runs inside a connection turn, after which the caller flushes
-    /// outbound requests (`Internode::flush`).
-    pub deferred: bool,
 }

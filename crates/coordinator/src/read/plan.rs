@@ -18,8 +18,8 @@ use smallvec::SmallVec;
 
 use super::point::PointPlan;
 use super::{
-    Planner, ReadParams, ReadReplica, ReadServices, ReplicaCandidates, ReplicaRank,
-    SpeculativeRetryPolicy, Subread,
+    ReadParams, ReadReplica, ReadServices, ReplicaCandidates, ReplicaRank, SpeculativeRetryPolicy,
+    Subread,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -469,14 +469,14 @@ impl ReadPlanner {
         }
         Ok(groups)
     }
-}
 
-impl Planner for ReadPlanner {
-    fn epoch(&self) -> u64 {
+    /// Returns the current placement epoch.
+    pub(super) fn epoch(&self) -> u64 {
         self.metadata.state().required_epoch()
     }
 
-    fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReadReplica> {
+    /// Returns the live replicas that are streaming the range containing `token`.
+    pub(super) fn pending_replicas(&self, keyspace: KeyspaceId, token: Token) -> Vec<ReadReplica> {
         let Ok(placement) = self.locator.placement(&self.metadata.state(), keyspace) else {
             return Vec::new();
         };
@@ -486,12 +486,14 @@ impl Planner for ReadPlanner {
         placement.resolve_nodes(&alive).into_iter().map(ReadReplica::from).collect()
     }
 
-    fn plan(
+    /// Splits `commands` into ordered subreads. Fails if too few replicas are up or the keyspace
+    /// was dropped.
+    pub(super) fn plan(
         &self,
         keyspace: KeyspaceId,
         consistency: Consistency,
         commands: Vec<ReadCommand>,
-    ) -> Result<(Vec<Subread>, u64)> {
+    ) -> Result<ReadPlan> {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
         let mut subreads = Vec::new();
@@ -499,7 +501,7 @@ impl Planner for ReadPlanner {
         for command in &commands {
             subreads.extend(self.plan_subreads(&placement, consistency, command, options)?);
         }
-        Ok((subreads, state.required_epoch()))
+        Ok(ReadPlan { keyspace, subreads, epoch: state.required_epoch() })
     }
 }
 

@@ -18,15 +18,17 @@ use helenus_request::error::Result;
 use helenus_schema::ReadRepair;
 use helenus_storage::model::{KeyspaceId, LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead, ScanCounts, digest, emit_plain_page};
-use helenus_storage::{Budget, ReadCommand, ReadStatus, ReadTracker, Sink};
+use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use smallvec::SmallVec;
 
+use super::async_read::AsyncRead;
 use super::context::page_work_max;
+use super::plan::ReadPlan;
+use super::replicated::ReplicatedRead;
 use super::response_queue::{ReplicaResponse, ResponseQueue};
 use super::round::RequestState;
 use super::{
-    ReadOptions, ReadParams, ReadReplica, ReadServices, ReplicaCandidates, ReplicatedRead,
-    SpeculativeRetryPolicy, Subread,
+    ReadParams, ReadReplica, ReadServices, ReplicaCandidates, SpeculativeRetryPolicy, Subread,
 };
 use crate::requests::Coordinator;
 
@@ -62,23 +64,13 @@ pub(super) struct LocalStats {
     pub(super) newest_position: LogPosition,
 }
 
-/// A first round whose requests have been sent.
-pub(super) struct StartedRound {
-    pub(super) responses: Arc<ResponseQueue>,
-    /// The state of each request, by tag.
-    pub(super) states: Vec<RequestState>,
-    pub(super) suspended_read: Option<Box<ReplicaRead>>,
-    pub(super) stats: LocalStats,
-    pub(super) started_at: Duration,
-}
-
 pub(super) struct PointRead {
     coordinator: Arc<Coordinator>,
     plan: PointPlan,
     request: RequestContext,
     rows_hint: u64,
     read_repair: ReadRepair,
-    /// See [`ReadOptions::deferred`].
+    /// See [`ReadParams::deferred`].
     deferred: bool,
     is_started: bool,
     responses: Arc<ResponseQueue>,
@@ -122,7 +114,7 @@ impl PointRead {
         }
     }
 
-    /// Like [`ReplicatedRead::try_read`]. After `None`, which emits nothing, the caller continues
+    /// Like [`Read::try_read`](super::Read::try_read). After `None`, which emits nothing, the caller continues
     /// with [`Self::hand_over`].
     pub(super) fn try_read(
         &mut self,
@@ -247,28 +239,31 @@ impl PointRead {
     /// Returns the read that continues this one.
     pub(super) fn hand_over(
         &mut self,
-        services: &Arc<ReadServices>,
         keyspace: KeyspaceId,
         consistency: Consistency,
         command: &ReadCommand,
-    ) -> Box<ReplicatedRead> {
+    ) -> Result<AsyncRead> {
         let PointPlan { block_for, started_at, .. } = self.plan;
         let nodes = self.plan.placement.resolve_nodes(&self.plan.nodes);
         let replicas = nodes.into_iter().map(ReadReplica::from).collect();
         let contacts = ReplicaCandidates { replicas, block_for };
-        let options = ReadOptions {
-            request: self.request.clone(),
-            keyspace,
-            resume_position: None,
-            rows_hint: self.rows_hint,
-            placement_epoch: self.plan.epoch,
-            speculation: self.plan.speculation,
+        let subreads = vec![Subread { command: command.clone(), contacts }];
+        let plan = ReadPlan { keyspace, subreads, epoch: self.plan.epoch };
+        let params = ReadParams {
             read_repair: self.read_repair,
-            planner: Some((self.coordinator.read_planner.clone(), consistency)),
-            yield_per_page: false,
-            tracker: ReadTracker::default(),
-            deferred: false,
+            rows_hint: self.rows_hint,
+            ..ReadParams::new(consistency)
         };
+        let mut read =
+            ReplicatedRead::new(&self.coordinator, &self.request, command, &params, plan)?;
+        let context = &mut read.context;
+        context.responses = self.responses.clone();
+        context.speculation = self.plan.speculation;
+        context.caller.progress.should_pause = self.should_pause;
+        // The timeout determines where pages end, which must not change within a round.
+        context.request.deadline = self.request.deadline;
+        context.timeout = self.request.deadline.saturating_sub(started_at);
+
         let mut states = Vec::new();
         states.resize_with(block_for, || RequestState::Pending);
         if let Some((page, page_digest)) = self.page.take() {
@@ -277,18 +272,10 @@ impl PointRead {
                 states[*tag as usize] = RequestState::Digest(page_digest);
             }
         }
-        let subreads = vec![Subread { command: command.clone(), contacts }];
-        let mut read = Box::new(ReplicatedRead::new(services.clone(), subreads, options));
-        read.adopt(StartedRound {
-            responses: self.responses.clone(),
-            states,
-            suspended_read: self.suspended_read.take(),
-            stats: self.stats,
-            started_at,
-        });
-        if self.should_pause {
-            read.pause();
-        }
-        read
+        read.continue_round(|subread, context| {
+            subread.adopt(states, self.suspended_read.take(), self.stats, started_at, context);
+            Ok(())
+        })?;
+        Ok(read.start(command))
     }
 }

@@ -18,8 +18,8 @@ use helenus_storage::model::{MutationRef, PartitionKey, RequestStamp, TableId};
 use helenus_storage::replica::ReadRepair;
 use helenus_storage::{Partitions, ReadCommand};
 
-use super::context::ReadContext;
-use super::replan::REPLAN_POLL_INTERVAL;
+use super::context::{REPLAN_POLL_INTERVAL, ReadContext};
+use super::plan::ReadPlan;
 use super::response_queue::RemoteResult;
 use super::{ReadError, ReadReplica, ReplicaCandidates};
 
@@ -289,10 +289,9 @@ impl PartitionRepair {
     }
 
     fn replan(&mut self, context: &mut ReadContext, key: &PartitionKey) -> Result<(), ReadError> {
-        let Some((planner, consistency)) = &context.planner else { return Err(self.fail(context)) };
         let command = ReadCommand::new(self.table, Partitions::Single(key.clone()), 0);
-        let plan = planner.plan(context.keyspace, *consistency, vec![command]);
-        let (mut subreads, epoch) = plan.map_err(ReadError::ReplanFailed)?;
+        let plan = context.planner.plan(context.keyspace, context.consistency, vec![command]);
+        let ReadPlan { mut subreads, epoch, .. } = plan.map_err(ReadError::ReplanFailed)?;
         let Some(subread) = subreads.pop() else { return Err(self.fail(context)) };
         self.candidates = Arc::new(subread.contacts);
         self.epoch = epoch;
@@ -405,15 +404,14 @@ impl Difference {
         let origin = WriteOrigin::ReadRepair;
         let position =
             replica.apply_read_repair(&self.mutation, &self.sources, self.write_epoch, origin)?;
-        context.hold_until = context.hold_until.max(position);
+        context.caller.progress.observe(position);
         Ok(())
     }
 
     /// Pending replicas, possibly including this node, may already have streamed the partition. The
     /// read does not wait for them.
     fn send_to_pending_replicas(&self, context: &mut ReadContext, placement_epoch: u64) {
-        let Some((planner, _)) = &context.planner else { return };
-        for replica in planner.pending_replicas(context.keyspace, self.key.token) {
+        for replica in context.planner.pending_replicas(context.keyspace, self.key.token) {
             if replica.is_self {
                 drop(self.apply_locally(context));
             } else {

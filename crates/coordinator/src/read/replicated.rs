@@ -1,309 +1,394 @@
 //! A read from replicas: runs its subreads in order and awaits read repairs.
+//!
+//! Replicas reject a read planned on a stale ring. The remainder is planned again once this node
+//! has observed the new owners.
+//!
+//! A range read merges adjacent token ranges until one spare replica remains. If too many replicas'
+//! data is corrupt or incomplete, the remainder is planned again with one subread per token range.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
-use helenus_storage::model::{LogPosition, PartitionKey, RowRef, Slice};
+use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
+use helenus_storage::model::{PartitionKey, RowRef};
 use helenus_storage::read::RowList;
-use helenus_storage::replica::{PagingPosition, PartitionProgress};
-use helenus_storage::{Budget, Flow, ReadStatus, RecentWrites, RowSelection, Sink};
+use helenus_storage::replica::{PagingPosition, PartitionProgress, ReconcileStatus};
+use helenus_storage::{Cursor, Flow, ReadCommand, ReadStatus, RecentWrites, RowSelection, Sink};
 
+use super::async_read::{AsyncRead, Caller};
 use super::concurrency::ConcurrencyFactor;
-use super::context::ReadContext;
+use super::context::{REPLAN_POLL_INTERVAL, ReadContext};
 use super::executor::ReadExecutor;
-use super::point::StartedRound;
+use super::plan::ReadPlan;
 use super::read_repair::ReadRepairs;
-use super::replan::{REPLAN_POLL_INTERVAL, Replanner, Subreads};
-use super::response_queue::{ReplicaResponse, ResponseQueue};
-use super::{ReadError, ReadOptions, ReadServices, Subread};
+use super::response_queue::ReplicaResponse;
+use super::{ReadError, ReadParams, Subread};
+use crate::requests::Coordinator;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 
 /// Total size limit for the first pages of all prefetched subreads, excluding each page's last row.
 const PREFETCH_BYTES_MAX: usize = 2 << 20;
 
 /// A read in progress. Dropping it discards outstanding responses.
-pub struct ReplicatedRead {
-    context: ReadContext,
-    remaining_subreads: Subreads,
-    /// The active or most recently finished subread.
-    active_subread: Option<ReadExecutor>,
-    /// Later subreads whose first pages have been requested.
-    prefetched: VecDeque<ReadExecutor>,
+pub(super) struct ReplicatedRead {
+    pub(super) context: ReadContext,
+    remaining_subreads: std::vec::IntoIter<Subread>,
+    /// Subreads that are not active yet, but whose first pages have been requested.
+    prefetched: VecDeque<Box<ReadExecutor>>,
     concurrency: ConcurrencyFactor,
     /// Paging position to resume from, until the subread containing it is reached.
     resume_position: Option<PagingPosition>,
-    /// Set once all rows are emitted or the sink stops.
-    final_status: Option<ReadStatus>,
-    is_subread_done: bool,
-    /// The last partition emitted.
-    last_partition: Option<PartitionKey>,
-    partition_state: PartitionState,
+    /// How far the read had come when it ended because its caller asked for a pause.
+    paused_at: Option<PagingPosition>,
+    sink_state: SinkState,
     read_repairs: ReadRepairs,
-    /// The highest tombstone count of the subreads before the active one.
-    earlier_tombstones: u64,
-    replanner: Replanner,
-    /// When `readable` returns even without a response.
-    wake_at: Option<Duration>,
+    /// Whether the read has been replanned, which splits it.
+    is_split: bool,
 }
 
-impl std::fmt::Debug for ReplicatedRead {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("ReplicatedRead").finish_non_exhaustive()
+impl AsMut<Caller> for Box<ReplicatedRead> {
+    fn as_mut(&mut self) -> &mut Caller {
+        &mut self.context.caller
     }
 }
 
 impl ReplicatedRead {
-    /// Creates a read that emits `subreads` sequentially in the given order.
-    pub fn new(
-        services: Arc<ReadServices>,
-        subreads: Vec<Subread>,
-        options: ReadOptions,
-    ) -> ReplicatedRead {
-        ReplicatedRead {
-            context: ReadContext::new(services, &options),
-            remaining_subreads: subreads.into_iter(),
-            active_subread: None,
-            prefetched: VecDeque::new(),
-            concurrency: ConcurrencyFactor::new(options.rows_hint),
-            resume_position: options.resume_position,
-            final_status: None,
-            is_subread_done: true,
-            last_partition: None,
-            earlier_tombstones: 0,
-            replanner: Replanner::default(),
-            partition_state: PartitionState::Ended,
-            read_repairs: ReadRepairs::default(),
-            wake_at: None,
-        }
-    }
-
-    /// Gives each subread of listed partitions its own part of `list`. All rows are wanted, so the
-    /// subreads run concurrently from the start.
+    /// Creates a read that emits the subreads of `plan` in order. Fails on a standalone node.
     #[inline(never)]
-    pub(super) fn distribute_rows(&mut self, list: &RowList) {
-        let subreads = self.remaining_subreads.as_mut_slice();
-        self.concurrency.subreads_needed = Some(subreads.len());
-        for Subread { command, .. } in subreads {
-            let keys: BTreeSet<&PartitionKey> = command.partitions.keys().iter().collect();
-            let rows = list.rows.iter().filter(|row| keys.contains(&row.partition));
-            let list = RowList { rows: rows.cloned().collect(), end: None };
-            command.selection = RowSelection::Listed(Arc::new(list));
+    pub(super) fn new(
+        coordinator: &Coordinator,
+        request: &RequestContext,
+        command: &ReadCommand,
+        params: &ReadParams<'_>,
+        mut plan: ReadPlan,
+    ) -> Result<Box<ReplicatedRead>, Error> {
+        let timeout = request.timeout_or(coordinator.read_timeout(command));
+        let mut concurrency = ConcurrencyFactor::new(params.rows_hint);
+        if let RowSelection::Listed(list) = &command.selection {
+            // All rows are wanted, so the subreads run concurrently from the start.
+            concurrency.subreads_needed = Some(plan.subreads.len());
+            distribute_rows(list, &mut plan.subreads);
         }
+        Ok(Box::new(ReplicatedRead {
+            context: ReadContext::new(coordinator, request, timeout, params, &plan)?,
+            remaining_subreads: plan.subreads.into_iter(),
+            prefetched: VecDeque::new(),
+            concurrency,
+            resume_position: params.paging_position(command),
+            paused_at: None,
+            sink_state: SinkState::default(),
+            read_repairs: ReadRepairs::default(),
+            is_split: false,
+        }))
     }
 
-    /// Supplies the first pages of the first subread, one from each of its leading replicas.
-    pub(super) fn add_first_pages(&mut self, pages: Vec<Slice>) -> Result<(), ReadError> {
-        self.activate_next_subread();
-        let subread = self.active_subread.as_mut();
-        subread.map_or(Ok(()), |subread| subread.add_first_pages(pages, &self.context))
-    }
-
-    /// Continues the first round of the only subread.
-    pub(super) fn adopt(&mut self, round: StartedRound) {
-        let context = &mut self.context;
-        context.responses = round.responses.clone();
-        context.last_tag = round.states.len() as u32;
-        context.hold_until = round.stats.newest_position;
-        // The timeout determines where pages end, which must not change within a round.
-        context.timeout = context.request.deadline.saturating_sub(round.started_at);
-        self.activate_next_subread();
-        if let Some(subread) = &mut self.active_subread {
-            subread.adopt(round, &mut self.context);
-        }
-    }
-
-    /// Takes over from a local read, which has observed the commit log up to `newest_position`, and
-    /// whose sink may be inside a partition.
-    pub(super) fn take_over(
+    /// Lets `start` supply the first subread with what an earlier round has requested or returned.
+    pub(super) fn continue_round(
         &mut self,
-        open_partition: Option<&PartitionKey>,
-        newest_position: LogPosition,
-    ) {
-        self.context.hold_until = newest_position;
-        if let Some(key) = open_partition {
-            self.last_partition = Some(key.clone());
-            self.partition_state = PartitionState::Interrupted;
+        start: impl FnOnce(&mut ReadExecutor, &mut ReadContext) -> Result<(), ReadError>,
+    ) -> Result<(), Error> {
+        let Some(mut subread) = self.next_executor(PAGE_BYTES_MAX) else { return Ok(()) };
+        let result = start(&mut subread, &mut self.context);
+        self.prefetched.push_back(subread);
+        result.map_err(|error| error.into_error(self.context.consistency))
+    }
+
+    /// Takes over at `position` from a local read, whose sink may be inside a partition.
+    pub(super) fn take_over(&mut self, cursor: &Cursor, position: Option<PagingPosition>) {
+        self.resume_position = position;
+        self.context.tracker = cursor.tracker();
+        let progress = &mut self.context.caller.progress;
+        progress.observe(cursor.newest_log_position());
+        if let Some(key) = cursor.open_partition() {
+            progress.token = Some(key.token);
+            self.sink_state.partition = Some(key.clone());
+            self.sink_state.state = PartitionState::Interrupted;
         }
     }
 
-    /// Advances without waiting and emits live rows to `sink`, like
-    /// [`helenus_storage::Engine::read`]. Returns `Pending` if replica responses are outstanding,
-    /// and never `NeedsBlocks`.
-    ///
-    /// # Errors
-    ///
-    /// Returns a [`ReadError`], which ends the read, if too few replicas respond.
-    pub fn try_read(
-        &mut self,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>, ReadError> {
-        let status = self.advance(sink, budget);
-        self.context.deferred = false;
-        let metrics = &self.context.services.metrics;
-        match &status {
-            Err(ReadError::Timeout { .. }) => metrics.timeouts.increment(),
-            Err(ReadError::Failure { .. } | ReadError::Overloaded) => metrics.failures.increment(),
-            _ => {}
-        }
-        status
+    /// Returns the future of the read of `command`. It sends no request before its first turn.
+    pub(super) fn start(self: Box<Self>, command: &ReadCommand) -> AsyncRead {
+        let reversed = command.reversed;
+        AsyncRead::new(self, move |mut read| async move {
+            let result = read.run().await;
+            let context = &mut read.context;
+            let metrics = &context.services.metrics;
+            match &result {
+                Err(ReadError::Timeout { .. }) => metrics.timeouts.increment(),
+                Err(ReadError::Failure { .. } | ReadError::Overloaded) => {
+                    metrics.failures.increment();
+                }
+                _ => {}
+            }
+            if let Some(paused_at) = read.paused_at.take() {
+                let position = paused_at.last_position(reversed);
+                context.caller.progress.paused_at = Some((paused_at.key, position));
+            }
+            result.map_err(|error| error.into_error(context.consistency))
+        })
     }
 
-    fn advance(
-        &mut self,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>, ReadError> {
-        loop {
-            self.read_repairs.check_timers(&mut self.context)?;
-            self.dispatch_responses()?;
-            if self.context.has_send_failures() {
-                continue;
-            }
-            match self.final_status {
-                None => {}
-                Some(_) if self.read_repairs.is_pending() => {
-                    return Ok(self.pending_until(None));
-                }
-                Some(ReadStatus::Stopped) => return Ok(Poll::Ready(ReadStatus::Stopped)),
-                Some(_) => return Ok(Poll::Ready(ReadStatus::Done)),
-            }
-            if let Some(subread) =
-                self.active_subread.as_ref().filter(|_| self.replanner.is_pending())
-            {
-                if self.context.now() >= self.context.request.deadline {
-                    return Err(subread.timeout_error());
-                }
-                let prefetched = self.prefetched.iter().map(ReadExecutor::command);
-                let plan = self.replanner.replan(
-                    &mut self.context,
-                    prefetched,
-                    &mut self.remaining_subreads,
-                )?;
-                let Some((subreads, from)) = plan else {
-                    return Ok(self.pending_until(Some(self.context.now() + REPLAN_POLL_INTERVAL)));
-                };
-                self.prefetched.clear();
-                (self.remaining_subreads, self.resume_position, self.is_subread_done) =
-                    (subreads, from, true);
-                if self.partition_state == PartitionState::Open {
-                    self.partition_state = PartitionState::Interrupted;
-                }
-            }
-            if self.is_subread_done && !self.activate_next_subread() {
-                self.final_status = Some(ReadStatus::Done);
-                continue;
-            }
-            let Some(subread) = &mut self.active_subread else { continue };
-            if self.context.now() >= self.context.request.deadline {
-                return Err(subread.timeout_error());
-            }
-            let mut sink = TrackingSink {
-                sink,
-                partition: &mut self.last_partition,
-                state: &mut self.partition_state,
-                rows: &mut self.concurrency.rows_emitted,
-            };
-            let context = &mut self.context;
-            let status = match subread.try_read(context, &mut self.read_repairs, &mut sink, budget)
-            {
-                Ok(status) => sink.end_interrupted_partition(status, &mut context.paused_at),
-                Err(error) => {
-                    self.replanner.on_failure(subread, error, context, &mut self.read_repairs)?;
-                    continue;
-                }
-            };
+    async fn run(&mut self) -> Result<ReadStatus, ReadError> {
+        self.handle_events(None)?;
+        let mut status = ReadStatus::Done;
+        while matches!(status, ReadStatus::Done)
+            && let Some(subread) =
+                self.prefetched.pop_front().or_else(|| self.next_executor(PAGE_BYTES_MAX))
+        {
+            status = self.read_subread(subread).await?;
             match status {
-                Poll::Ready(ReadStatus::Done) => {
-                    self.is_subread_done = true;
-                    self.concurrency.subreads_completed += 1;
-                    self.end_subread();
-                }
-                Poll::Ready(ReadStatus::Stopped) => {
-                    self.is_subread_done = true;
-                    self.final_status = Some(ReadStatus::Stopped);
-                    self.prefetched.clear();
-                }
-                Poll::Ready(_) => return Ok(status),
-                Poll::Pending => {
-                    self.start_prefetch()?;
-                    let prefetched = &mut self.prefetched;
-                    let context = &mut self.context;
-                    if !prefetched
-                        .iter_mut()
-                        .all(|subread| subread.advance_prefetch(context, budget))
-                    {
-                        return Ok(Poll::Ready(ReadStatus::Yield));
-                    }
-                    if self.context.has_send_failures() {
-                        continue;
-                    }
-                    let subreads = self.active_subread.iter().chain(&self.prefetched);
-                    let wakeup =
-                        subreads.filter_map(|subread| subread.next_wakeup(&self.context)).min();
-                    return Ok(self.pending_until(wakeup));
+                ReadStatus::Done => {}
+                ReadStatus::Stopped => self.prefetched.clear(),
+                _ => return Ok(status),
+            }
+            self.handle_events(None)?;
+        }
+        while self.read_repairs.is_pending() {
+            self.wait(None).await;
+            self.handle_events(None)?;
+        }
+        Ok(status)
+    }
+
+    /// Fetches and emits the pages of `subread`. Returns `Done` if the read continues with the next
+    /// subread, which may replace this one.
+    async fn read_subread(
+        &mut self,
+        mut subread: Box<ReadExecutor>,
+    ) -> Result<ReadStatus, ReadError> {
+        self.check_deadline(&subread)?;
+        match subread.deferred_status.take() {
+            Some(ReadStatus::Done) => return Ok(self.end_subread(subread.end_position()).await),
+            Some(status) => return Ok(status),
+            None => {}
+        }
+        loop {
+            while subread.is_in_round() {
+                match subread.advance_requests(&mut self.context) {
+                    Some(ReadStatus::Yield) => self.yield_turn(&mut subread).await?,
+                    Some(status) => return Ok(status),
+                    None => match subread.try_finish_round(&mut self.context) {
+                        Ok(true) => {}
+                        Ok(false) => self.wait_for_replicas(&mut subread).await?,
+                        Err(error) => {
+                            self.replan(&mut subread, error).await?;
+                            return Ok(ReadStatus::Done);
+                        }
+                    },
                 }
             }
+
+            if subread.merge_cost > self.context.caller.budget.units {
+                self.yield_turn(&mut subread).await?;
+            }
+            let status;
+            (subread, status) = self.emit_pages(subread).await?;
+            self.paused_at = subread.on_reconciled(&status, &mut self.context);
+            subread.send_read_repairs(&mut self.context, &mut self.read_repairs)?;
+            if let Some(paused_at) = &self.paused_at {
+                if paused_at.progress == PartitionProgress::Complete
+                    || self.sink_state.partition.as_ref() != Some(&paused_at.key)
+                {
+                    self.end_interrupted_partition().await;
+                }
+                return Ok(ReadStatus::Stopped);
+            }
+            let needed_pages = match status {
+                ReconcileStatus::NeedsPages(needed_pages) => needed_pages,
+                ReconcileStatus::Done => return Ok(self.end_subread(subread.end_position()).await),
+                ReconcileStatus::Stopped => return Ok(ReadStatus::Stopped),
+            };
+
+            if self.context.yield_per_page && subread.is_ownership_confirmed {
+                self.yield_turn(&mut subread).await?;
+            }
+            while self.read_repairs.is_backlogged() {
+                self.wait_for_replicas(&mut subread).await?;
+            }
+            subread.begin_round(needed_pages, &mut self.context)?;
         }
     }
 
-    /// Pauses after the active subread, if that was requested and another one follows.
-    fn end_subread(&mut self) {
+    /// Reconciles the pages that `subread` has received, and passes their live rows to the sink.
+    async fn emit_pages(
+        &mut self,
+        mut subread: Box<ReadExecutor>,
+    ) -> Result<(Box<ReadExecutor>, ReconcileStatus), ReadError> {
+        let caller = &mut self.context.caller;
+        let cost = std::mem::take(&mut subread.merge_cost);
+        caller.budget.units = caller.budget.units.saturating_sub(cost);
+        let mut state = std::mem::take(&mut self.sink_state);
+        let emit = caller.with_sink(move |sink, _| {
+            let status =
+                subread.reconciliation.run(&mut TrackingSink { sink, emitted: &mut state });
+            (subread, state, status)
+        });
+        let (subread, state, status) = emit.await;
+        caller.progress.token = state.partition.as_ref().map(|key| key.token);
+        self.concurrency.rows_emitted = state.rows;
+        self.sink_state = state;
+        Ok((subread, status?))
+    }
+
+    /// Returns the status of the read after a subread that it has read up to its `end`. It pauses
+    /// there, if that was requested and another subread follows.
+    async fn end_subread(&mut self, end: Option<PagingPosition>) -> ReadStatus {
+        if self.end_interrupted_partition().await == Flow::Stop {
+            return ReadStatus::Stopped;
+        }
+        self.concurrency.subreads_completed += 1;
         if self.prefetched.is_empty() && self.remaining_subreads.as_slice().is_empty() {
-            return;
+            return ReadStatus::Done;
         }
         self.context.on_page_consumed();
-        if self.context.should_pause
-            && let Some(end) = self.active_subread.as_ref().and_then(ReadExecutor::end_position)
-        {
-            self.context.paused_at = Some(end);
-            self.final_status = Some(ReadStatus::Stopped);
-            self.prefetched.clear();
+        if self.context.caller.progress.should_pause && end.is_some() {
+            self.paused_at = end;
+            return ReadStatus::Stopped;
         }
+        ReadStatus::Done
     }
 
-    /// Routes responses to their subreads and drops those that are no longer needed.
-    fn dispatch_responses(&mut self) -> Result<(), ReadError> {
-        for (tag, reply) in self.context.take_responses() {
-            let mut subreads = self.active_subread.iter_mut().chain(&mut self.prefetched);
-            match (subreads.find(|subread| subread.owns_request(tag)), reply) {
-                (Some(subread), ReplicaResponse::Remote(response)) => {
-                    subread.on_response(tag, response, &mut self.context);
-                }
-                (Some(subread), ReplicaResponse::Local(result)) => {
-                    subread.on_local_result(tag, result, &mut self.context)
-                }
-                (None, ReplicaResponse::Local(Ok(local))) => {
-                    local.record_abandoned(&self.context.services)
-                }
-                (None, ReplicaResponse::Local(Err(_))) => {}
-                (None, ReplicaResponse::Remote(response)) => {
-                    self.read_repairs.on_response(&mut self.context, tag, &response)?;
-                }
-            }
+    /// Ends an interrupted partition that the subread has passed without finding another row. If
+    /// that stops the sink, the read has not paused.
+    async fn end_interrupted_partition(&mut self) -> Flow {
+        if self.sink_state.state != PartitionState::Interrupted {
+            return Flow::Continue;
+        }
+        self.sink_state.state = PartitionState::Ended;
+        let flow = self.context.caller.with_sink(|sink, _| sink.end_partition()).await;
+        if flow == Flow::Stop {
+            self.paused_at = None;
+        }
+        flow
+    }
+
+    /// Replaces the failed `subread` and all later ones, or returns `error` if a new plan cannot
+    /// help.
+    async fn replan(
+        &mut self,
+        subread: &mut ReadExecutor,
+        error: ReadError,
+    ) -> Result<(), ReadError> {
+        let is_plan_stale = subread.is_plan_stale;
+        let should_split = !self.is_split && subread.may_succeed_if_split();
+        if !is_plan_stale && !should_split {
+            return Err(error);
+        }
+        let remainder = subread.abandon(&mut self.context, &mut self.read_repairs)?;
+        let (command, from) = remainder.ok_or(error)?;
+        self.resume(subread)?;
+        while is_plan_stale && !self.context.has_epoch_after(self.context.placement_epoch) {
+            let poll_at = self.context.now() + REPLAN_POLL_INTERVAL;
+            self.wait(Some(poll_at)).await;
+            self.resume(subread)?;
+        }
+
+        let context = &mut self.context;
+        let mut commands = vec![command];
+        // Prefetched subreads have emitted nothing.
+        commands.extend(self.prefetched.drain(..).map(|subread| subread.command()));
+        commands.extend(self.remaining_subreads.by_ref().map(|subread| subread.command));
+        let plan = context.planner.plan(context.keyspace, context.consistency, commands);
+        let ReadPlan { subreads, epoch, .. } = plan.map_err(ReadError::ReplanFailed)?;
+        context.placement_epoch = epoch;
+        context.services.metrics.retries.increment();
+        self.is_split = true;
+        self.remaining_subreads = subreads.into_iter();
+        self.resume_position = from;
+        if self.sink_state.state == PartitionState::Open {
+            self.sink_state.state = PartitionState::Interrupted;
         }
         Ok(())
     }
 
-    /// Activates the next subread. Returns `false` if there is none.
-    fn activate_next_subread(&mut self) -> bool {
-        let next = self.prefetched.pop_front().or_else(|| self.next_executor(PAGE_BYTES_MAX));
-        let Some(subread) = next else { return false };
-        self.earlier_tombstones = self.tombstones();
-        self.active_subread = Some(subread);
-        self.is_subread_done = false;
-        true
+    /// Prefetches later subreads, and then waits for a response or for a timer of any subread.
+    async fn wait_for_replicas(&mut self, active: &mut ReadExecutor) -> Result<(), ReadError> {
+        self.start_prefetch()?;
+        let context = &mut self.context;
+        if !self.prefetched.iter_mut().all(|subread| subread.advance_prefetch(context)) {
+            return self.yield_turn(active).await;
+        }
+        if !context.has_send_failures() {
+            let wakeups = self.prefetched.iter().filter_map(|subread| subread.next_wakeup(context));
+            let wake_at = wakeups.chain(active.next_wakeup(context)).min();
+            self.wait(wake_at).await;
+        }
+        self.resume(active)
     }
 
-    fn next_executor(&mut self, bytes_max: usize) -> Option<ReadExecutor> {
+    async fn yield_turn(&mut self, active: &mut ReadExecutor) -> Result<(), ReadError> {
+        self.context.caller.yield_turn().await;
+        self.resume(active)
+    }
+
+    /// Waits for a response, for a timer of the read repairs, or until `wake_at`.
+    async fn wait(&mut self, wake_at: Option<Duration>) {
+        let wake_at = wake_at.into_iter().chain(self.read_repairs.next_wakeup()).min();
+        let ReadContext { caller, services, responses, .. } = &mut self.context;
+        let event = async {
+            let remaining = wake_at.map(|time| time.saturating_sub(services.clock.monotonic()));
+            responses.wait(remaining.map(|remaining| services.runtime.sleep(remaining))).await;
+        };
+        caller.wait(event).await;
+    }
+
+    /// Catches up with what has happened since the previous turn.
+    fn resume(&mut self, active: &mut ReadExecutor) -> Result<(), ReadError> {
+        if std::mem::take(&mut self.context.caller.progress.is_new_page) {
+            active.tombstones = 0;
+        }
+        self.handle_events(Some(&mut *active))?;
+        self.check_deadline(active)
+    }
+
+    fn check_deadline(&self, active: &ReadExecutor) -> Result<(), ReadError> {
+        if self.context.now() >= self.context.request.deadline {
+            return Err(active.timeout_error());
+        }
+        Ok(())
+    }
+
+    /// Runs the due timers of read repairs, and routes responses to their subreads. Drops those
+    /// that are no longer needed.
+    fn handle_events(&mut self, mut active: Option<&mut ReadExecutor>) -> Result<(), ReadError> {
+        let context = &mut self.context;
+        loop {
+            self.read_repairs.check_timers(context)?;
+            for (tag, reply) in context.take_responses() {
+                let prefetched = self.prefetched.iter_mut().map(|subread| &mut **subread);
+                let mut subreads = active.as_deref_mut().into_iter().chain(prefetched);
+                match (subreads.find(|subread| subread.owns_request(tag)), reply) {
+                    (Some(subread), ReplicaResponse::Remote(response)) => {
+                        subread.on_response(tag, response, context);
+                    }
+                    (Some(subread), ReplicaResponse::Local(result)) => {
+                        subread.on_local_result(tag, result, context);
+                    }
+                    (None, ReplicaResponse::Local(Ok(local))) => {
+                        local.record_abandoned(&context.services);
+                    }
+                    (None, ReplicaResponse::Local(Err(_))) => {}
+                    (None, ReplicaResponse::Remote(response)) => {
+                        self.read_repairs.on_response(context, tag, &response)?;
+                    }
+                }
+            }
+            if !context.has_send_failures() {
+                return Ok(());
+            }
+        }
+    }
+
+    fn next_executor(&mut self, bytes_max: usize) -> Option<Box<ReadExecutor>> {
         let from = &self.resume_position;
         let is_resume_subread = |subread: &Subread| {
             from.as_ref().is_none_or(|from| subread.command.partitions.contains(&from.key))
         };
         let subread = self.remaining_subreads.find(is_resume_subread)?;
-        Some(ReadExecutor::new(subread, self.resume_position.take(), bytes_max, &self.context))
+        let from = self.resume_position.take();
+        Some(Box::new(ReadExecutor::new(subread, from, bytes_max, &self.context)))
     }
 
     /// Prefetches as many subreads as the concurrency factor suggests.
@@ -317,69 +402,31 @@ impl ReplicatedRead {
         }
         Ok(())
     }
+}
 
-    fn pending_until(&mut self, wake_at: Option<Duration>) -> Poll<ReadStatus> {
-        self.wake_at = wake_at.into_iter().chain(self.read_repairs.next_wakeup()).min();
-        Poll::Pending
-    }
-
-    /// Waits until [`Self::try_read`] can make progress after it returned `Pending`. Cancel safe.
-    pub async fn readable(&mut self) {
-        let context = &self.context;
-        let remaining = self.wake_at.map(|wake_at| wake_at.saturating_sub(context.now()));
-        let timer = remaining.map(|remaining| context.services.runtime.sleep(remaining));
-        let responses: &ResponseQueue = &context.responses;
-        responses.wait(timer).await;
-    }
-
-    /// Returns the commit log position that the client response must wait for.
-    pub fn hold_until(&self) -> LogPosition {
-        self.context.hold_until
-    }
-
-    /// Returns the work of all pages, counting the busiest replica of each.
-    pub fn scanned(&self) -> helenus_storage::replica::ScanCounts {
-        self.context.scanned
-    }
-
-    /// Returns the most tombstones that the local replica has scanned for one subread.
-    pub fn tombstones(&self) -> u64 {
-        let active = self.active_subread.as_ref().map_or(0, ReadExecutor::tombstones);
-        active.max(self.earlier_tombstones)
-    }
-
-    /// Resets the tombstone count for a new page.
-    pub fn begin_page(&mut self) {
-        self.earlier_tombstones = 0;
-        if let Some(subread) = &mut self.active_subread {
-            subread.reset_tombstone_count();
-        }
-    }
-
-    /// Asks the read to end with [`ReadStatus::Stopped`] once it has consumed the current pages.
-    pub fn pause(&mut self) {
-        self.context.should_pause = true;
-    }
-
-    /// Returns how far the read has come, if it has ended because of [`Self::pause`].
-    pub fn paused_at(&self) -> Option<&PagingPosition> {
-        self.context.paused_at.as_ref()
-    }
-
-    /// Returns whether the read has consumed a page and needed another.
-    pub fn has_continued(&self) -> bool {
-        self.context.has_continued
-    }
-
-    /// Returns the last partition emitted.
-    pub fn partition(&self) -> Option<&PartitionKey> {
-        self.last_partition.as_ref()
+/// Gives each subread of listed partitions its own part of `list`.
+fn distribute_rows(list: &RowList, subreads: &mut [Subread]) {
+    for Subread { command, .. } in subreads {
+        let keys: BTreeSet<&PartitionKey> = command.partitions.keys().iter().collect();
+        let rows = list.rows.iter().filter(|row| keys.contains(&row.partition));
+        let list = RowList { rows: rows.cloned().collect(), end: None };
+        command.selection = RowSelection::Listed(Arc::new(list));
     }
 }
 
+/// What the sink has received.
+#[derive(Default)]
+struct SinkState {
+    /// The last partition emitted.
+    partition: Option<PartitionKey>,
+    state: PartitionState,
+    rows: u64,
+}
+
 /// The sink's state in the last partition emitted.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum PartitionState {
+    #[default]
     Ended,
     Open,
     /// Open, but started by a local read or by a subread that has been replanned.
@@ -390,58 +437,32 @@ enum PartitionState {
 /// its source inside a partition.
 struct TrackingSink<'a> {
     sink: &'a mut dyn Sink,
-    partition: &'a mut Option<PartitionKey>,
-    state: &'a mut PartitionState,
-    rows: &'a mut u64,
-}
-
-impl TrackingSink<'_> {
-    /// Ends an interrupted partition that the subread has passed without finding another row.
-    /// Returns the subread's `status`, unless that stops the sink.
-    fn end_interrupted_partition(
-        &mut self,
-        status: Poll<ReadStatus>,
-        paused_at: &mut Option<PagingPosition>,
-    ) -> Poll<ReadStatus> {
-        if *self.state != PartitionState::Interrupted {
-            return status;
-        }
-        let is_paused_after = paused_at.as_ref().is_some_and(|position| {
-            position.progress == PartitionProgress::Complete
-                || self.partition.as_ref() != Some(&position.key)
-        });
-        let has_passed = is_paused_after || matches!(status, Poll::Ready(ReadStatus::Done));
-        if has_passed && self.end_partition() == Flow::Stop {
-            *paused_at = None;
-            return Poll::Ready(ReadStatus::Stopped);
-        }
-        status
-    }
+    emitted: &'a mut SinkState,
 }
 
 impl Sink for TrackingSink<'_> {
     fn partition(&mut self, key: &PartitionKey, static_row: Option<RowRef<'_>>) -> Flow {
-        if *self.state == PartitionState::Interrupted {
-            if self.partition.as_ref() == Some(key) {
-                *self.state = PartitionState::Open;
+        if self.emitted.state == PartitionState::Interrupted {
+            if self.emitted.partition.as_ref() == Some(key) {
+                self.emitted.state = PartitionState::Open;
                 return Flow::Continue;
             }
             if self.end_partition() == Flow::Stop {
                 return Flow::Stop;
             }
         }
-        *self.state = PartitionState::Open;
-        *self.partition = Some(key.clone());
+        self.emitted.state = PartitionState::Open;
+        self.emitted.partition = Some(key.clone());
         self.sink.partition(key, static_row)
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
-        *self.rows += 1;
+        self.emitted.rows += 1;
         self.sink.row(position, row)
     }
 
     fn end_partition(&mut self) -> Flow {
-        *self.state = PartitionState::Ended;
+        self.emitted.state = PartitionState::Ended;
         self.sink.end_partition()
     }
 

@@ -12,20 +12,18 @@ use helenus_replica::failure::describe_failures;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_schema::ReadRepair;
-use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId};
+use helenus_storage::model::{KeyspaceId, LogPosition, PartitionKey, Slice, TableId, Token};
 use helenus_storage::replica::{PagingPosition, ScanCounts};
-use helenus_storage::{
-    BlockList, Budget, Cursor, Partitions, ReadCommand, ReadStatus, ReadTracker, RowSelection, Sink,
-};
+use helenus_storage::{BlockList, Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::Span;
 
-use super::plan::{ReadPlan, Route, Tracing, parse_speculation};
+use super::async_read::{AsyncRead, Caller};
+use super::plan::{ReadPlan, Route, Tracing};
 use super::point::PointRead;
-use super::snapshot::Snapshot;
-use super::{Planner, ReadOptions, ReadReplica, ReplicaCandidates, ReplicatedRead, Subread};
+use super::replicated::ReplicatedRead;
+use super::{ReadReplica, ReplicaCandidates, Subread};
 use crate::requests::Coordinator;
 use crate::selection::SelectedRows;
-use crate::views::ViewRead;
 
 /// The size of a replica page for an expensive request, which evaluates a whole page without
 /// yielding.
@@ -45,13 +43,30 @@ pub struct ReadParams<'a> {
     pub resume_point: Option<ResumePoint<'a>>,
     /// Live rows requested by the client.
     pub rows_hint: u64,
-    /// See [`ReadOptions::yield_per_page`].
+    /// Whether to yield after each page, so that the caller can reset the tombstone count
+    /// ([`Read::begin_page`]). Each page then has the full timeout.
     pub yield_per_page: bool,
-    /// See [`ReadOptions::deferred`].
+    /// Whether the first [`Read::try_read`] runs inside a connection turn, after which the caller
+    /// flushes outbound requests (`Internode::flush`).
     pub deferred: bool,
 }
 
 impl ReadParams<'_> {
+    /// Returns the parameters of an unpaged read whose rows the coordinator itself acts on, with the
+    /// default speculative retry.
+    #[inline]
+    pub fn new(consistency: Consistency) -> Self {
+        ReadParams {
+            consistency,
+            speculative_retry: "99p",
+            read_repair: ReadRepair::Blocking,
+            resume_point: None,
+            rows_hint: u64::MAX,
+            yield_per_page: false,
+            deferred: false,
+        }
+    }
+
     /// Adapts the page size to the request, before its read is planned.
     ///
     /// # Errors
@@ -132,7 +147,7 @@ pub struct Read {
     keyspace: KeyspaceId,
     consistency: Consistency,
     command: ReadCommand,
-    source: Source,
+    path: ReadPath,
     /// A failure of [`Read::fetch`] or of a deferred read, which the next [`Read::try_read`]
     /// reports.
     pending_error: Option<Error>,
@@ -140,16 +155,15 @@ pub struct Read {
     _span: Option<Span>,
 }
 
-enum Source {
+/// The code that serves a [`Read`]. The first two are polled by hand, because nearly all reads take
+/// them and they allocate no future.
+enum ReadPath {
     Local(Cursor),
     Point(PointRead),
-    Replicas(Box<ReplicatedRead>),
+    /// A read from replicas, of a materialized view, or of the rows of a transaction.
+    Async(AsyncRead),
     /// A read that is planned once a future completes, such as the rounds of a serial read.
     Deferred(BoxFuture<'static, Result<Read>>),
-    /// The rows that a read-only transaction has returned.
-    Snapshot(Box<Snapshot>),
-    /// A materialized view, which consists of further reads.
-    View(Box<ViewRead>),
 }
 
 impl Read {
@@ -158,16 +172,16 @@ impl Read {
         keyspace: KeyspaceId,
         consistency: Consistency,
         command: ReadCommand,
-        source: Source,
+        path: ReadPath,
     ) -> Read {
-        Read { keyspace, consistency, command, source, pending_error: None, _span: None }
+        Read { keyspace, consistency, command, path, pending_error: None, _span: None }
     }
 
     /// Creates a read of this node's data only.
     #[inline]
     pub fn local(keyspace: KeyspaceId, command: ReadCommand) -> Read {
-        let source = Source::Local(Cursor::new(&command));
-        Read::new(keyspace, Consistency::One, command, source)
+        let path = ReadPath::Local(Cursor::new(&command));
+        Read::new(keyspace, Consistency::One, command, path)
     }
 
     /// Creates a read that waits for `read`, which must be of the same `command`, and continues as
@@ -179,7 +193,7 @@ impl Read {
         command: ReadCommand,
         read: BoxFuture<'static, Result<Read>>,
     ) -> Read {
-        Read::new(keyspace, consistency, command, Source::Deferred(read))
+        Read::new(keyspace, consistency, command, ReadPath::Deferred(read))
     }
 
     /// Creates a read that emits `rows`, which have one query for each key of `command`.
@@ -189,17 +203,22 @@ impl Read {
         command: ReadCommand,
         rows: SelectedRows,
     ) -> Read {
-        Read::new(keyspace, consistency, command, Source::Snapshot(Box::new(Snapshot::new(rows))))
+        let mut caller = Caller::default();
+        caller.progress.tombstones = rows.tombstones_per_read_max;
+        caller.progress.scanned.tombstones = rows.tombstones;
+        caller.progress.observe(rows.newest_position());
+        let shared_command = Arc::new(command.clone());
+        let read = AsyncRead::new(caller, |caller| emit_snapshot(caller, shared_command, rows));
+        Read::from_async(keyspace, consistency, command, read)
     }
 
-    /// Wraps the read of a materialized view.
-    pub(crate) fn view(
+    pub(crate) fn from_async(
         keyspace: KeyspaceId,
         consistency: Consistency,
         command: ReadCommand,
-        read: Box<ViewRead>,
+        read: AsyncRead,
     ) -> Read {
-        Read::new(keyspace, consistency, command, Source::View(read))
+        Read::new(keyspace, consistency, command, ReadPath::Async(read))
     }
 
     /// Passes live rows to `sink`. Returns `Pending` if replica responses are outstanding.
@@ -217,44 +236,38 @@ impl Read {
         if let Some(error) = self.pending_error.take() {
             return Err(error);
         }
-        match &mut self.source {
-            Source::Local(cursor) => Ok(Poll::Ready(coordinator.replica.read_rows(
+        match &mut self.path {
+            ReadPath::Local(cursor) => Ok(Poll::Ready(coordinator.replica.read_rows(
                 &self.command,
                 cursor,
                 sink,
                 budget,
             )?)),
-            Source::Point(read) => {
+            ReadPath::Point(read) => {
                 let services = &coordinator.require_peers()?.reads;
                 if let Some(status) = read.try_read(services, &self.command, sink, budget)? {
                     return Ok(status);
                 }
-                let read = read.hand_over(services, self.keyspace, self.consistency, &self.command);
-                self.source = Source::Replicas(read);
+                let read = read.hand_over(self.keyspace, self.consistency, &self.command)?;
+                self.path = ReadPath::Async(read);
                 self.try_read(coordinator, sink, budget)
             }
-            Source::Replicas(read) => {
-                let status = read.try_read(sink, budget);
-                status.map_err(|error| error.into_error(self.consistency))
-            }
-            Source::Deferred(_) => Ok(Poll::Pending),
-            Source::Snapshot(rows) => rows.emit(&self.command, sink, budget).map(Poll::Ready),
-            Source::View(read) => read.try_read(&self.command, sink, budget),
+            ReadPath::Async(read) => read.try_read(sink, budget),
+            ReadPath::Deferred(_) => Ok(Poll::Pending),
         }
     }
 
     /// Waits until [`Self::try_read`] can make progress. Cancel safe.
     pub async fn readable(&mut self) {
-        match &mut self.source {
-            Source::Local(_) | Source::Snapshot(_) => {}
-            Source::Point(read) => read.readable().await,
-            Source::Replicas(read) => read.readable().await,
-            Source::View(read) => read.readable().await,
-            Source::Deferred(rounds) => match rounds.await {
-                Ok(read) => self.source = read.source,
+        match &mut self.path {
+            ReadPath::Local(_) => {}
+            ReadPath::Point(read) => read.readable().await,
+            ReadPath::Async(read) => read.readable().await,
+            ReadPath::Deferred(rounds) => match rounds.await {
+                Ok(read) => self.path = read.path,
                 Err(error) => {
-                    self.source =
-                        Source::Deferred(Box::pin(std::future::ready(Err(error.clone()))));
+                    self.path =
+                        ReadPath::Deferred(Box::pin(std::future::ready(Err(error.clone()))));
                     self.pending_error = Some(error);
                 }
             },
@@ -263,12 +276,10 @@ impl Read {
 
     /// Loads the blocks that a local read requested. Blocks on disk I/O.
     pub(super) fn fetch(&mut self, coordinator: &Coordinator, blocks: BlockList) {
-        if let Source::Local(cursor) = &mut self.source {
+        if let ReadPath::Local(cursor) = &mut self.path {
             self.pending_error = coordinator.replica.fetch(blocks, cursor).err().map(Error::from);
-        } else if let Source::View(view) = &mut self.source
-            && let Some(read) = view.active_read()
-        {
-            read.fetch(coordinator, blocks);
+        } else if let ReadPath::Async(read) = &mut self.path {
+            read.fetch(blocks);
         }
     }
 
@@ -290,27 +301,21 @@ impl Read {
     /// Returns the count that the tombstone thresholds apply to: the most that the local replica has
     /// scanned for one range or listed partition of the current page.
     pub fn tombstones(&self) -> u64 {
-        match &self.source {
-            Source::Local(cursor) => cursor.threshold_tombstones(),
-            Source::Point(read) => read.stats.tombstones,
-            Source::Replicas(read) => read.tombstones(),
-            Source::Deferred(_) => 0,
-            Source::Snapshot(snapshot) => snapshot.rows.tombstones_per_read_max,
-            Source::View(read) => read.tombstones(),
+        match &self.path {
+            ReadPath::Local(cursor) => cursor.threshold_tombstones(),
+            ReadPath::Point(read) => read.stats.tombstones,
+            ReadPath::Async(read) => read.progress().tombstones,
+            ReadPath::Deferred(_) => 0,
         }
     }
 
     /// Returns the work of all pages. A local read reports no rows, since its sink sees them all.
     pub fn scanned(&self) -> ScanCounts {
-        match &self.source {
-            Source::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
-            Source::Point(read) => read.stats.scanned,
-            Source::Replicas(read) => read.scanned(),
-            Source::Deferred(_) => ScanCounts::default(),
-            Source::Snapshot(snapshot) => {
-                ScanCounts { rows: 0, tombstones: snapshot.rows.tombstones }
-            }
-            Source::View(read) => read.scanned(),
+        match &self.path {
+            ReadPath::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
+            ReadPath::Point(read) => read.stats.scanned,
+            ReadPath::Async(read) => read.progress().scanned,
+            ReadPath::Deferred(_) => ScanCounts::default(),
         }
     }
 
@@ -322,23 +327,21 @@ impl Read {
     /// Asks the read to end soon with [`ReadStatus::Stopped`], even if it finds no more live rows.
     /// It still advances first, so a sequence of paused reads always completes.
     pub fn pause(&mut self) {
-        match &mut self.source {
-            Source::Local(cursor) => cursor.pause(),
-            Source::Point(read) => read.should_pause = true,
-            Source::Replicas(read) => read.pause(),
-            Source::Deferred(_) | Source::Snapshot(_) => {}
-            Source::View(read) => read.pause(),
+        match &mut self.path {
+            ReadPath::Local(cursor) => cursor.pause(),
+            ReadPath::Point(read) => read.should_pause = true,
+            ReadPath::Async(read) => read.progress().should_pause = true,
+            ReadPath::Deferred(_) => {}
         }
     }
 
     /// Returns the partition and position after which to resume, as for a [`ResumePoint`], if the
     /// read has ended because of [`Read::pause`]. Neither need exist.
     pub fn paused_at(&self) -> Option<(PartitionKey, Option<Slice>)> {
-        let paused_at = match &self.source {
-            Source::Local(cursor) => cursor.paused_at()?,
-            Source::Replicas(read) => read.paused_at()?.clone(),
-            Source::Point(_) | Source::Deferred(_) | Source::Snapshot(_) => return None,
-            Source::View(read) => return read.paused_at(),
+        let paused_at = match &self.path {
+            ReadPath::Local(cursor) => cursor.paused_at()?,
+            ReadPath::Async(read) => return read.progress().paused_at.clone(),
+            ReadPath::Point(_) | ReadPath::Deferred(_) => return None,
         };
         let position = paused_at.last_position(self.command.reversed);
         Some((paused_at.key, position))
@@ -347,61 +350,79 @@ impl Read {
     /// Returns whether this node's engine serves the read directly. Such a read has no deadline of
     /// its own.
     pub fn is_local(&self) -> bool {
-        match &self.source {
-            Source::Local(_) => true,
-            Source::View(read) => read.is_local(),
-            Source::Point(_) | Source::Replicas(_) | Source::Deferred(_) | Source::Snapshot(_) => {
-                false
-            }
+        match &self.path {
+            ReadPath::Local(_) => true,
+            ReadPath::Async(read) => read.progress().is_local,
+            ReadPath::Point(_) | ReadPath::Deferred(_) => false,
         }
     }
 
     /// Returns whether replicas have returned a page that did not complete the read.
     pub fn has_continued(&self) -> bool {
-        match &self.source {
-            Source::Replicas(read) => read.has_continued(),
-            Source::View(read) => read.has_continued(),
-            Source::Local(_) | Source::Point(_) | Source::Deferred(_) | Source::Snapshot(_) => {
-                false
-            }
+        match &self.path {
+            ReadPath::Async(read) => read.progress().has_continued,
+            ReadPath::Local(_) | ReadPath::Point(_) | ReadPath::Deferred(_) => false,
         }
     }
 
     /// Resets the tombstone count, as if a new page had started.
     pub fn begin_page(&mut self) {
-        match &mut self.source {
-            Source::Local(cursor) => cursor.reset_tombstone_count(),
-            Source::Point(read) => read.stats.tombstones = 0,
-            Source::Replicas(read) => read.begin_page(),
-            Source::Deferred(_) => {}
-            Source::Snapshot(snapshot) => snapshot.rows.tombstones_per_read_max = 0,
-            Source::View(read) => read.begin_page(),
+        match &mut self.path {
+            ReadPath::Local(cursor) => cursor.reset_tombstone_count(),
+            ReadPath::Point(read) => read.stats.tombstones = 0,
+            ReadPath::Async(read) => {
+                let mut progress = read.progress();
+                progress.tombstones = 0;
+                progress.is_new_page = true;
+            }
+            ReadPath::Deferred(_) => {}
         }
     }
 
     /// Returns the commit log position that the client response must wait for.
     pub fn newest_position(&self) -> LogPosition {
-        match &self.source {
-            Source::Local(cursor) => cursor.newest_log_position(),
-            Source::Point(read) => read.stats.newest_position,
-            Source::Replicas(read) => read.hold_until(),
-            Source::Deferred(_) => LogPosition::START,
-            Source::Snapshot(rows) => rows.newest_position(),
-            Source::View(read) => read.newest_position(),
+        match &self.path {
+            ReadPath::Local(cursor) => cursor.newest_log_position(),
+            ReadPath::Point(read) => read.stats.newest_position,
+            ReadPath::Async(read) => read.progress().newest_position,
+            ReadPath::Deferred(_) => LogPosition::START,
         }
     }
 
-    /// Returns the current partition.
-    pub fn partition(&self) -> Option<&PartitionKey> {
-        match &self.source {
-            Source::Local(cursor) => cursor.partition(),
-            Source::Point(_) => self.command.partitions.keys().first(),
-            Source::Replicas(read) => read.partition(),
-            Source::Deferred(_) => None,
-            Source::Snapshot(rows) => rows.partition(&self.command),
-            Source::View(read) => read.partition(),
+    /// Returns the token of the current partition.
+    pub fn token(&self) -> Option<Token> {
+        match &self.path {
+            ReadPath::Local(cursor) => cursor.partition().map(|key| key.token),
+            ReadPath::Point(_) => self.command.partitions.keys().first().map(|key| key.token),
+            ReadPath::Async(read) => read.progress().token,
+            ReadPath::Deferred(_) => None,
         }
     }
+}
+
+/// Emits the `rows` that a read-only transaction has collected, one query for each key of `command`.
+async fn emit_snapshot(
+    mut caller: Caller,
+    command: Arc<ReadCommand>,
+    mut rows: SelectedRows,
+) -> Result<ReadStatus> {
+    for (index, key) in command.partitions.keys().iter().enumerate() {
+        while caller.budget.is_exhausted() {
+            caller.yield_turn().await;
+        }
+        let partition = rows.take_query(index).unwrap_or_default();
+        for row in partition.rows.values() {
+            caller.budget.spend_row(row.len());
+        }
+        caller.progress.token = Some(key.token);
+        let (key, command) = (key.clone(), Arc::clone(&command));
+        if caller.with_sink(move |sink, _| partition.emit(&key, &command, sink)).await?
+            == Flow::Stop
+        {
+            return Ok(ReadStatus::Stopped);
+        }
+    }
+    Ok(ReadStatus::Done)
 }
 
 impl Coordinator {
@@ -423,17 +444,15 @@ impl Coordinator {
         params.admit(context)?;
         let tracing = if context.trace.is_some() { Tracing::On } else { Tracing::Off };
         let mut span = None;
-        let source = match self.read_planner.plan_read(keyspace, &command, &params, tracing)? {
-            Route::Point(plan) => Source::Point(PointRead::new(self, context, &params, plan)),
+        let path = match self.read_planner.plan_read(keyspace, &command, &params, tracing)? {
+            Route::Point(plan) => ReadPath::Point(PointRead::new(self, context, &params, plan)),
             Route::Replicas(plan) => {
-                let from = params.paging_position(&command);
-                let tracker = ReadTracker::default();
-                let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
-                Source::Replicas(read)
+                let read = ReplicatedRead::new(self, context, &command, &params, plan)?;
+                ReadPath::Async(read.start(&command))
             }
             Route::Local => {
                 span = self.replica.trace_read(context, &command);
-                Source::Local(match params.resume_point {
+                ReadPath::Local(match params.resume_point {
                     None => Cursor::new(&command),
                     Some(resume_point) => {
                         Cursor::resume(resume_point.key.clone(), resume_point.position.cloned())
@@ -446,7 +465,7 @@ impl Coordinator {
             keyspace,
             consistency: params.consistency,
             command,
-            source,
+            path,
             pending_error: None,
             _span: span,
         })
@@ -469,10 +488,8 @@ impl Coordinator {
         if consistency == Consistency::All
             && let Some(plan) = self.read_planner.plan_existing_replicas(keyspace, &command)?
         {
-            let from = params.paging_position(&command);
-            let tracker = ReadTracker::default();
-            let read = self.replicated_read(context, &command, from, params, plan, tracker)?;
-            return Ok(Read::new(keyspace, consistency, command, Source::Replicas(read)));
+            let read = ReplicatedRead::new(self, context, &command, &params, plan)?.start(&command);
+            return Ok(Read::from_async(keyspace, consistency, command, read));
         }
         self.read(context, keyspace, command, params)
     }
@@ -492,25 +509,19 @@ impl Coordinator {
         first_pages: Option<QuorumPages>,
     ) -> Result<Read> {
         let consistency = params.consistency;
-        let (subreads, epoch, pages) = match first_pages {
-            Some(QuorumPages { placement_epoch, replicas, pages }) => {
-                let contacts = ReplicaCandidates { replicas, block_for: pages.len() };
-                (vec![Subread { command: command.clone(), contacts }], placement_epoch, Some(pages))
-            }
-            None => {
-                let (subreads, epoch) =
-                    self.read_planner.plan(keyspace, consistency, vec![command.clone()])?;
-                (subreads, epoch, None)
-            }
+        let read = if let Some(QuorumPages { placement_epoch, replicas, pages }) = first_pages {
+            let contacts = ReplicaCandidates { replicas, block_for: pages.len() };
+            let subreads = vec![Subread { command: command.clone(), contacts }];
+            let plan = ReadPlan { keyspace, subreads, epoch: placement_epoch };
+            let mut read = ReplicatedRead::new(self, context, &command, &params, plan)?;
+            read.continue_round(|subread, context| subread.add_first_pages(pages, context))?;
+            read
+        } else {
+            let plan = self.read_planner.plan(keyspace, consistency, vec![command.clone()])?;
+            ReplicatedRead::new(self, context, &command, &params, plan)?
         };
-        let plan = ReadPlan { keyspace, subreads, epoch };
-        let from = params.paging_position(&command);
-        let tracker = ReadTracker::default();
-        let mut read = self.replicated_read(context, &command, from, params, plan, tracker)?;
-        if let Some(pages) = pages {
-            read.add_first_pages(pages).map_err(|error| error.into_error(consistency))?;
-        }
-        Ok(Read::new(keyspace, consistency, command, Source::Replicas(read)))
+        let read = read.start(&command);
+        Ok(Read::from_async(keyspace, consistency, command, read))
     }
 
     /// Continues a local read that failed or needs disk I/O as a replicated one, so that another
@@ -527,50 +538,17 @@ impl Coordinator {
         read: &mut Read,
         params: ReadParams<'_>,
     ) -> Result<bool> {
-        let Source::Local(cursor) = &read.source else { return Ok(false) };
-        let (command, from) = cursor.remainder(&read.command);
+        let ReadPath::Local(cursor) = &read.path else { return Ok(false) };
+        let (command, position) = cursor.remainder(&read.command);
         let Some(plan) = self.read_planner.plan_failover(read.keyspace, &command, &params)? else {
             return Ok(false);
         };
         // This may run outside a connection turn.
-        let params = ReadParams { deferred: false, ..params };
-        let tracker = cursor.tracker();
-        let mut replicated =
-            self.replicated_read(context, &command, from, params, plan, tracker)?;
-        replicated.take_over(cursor.open_partition(), cursor.newest_log_position());
-        read.source = Source::Replicas(replicated);
+        let params = ReadParams { deferred: false, resume_point: None, ..params };
+        let mut replicated = ReplicatedRead::new(self, context, &command, &params, plan)?;
+        replicated.take_over(cursor, position);
+        read.path = ReadPath::Async(replicated.start(&command));
         Ok(true)
-    }
-
-    fn replicated_read(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        command: &ReadCommand,
-        from: Option<PagingPosition>,
-        params: ReadParams<'_>,
-        plan: ReadPlan,
-        tracker: ReadTracker,
-    ) -> Result<Box<ReplicatedRead>> {
-        let peers = self.require_peers()?;
-        let timeout = context.timeout_or(self.read_timeout(command));
-        let options = ReadOptions {
-            request: context.with_deadline(self.clock.monotonic() + timeout),
-            keyspace: plan.keyspace,
-            resume_position: from,
-            rows_hint: params.rows_hint,
-            placement_epoch: plan.epoch,
-            speculation: parse_speculation(params.speculative_retry),
-            read_repair: params.read_repair,
-            planner: Some((self.read_planner.clone(), params.consistency)),
-            yield_per_page: params.yield_per_page,
-            tracker,
-            deferred: params.deferred,
-        };
-        let mut read = Box::new(ReplicatedRead::new(peers.reads.clone(), plan.subreads, options));
-        if let RowSelection::Listed(list) = &command.selection {
-            read.distribute_rows(list);
-        }
-        Ok(read)
     }
 
     pub(crate) fn read_timeout(&self, command: &ReadCommand) -> Duration {

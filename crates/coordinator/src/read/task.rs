@@ -31,7 +31,8 @@ pub fn is_finished(status: &Poll<ReadStatus>) -> bool {
     )
 }
 
-/// A read together with the consumer of its rows. `M` is the request's [`RequestMonitor`].
+/// A request that has started inline, with its current read and the consumer of the rows. `M` is
+/// its [`RequestMonitor`]. Code that is `async` from its start uses [`Read::run`] instead.
 pub trait ReadTask<M>: Send + 'static {
     /// Returns the read in progress, if any.
     fn read(&mut self) -> Option<&mut Read>;
@@ -86,6 +87,67 @@ pub trait RequestMonitor: Send + 'static {
 
 impl RequestMonitor for () {
     fn take(&mut self) {}
+}
+
+/// What one turn of [`Read::run`] works with. The context has the class of the current thread.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct Turn<'a> {
+    pub coordinator: &'a Arc<Coordinator>,
+    pub context: &'a RequestContext,
+    pub budget: &'a mut Budget,
+}
+
+impl<S, F> ReadTask<()> for Box<(Read, S, F)>
+where
+    S: Send + 'static,
+    F: FnMut(&mut Read, &mut S, Turn<'_>) -> Result<Poll<ReadStatus>>,
+    F: Send + 'static,
+{
+    fn read(&mut self) -> Option<&mut Read> {
+        Some(&mut self.0)
+    }
+
+    fn advance(
+        &mut self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        (): &mut (),
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let (read, sink, turn) = &mut **self;
+        turn(read, sink, Turn { coordinator, context, budget })
+    }
+}
+
+impl Read {
+    /// Runs the read to its end, and returns it with its `sink`.
+    ///
+    /// Each call of `turn` must make one of [`Self::try_read`], and may run on any thread. The first
+    /// runs inline if `status` is `Pending`, and on a worker if it is [`ReadStatus::Yield`].
+    ///
+    /// # Errors
+    ///
+    /// Like [`Coordinator::complete_read`].
+    pub fn run<S, F>(
+        self,
+        coordinator: &Arc<Coordinator>,
+        context: &RequestContext,
+        status: Poll<ReadStatus>,
+        sink: S,
+        turn: F,
+    ) -> impl Future<Output = Result<(Read, S)>> + Send
+    where
+        S: Send + 'static,
+        F: FnMut(&mut Read, &mut S, Turn<'_>) -> Result<Poll<ReadStatus>>,
+        F: Send + 'static,
+    {
+        let task = Box::new((self, sink, turn));
+        async move {
+            let (read, sink, _) =
+                *coordinator.complete_read(context, task, status, &mut ()).await?;
+            Ok((read, sink))
+        }
+    }
 }
 
 impl Coordinator {

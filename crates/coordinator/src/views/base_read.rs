@@ -20,39 +20,21 @@ use crate::selection::row_range;
 
 /// Rows up to this size in total need no reservation. Larger ones are reserved in such steps.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
+/// The size of the rows at which a client's read overflows if it finds a further one.
+const BUFFER_BYTES_MAX: usize = 2 << 20;
 /// The work of requesting and matching one base row, in the units of a [`Budget`].
 const POINTER_WORK_UNITS: u64 = 4;
 
 /// A pointer with the view's encoded row, or `None` if the pointer is stale.
 pub(super) type ResolvedPointer = (Pointer, Option<Vec<u8>>);
 
-/// The options of a [`BaseRead`].
-pub(super) struct BaseReadOptions<'a> {
-    pub(super) consistency: Consistency,
-    /// Must include the view's key column; see [`with_key_column`].
-    pub(super) columns: &'a ColumnSet,
-    /// The time for TTL evaluation, in seconds since the Unix epoch.
-    pub(super) now: i64,
-    /// See [`ReadCommand::bypass_cache`].
-    pub(super) bypass_cache: bool,
-    /// The read overflows if it finds a further row once it holds this many bytes.
-    pub(super) bytes_max: usize,
-    /// See [`ReadParams::deferred`].
-    pub(super) deferred: bool,
-}
-
-/// The read of the base rows of some pointers. The rows arrive in the base table's order, so they
-/// are buffered.
-pub(super) struct BaseRead {
-    reader: Arc<ViewReader>,
-    pub(super) read: Read,
-    consistency: Consistency,
-    pub(super) rows: BaseRows,
-}
-
-/// The result of a [`BaseRead`].
-#[derive(Default)]
+/// The sink of a read of the base rows of some pointers. The rows arrive in the base table's order,
+/// so they are buffered.
 pub(super) struct BaseRows {
+    reader: Arc<ViewReader>,
+    consistency: Consistency,
+    /// The rows received in the current turn.
+    rows_read: u64,
     /// The pointers, in their original order.
     pub(super) pointers: Vec<ResolvedPointer>,
     /// Whether the read has stopped at its size limit, so that pointers without a row may match.
@@ -64,7 +46,6 @@ pub(super) struct BaseRows {
     /// Covers the rows.
     pub(super) memory: Vec<MemoryPermit>,
     reserved_bytes: usize,
-    bytes_max: usize,
     /// Indexes into `pointers`, ordered by base key. Several pointers may have the same.
     order: Vec<usize>,
     /// The part of `order` that belongs to the current base partition.
@@ -73,20 +54,22 @@ pub(super) struct BaseRows {
 }
 
 /// Returns `columns` with the column that decides whether a base row matches a pointer.
-pub(super) fn with_key_column(reader: &ViewReader, columns: &ColumnSet) -> ColumnSet {
+fn with_key_column(reader: &ViewReader, columns: &ColumnSet) -> ColumnSet {
     match (columns, reader.mapping.key_column()) {
         (ColumnSet::Some(ids), Some(key)) => ColumnSet::new(ids.iter().copied().chain([key.id])),
         _ => columns.clone(),
     }
 }
 
-impl BaseRead {
-    /// Plans the read of the base rows of `pointers`.
-    pub(super) fn new(
+impl BaseRows {
+    /// Plans the read of the base rows of `pointers`, for the command of the `view`. See
+    /// [`ReadParams::deferred`].
+    pub(super) fn plan(
         reader: &Arc<ViewReader>,
         pointers: impl Iterator<Item = Pointer>,
-        options: &BaseReadOptions<'_>,
-    ) -> Result<BaseRead> {
+        view: &ReadCommand,
+        deferred: bool,
+    ) -> Result<(Read, BaseRows)> {
         let pointers: Vec<ResolvedPointer> = pointers.map(|pointer| (pointer, None)).collect();
         let mut order: Vec<usize> = (0..pointers.len()).collect();
         order.sort_unstable_by_key(|index| &pointers[*index].0.base);
@@ -94,90 +77,52 @@ impl BaseRead {
             order.iter().map(|index| pointers[*index].0.base.clone()).collect();
         keys.dedup();
 
-        let BaseReadOptions { consistency, columns, now, bypass_cache, bytes_max, deferred } =
-            *options;
-        let mut command = base_command(reader, keys, now)?;
-        command.columns = columns.clone();
-        command.bypass_cache = bypass_cache;
+        // As on a table, a range read at a serial level is an ordinary quorum read.
+        let consistency = match view.partitions {
+            Partitions::Range { .. } => reader.plain_consistency(),
+            _ => reader.consistency,
+        };
+        let mut command = base_command(reader, keys, view.now)?;
+        command.columns = with_key_column(reader, &view.columns);
+        command.bypass_cache = view.bypass_cache;
         let params = ReadParams { deferred, ..read_params(reader, consistency, pointers.len()) };
         let read = reader.read(command, params)?;
         let rows = BaseRows {
+            reader: Arc::clone(reader),
+            consistency,
+            rows_read: 0,
             pointers,
-            order,
-            bytes_max,
+            has_overflowed: false,
+            matches: 0,
+            bytes: 0,
+            memory: Vec::new(),
             reserved_bytes: RESERVATION_STEP_BYTES,
-            ..BaseRows::default()
+            order,
+            partition: 0..0,
+            failure: None,
         };
-        Ok(BaseRead { reader: Arc::clone(reader), read, consistency, rows })
+        Ok((read, rows))
     }
 
     /// Like [`Read::try_read`].
-    pub(super) fn try_read(&mut self, budget: &mut Budget) -> Result<Poll<ReadStatus>> {
-        let reader = &*self.reader;
-        let params = read_params(reader, self.consistency, self.rows.pointers.len());
-        let has_rows = self.rows.matches > 0;
-        let mut sink = BaseSink { reader, rows: &mut self.rows, rows_read: 0 };
-        let status = reader.try_read(&mut self.read, params, has_rows, &mut sink, budget)?;
-        budget.spend(sink.rows_read * POINTER_WORK_UNITS);
-        if let Some(error) = self.rows.failure.take() {
-            return Err(error);
-        }
-        Ok(status)
+    pub(super) fn try_read(
+        &mut self,
+        read: &mut Read,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let reader = Arc::clone(&self.reader);
+        let params = read_params(&reader, self.consistency, self.pointers.len());
+        let has_rows = self.matches > 0;
+        let status = reader.try_read(read, params, has_rows, self, budget)?;
+        budget.spend(std::mem::take(&mut self.rows_read) * POINTER_WORK_UNITS);
+        self.failure.take().map_or(Ok(status), Err)
     }
-}
 
-fn read_params(reader: &ViewReader, consistency: Consistency, pointers: usize) -> ReadParams<'_> {
-    ReadParams {
-        consistency,
-        speculative_retry: &reader.mapping.base.options.speculative_retry,
-        read_repair: reader.base_read_repair(),
-        resume_point: None,
-        // After a page that is exactly full, only another request shows that no row follows.
-        rows_hint: pointers as u64 + 1,
-        yield_per_page: false,
-        deferred: false,
-    }
-}
-
-/// Returns the read of exactly `rows`, which must be ascending and distinct.
-fn base_command(reader: &ViewReader, rows: Vec<RowKey>, now: i64) -> Result<ReadCommand> {
-    let table = reader.mapping.base.id;
-    let mut keys: Vec<PartitionKey> = rows.iter().map(|row| row.partition.clone()).collect();
-    keys.dedup();
-    if let [key] = keys.as_slice() {
-        let mut command = ReadCommand::new(table, Partitions::Single(key.clone()), now);
-        command.slices = rows.iter().map(|row| row_range(&row.position)).collect();
-        return Ok(command);
-    }
-    let coordinator = &reader.coordinator;
-    let state = coordinator.metadata.borrow_state();
-    let placement = coordinator.locator.placement(&state, reader.keyspace)?;
-    if !placement.is_local_only() {
-        // Adjacent keys with the same replicas share their requests.
-        keys.sort_by_cached_key(|key| {
-            let mut nodes = placement.replicas(key.token.0).natural.clone();
-            nodes.sort_unstable();
-            nodes
-        });
-    }
-    let mut command = ReadCommand::new(table, Partitions::Many(keys), now);
-    command.selection = RowSelection::Listed(Arc::new(RowList { rows, end: None }));
-    Ok(command)
-}
-
-struct BaseSink<'a> {
-    reader: &'a ViewReader,
-    rows: &'a mut BaseRows,
-    rows_read: u64,
-}
-
-impl BaseSink<'_> {
     /// Gives a live base row to the pointer that it matches, if there is one.
     fn add_row(&mut self, position: &[u8], row: RowRef<'_>) -> Result<Flow> {
         let mapping = &self.reader.mapping;
-        let rows = &mut *self.rows;
-        let pointer = |index: &usize| &rows.pointers[*index].0;
-        let in_partition = &rows.order[rows.partition.clone()];
+        let pointer = |index: &usize| &self.pointers[*index].0;
+        let in_partition = &self.order[self.partition.clone()];
         let start = in_partition
             .partition_point(|index| pointer(index).base.position.as_bytes() < position);
         let candidates = &in_partition[start..];
@@ -209,29 +154,28 @@ impl BaseSink<'_> {
             return Ok(Flow::Continue);
         };
 
-        if rows.bytes >= rows.bytes_max {
-            rows.has_overflowed = true;
+        // A sweep's row holds only a value that is also in its pointer's key.
+        if self.bytes >= BUFFER_BYTES_MAX && !self.reader.is_sweep {
+            self.has_overflowed = true;
             return Ok(Flow::Stop);
         }
         let original_key =
             mapping.original_key(&base.partition.key, position, row.original_key(), key_value)?;
-        rows.reserve(self.reader, row.bytes().len())?;
-        rows.pointers[index].1 = Some(with_original_key(row, original_key.as_deref())?);
-        rows.matches += 1;
+        self.reserve(row.bytes().len())?;
+        self.pointers[index].1 = Some(with_original_key(row, original_key.as_deref())?);
+        self.matches += 1;
         Ok(Flow::Continue)
     }
-}
 
-impl BaseRows {
     /// Accounts for a row that is about to be copied.
-    fn reserve(&mut self, reader: &ViewReader, bytes: usize) -> Result<()> {
+    fn reserve(&mut self, bytes: usize) -> Result<()> {
         self.bytes += bytes;
         if self.bytes <= self.reserved_bytes {
             return Ok(());
         }
         let missing = (self.bytes - self.reserved_bytes).next_multiple_of(RESERVATION_STEP_BYTES);
         // The read's budget covers the time for copying.
-        let meter = Meter::new(WorkClass::Exempt, reader.request.account.clone());
+        let meter = Meter::new(WorkClass::Exempt, self.reader.request.account.clone());
         meter.allocate(missing)?;
         self.memory.extend(meter.retain());
         self.reserved_bytes += missing;
@@ -239,9 +183,45 @@ impl BaseRows {
     }
 }
 
-impl Sink for BaseSink<'_> {
+fn read_params(reader: &ViewReader, consistency: Consistency, pointers: usize) -> ReadParams<'_> {
+    ReadParams {
+        speculative_retry: &reader.mapping.base.options.speculative_retry,
+        read_repair: reader.base_read_repair(),
+        // After a page that is exactly full, only another request shows that no row follows.
+        rows_hint: pointers as u64 + 1,
+        ..ReadParams::new(consistency)
+    }
+}
+
+/// Returns the read of exactly `rows`, which must be ascending and distinct.
+fn base_command(reader: &ViewReader, rows: Vec<RowKey>, now: i64) -> Result<ReadCommand> {
+    let table = reader.mapping.base.id;
+    let mut keys: Vec<PartitionKey> = rows.iter().map(|row| row.partition.clone()).collect();
+    keys.dedup();
+    if let [key] = keys.as_slice() {
+        let mut command = ReadCommand::new(table, Partitions::Single(key.clone()), now);
+        command.slices = rows.iter().map(|row| row_range(&row.position)).collect();
+        return Ok(command);
+    }
+    let coordinator = &reader.coordinator;
+    let state = coordinator.metadata.borrow_state();
+    let placement = coordinator.locator.placement(&state, reader.keyspace)?;
+    if !placement.is_local_only() {
+        // Adjacent keys with the same replicas share their requests.
+        keys.sort_by_cached_key(|key| {
+            let mut nodes = placement.replicas(key.token.0).natural.clone();
+            nodes.sort_unstable();
+            nodes
+        });
+    }
+    let mut command = ReadCommand::new(table, Partitions::Many(keys), now);
+    command.selection = RowSelection::Listed(Arc::new(RowList { rows, end: None }));
+    Ok(command)
+}
+
+impl Sink for BaseRows {
     fn partition(&mut self, key: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
-        let BaseRows { pointers, order, partition, .. } = &mut *self.rows;
+        let BaseRows { pointers, order, partition, .. } = self;
         let start = order.partition_point(|index| pointers[*index].0.base.partition < *key);
         let end = order.partition_point(|index| pointers[*index].0.base.partition <= *key);
         *partition = start..end;
@@ -253,7 +233,7 @@ impl Sink for BaseSink<'_> {
         match self.add_row(position, row) {
             Ok(flow) => flow,
             Err(error) => {
-                self.rows.failure = Some(error);
+                self.failure = Some(error);
                 Flow::Stop
             }
         }

@@ -11,7 +11,6 @@ mod sweep_reads;
 
 pub use pointer_read::{Pointer, ViewPosition};
 pub use pointers::{pointer_deletion, pointer_mutation};
-pub(crate) use read::ViewRead;
 pub use reader::ViewReadMetrics;
 pub use stale_partitions::StalePartitions;
 pub use sweep_reads::{PointerPage, StalePointers, SweepReader};

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use helenus_request::error::{Error, Result};
-use helenus_schema::ViewMapping;
 use helenus_storage::model::{PartitionKey, RowRef, Slice};
 use helenus_storage::read::RowKey;
 use helenus_storage::{Budget, Flow, ReadCommand, ReadStatus, Sink};
@@ -43,6 +42,17 @@ pub struct ViewPosition {
     pub position: Option<Slice>,
 }
 
+impl ViewPosition {
+    /// Returns the point at which a read continues after this position.
+    pub fn resume_point(&self) -> ResumePoint<'_> {
+        ResumePoint { key: &self.partition, position: self.position.as_ref(), rows_returned: 0 }
+    }
+
+    pub(super) fn is_end(&self) -> bool {
+        self.position.is_none()
+    }
+}
+
 /// The reason for which a batch has ended.
 pub(super) enum BatchEnd {
     /// More pointers may follow the last one.
@@ -53,83 +63,12 @@ pub(super) enum BatchEnd {
     Complete,
 }
 
-/// The read of one batch of pointers.
-pub(super) struct PointerRead {
+/// The sink of a read of pointers.
+pub(super) struct PointerBatch {
     reader: Arc<ViewReader>,
-    pub(super) read: Read,
-    batch: PointerBatch,
     yield_per_page: bool,
-}
-
-impl PointerRead {
-    /// Plans a read of up to `pointers_max` pointers after `from`. See [`ReadParams`] for the flags.
-    pub(super) fn new(
-        reader: &Arc<ViewReader>,
-        command: ReadCommand,
-        from: Option<&ViewPosition>,
-        pointers_max: usize,
-        yield_per_page: bool,
-        deferred: bool,
-    ) -> Result<PointerRead> {
-        let batch = PointerBatch {
-            pointers: Vec::new(),
-            pointers_max,
-            bytes: 0,
-            partition: None,
-            partition_pointers: 0,
-            partition_pointers_max: command.rows_per_partition_max,
-            failure: None,
-        };
-        let resume_point = from.map(|from| ResumePoint {
-            key: &from.partition,
-            position: from.position.as_ref(),
-            rows_returned: 0,
-        });
-        let params = read_params(reader, pointers_max, yield_per_page);
-        let params = ReadParams { resume_point, deferred, ..params };
-        let read = reader.read(command, params)?;
-        Ok(PointerRead { reader: Arc::clone(reader), read, batch, yield_per_page })
-    }
-
-    /// Like [`Read::try_read`].
-    pub(super) fn try_read(&mut self, budget: &mut Budget) -> Result<Poll<ReadStatus>> {
-        let reader = &*self.reader;
-        let params = read_params(reader, self.batch.pointers_max, self.yield_per_page);
-        let earlier = self.batch.pointers.len();
-        let mut sink = PointerSink { mapping: &reader.mapping, batch: &mut self.batch };
-        let status = reader.try_read(&mut self.read, params, earlier > 0, &mut sink, budget)?;
-        budget.spend((self.batch.pointers.len() - earlier) as u64 * BASE_KEY_WORK_UNITS);
-        if let Some(error) = self.batch.failure.take() {
-            return Err(error);
-        }
-        Ok(status)
-    }
-
-    /// Takes the pointers of a finished read, in read order.
-    pub(super) fn finish(&mut self) -> (Vec<Pointer>, BatchEnd) {
-        let end = match self.read.paused_at() {
-            Some((partition, position)) => BatchEnd::Paused(ViewPosition { partition, position }),
-            None if self.batch.is_full() => BatchEnd::Full,
-            None => BatchEnd::Complete,
-        };
-        (std::mem::take(&mut self.batch.pointers), end)
-    }
-}
-
-fn read_params(reader: &ViewReader, pointers_max: usize, yield_per_page: bool) -> ReadParams<'_> {
-    ReadParams {
-        consistency: reader.plain_consistency(),
-        speculative_retry: &reader.mapping.view.options.speculative_retry,
-        read_repair: reader.read_repair,
-        resume_point: None,
-        rows_hint: pointers_max as u64,
-        yield_per_page,
-        deferred: false,
-    }
-}
-
-struct PointerBatch {
-    pointers: Vec<Pointer>,
+    /// In read order.
+    pub(super) pointers: Vec<Pointer>,
     pointers_max: usize,
     bytes: usize,
     /// The current partition.
@@ -140,11 +79,70 @@ struct PointerBatch {
 }
 
 impl PointerBatch {
+    /// Plans a read of up to `pointers_max` pointers after `from`. See [`ReadParams`] for the flags.
+    pub(super) fn plan(
+        reader: &Arc<ViewReader>,
+        command: ReadCommand,
+        from: Option<&ViewPosition>,
+        pointers_max: usize,
+        yield_per_page: bool,
+        deferred: bool,
+    ) -> Result<(Read, PointerBatch)> {
+        let batch = PointerBatch {
+            reader: Arc::clone(reader),
+            yield_per_page,
+            pointers: Vec::new(),
+            pointers_max,
+            bytes: 0,
+            partition: None,
+            partition_pointers: 0,
+            partition_pointers_max: command.rows_per_partition_max,
+            failure: None,
+        };
+        let resume_point = from.map(ViewPosition::resume_point);
+        let params = ReadParams { resume_point, deferred, ..batch.read_params(reader) };
+        Ok((reader.read(command, params)?, batch))
+    }
+
+    fn read_params<'a>(&self, reader: &'a ViewReader) -> ReadParams<'a> {
+        ReadParams {
+            speculative_retry: &reader.mapping.view.options.speculative_retry,
+            read_repair: reader.read_repair,
+            rows_hint: self.pointers_max as u64,
+            yield_per_page: self.yield_per_page,
+            ..ReadParams::new(reader.plain_consistency())
+        }
+    }
+
+    /// Like [`Read::try_read`].
+    pub(super) fn try_read(
+        &mut self,
+        read: &mut Read,
+        budget: &mut Budget,
+    ) -> Result<Poll<ReadStatus>> {
+        let reader = Arc::clone(&self.reader);
+        let params = self.read_params(&reader);
+        let earlier = self.pointers.len();
+        let status = reader.try_read(read, params, earlier > 0, self, budget)?;
+        budget.spend((self.pointers.len() - earlier) as u64 * BASE_KEY_WORK_UNITS);
+        self.failure.take().map_or(Ok(status), Err)
+    }
+
+    /// Returns why the finished `read` has ended.
+    pub(super) fn end(&self, read: &Read) -> BatchEnd {
+        match read.paused_at() {
+            Some((partition, position)) => BatchEnd::Paused(ViewPosition { partition, position }),
+            None if self.is_full() => BatchEnd::Full,
+            None => BatchEnd::Complete,
+        }
+    }
+
     fn is_full(&self) -> bool {
         self.pointers.len() >= self.pointers_max || self.bytes >= BATCH_BYTES_MAX
     }
 
-    fn push(&mut self, mapping: &ViewMapping, position: &[u8], row: RowRef<'_>) -> Result<()> {
+    fn push(&mut self, position: &[u8], row: RowRef<'_>) -> Result<()> {
+        let mapping = &self.reader.mapping;
         let (Some(partition), Some(liveness)) = (&self.partition, row.liveness()) else {
             let view = &mapping.view;
             let message = format!("{}.{} holds a row that is no pointer", view.keyspace, view.name);
@@ -167,25 +165,20 @@ impl PointerBatch {
     }
 }
 
-struct PointerSink<'a> {
-    mapping: &'a ViewMapping,
-    batch: &'a mut PointerBatch,
-}
-
-impl Sink for PointerSink<'_> {
+impl Sink for PointerBatch {
     fn partition(&mut self, key: &PartitionKey, _: Option<RowRef<'_>>) -> Flow {
         // The key would otherwise keep its whole block in memory.
-        self.batch.partition = Some(key.as_ref().to_key());
-        self.batch.partition_pointers = 0;
+        self.partition = Some(key.as_ref().to_key());
+        self.partition_pointers = 0;
         Flow::Continue
     }
 
     fn row(&mut self, position: &[u8], row: RowRef<'_>) -> Flow {
-        if let Err(error) = self.batch.push(self.mapping, position, row) {
-            self.batch.failure = Some(error);
+        if let Err(error) = self.push(position, row) {
+            self.failure = Some(error);
             return Flow::Stop;
         }
-        if self.batch.is_full() { Flow::Stop } else { Flow::Continue }
+        if self.is_full() { Flow::Stop } else { Flow::Continue }
     }
 
     fn end_partition(&mut self) -> Flow {

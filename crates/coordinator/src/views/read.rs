@@ -1,8 +1,8 @@
 //! Reads a materialized view: pages through its pointers and emits the base rows that match them.
 //!
 //! ```text
-//! PointerRead    a batch of pointers, in the view's order          pointer_read.rs
-//! BaseRead       their base rows, one request per replica set      base_read.rs
+//! PointerBatch   a batch of pointers, in the view's order          pointer_read.rs
+//! BaseRows       their base rows, one request per replica set      base_read.rs
 //! ViewRead       emits the matching rows, and starts over          read.rs
 //! ```
 //!
@@ -15,25 +15,20 @@ use std::task::Poll;
 use std::time::Duration;
 
 use helenus_platform::memory::MemoryPermit;
-use helenus_platform::runtime::{BoxFuture, block_in_place};
+use helenus_platform::runtime::block_in_place;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{
-    ColumnSet, KeyspaceId, LARGE_ROW_BYTES, LogPosition, PartitionKey, RowRef, Slice, TableId,
-};
-use helenus_storage::replica::ScanCounts;
+use helenus_storage::model::{KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, TableId, Token};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
 use super::aliases::KeyAliases;
-use super::base_read::{BaseRead, BaseReadOptions, BaseRows, ResolvedPointer, with_key_column};
-use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerRead, ViewPosition};
+use super::base_read::{BaseRows, ResolvedPointer};
+use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
-use crate::read::{Read, ReadParams, SerialReader, is_finished};
+use crate::read::{AsyncRead, Caller, Read, ReadParams, ReadProgress, SerialReader, is_finished};
 use crate::requests::Coordinator;
 
-/// The size of the buffered base rows, which one row may exceed.
-const BUFFER_BYTES_MAX: usize = 2 << 20;
 /// The size of the base rows to fetch at once. Clients' pages also end at a size, and the rows
 /// beyond it are wasted.
 const FETCH_BYTES_TARGET: usize = 512 << 10;
@@ -42,13 +37,11 @@ const FIRST_FETCH_POINTERS: usize = 128;
 /// A partition is reported to the sweep once a read has met this many stale pointers in it.
 const STALE_POINTERS_TO_REPORT: u64 = 64;
 
-/// A read of a materialized view in progress. Its methods mirror those of [`Read`].
-pub(crate) struct ViewRead {
+/// A read of a materialized view in progress.
+struct ViewRead {
     reader: Arc<ViewReader>,
     aliases: KeyAliases,
-    stage: Stage,
-    /// The columns to fetch from the base table.
-    columns: ColumnSet,
+    command: ReadCommand,
     /// The pointers whose rows are next to be emitted.
     resolved: VecDeque<ResolvedPointer>,
     /// Covers the rows in `resolved`.
@@ -67,22 +60,8 @@ pub(crate) struct ViewRead {
     consumed: Option<ViewPosition>,
     partition: PartitionCounts,
     has_advanced: bool,
-    should_pause: bool,
     is_paused: bool,
     yield_per_page: bool,
-    /// See [`ReadParams::deferred`].
-    deferred: bool,
-    tombstones: u64,
-    scanned: ScanCounts,
-    newest_position: LogPosition,
-}
-
-enum Stage {
-    /// Waiting for the view's build, until this time on the monotonic clock.
-    Unbuilt(Duration),
-    Pointers(PointerRead),
-    BaseRows(BaseRead),
-    Emitting,
 }
 
 /// The state of the partition of [`ViewRead::consumed`].
@@ -119,11 +98,11 @@ impl Coordinator {
         let mapping = state.schema.view_mapping(command.table).ok_or_else(view_dropped)?;
         let now = self.clock.monotonic();
         let timeout = context.timeout_or(self.read_timeout(&command));
-        let mut stage = Stage::Emitting;
+        let mut wait_until = None;
         if !state.view_build(command.table).is_built() {
             // A small table is scanned in milliseconds.
             let wait = timeout.min(context.driver_timeout.unwrap_or(timeout)) / 2;
-            stage = Stage::Unbuilt(context.deadline.min(now + wait));
+            wait_until = Some(context.deadline.min(now + wait));
         }
         // An aggregate has the full timeout for each of its reads.
         let deadline = if params.yield_per_page { Duration::MAX } else { now + timeout };
@@ -138,8 +117,12 @@ impl Coordinator {
             is_sweep: false,
         };
         let aliases = KeyAliases::translate(mapping, &mut command.partitions)?;
-        let read = Box::new(ViewRead::new(reader, aliases, stage, &command, &params));
-        Ok(Read::view(keyspace, params.consistency, command, read))
+        let view = Box::new(ViewRead::new(reader, aliases, &command, &params));
+        let mut caller = Caller::default();
+        caller.progress.token = view.token();
+        caller.progress.deferred = params.deferred;
+        let read = AsyncRead::new(caller, move |caller| view.run(caller, wait_until));
+        Ok(Read::from_async(keyspace, params.consistency, command, read))
     }
 
     /// Checks that a materialized view has all of its pointers.
@@ -168,7 +151,6 @@ impl ViewRead {
     fn new(
         reader: ViewReader,
         aliases: KeyAliases,
-        stage: Stage,
         command: &ReadCommand,
         params: &ReadParams<'_>,
     ) -> ViewRead {
@@ -178,10 +160,9 @@ impl ViewRead {
             position: from.position.filter(|_| rows < command.rows_per_partition_max).cloned(),
         });
         ViewRead {
-            columns: with_key_column(&reader, &command.columns),
             reader: Arc::new(reader),
             aliases,
-            stage,
+            command: command.clone(),
             resolved: VecDeque::new(),
             memory: Vec::new(),
             unresolved: VecDeque::new(),
@@ -192,130 +173,121 @@ impl ViewRead {
             consumed,
             partition: PartitionCounts { rows, ..PartitionCounts::default() },
             has_advanced: false,
-            should_pause: false,
             is_paused: false,
             yield_per_page: params.yield_per_page,
-            deferred: params.deferred,
-            tombstones: 0,
-            scanned: ScanCounts::default(),
-            newest_position: LogPosition::START,
         }
     }
 
-    #[inline(never)]
-    pub(crate) fn try_read(
-        &mut self,
-        command: &ReadCommand,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        let status = self.advance(command, sink, budget);
-        self.deferred = false;
-        let status = status?;
-        if is_finished(&status) {
-            self.check_built()?;
+    /// Runs the read. If the view is being built, it waits for that up to `wait_until`, on the
+    /// monotonic clock.
+    async fn run(
+        mut self: Box<Self>,
+        mut caller: Caller,
+        wait_until: Option<Duration>,
+    ) -> Result<ReadStatus> {
+        if let Some(until) = wait_until {
+            wait_until_built(&self.reader, &mut caller, until).await;
+        }
+        let status = loop {
+            let should_pause = caller.progress.should_pause;
+            let emit = caller.with_sink(move |sink, budget| {
+                let status = self.emit(sink, budget, should_pause);
+                (self, status)
+            });
+            let status;
+            (self, status) = emit.await;
+            caller.progress.token = self.token();
+            caller.progress.has_continued = self.has_advanced;
+            match status? {
+                Some(ReadStatus::Yield) => {
+                    caller.progress.is_local = true;
+                    caller.yield_turn().await;
+                }
+                Some(status) => break status,
+                None if self.unresolved.is_empty() => {
+                    if let ReadStatus::TombstoneLimit = self.read_pointers(&mut caller).await? {
+                        break ReadStatus::TombstoneLimit;
+                    }
+                }
+                None => self.read_base_rows(&mut caller).await?,
+            }
+        };
+        self.check_built()?;
+        if let Some(ViewPosition { partition, position }) = self.consumed.filter(|_| self.is_paused)
+        {
+            caller.progress.paused_at =
+                Some((self.aliases.client_key(&partition).clone(), position));
         }
         Ok(status)
     }
 
-    fn advance(
-        &mut self,
-        command: &ReadCommand,
-        sink: &mut dyn Sink,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        loop {
-            match &mut self.stage {
-                Stage::Unbuilt(until) => {
-                    let has_time = self.reader.coordinator.clock.monotonic() < *until;
-                    if has_time && is_building(&self.reader) {
-                        return Ok(Poll::Pending);
-                    }
-                }
-                Stage::Pointers(pointers) => {
-                    if self.should_pause {
-                        pointers.read.pause();
-                    }
-                    let status = pointers.try_read(budget)?;
-                    if !matches!(status, Poll::Ready(ReadStatus::Done | ReadStatus::Stopped)) {
-                        return Ok(status);
-                    }
-                    let tombstones = pointers.read.tombstones();
-                    let (batch, end) = pointers.finish();
-                    self.unresolved = batch.into();
-                    self.batch_end = end;
-                    // The thresholds apply to each listed partition separately.
-                    self.tombstones = match command.partitions {
-                        Partitions::Many(_) => self.tombstones.max(tombstones),
-                        _ => self.tombstones + tombstones,
-                    };
-                }
-                Stage::BaseRows(base) => {
-                    let status = base.try_read(budget)?;
-                    if !is_finished(&status) {
-                        return Ok(status);
-                    }
-                    let rows = std::mem::take(&mut base.rows);
-                    self.add_base_rows(rows);
-                }
-                Stage::Emitting => {
-                    if let Some(status) = self.emit(command, sink, budget)? {
-                        return Ok(Poll::Ready(status));
-                    }
-                    self.stage = self.start_next_read(command)?;
-                    continue;
-                }
-            }
-            if let Some(read) = self.active_read() {
-                let tombstones = read.scanned().tombstones;
-                let position = read.newest_position();
-                self.scanned.tombstones += tombstones;
-                self.newest_position = self.newest_position.max(position);
-            }
-            self.stage = Stage::Emitting;
-        }
-    }
-
-    fn start_next_read(&mut self, command: &ReadCommand) -> Result<Stage> {
-        if self.unresolved.is_empty() {
-            self.check_built()?;
-            return self.read_pointers(command).map(Stage::Pointers);
-        }
-        // As on a table, a range read at a serial level is an ordinary quorum read.
-        let consistency = match command.partitions {
-            Partitions::Range { .. } => self.reader.plain_consistency(),
-            _ => self.reader.consistency,
-        };
-        let options = BaseReadOptions {
-            consistency,
-            columns: &self.columns,
-            now: command.now,
-            bypass_cache: command.bypass_cache,
-            bytes_max: BUFFER_BYTES_MAX,
-            deferred: self.deferred,
-        };
-        let count = self.unresolved.len().min(self.fetch_pointers);
-        BaseRead::new(&self.reader, self.unresolved.drain(..count), &options).map(Stage::BaseRows)
-    }
-
-    fn read_pointers(&mut self, command: &ReadCommand) -> Result<PointerRead> {
-        let mut command = command.clone();
+    /// Reads the next batch of pointers. Returns the status with which that read has ended.
+    async fn read_pointers(&mut self, caller: &mut Caller) -> Result<ReadStatus> {
+        self.check_built()?;
+        let mut command = self.command.clone();
         command.selection = RowSelection::All;
         command.distinct = false;
         command.rows_per_partition_max = self.partition_pointers;
-        if !matches!(command.partitions, Partitions::Many(_)) {
-            command.tombstones_max = command.tombstones_max.saturating_sub(self.tombstones);
+        // The thresholds apply to each listed partition separately.
+        let is_listed = matches!(command.partitions, Partitions::Many(_));
+        let ReadProgress { tombstones, deferred, .. } = caller.progress;
+        if !is_listed {
+            command.tombstones_max = command.tombstones_max.saturating_sub(tombstones);
         }
         let count = self.batch_pointers;
         // If this batch does not suffice, stale pointers or a filter may be discarding most rows.
         self.batch_pointers = (2 * count).min(BATCH_POINTERS_MAX);
         let from = self.consumed.as_ref();
-        PointerRead::new(&self.reader, command, from, count, self.yield_per_page, self.deferred)
+        let (mut read, mut batch) =
+            PointerBatch::plan(&self.reader, command, from, count, self.yield_per_page, deferred)?;
+        loop {
+            if caller.progress.should_pause {
+                read.pause();
+            }
+            let status = batch.try_read(&mut read, &mut caller.budget);
+            caller.progress.has_continued |= read.has_continued();
+            match status? {
+                Poll::Ready(ReadStatus::Done | ReadStatus::Stopped) => break,
+                Poll::Ready(ReadStatus::TombstoneLimit) => return Ok(ReadStatus::TombstoneLimit),
+                status => caller.wait_for_read(&self.reader.coordinator, &mut read, status).await,
+            }
+        }
+
+        self.batch_end = batch.end(&read);
+        self.unresolved = batch.pointers.into();
+        let progress = &mut caller.progress;
+        if is_listed {
+            progress.tombstones = progress.tombstones.max(read.tombstones());
+        } else {
+            progress.tombstones += read.tombstones();
+        }
+        progress.scanned.tombstones += read.scanned().tombstones;
+        progress.observe(read.newest_position());
+        Ok(ReadStatus::Done)
+    }
+
+    /// Reads the base rows of the next unresolved pointers.
+    async fn read_base_rows(&mut self, caller: &mut Caller) -> Result<()> {
+        let count = self.unresolved.len().min(self.fetch_pointers);
+        let pointers = self.unresolved.drain(..count);
+        let (mut read, mut rows) =
+            BaseRows::plan(&self.reader, pointers, &self.command, caller.progress.deferred)?;
+        loop {
+            let status = rows.try_read(&mut read, &mut caller.budget)?;
+            if is_finished(&status) {
+                break;
+            }
+            caller.wait_for_read(&self.reader.coordinator, &mut read, status).await;
+        }
+        self.add_base_rows(rows, &mut caller.progress);
+        caller.progress.scanned.tombstones += read.scanned().tombstones;
+        caller.progress.observe(read.newest_position());
+        Ok(())
     }
 
     /// Queues the result of a base read for emitting. If it has overflowed, the pointers are
     /// resolved again in smaller groups. A single pointer cannot overflow.
-    fn add_base_rows(&mut self, rows: BaseRows) {
+    fn add_base_rows(&mut self, rows: BaseRows, progress: &mut ReadProgress) {
         let count = rows.pointers.len();
         let rows_in_target = (FETCH_BYTES_TARGET * rows.matches).checked_div(rows.bytes);
         let pointers_max = (2 * self.fetch_pointers).min(BATCH_POINTERS_MAX);
@@ -334,7 +306,8 @@ impl ViewRead {
             let base = format!("{}.{}", mapping.base.keyspace, mapping.base.name);
             format!("Fetched the rows of {count} view pointers from {base}; {stale} were stale")
         });
-        self.scanned.rows += count as u64;
+        // Each resolved pointer counts as a row.
+        progress.scanned.rows += count as u64;
         self.resolved = rows.pointers.into();
         self.memory = rows.memory;
     }
@@ -342,13 +315,13 @@ impl ViewRead {
     /// Emits the resolved rows. Returns `None` if another read must follow.
     fn emit(
         &mut self,
-        command: &ReadCommand,
         sink: &mut dyn Sink,
         budget: &mut Budget,
+        should_pause: bool,
     ) -> Result<Option<ReadStatus>> {
         while let Some((pointer, row)) = self.resolved.pop_front() {
             budget.spend_row(row.as_ref().map_or(0, Vec::len));
-            if self.consume(command, pointer, row.as_deref(), sink)? == Flow::Stop {
+            if self.consume(pointer, row.as_deref(), sink)? == Flow::Stop {
                 return Ok(Some(ReadStatus::Stopped));
             }
             if budget.is_exhausted() && !self.resolved.is_empty() {
@@ -372,11 +345,11 @@ impl ViewRead {
                 }
             }
             let is_partition_complete = self.consumed.as_ref().is_some_and(ViewPosition::is_end);
-            if is_partition_complete && matches!(command.partitions, Partitions::Single(_)) {
+            if is_partition_complete && matches!(self.command.partitions, Partitions::Single(_)) {
                 return Ok(Some(ReadStatus::Done));
             }
         }
-        if self.should_pause && self.has_advanced {
+        if should_pause && self.has_advanced {
             self.is_paused = true;
             return Ok(Some(ReadStatus::Stopped));
         }
@@ -386,7 +359,6 @@ impl ViewRead {
     /// Emits the row of the next pointer, unless it is stale. Returns whether the sink has stopped.
     fn consume(
         &mut self,
-        command: &ReadCommand,
         pointer: Pointer,
         row: Option<&[u8]>,
         sink: &mut dyn Sink,
@@ -398,11 +370,11 @@ impl ViewRead {
         }
         let mut flow = Flow::Continue;
         if let Some(row) = row {
-            flow = self.emit_row(command, &partition, &position, row, sink)?;
+            flow = self.emit_row(&partition, &position, row, sink)?;
         } else {
             self.partition.stale_pointers += 1;
             if self.partition.stale_pointers == STALE_POINTERS_TO_REPORT {
-                self.reader.coordinator.stale_partitions.insert(command.table, &partition);
+                self.reader.coordinator.stale_partitions.insert(self.command.table, &partition);
             }
         }
         if flow == Flow::NextPartition {
@@ -420,7 +392,6 @@ impl ViewRead {
 
     fn emit_row(
         &mut self,
-        command: &ReadCommand,
         partition: &PartitionKey,
         position: &[u8],
         row: &[u8],
@@ -429,7 +400,7 @@ impl ViewRead {
         if !self.partition.is_open {
             self.partition.is_open = true;
             match sink.partition(self.aliases.client_key(partition), None) {
-                Flow::Continue if command.distinct => return Ok(Flow::NextPartition),
+                Flow::Continue if self.command.distinct => return Ok(Flow::NextPartition),
                 Flow::Continue => {}
                 flow => return Ok(flow),
             }
@@ -442,7 +413,7 @@ impl ViewRead {
             sink.row(position, row)
         };
         self.partition.rows = self.partition.rows.saturating_add(1);
-        if flow == Flow::Continue && self.partition.rows >= command.rows_per_partition_max {
+        if flow == Flow::Continue && self.partition.rows >= self.command.rows_per_partition_max {
             return Ok(Flow::NextPartition);
         }
         Ok(flow)
@@ -489,79 +460,19 @@ impl ViewRead {
         self.reader.coordinator.check_view_built(self.reader.mapping.view.id)
     }
 
-    /// Returns the read of pointers or base rows that is in progress.
-    pub(crate) fn active_read(&mut self) -> Option<&mut Read> {
-        match &mut self.stage {
-            Stage::Pointers(pointers) => Some(&mut pointers.read),
-            Stage::BaseRows(base) => Some(&mut base.read),
-            Stage::Unbuilt(_) | Stage::Emitting => None,
-        }
-    }
-
-    /// The future is boxed because it contains that of another [`Read`].
-    pub(crate) fn readable(&mut self) -> BoxFuture<'_, ()> {
-        Box::pin(self.wait())
-    }
-
-    async fn wait(&mut self) {
-        if let Stage::Unbuilt(until) = self.stage {
-            let reader = &*self.reader;
-            let Coordinator { metadata, runtime, clock, .. } = &*reader.coordinator;
-            let built = metadata.signal().wait_until(|| !is_building(reader));
-            runtime.timeout(until.saturating_sub(clock.monotonic()), built).await;
-        } else if let Some(read) = self.active_read() {
-            read.readable().await;
-        }
-    }
-
-    pub(crate) fn tombstones(&self) -> u64 {
-        self.tombstones
-    }
-
-    /// Counts each resolved pointer as a row, and the tombstones of both tables.
-    pub(crate) fn scanned(&self) -> ScanCounts {
-        self.scanned
-    }
-
-    pub(crate) fn pause(&mut self) {
-        self.should_pause = true;
-    }
-
-    pub(crate) fn paused_at(&self) -> Option<(PartitionKey, Option<Slice>)> {
-        let consumed = self.consumed.as_ref().filter(|_| self.is_paused)?;
-        Some((self.aliases.client_key(&consumed.partition).clone(), consumed.position.clone()))
-    }
-
-    pub(crate) fn is_local(&self) -> bool {
-        match &self.stage {
-            Stage::Pointers(pointers) => pointers.read.is_local(),
-            Stage::BaseRows(base) => base.read.is_local(),
-            Stage::Unbuilt(_) => false,
-            Stage::Emitting => true,
-        }
-    }
-
-    pub(crate) fn has_continued(&self) -> bool {
-        let is_continued = |pointers: &PointerRead| pointers.read.has_continued();
-        self.has_advanced || matches!(&self.stage, Stage::Pointers(read) if is_continued(read))
-    }
-
-    pub(crate) fn begin_page(&mut self) {
-        self.tombstones = 0;
-    }
-
-    pub(crate) fn newest_position(&self) -> LogPosition {
-        self.newest_position
-    }
-
-    pub(crate) fn partition(&self) -> Option<&PartitionKey> {
-        self.consumed.as_ref().map(|consumed| &consumed.partition)
+    fn token(&self) -> Option<Token> {
+        self.consumed.as_ref().map(|consumed| consumed.partition.token)
     }
 }
 
-impl ViewPosition {
-    fn is_end(&self) -> bool {
-        self.position.is_none()
+async fn wait_until_built(reader: &ViewReader, caller: &mut Caller, until: Duration) {
+    let Coordinator { metadata, runtime, clock, .. } = &*reader.coordinator;
+    while clock.monotonic() < until && is_building(reader) {
+        let event = async {
+            let built = metadata.signal().wait_until(|| !is_building(reader));
+            runtime.timeout(until.saturating_sub(clock.monotonic()), built).await;
+        };
+        caller.wait(event).await;
     }
 }
 

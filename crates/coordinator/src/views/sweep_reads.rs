@@ -3,19 +3,17 @@
 
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, RowRef};
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
+use helenus_storage::{Partitions, ReadCommand, ReadStatus};
 
-use super::base_read::{BaseRead, BaseReadOptions, with_key_column};
-use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerRead, ViewPosition};
+use super::base_read::BaseRows;
+use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
-use crate::read::{Read, ReadTask};
 use crate::requests::Coordinator;
 
 /// A page of a view's pointers.
@@ -67,18 +65,25 @@ impl SweepReader<'_> {
         partitions: Partitions,
         from: Option<&ViewPosition>,
     ) -> Result<PointerPage> {
-        let SweepReader { context, mapping, .. } = self;
+        let SweepReader { coordinator, context, mapping, .. } = self;
         let reader = self.view_reader()?;
         let now = context.timestamp_micros.div_euclid(1_000_000);
         let command = ReadCommand::new(mapping.view.id, partitions, now);
-        let timeout = self.coordinator.read_timeout(&command);
-        let read = PointerRead::new(&reader, command, from, BATCH_POINTERS_MAX, false, false)?;
-        let pause_at = self.coordinator.clock.monotonic() + timeout / 2;
-        let task = Box::new(PointerTask { read, pause_at });
+        let timeout = coordinator.read_timeout(&command);
+        let (read, batch) =
+            PointerBatch::plan(&reader, command, from, BATCH_POINTERS_MAX, false, false)?;
+        let pause_at = coordinator.clock.monotonic() + timeout / 2;
         let status = Poll::Ready(ReadStatus::Yield);
-        let mut task = self.coordinator.complete_read(context, task, status, &mut ()).await?;
+        let read = read.run(coordinator, context, status, batch, move |read, batch, turn| {
+            if turn.coordinator.clock.monotonic() >= pause_at {
+                read.pause();
+            }
+            batch.try_read(read, turn.budget)
+        });
+        let (read, batch) = read.await?;
 
-        let (pointers, end) = task.read.finish();
+        let end = batch.end(&read);
+        let pointers = batch.pointers;
         let next = match end {
             BatchEnd::Full => pointers.last().map(|last| ViewPosition {
                 partition: last.partition.clone(),
@@ -104,30 +109,24 @@ impl SweepReader<'_> {
         pointers: Vec<Pointer>,
         now: i64,
     ) -> Result<StalePointers> {
-        let SweepReader { context, consistency, .. } = self;
+        let SweepReader { coordinator, context, mapping, .. } = self;
         let mut stale = StalePointers::default();
         if pointers.is_empty() {
             return Ok(stale);
         }
         let reader = self.view_reader()?;
-        let columns = &with_key_column(&reader, &ColumnSet::new([]));
-        // A matching row holds only a value that is also in its pointer's key.
-        let bytes_max = usize::MAX;
-        let options = BaseReadOptions {
-            consistency,
-            columns,
-            now,
-            bypass_cache: false,
-            bytes_max,
-            deferred: false,
-        };
-        let task = Box::new(BaseRead::new(&reader, pointers.into_iter(), &options)?);
+        let mut command = ReadCommand::new(mapping.view.id, Partitions::Many(Vec::new()), now);
+        command.columns = ColumnSet::new([]);
+        let (read, rows) = BaseRows::plan(&reader, pointers.into_iter(), &command, false)?;
         let status = Poll::Ready(ReadStatus::Yield);
-        let task = self.coordinator.complete_read(context, task, status, &mut ()).await?;
+        let read = read.run(coordinator, context, status, rows, |read, rows, turn| {
+            rows.try_read(read, turn.budget)
+        });
+        let (read, rows) = read.await?;
         // A crash must not undo a write because of which a pointer is deleted.
-        self.coordinator.replica.wait_until_durable(task.read.newest_position()).await?;
+        coordinator.replica.wait_until_durable(read.newest_position()).await?;
 
-        for (pointer, row) in task.rows.pointers {
+        for (pointer, row) in rows.pointers {
             match row {
                 Some(row) => stale.others_may_expire |= may_expire(&row),
                 None => stale.pointers.push(pointer),
@@ -153,46 +152,5 @@ impl SweepReader<'_> {
             serial_reader: None,
             is_sweep: true,
         }))
-    }
-}
-
-struct PointerTask {
-    read: PointerRead,
-    /// When to end the page even if it is not full, on the monotonic clock.
-    pause_at: Duration,
-}
-
-impl ReadTask<()> for Box<PointerTask> {
-    fn read(&mut self) -> Option<&mut Read> {
-        Some(&mut self.read.read)
-    }
-
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        _: &RequestContext,
-        (): &mut (),
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        if coordinator.clock.monotonic() >= self.pause_at {
-            self.read.read.pause();
-        }
-        self.read.try_read(budget)
-    }
-}
-
-impl ReadTask<()> for Box<BaseRead> {
-    fn read(&mut self) -> Option<&mut Read> {
-        Some(&mut self.read)
-    }
-
-    fn advance(
-        &mut self,
-        _: &Arc<Coordinator>,
-        _: &RequestContext,
-        (): &mut (),
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        self.try_read(budget)
     }
 }

@@ -60,7 +60,7 @@ impl InternalPages {
             rows: rows_read.max(scanned.rows),
             tombstones: scanned.tombstones,
             max_page_tombstones: self.max_page_tombstones,
-            token: read.partition().map(|key| key.token),
+            token: read.token(),
         }
     }
 }

@@ -8,11 +8,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency;
-use helenus_coordinator::Coordinator;
-use helenus_coordinator::read::{Read, ReadParams, ReadTask, ResumePoint};
+use helenus_coordinator::read::{ReadParams, ResumePoint, Turn};
 use helenus_encoding as encoding;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
-use helenus_platform::clock::Clock;
 use helenus_platform::codec::Reader;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::meter::{Meter, WorkClass};
@@ -23,7 +21,7 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::decode_filter;
 use helenus_storage::model::{KeyspaceId, LogPosition};
 use helenus_storage::replica::ReplicaCommand;
-use helenus_storage::{Budget, ReadCommand, ReadStatus, RowSelection};
+use helenus_storage::{ReadCommand, ReadStatus, RowSelection};
 use helenus_telemetry::{Counter, Registry};
 
 use crate::masks::ColumnMasks;
@@ -150,20 +148,42 @@ impl AggregateStep {
         aggregator.rows_max = self.rows_max;
         aggregator.bytes_max = STEP_BYTES;
         aggregator.groups_remaining = self.groups_max;
-        let pages = InternalPages::default();
-        let memory = services.memory.empty_permit();
-        let task = Box::new(StepTask {
-            step: self,
-            read,
-            aggregator,
-            pages,
-            clock: Arc::clone(&services.clock),
-            pause_at: None,
-            memory,
-        });
+        // The permit covers the groups.
+        let sink = (aggregator, InternalPages::default(), services.memory.empty_permit());
+        let weight = self.query.plan.row_weight + self.query.filter_cost.weight();
+        let mut pause_at = None;
         let status = Poll::Ready(ReadStatus::Yield);
-        let task = coordinator.complete_read(context, task, status, &mut ()).await?;
-        let StepTask { read, aggregator, pages, memory, .. } = *task;
+        let read = read.run(coordinator, context, status, sink, move |read, sink, turn| {
+            let Turn { coordinator, context, budget } = turn;
+            let (aggregator, pages, memory) = sink;
+            aggregator.meter = context.meter();
+            let mut status =
+                budget.with_weight(weight, |budget| read.try_read(coordinator, aggregator, budget));
+            if status.is_err() && coordinator.fail_over(context, read, self.read_params())? {
+                status = budget
+                    .with_weight(weight, |budget| read.try_read(coordinator, aggregator, budget));
+            }
+            aggregator.meter = Meter::default();
+            let group_bytes = aggregator.groups.bytes();
+            if group_bytes > UNRESERVED_BYTES && !memory.try_grow(group_bytes) {
+                // The coordinator merges the partial groups, and fails the query if they do not fit.
+                memory.force_grow(group_bytes);
+                aggregator.rows_max = 0;
+            }
+            let status = aggregator.failure.take().map_or(status, Err)?;
+            if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
+                return Err(coordinator.too_many_tombstones(self.consistency));
+            }
+            pages.update(read, aggregator.rows_read, self.page_rows);
+            if aggregator.key.is_some() {
+                let now = coordinator.clock.monotonic();
+                if now >= *pause_at.get_or_insert(now + STEP_DURATION) {
+                    aggregator.rows_max = 0;
+                }
+            }
+            Ok(status)
+        });
+        let (read, (aggregator, pages, memory)) = read.await?;
         let stats = pages.stats(&read, aggregator.rows_read);
         services.aggregate_metrics.steps.increment();
         services.aggregate_metrics.rows.add(stats.rows);
@@ -295,61 +315,6 @@ pub fn validate_partial_aggregate(statement: &Prepared, payload: &[u8]) -> Resul
 
 fn not_an_aggregate() -> Error {
     Error::server("the statement is not an aggregate query")
-}
-
-/// A running step, which moves between worker threads.
-struct StepTask {
-    step: AggregateStep,
-    read: Read,
-    aggregator: Aggregator,
-    pages: InternalPages,
-    clock: Arc<dyn Clock>,
-    pause_at: Option<Duration>,
-    /// Covers the groups.
-    memory: MemoryPermit,
-}
-
-impl ReadTask<()> for Box<StepTask> {
-    fn read(&mut self) -> Option<&mut Read> {
-        Some(&mut self.read)
-    }
-
-    fn advance(
-        &mut self,
-        coordinator: &Arc<Coordinator>,
-        context: &RequestContext,
-        (): &mut (),
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        let StepTask { step, read, aggregator, pages, clock, pause_at, memory } = &mut **self;
-        let weight = step.query.plan.row_weight + step.query.filter_cost.weight();
-        aggregator.meter = context.meter();
-        let mut status =
-            budget.with_weight(weight, |budget| read.try_read(coordinator, aggregator, budget));
-        if status.is_err() && coordinator.fail_over(context, read, step.read_params())? {
-            status =
-                budget.with_weight(weight, |budget| read.try_read(coordinator, aggregator, budget));
-        }
-        aggregator.meter = Meter::default();
-        let group_bytes = aggregator.groups.bytes();
-        if group_bytes > UNRESERVED_BYTES && !memory.try_grow(group_bytes) {
-            // The coordinator merges the partial groups, and fails the query if they do not fit.
-            memory.force_grow(group_bytes);
-            aggregator.rows_max = 0;
-        }
-        let status = aggregator.failure.take().map_or(status, Err)?;
-        if let Poll::Ready(ReadStatus::TombstoneLimit) = status {
-            return Err(coordinator.too_many_tombstones(step.consistency));
-        }
-        pages.update(read, aggregator.rows_read, step.page_rows);
-        if aggregator.key.is_some() {
-            let now = clock.monotonic();
-            if now >= *pause_at.get_or_insert(now + STEP_DURATION) {
-                aggregator.rows_max = 0;
-            }
-        }
-        Ok(status)
-    }
 }
 
 /// Registers the handler for [`AggregateRequest`].
