@@ -654,6 +654,12 @@ pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
     if text == "99p" {
         return SpeculativeRetryPolicy::Percentile(99.0);
     }
+    if text.eq_ignore_ascii_case("always") {
+        return SpeculativeRetryPolicy::Always;
+    }
+    if is_speculation_disabled(text) {
+        return SpeculativeRetryPolicy::Never;
+    }
     let number = |text: &str, suffix| text.strip_suffix(suffix)?.trim().parse::<f64>().ok();
     let lower = if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
         Cow::Owned(text.to_ascii_lowercase())
@@ -669,12 +675,6 @@ pub(super) fn parse_speculation(text: &str) -> SpeculativeRetryPolicy {
         let right = right.trim();
         Some((percent(left).or_else(|| percent(right))?, delay(left).or_else(|| delay(right))?))
     };
-    if lower == "always" {
-        return SpeculativeRetryPolicy::Always;
-    }
-    if is_speculation_disabled(text) {
-        return SpeculativeRetryPolicy::Never;
-    }
     if let Some((percent, delay)) = parse_pair("min") {
         return SpeculativeRetryPolicy::Min(percent, delay);
     }
