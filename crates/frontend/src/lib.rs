@@ -1,4 +1,4 @@
-//! What a node does for its CQL clients, between the native protocol and the query engine.
+//! The handling of CQL requests on a node, between the native protocol and the query engine.
 //!
 //! [`serve`] starts the listener of `helenus-transport`, which authenticates clients with [`login`]
 //! and passes their requests to [`handler::RequestHandler`]. The handler rejects a statement if the

@@ -1,4 +1,4 @@
-//! What every layer knows of a request: its context, its client's identity, and its errors.
+//! The context, client identity and errors of a request, which every layer shares.
 //!
 //! The constants are the versions that a node reports to its clients.
 

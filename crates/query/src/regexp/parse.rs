@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::class::{CaseFolding, CharClass, is_ascii_space, is_line_terminator, is_vertical_space};
-use super::property::{Property, TABLES_MAX, Tables};
+use super::property::{Property, TABLES_MAX, Tables, names_block};
 
 /// Maximum nesting of groups and of classes. Bounds the recursion of every later step.
 const NESTING_MAX: usize = 32;
@@ -453,6 +453,9 @@ impl<'a> Parser<'a> {
     }
 
     fn named_class(&mut self, name: &str) -> Result<CharClass> {
+        if names_block(name) {
+            return Err(format!("unsupported Unicode block {{{name:.40}}}; use a script or a range"));
+        }
         let ignores_case = self.flags.has(Flags::IGNORE_CASE);
         let is_unicode = self.flags.has(Flags::UNICODE_CLASSES);
         let class = Property::named(name, ignores_case, is_unicode)
@@ -516,7 +519,7 @@ impl<'a> Parser<'a> {
         while (unions.is_empty() && members.is_empty()) || !self.eat("]") {
             if self.eat("[") {
                 members.push(self.nested(Self::bracketed_class)?);
-            } else if !self.eat("&&") {
+            } else if !self.eat_intersection() {
                 members.push(self.class_member()?);
             } else if !members.is_empty() {
                 unions.push(CharClass::Union(std::mem::take(&mut members)));
@@ -527,6 +530,19 @@ impl<'a> Parser<'a> {
             unions.push(CharClass::Union(members));
         }
         Ok(CharClass::Intersection(unions).negated_if(is_negated))
+    }
+
+    /// Consumes `&&`. With the flag `x`, white space and comments may separate its two characters.
+    fn eat_intersection(&mut self) -> bool {
+        let start = self.rest;
+        if self.eat("&") {
+            self.skip_comments();
+            if self.eat("&") {
+                return true;
+            }
+        }
+        self.rest = start;
+        false
     }
 
     /// Parses a character, a range or an escape in a class.

@@ -77,6 +77,14 @@ impl Tables {
     }
 }
 
+/// Returns whether Java would look `name` up as a Unicode block. No dependency has their table.
+pub(super) fn names_block(name: &str) -> bool {
+    match name.split_once('=') {
+        Some((key, _)) => key.eq_ignore_ascii_case("blk") || key.eq_ignore_ascii_case("block"),
+        None => name.starts_with("In"),
+    }
+}
+
 fn table(expression: &str) -> Option<Property> {
     Some(Property::Table(expression.to_owned()))
 }
@@ -105,9 +113,9 @@ fn category(name: &str, ignores_case: bool) -> Option<Property> {
         "Space" => is_ascii_space,
         "L1" => |c| c <= '\u{ff}',
         "all" => |_| true,
+        "Lu" | "Ll" | "Lt" if ignores_case => return table(r"\p{gc=LC}"),
         // The most common categories need no table, which makes them cheaper to compile.
         "L" | "javaLetter" => is_letter,
-        "Lu" | "Ll" if ignores_case => |c| is_uppercase_letter(c) || is_lowercase_letter(c),
         "Lu" => is_uppercase_letter,
         "Ll" => is_lowercase_letter,
         "M" => is_combining_mark,
@@ -115,7 +123,6 @@ fn category(name: &str, ignores_case: bool) -> Option<Property> {
         "Cc" | "javaISOControl" => char::is_control,
         // Valid text has no surrogates.
         "Cs" => |_| false,
-        "Lt" if ignores_case => return table(r"\p{LC}"),
         "LC" | "Lt" | "Lm" | "Lo" | "Mn" | "Mc" | "Me" | "Nd" | "Nl" | "No" | "P" | "Pc" | "Pd"
         | "Ps" | "Pe" | "Pi" | "Pf" | "Po" | "S" | "Sm" | "Sc" | "Sk" | "So" | "Z" | "Zs"
         | "Zl" | "Zp" | "C" | "Cf" | "Co" | "Cn" => return table(&format!(r"\p{{gc={name}}}")),

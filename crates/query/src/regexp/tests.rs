@@ -49,6 +49,11 @@ fn properties_and_flags_have_the_meaning_that_java_gives_them() {
         (r"\p{IsPunctuation}\p{javaWhitespace}", "¿\u{2003}", "¿\u{a0}"),
         (r"(?i)\p{IsLowercase}", "É", "雪"),
         (r"(?U)\w\d\s\p{Alpha}(?-U)\w", "é٣\u{a0}ée", "é٣\u{a0}éé"),
+        (r"(?i)\p{Lu}\p{Ll}\p{Lt}", "ǅǅa", "ǅǅ雪"),
+        (r"\p{Lu}|\p{Ll}", "Ǆ", "ǅ"),
+        ("(?x)[a-c& &b]", "b", "a"),
+        ("(?x)[a-c& # and\n &b]", "b", "&"),
+        ("[a& &b]", "&", "c"),
         (r"(?U).\b.", "a-", "a‿"),
         ("(?x) [a - c] + \\  # letters\n \\d", "ab 1", "a- 1"),
     ] {
@@ -57,6 +62,14 @@ fn properties_and_flags_have_the_meaning_that_java_gives_them() {
     }
     for pattern in [r"\p{Latin}", r"\p{nd}", r"\p{IsNope}", r"\p{Is}", r"\p{sc=Latin|a}"] {
         assert!(Regexp::new(pattern, &Meter::unlimited()).is_err(), "{pattern}");
+    }
+}
+
+#[test]
+fn unicode_blocks_are_rejected_with_a_remedy() {
+    for pattern in [r"\p{InGreek}", r"[\P{blk=Greek}]", r"\p{Block=Greek}"] {
+        let error = super::parse::parse(pattern).err().unwrap();
+        assert!(error.contains("Unicode block") && error.contains("use a script"), "{error}");
     }
 }
 
