@@ -27,7 +27,7 @@ use helenus_admin::AdminSocket;
 use helenus_admin::protocol::socket_path;
 use helenus_console::HttpServer;
 use helenus_node::config::Config;
-use helenus_node::{Node, OpenError, Platform, ServerHandle, ShutdownReason};
+use helenus_node::{Node, OpenError, Platform, Server, ShutdownReason};
 
 use crate::allocator;
 use crate::ephemeral::{BoundPorts, Ephemeral, EphemeralDisk, EphemeralError};
@@ -276,7 +276,7 @@ async fn start_and_serve(
 /// A node that serves clients.
 struct RunningNode {
     node: Node,
-    server: ServerHandle,
+    server: Arc<Server>,
     exporter: Option<Arc<OtlpExporter>>,
     _http: Option<HttpServer>,
 }

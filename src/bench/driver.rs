@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use cql_lite::wire::{Prepared, QueryOptions, Response, ResultBody, ValuesBuilder};
 use helenus_client::{ClientError, Connection, execute_request};
+use helenus_platform::random::SeededRandom;
 use helenus_platform::runtime::BoxFuture;
 
-use super::workload::ConnectionRng;
+use super::workload::{INSERT, SELECT};
 use super::{DRAIN_TIMEOUT, Phase, TICK_INTERVAL};
 
 /// Maximum number of requests buffered before a write.
@@ -36,7 +37,7 @@ pub(super) struct LoadDriver {
     phase: Arc<Phase>,
     index: u64,
     client: Client,
-    rng: ConnectionRng,
+    rng: SeededRandom,
     streams: Vec<Option<InFlight>>,
     free_streams: Vec<i16>,
     /// Scheduled time of the next request, if a rate is set.
@@ -121,12 +122,7 @@ impl LoadDriver {
             let remaining = self.phase.end.saturating_sub(self.next_due).as_secs_f64();
             outstanding += (remaining / interval.as_secs_f64().max(1e-9)).ceil() as usize;
         }
-        let slot = usize::try_from(self.index).unwrap_or(0);
-        let Some(recorder) = self.phase.recorders.get(slot) else {
-            debug_assert!(false, "every connection has a recorder");
-            return;
-        };
-        let mut recorder = recorder.lock();
+        let mut recorder = self.phase.recorders[self.index as usize].lock();
         for _ in 0..outstanding {
             recorder.record_failure("request timed out");
         }
@@ -146,12 +142,7 @@ impl LoadDriver {
         let Some(in_flight) = slot.and_then(Option::take) else { return };
         self.free_streams.push(stream);
         let latency = self.phase.clock.monotonic().saturating_sub(in_flight.scheduled_at);
-        let slot = usize::try_from(self.index).unwrap_or(0);
-        let Some(recorder) = self.phase.recorders.get(slot) else {
-            debug_assert!(false, "every connection has a recorder");
-            return;
-        };
-        let mut recorder = recorder.lock();
+        let mut recorder = self.phase.recorders[self.index as usize].lock();
         match response {
             Response::Error(error) => recorder.record_failure(&error.message),
             Response::Result(ResultBody::Rows(rows)) if rows.is_empty() => {
@@ -185,9 +176,9 @@ impl LoadDriver {
                 self.next_due += interval;
             }
             let mut values = ValuesBuilder::positional();
-            let operation =
+            let is_read =
                 self.phase.workload.next_operation(request_number, &self.rng, &mut values);
-            let statement = &self.client.prepared[operation.statement];
+            let statement = &self.client.prepared[if is_read { SELECT } else { INSERT }];
             let options = QueryOptions {
                 consistency: self.phase.consistency,
                 values: values.values(),
@@ -196,7 +187,7 @@ impl LoadDriver {
             };
             let request = execute_request(statement, options);
             self.client.connection.queue_with_id(stream, &request, false);
-            let in_flight = InFlight { scheduled_at: due, is_read: operation.is_read };
+            let in_flight = InFlight { scheduled_at: due, is_read };
             if let Some(slot) = usize::try_from(stream).ok().and_then(|s| self.streams.get_mut(s)) {
                 *slot = Some(in_flight);
             }

@@ -235,7 +235,7 @@ async fn connect(
         connect_timeout: SETUP_TIMEOUT,
         request_timeout: SETUP_TIMEOUT,
     };
-    let pool = Pool::new(runtime, vec![Box::new(endpoint.clone())], pool_options);
+    let pool = Pool::new(runtime, vec![endpoint.clone().into_contact_point()], pool_options);
     for statement in workload.schema() {
         pool.query(&statement, QueryOptions::default()).await?;
     }

@@ -1,14 +1,13 @@
 //! Benchmark measurements: per-second progress lines and the final summary.
 
 use std::io::Write;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use hdrhistogram::Histogram;
-use helenus_client::ClientError;
-use helenus_platform::runtime::BoxFuture;
 use serde::Serialize;
 
 use super::driver::{Client, LoadDriver};
@@ -138,33 +137,16 @@ impl Phase {
         let mut finished = Vec::with_capacity(count);
         let mut tick = self.runtime.sleep(TICK_INTERVAL);
         while finished.len() < count {
-            match self.next_event(&mut receiver, &mut tick).await {
-                PhaseEvent::Finished(connection) => finished.push(connection?),
-                PhaseEvent::ChannelClosed => {
-                    return Err(BenchError::TaskExited);
-                }
-                PhaseEvent::Tick => {
+            match select(pin!(receiver.recv()), &mut tick).await {
+                Either::Left((Some(connection), _)) => finished.push(connection?),
+                Either::Left((None, _)) => return Err(BenchError::TaskExited),
+                Either::Right(_) => {
                     report_progress(self.progress_line());
                     tick = self.runtime.sleep(TICK_INTERVAL);
                 }
             }
         }
         Ok(finished)
-    }
-
-    async fn next_event(
-        &self,
-        receiver: &mut helenus_platform::channel::Receiver<Result<Client, ClientError>>,
-        tick: &mut BoxFuture<'static, ()>,
-    ) -> PhaseEvent {
-        let mut result = std::pin::pin!(receiver.recv());
-        std::future::poll_fn(|context| {
-            if let Poll::Ready(result) = result.as_mut().poll(context) {
-                return Poll::Ready(result.map_or(PhaseEvent::ChannelClosed, PhaseEvent::Finished));
-            }
-            tick.as_mut().poll(context).map(|()| PhaseEvent::Tick)
-        })
-        .await
     }
 
     /// Formats the stats for the last second and resets them.
@@ -236,12 +218,6 @@ impl Phase {
             writes,
         }
     }
-}
-
-enum PhaseEvent {
-    Finished(Result<Client, ClientError>),
-    ChannelClosed,
-    Tick,
 }
 
 /// Prints the summary.

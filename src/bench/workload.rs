@@ -8,8 +8,8 @@ use super::{BenchOptions, WorkloadKind};
 /// Size of the pre-generated random buffer from which values are sliced.
 const RANDOM_POOL_BYTES: usize = 256 << 10;
 /// Index of each statement in the list of prepared statements.
-const INSERT: usize = 0;
-const SELECT: usize = 1;
+pub(super) const INSERT: usize = 0;
+pub(super) const SELECT: usize = 1;
 
 /// The parameters of a benchmark run.
 #[derive(Clone)]
@@ -23,16 +23,6 @@ pub(super) struct Workload {
     seed: u64,
     random_pool: std::sync::Arc<[u8]>,
 }
-
-/// A generated request.
-pub(super) struct Operation {
-    /// Index of the prepared statement.
-    pub(super) statement: usize,
-    pub(super) is_read: bool,
-}
-
-/// Per-connection random number generator.
-pub(super) struct ConnectionRng(SeededRandom);
 
 impl Workload {
     pub(super) fn new(options: &BenchOptions) -> Self {
@@ -69,8 +59,8 @@ impl Workload {
         matches!(self.kind, WorkloadKind::Read | WorkloadKind::Mixed)
     }
 
-    pub(super) fn connection_rng(&self, connection: u64) -> ConnectionRng {
-        ConnectionRng(SeededRandom::new(self.seed ^ (connection + 1).wrapping_mul(0x9e37_79b9)))
+    pub(super) fn connection_rng(&self, connection: u64) -> SeededRandom {
+        SeededRandom::new(self.seed ^ (connection + 1).wrapping_mul(0x9e37_79b9))
     }
 
     fn table(&self) -> String {
@@ -122,20 +112,20 @@ impl Workload {
     }
 
     /// Generates the request with sequence number `number` and appends its bound values to
-    /// `values`.
+    /// `values`. Returns whether it is a read.
     pub(super) fn next_operation(
         &self,
         number: u64,
-        rng: &ConnectionRng,
+        rng: &SeededRandom,
         values: &mut ValuesBuilder,
-    ) -> Operation {
-        let is_read = rng.0.below(100) < self.read_percent;
+    ) -> bool {
+        let is_read = rng.below(100) < self.read_percent;
         let push_value = |values: &mut ValuesBuilder, bytes: &[u8]| {
             // Cannot fail: there are at most 1,000 columns and the limit is 65,535 values.
             drop(values.push(BoundValue::Bytes(bytes)));
         };
         if self.kind == WorkloadKind::Timeseries {
-            push_value(values, &rng.0.below(self.rows).to_be_bytes());
+            push_value(values, &rng.below(self.rows).to_be_bytes());
             if !is_read {
                 push_value(values, &number.to_be_bytes());
                 push_value(values, self.random_value(rng));
@@ -143,7 +133,7 @@ impl Workload {
         } else {
             let row = match self.kind {
                 WorkloadKind::Write => number,
-                _ => rng.0.below(self.rows),
+                _ => rng.below(self.rows),
             };
             push_value(values, format!("{row:010}").as_bytes());
             if !is_read {
@@ -152,12 +142,12 @@ impl Workload {
                 }
             }
         }
-        Operation { statement: if is_read { SELECT } else { INSERT }, is_read }
+        is_read
     }
 
-    fn random_value(&self, rng: &ConnectionRng) -> &[u8] {
+    fn random_value(&self, rng: &SeededRandom) -> &[u8] {
         let max_offset = self.random_pool.len().saturating_sub(self.column_bytes);
-        let offset = usize::try_from(rng.0.below(max_offset as u64 + 1)).unwrap_or(0);
+        let offset = usize::try_from(rng.below(max_offset as u64 + 1)).unwrap_or(0);
         self.random_pool.get(offset..offset + self.column_bytes).unwrap_or_default()
     }
 }

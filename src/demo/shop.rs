@@ -230,20 +230,13 @@ fn random_customer(_: u64, random: &SeededRandom) -> Vec<Vec<u8>> {
     vec![int(random.below(CUSTOMERS))]
 }
 
-/// A connection on which all [`STATEMENTS`] are prepared.
-struct Client {
-    connection: Connection,
-    statements: Vec<(&'static Statement, Prepared)>,
-}
-
-impl Client {
-    async fn prepare(mut connection: Connection) -> Result<Client> {
-        let mut statements = Vec::new();
-        for statement in &STATEMENTS {
-            statements.push((statement, connection.prepare(statement.text).await?));
-        }
-        Ok(Client { connection, statements })
+/// Prepares all [`STATEMENTS`].
+async fn prepare(connection: &mut Connection) -> Result<Vec<(&'static Statement, Prepared)>> {
+    let mut statements = Vec::new();
+    for statement in &STATEMENTS {
+        statements.push((statement, connection.prepare(statement.text).await?));
     }
+    Ok(statements)
 }
 
 async fn connect(address: SocketAddr) -> Result<Connection> {
@@ -286,13 +279,13 @@ pub(super) async fn create(address: SocketAddr) -> Result<()> {
     for text in SCHEMA {
         connection.query(text, QueryOptions::default()).await?;
     }
-    let mut client = Client::prepare(connection).await?;
+    let statements = prepare(&mut connection).await?;
     let random = SeededRandom::new(0);
-    for statement in &client.statements {
+    for statement in &statements {
         let count = statement.0.initial;
         for start in (0..count).step_by(PIPELINE_DEPTH as usize) {
             let numbers = start..count.min(start + PIPELINE_DEPTH);
-            execute(&mut client.connection, statement, numbers, &random).await?;
+            execute(&mut connection, statement, numbers, &random).await?;
         }
     }
     Ok(())
@@ -318,16 +311,17 @@ struct Load {
 impl Load {
     /// Runs until the first error.
     async fn run(&mut self, runtime: &dyn Runtime, address: SocketAddr) -> Result<()> {
-        let mut client = Client::prepare(connect(address).await?).await?;
+        let mut connection = connect(address).await?;
+        let statements = prepare(&mut connection).await?;
         loop {
             self.tick += 1;
-            for statement in &client.statements {
+            for statement in &statements {
                 let Statement { initial, rate, .. } = statement.0;
                 let count_at = |tick| tick * rate / TICKS_PER_SECOND;
                 // The nodes take turns in one sequence.
                 let numbers = (count_at(self.tick - 1)..count_at(self.tick))
                     .map(|count| initial + count * NODE_COUNT as u64 + self.index);
-                execute(&mut client.connection, statement, numbers, &self.random).await?;
+                execute(&mut connection, statement, numbers, &self.random).await?;
             }
             // The rate varies by 30% with a period of about two minutes.
             let speed = 1.0 + 0.3 * (self.tick as f64 / 200.0).sin();

@@ -18,10 +18,10 @@ fn node_with_rows() -> Fixture {
     fixture
 }
 
-fn contact_point(fixture: &Fixture) -> Box<dyn ContactPoint> {
+fn contact_point(fixture: &Fixture) -> ContactPoint {
     let address = fixture.node.address;
     let network = Arc::new(TokioNetwork);
-    Box::new(Endpoint { network, address, name: address.to_string(), uses_tls: false })
+    Endpoint { network, address, name: address.to_string(), uses_tls: false }.into_contact_point()
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(crate) async fn run_audited(
     command: &dyn AnyCommand,
 ) -> Result<Value> {
     // A command that turns the audit log off is recorded, like one that turns it on.
-    let earlier_log = node.audit.enabled();
+    let earlier_log = node.query.audit.enabled();
     let result = run_command(node, command).await;
     let properties = command.properties();
     if properties.is_polled {
@@ -48,7 +48,7 @@ pub(crate) async fn run_audited(
         }
         (Err(_), false) => Outcome::Unknown,
     };
-    if let Some(log) = earlier_log.or(node.audit.enabled()) {
+    if let Some(log) = earlier_log.or(node.query.audit.enabled()) {
         append(log, caller, command, outcome, result.as_ref().err().map(ToString::to_string));
     }
     result
@@ -72,7 +72,7 @@ pub(crate) fn record(
     outcome: Outcome,
     error: Option<String>,
 ) {
-    if let Some(log) = node.audit.enabled() {
+    if let Some(log) = node.query.audit.enabled() {
         append(log, caller, command, outcome, error);
     }
 }

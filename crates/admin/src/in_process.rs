@@ -31,8 +31,8 @@ fn execute_request(node: &Arc<ManagedServices>, request: Request) -> EncodedOutp
         let Some(StartedTask { task }) = StartedTask::from_result(&output) else {
             return Ok(output);
         };
-        node.task_registry.finished(task).await;
-        let outcome = node.task_registry.get(task).and_then(TaskStatus::into_outcome);
+        node.store.task_registry.finished(task).await;
+        let outcome = node.store.task_registry.get(task).and_then(TaskStatus::into_outcome);
         outcome.ok_or(AdminError::UnknownTask(task))?.map_err(AdminError::TaskFailed)
     })
 }

@@ -61,9 +61,7 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
     (
         "Client connections",
         &[
-            subcommand::<ClientStatsArgs>("clientstats")
-                .nodetool(&["--by-protocol", "--clear-history"]),
-            request::<ClientStats>(),
+            command::<ClientStats>().nodetool(&["--by-protocol", "--clear-history"]),
             command::<DisableBinary>().nodetool(&["-f", "--force"]),
             command::<EnableBinary>().nodetool(&[]),
         ],
@@ -214,14 +212,11 @@ pub(crate) static TOPICS: &[(&str, &[Registration])] = &[
             command::<Info>().nodetool(&["-O", "--out-of-range-ops"]),
             subcommand::<StatusBinaryArgs>("statusbinary").nodetool(&[]),
             subcommand::<StatusGossipArgs>("statusgossip").nodetool(&[]),
-            subcommand::<TableStatsArgs>("tablestats")
-                .nodetool(&["-l", "--sstable-location-check"]),
-            request::<TableStats>(),
+            command::<TableStats>().nodetool(&["-l", "--sstable-location-check"]),
             command::<TableHistograms>().nodetool(&[]),
             command::<ProxyHistograms>().nodetool(&[]),
             request::<RequestHistory>(),
-            subcommand::<StatementStatsArgs>("statementstats"),
-            request::<StatementStats>(),
+            command::<StatementStats>(),
             subcommand::<TopPartitionsArgs>("toppartitions").nodetool(&[
                 "-a",
                 "-s",

@@ -1,8 +1,8 @@
 //! Remote administration: admin requests that arrive as native protocol queries.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
+use async_lock::Semaphore;
 use cql_lite::types::CqlType;
 use cql_lite::wire::{ColumnSpec, EncodedColumns, ErrorBody, ResponseWriter, Values};
 use helenus_auth::audit::Outcome;
@@ -11,7 +11,6 @@ use helenus_internode::{Failure, VerbRegistry};
 use helenus_node::Node;
 use helenus_node::managed::ManagedServices;
 use helenus_platform::channel::bounded;
-use helenus_query::Services;
 use helenus_replica::failure;
 use helenus_request::error::{Error, ErrorKind, Result};
 use helenus_request::identity::Identity;
@@ -32,22 +31,14 @@ struct RemoteAdmin {
     /// Weak, so that a lingering connection does not keep the data directory locked.
     node: Weak<ManagedServices>,
     /// Counted apart from the admin socket's commands, which remote clients must not starve.
-    in_flight: Arc<AtomicUsize>,
-}
-
-/// Counts toward `COMMANDS_MAX` until dropped.
-struct Slot(Arc<AtomicUsize>);
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
-    }
+    slots: Arc<Semaphore>,
 }
 
 /// Makes `node` accept admin commands on its native protocol port and from its peers. Call it once,
 /// as soon as the node is open.
 pub fn serve_remote(node: &Node) {
-    let admin = RemoteAdmin { node: Arc::downgrade(node.managed()), in_flight: Arc::default() };
+    let slots = Arc::new(Semaphore::new(COMMANDS_MAX));
+    let admin = RemoteAdmin { node: Arc::downgrade(node.managed()), slots };
     node.request_handler().set_admin_handler(Box::new(admin));
     if let Some(verbs) = node.managed().verbs() {
         register_verbs(node.managed(), verbs);
@@ -57,7 +48,6 @@ pub fn serve_remote(node: &Node) {
 impl AdminHandler for RemoteAdmin {
     fn start(
         &self,
-        services: &Arc<Services>,
         connection: &ConnectionContext<'_>,
         values: &Values<'_>,
         out: &mut ResponseWriter<'_>,
@@ -68,7 +58,7 @@ impl AdminHandler for RemoteAdmin {
         let client = connection.client;
         let caller = Caller { identity: client.identity.clone(), address: Some(client.address) };
 
-        if let Err(error) = authorize(&node, services, &caller.identity, &*command) {
+        if let Err(error) = authorize(&node, &caller.identity, &*command) {
             let outcome = if *error.kind == ErrorKind::Unauthorized {
                 Outcome::Denied
             } else {
@@ -78,20 +68,17 @@ impl AdminHandler for RemoteAdmin {
             return Err(error);
         }
 
-        let running = self.in_flight.fetch_add(1, Ordering::SeqCst);
-        let slot = Slot(self.in_flight.clone());
-        if running >= COMMANDS_MAX {
+        let Some(slot) = self.slots.try_acquire_arc() else {
             let message = format!("too many concurrent admin commands (limit {COMMANDS_MAX})");
             return Err(Error::overloaded(message));
-        }
+        };
         // A disconnect drops the response's future, but must not abandon a command halfway.
         let (sender, mut receiver) = bounded(1);
         let runtime = node.supervisor.runtime().clone();
-        let services = services.clone();
         let execution = async move {
             let outcome = run_audited(&node, &caller, &*command).await;
             let outcome = outcome
-                .and_then(|result| visible_result(&services, &caller.identity, &*command, result));
+                .and_then(|result| visible_result(&node, &caller.identity, &*command, result));
             drop(slot);
             drop(sender.try_send(serde_json::to_vec(&to_response(outcome)).unwrap_or_default()));
         };
@@ -136,19 +123,14 @@ fn write_response(out: &mut ResponseWriter<'_>, json: &[u8]) {
     out.finish_rows(None);
 }
 
-fn authorize(
-    node: &ManagedServices,
-    services: &Services,
-    identity: &Identity,
-    command: &dyn AnyCommand,
-) -> Result<()> {
-    let state = services.replica.metadata().state();
-    command.check_access(node, &RemoteClient::new(services, &state, identity)?)
+fn authorize(node: &ManagedServices, identity: &Identity, command: &dyn AnyCommand) -> Result<()> {
+    let state = node.store.metadata.state();
+    command.check_access(node, &RemoteClient::new(&node.query, &state, identity)?)
 }
 
 /// Returns the part of `result` that `identity` may see.
 fn visible_result(
-    services: &Services,
+    node: &ManagedServices,
     identity: &Identity,
     command: &dyn AnyCommand,
     result: Value,
@@ -157,8 +139,8 @@ fn visible_result(
     if !command.properties().is_filtered {
         return Ok(result);
     }
-    let state = services.replica.metadata().state();
-    let client = RemoteClient::new(services, &state, identity)?;
+    let state = node.store.metadata.state();
+    let client = RemoteClient::new(&node.query, &state, identity)?;
     if client.is_superuser() {
         return Ok(result);
     }

@@ -179,7 +179,7 @@ impl InFlightCommand {
         if let Some(wait) = wait
             && self.shared.tasks.is_stopping()
         {
-            services.task_registry.finished(wait.id).await;
+            services.store.task_registry.finished(wait.id).await;
             outcome = run_command(services, command).await;
         }
         to_response(outcome)

@@ -91,7 +91,7 @@ fn command_names_are_unique() {
 fn peers_run_only_read_only_commands() {
     for (request, from_peer, in_all_nodes) in [
         (Request::from(Info::default()), true, true),
-        (StatementStats { cluster: true }.into(), true, false),
+        (StatementStats { cluster: true, ..Default::default() }.into(), true, false),
         (WaitTask { id: TaskId(1), timeout_millis: 0 }.into(), false, false),
         (AllNodes { inner: Info::default().into() }.into(), false, false),
         (Drain.into(), false, false),

@@ -31,7 +31,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::get;
-use helenus_node::{Node, ServerHandle};
+use helenus_node::{Node, Server};
 use helenus_platform::net::{Listener, Network};
 use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_telemetry::Registry;
@@ -96,7 +96,7 @@ impl HttpServer {
     }
 
     /// Lets the console open sessions on the node's native protocol server.
-    pub fn attach(&self, server: &ServerHandle) {
+    pub fn attach(&self, server: &Server) {
         self.state.acceptor.get_or_init(|| server.acceptor());
     }
 }

@@ -43,7 +43,7 @@ use helenus_transport::{
     Client, ConnectionContext, Handler, HandlerOutcome, Position, ResponseReservation,
     overloaded_error,
 };
-use helenus_workload_stats::{PartitionSampler, RequestTables, StatementStatsTable};
+use helenus_workload_stats::{RequestTables, StatementStatsTable, TableLatencies};
 
 use crate::remote_admin::{AdminHandler, REMOTE_STATEMENT};
 use crate::serving::ServingStatus;
@@ -97,12 +97,9 @@ pub struct RequestState {
     pub running: Arc<RunningRequests>,
     pub rejections: Arc<RejectionCounts>,
     pub write_queue: WriteWaitQueue,
-    /// The traces of requests.
     pub tracer: Arc<Tracer>,
-    /// The totals of each statement.
     pub statement_stats: Arc<StatementStatsTable>,
-    /// The sample of accessed partitions.
-    pub partitions: Arc<PartitionSampler>,
+    pub latencies: Arc<TableLatencies>,
 }
 
 impl std::fmt::Debug for RequestHandler {
@@ -121,7 +118,7 @@ impl Handler for RequestHandler {
         if query.text == REMOTE_STATEMENT
             && let Some(admin) = self.shared.admin.get()
         {
-            let started = admin.start(self.services(), context, &query.options.values, out);
+            let started = admin.start(context, &query.options.values, out);
             return started.unwrap_or_else(|error| self.reject(out, error));
         }
         self.start_trace(context, ClientRequest::Query(query), out);
@@ -285,7 +282,7 @@ impl Handler for RequestHandler {
         }
         execute.options.timestamp.or_else(|| {
             let now_micros = self.shared.status.clock.checked_micros()?;
-            Some(self.services().timestamps.next_from(now_micros))
+            Some(self.services().coordinator.timestamps.next_from(now_micros))
         })
     }
 
@@ -348,16 +345,15 @@ impl Handler for RequestHandler {
 impl RequestHandler {
     /// Creates the handler. A `slow_query_threshold` of zero disables the slow query log.
     pub fn new(
-        services: Services,
-        workers: Arc<Workers>,
+        services: Arc<Services>,
         status: ServingStatus,
         state: RequestState,
         tasks: Supervisor,
         slow_query_threshold: Live<Duration>,
     ) -> RequestHandler {
         let shared = Shared {
-            services: Arc::new(services),
-            workers,
+            workers: services.coordinator.workers.clone(),
+            services,
             status,
             state,
             admin: OnceLock::new(),
@@ -437,7 +433,7 @@ impl RequestHandler {
             Some((now_micros, _)) => now_micros,
             // Drivers, operators and health checks must still be able to connect.
             None if summary.is_some_and(|summary| summary.prepared.is_introspection()) => {
-                self.services().clock.wall_micros()
+                self.services().coordinator.clock.wall_micros()
             }
             None => return self.delay_or_reject_for_clock(connection, out),
         };
@@ -532,7 +528,7 @@ impl RequestHandler {
                 return reject_overloaded(audit, out);
             }
         }
-        let now = self.services().clock.monotonic();
+        let now = self.services().coordinator.clock.monotonic();
         let timer =
             summary.and_then(|summary| self.start_slow_query_timer(connection, &summary, now));
         let mut pending = PendingResponse::new(out.detach());
@@ -657,11 +653,11 @@ impl RequestHandler {
     }
 
     fn engine(&self) -> &Engine {
-        self.shared.services.replica.engine()
+        self.shared.services.coordinator.replica.engine()
     }
 
     fn metadata(&self) -> &Metadata {
-        self.shared.services.replica.metadata()
+        &self.shared.services.coordinator.metadata
     }
 
     fn workers(&self) -> &Workers {

@@ -1,9 +1,6 @@
 //! The statement with which clients send admin commands over the native protocol.
 
-use std::sync::Arc;
-
 use cql_lite::wire::{ResponseWriter, Values};
-use helenus_query::Services;
 use helenus_request::error::Error;
 use helenus_transport::{ConnectionContext, HandlerOutcome};
 
@@ -19,7 +16,6 @@ pub trait AdminHandler: Send + Sync {
     /// Fails if the request is malformed or denied, or too many commands are running.
     fn start(
         &self,
-        services: &Arc<Services>,
         connection: &ConnectionContext<'_>,
         values: &Values<'_>,
         out: &mut ResponseWriter<'_>,

@@ -12,37 +12,11 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_request::identity::Identity;
 use helenus_telemetry::{MetricKind, Registry};
 use helenus_transport::{
-    Acceptor, Authenticator, Clients, EventHub, Limits, Server, ServerMetrics, Services,
+    Authenticator, Clients, EventHub, Limits, Server, ServerMetrics, Services,
 };
 
 use crate::handler::RequestHandler;
 use crate::login::{LoginService, warn_if_exposed};
-
-/// A handle to a node's running native protocol server.
-#[derive(Debug)]
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct ServerHandle {
-    pub server: Arc<Server>,
-}
-
-impl ServerHandle {
-    /// Returns the bound address, including the actual port.
-    #[must_use]
-    pub fn address(&self) -> SocketAddr {
-        self.server.address()
-    }
-
-    /// Returns a handle for in-process connections, which log in like any other client.
-    #[must_use]
-    pub fn acceptor(&self) -> Acceptor {
-        self.server.acceptor()
-    }
-
-    /// Stops accepting requests and waits for those in flight to complete.
-    pub async fn stop(&self) {
-        self.server.stop().await;
-    }
-}
 
 /// The state that a node's client connections share.
 #[expect(missing_docs, reason = "the types describe the fields")]
@@ -65,7 +39,7 @@ impl ClientServer {
         config: &Config,
         network: &dyn Network,
         address: SocketAddr,
-    ) -> io::Result<ServerHandle> {
+    ) -> io::Result<Arc<Server>> {
         let services = self.services(platform);
         let memory = services.memory.clone();
         self.registry.callback(
@@ -76,7 +50,7 @@ impl ClientServer {
         );
         let server = Server::start(network, platform.runtime.clone(), address, services).await?;
         warn_if_exposed(config, server.address());
-        Ok(ServerHandle { server: Arc::new(server) })
+        Ok(Arc::new(server))
     }
 
     /// Starts accepting unrestricted clients of this process.
@@ -85,11 +59,11 @@ impl ClientServer {
         platform: &Platform,
         network: &MemoryNetwork,
         address: SocketAddr,
-    ) -> io::Result<ServerHandle> {
+    ) -> io::Result<Arc<Server>> {
         let authenticator = self.login.as_ref().map(|_| Arc::new(InternalLogin) as _);
         let services = Services { authenticator, ..self.services(platform) };
         let server = Server::start(network, platform.runtime.clone(), address, services).await?;
-        Ok(ServerHandle { server: Arc::new(server) })
+        Ok(Arc::new(server))
     }
 
     fn services(&self, platform: &Platform) -> Services {

@@ -16,56 +16,39 @@ mod views;
 use std::sync::Arc;
 
 use cql_lite::ast::AnnotationKind;
-use helenus_config::{Live, Settings};
-use helenus_coordinator::config::Timeouts;
-use helenus_internode::Internode;
-use helenus_platform::clock::Clock;
-use helenus_storage::Engine;
+use helenus_config::Settings;
+use helenus_coordinator::Coordinator;
 use helenus_storage::model::PartitionKey;
 
-use crate::handler::{RunningRequests, StatementCache};
+use crate::handler::RequestState;
 use crate::remote_traces;
 use helenus_cluster::gossip_service::GossipReader;
 use helenus_cluster::identity::{Identity, IdentityFile};
-use helenus_cluster::locator::ReplicaLocator;
-use helenus_cluster::metadata::Metadata;
 use helenus_jobs::task::{TaskRegistry, TaskStatus};
 use helenus_membership::Addresses;
 use helenus_node_config::Config;
 use helenus_query::source::{RemoteRows, VirtualRow, VirtualTableProvider};
 use helenus_query::system_auth;
-use helenus_replica::Workers;
 use helenus_request::error::Result;
 use helenus_request::{CQL_VERSION, NATIVE_PROTOCOL_VERSION, PARTITIONER, RELEASE_VERSION};
 use helenus_schema::system::values::{Cell, bigint, inet, int, text, texts, uuid};
 use helenus_schema::{Schema, Table};
-use helenus_telemetry::{OperationType, Tracer};
+use helenus_telemetry::OperationType;
 use helenus_transport::Clients;
-use helenus_workload_stats::{StatementStatsTable, TableLatencies};
 
 /// The live state from which virtual tables are computed.
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct NodeVirtualTables {
     pub config: Arc<Config>,
     pub settings: Arc<Settings<Config>>,
-    pub timeouts: Live<Timeouts>,
     pub identity: Arc<IdentityFile>,
     /// The advertised addresses.
     pub addresses: Addresses,
-    pub metadata: Arc<Metadata>,
-    pub engine: Engine,
-    pub tracer: Arc<Tracer>,
-    pub statement_stats: Arc<StatementStatsTable>,
-    pub statements: Arc<StatementCache>,
+    pub coordinator: Arc<Coordinator>,
+    pub requests: RequestState,
     pub clients: Arc<Clients>,
     pub gossip: Option<GossipReader>,
-    pub internode: Option<Arc<Internode>>,
-    pub locator: Arc<ReplicaLocator>,
-    pub workers: Arc<Workers>,
-    pub latencies: Arc<TableLatencies>,
-    pub running: Arc<RunningRequests>,
     pub task_registry: Arc<TaskRegistry>,
-    pub clock: Arc<dyn Clock>,
 }
 
 impl VirtualTableProvider for NodeVirtualTables {
@@ -82,21 +65,23 @@ impl VirtualTableProvider for NodeVirtualTables {
             ("system", "peers") => self.peers(schema),
             ("system", "peers_v2") => self.peers_v2(schema),
             ("system", "IndexInfo") => self.index_info(schema),
-            ("system", "built_views") => views::built_views(&self.metadata.state()),
+            ("system", "built_views") => views::built_views(&self.coordinator.metadata.state()),
             ("system", "view_builds_in_progress") => {
-                views::builds_in_progress(&self.metadata.state())
+                views::builds_in_progress(&self.coordinator.metadata.state())
             }
             ("system_distributed", "view_build_status") => {
-                views::build_status(&self.metadata.state())
+                views::build_status(&self.coordinator.metadata.state())
             }
             ("system", "size_estimates") => self.size_estimates(schema, &[None], key_filter),
             ("system", "table_estimates") => {
                 // With several data centers, Cassandra's local primary ranges are wider than these.
                 self.size_estimates(schema, &[Some("primary"), Some("local_primary")], key_filter)
             }
-            ("system_auth", name) => {
-                system_auth::rows(&self.metadata.roles(), name, self.config.auth.authenticator)
-            }
+            ("system_auth", name) => system_auth::rows(
+                &self.coordinator.metadata.roles(),
+                name,
+                self.config.auth.authenticator,
+            ),
             ("system_traces", "sessions") => self.trace_sessions(keys),
             ("system_traces", "events") => self.trace_events(keys),
             ("system_views", "settings") => self.settings(),
@@ -144,9 +129,9 @@ impl VirtualTableProvider for NodeVirtualTables {
     }
 
     fn remote_rows(&self, table: &Arc<Table>, keys: &[PartitionKey]) -> Option<RemoteRows> {
-        let internode = self.internode.as_ref()?;
-        let timeout = self.timeouts.read;
-        remote_traces::fetch(&self.metadata, internode, &self.locator, timeout, table, keys)
+        let Coordinator { metadata, locator, timeouts, .. } = &*self.coordinator;
+        let internode = &self.coordinator.peers()?.internode;
+        remote_traces::fetch(metadata, internode, locator, timeouts.read, table, keys)
     }
 }
 
@@ -158,7 +143,7 @@ impl NodeVirtualTables {
     fn local_row(&self, schema: &Schema) -> Vec<Cell> {
         let config = &self.config;
         let identity = self.identity();
-        let state = self.metadata.state();
+        let state = self.coordinator.metadata.state();
         let member = state.members.get(&identity.host_id);
         let clients = self.addresses.clients;
         let internode = self.addresses.internode;
@@ -201,8 +186,8 @@ impl NodeVirtualTables {
 
     /// Returns Helenus-specific state that has no Cassandra table.
     fn helenus_rows(&self) -> Vec<Vec<Cell>> {
-        let state = self.metadata.state();
-        let leader = self.metadata.raft_status().leader;
+        let state = self.coordinator.metadata.state();
+        let leader = self.coordinator.metadata.raft_status().leader;
         let voters = state.members.raft_config().voters.len();
         let rows = [
             ("version", env!("CARGO_PKG_VERSION").to_owned()),

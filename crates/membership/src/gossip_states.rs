@@ -9,7 +9,7 @@ use helenus_gossip::{EndpointView, StateKey, VersionedValue};
 use helenus_cluster::state::ClusterState;
 
 /// A formatted gossip application state.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct ApplicationState {
     /// Cassandra's name, where one exists.
     pub name: String,

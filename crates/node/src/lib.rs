@@ -13,7 +13,6 @@
 //! | `EncryptionService` | `data-dir` | Turning on encryption at rest, and rotating its keys |
 //! | [`managed::ManagedServices`] | `node` | What admin commands and metrics use of the above |
 //! | `RequestHandler`, `ClientServer` | `frontend` | CQL requests and their listener |
-//! | `MetricsService` | `node` | The metrics that span services |
 
 mod backup_host;
 mod failure_policy;
@@ -33,10 +32,10 @@ mod views;
 
 // What a program needs to open, serve and stop a `Node`.
 pub use helenus_data_dir::open::OpenError;
-pub use helenus_frontend::serve::ServerHandle;
 pub use helenus_membership::ShutdownReason;
 pub use helenus_node_config as config;
 pub use helenus_platform::Platform;
+pub use helenus_transport::Server;
 
 pub use metrics::ResourceUsage;
 pub use native_transport::NativeTransportError;

@@ -6,11 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use helenus_auth::audit::AuditSwitch;
 use helenus_backup::BackupService;
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_config::Settings;
-use helenus_consensus::Paxos;
 use helenus_coordinator::hints::Hints;
 use helenus_data_dir::encryption::EncryptionService;
 use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
@@ -19,17 +16,15 @@ use helenus_frontend::handler::RequestState;
 use helenus_frontend::request_history::RequestSamples;
 use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
-use helenus_jobs::task::TaskRegistry;
 use helenus_membership::{ClockSkews, Membership};
-use helenus_platform::random::Random;
 use helenus_platform::runtime::Supervisor;
+use helenus_query::Services;
 use helenus_repair::RepairAge;
 use helenus_storage::model::LogPosition;
 use helenus_telemetry::Counter;
 use helenus_topology::StreamingProgress;
-use helenus_transport::{Clients, Server, ServerMetrics};
+use helenus_transport::{Server, ServerMetrics};
 use helenus_views::ViewService;
-use helenus_workload_stats::TableLatencies;
 
 use crate::config::Config;
 pub use crate::readiness::Readiness;
@@ -51,8 +46,8 @@ pub struct ManagedServices {
     pub maintenance: Arc<StorageMaintenance>,
     pub membership: Arc<Membership>,
     pub clock_skews: Arc<ClockSkews>,
-    pub locator: Arc<ReplicaLocator>,
-    pub paxos: Arc<Paxos>,
+    /// Also provides Paxos and the coordinator.
+    pub query: Arc<Services>,
     /// `None` on a standalone node.
     pub replication: Option<Arc<Replication>>,
     pub backups: Arc<BackupService>,
@@ -61,20 +56,16 @@ pub struct ManagedServices {
     pub readiness: Arc<Readiness>,
     pub server_metrics: Arc<ServerMetrics>,
     pub request_history: Arc<RequestSamples>,
-    pub latencies: Arc<TableLatencies>,
     pub requests: RequestState,
     /// Has [`TIMED_SAMPLINGS_MAX`] permits.
     pub timed_samplings: async_lock::Semaphore,
-    pub task_registry: Arc<TaskRegistry>,
     pub supervisor: Supervisor,
-    pub audit: Arc<AuditSwitch>,
-    pub clients: Arc<Clients>,
     /// The server of the native protocol port. Held while the port is closed or opened.
     pub(crate) client_server: async_lock::Mutex<Weak<Server>>,
     pub(crate) process: Arc<OnceLock<Arc<dyn ServerProcess>>>,
     pub(crate) reload_failures: Arc<Counter>,
-    pub random: Arc<dyn Random>,
     pub(crate) tls: Arc<NodeTls>,
+    /// Declared last, because dropping it unlocks the data directory.
     pub store: Arc<LocalStore>,
 }
 

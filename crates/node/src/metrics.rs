@@ -15,13 +15,11 @@ use helenus_cluster::metadata::Metadata;
 use helenus_cluster::metadata::MetadataStats;
 use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
-use helenus_frontend::handler::RequestState;
 use helenus_gossip::HostId;
 use helenus_internode::{Channel, ConnectionInfo, Direction};
 use helenus_repair::RepairAge;
 use helenus_telemetry::{Labels, MetricKind, Registry};
 use helenus_topology::StreamingStats;
-use parking_lot::Mutex;
 
 pub use resources::ResourceUsage;
 
@@ -32,94 +30,76 @@ fn unlabeled(value: f64) -> Vec<(Labels, f64)> {
     vec![(Vec::new(), value)]
 }
 
-/// The metrics registry, with the node-level metrics registered on first use.
-pub(crate) struct MetricsService {
-    registry: Arc<Registry>,
-    pending_metrics: Mutex<Option<NodeMetrics>>,
+/// Registers the metrics that span the services of a node.
+pub(crate) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
+    resources::register(registry, managed);
+    tables::register(registry, managed);
+    let metrics = NodeMetrics { registry, managed };
+    metrics.register_engine();
+    metrics.register_tasks();
+    metrics.register_members();
+    metrics.register_metadata();
+    metrics.register_connections();
+    metrics.register_hints();
+    metrics.register_repair();
+    metrics.register_streaming();
+    metrics.register_requests();
 }
 
-impl MetricsService {
-    pub(crate) fn new(registry: Arc<Registry>, metrics: NodeMetrics) -> MetricsService {
-        MetricsService { registry, pending_metrics: Mutex::new(Some(metrics)) }
+struct NodeMetrics<'a> {
+    registry: &'a Registry,
+    managed: &'a Arc<ManagedServices>,
+}
+
+impl NodeMetrics<'_> {
+    /// Registers a metric whose samples `read` computes on each scrape.
+    fn add(
+        &self,
+        name: &'static str,
+        help: &'static str,
+        kind: MetricKind,
+        read: impl Fn(&ManagedServices) -> Vec<(Labels, f64)> + Send + Sync + 'static,
+    ) {
+        let managed = self.managed.clone();
+        self.registry.callback(name, help, kind, move || read(&managed));
     }
 
-    pub(crate) fn registry(&self) -> Arc<Registry> {
-        if let Some(metrics) = self.pending_metrics.lock().take() {
-            metrics.register(&self.registry);
-        }
-        self.registry.clone()
-    }
-}
-
-/// The sources of the node-level metrics: the state that admin commands report, and request counts.
-pub(crate) struct NodeMetrics {
-    pub(crate) managed: Arc<ManagedServices>,
-    pub(crate) requests: RequestState,
-}
-
-impl NodeMetrics {
-    fn register(&self, registry: &Registry) {
-        resources::register(registry, &self.managed);
-        tables::register(registry, &self.managed);
-        self.register_engine(registry);
-        self.register_tasks(registry);
-        self.register_members(registry);
-        self.register_metadata(registry);
-        self.register_connections(registry);
-        self.register_hints(registry);
-        self.register_repair(registry);
-        self.register_streaming(registry);
-        let requests = self.requests.clone();
-        registry.callback(
-            "helenus_prepared_statements",
-            "Prepared statements in the cache.",
-            MetricKind::Gauge,
-            move || unlabeled(requests.statements.count() as f64),
-        );
-        let requests = self.requests.clone();
-        registry.callback(
+    fn register_requests(&self) {
+        let help = "Prepared statements in the cache.";
+        self.add("helenus_prepared_statements", help, MetricKind::Gauge, |managed| {
+            unlabeled(managed.requests.statements.count() as f64)
+        });
+        self.add(
             "helenus_request_failures_total",
             "Requests that failed to reach their consistency level, by error and \
              consistency level.",
             MetricKind::Counter,
-            move || requests.rejections.samples(),
+            |managed| managed.requests.rejections.samples(),
         );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_ready",
-            "1 if the node serves clients as a member of its cluster.",
-            MetricKind::Gauge,
-            move || unlabeled(f64::from(managed.readiness.check().is_ok())),
-        );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_writes_waiting_bytes",
-            "Bytes of client writes waiting for memtable space.",
-            MetricKind::Gauge,
-            move || unlabeled(managed.requests.write_queue.bytes() as f64),
-        );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_pending_tasks",
-            "Pending tasks by pool, as in `helenus tpstats`.",
-            MetricKind::Gauge,
-            move || {
-                let pools = pool_rows(&managed).into_iter();
-                pools.map(|row| (vec![("pool", row.pool)], row.pending as f64)).collect()
-            },
-        );
+        let help = "1 if the node serves clients as a member of its cluster.";
+        self.add("helenus_ready", help, MetricKind::Gauge, |managed| {
+            unlabeled(f64::from(managed.readiness.check().is_ok()))
+        });
+        let help = "Bytes of client writes waiting for memtable space.";
+        self.add("helenus_writes_waiting_bytes", help, MetricKind::Gauge, |managed| {
+            unlabeled(managed.requests.write_queue.bytes() as f64)
+        });
+        let help = "Pending tasks by pool, as in `helenus tpstats`.";
+        self.add("helenus_pending_tasks", help, MetricKind::Gauge, |managed| {
+            let pools = pool_rows(managed).into_iter();
+            pools.map(|row| (vec![("pool", row.pool)], row.pending as f64)).collect()
+        });
     }
 
-    fn register_tasks(&self, registry: &Registry) {
+    fn register_tasks(&self) {
         let running = MetricKind::Gauge;
         let finished = MetricKind::Counter;
         for (name, help, kind, is_finished) in [
             ("helenus_tasks", "Unfinished tasks, as in `helenus tasks`.", running, false),
             ("helenus_tasks_finished_total", "Finished tasks, by outcome.", finished, true),
         ] {
-            let tasks = self.managed.task_registry.clone();
-            registry.callback(name, help, kind, move || {
-                let counts = tasks.counts().into_iter();
+            self.add(name, help, kind, move |managed| {
+                let counts = managed.store.task_registry.counts().into_iter();
                 counts
                     .filter(|((_, state), _)| state.is_finished() == is_finished)
                     .map(|((kind, state), count)| {
@@ -130,53 +110,48 @@ impl NodeMetrics {
         }
     }
 
-    fn register_engine(&self, registry: &Registry) {
+    fn register_engine(&self) {
         for (index, (name, help, _)) in
             self.managed.store.engine.metrics().all().into_iter().enumerate()
         {
-            let engine = self.managed.store.engine.clone();
             let kind = if name.ends_with("_now") { MetricKind::Gauge } else { MetricKind::Counter };
-            registry.callback(metric_name(name, kind), help, kind, move || {
-                let value = engine.metrics().all().get(index).map_or(0, |(_, _, value)| *value);
+            self.add(metric_name(name, kind), help, kind, move |managed| {
+                let value = managed
+                    .store
+                    .engine
+                    .metrics()
+                    .all()
+                    .get(index)
+                    .map_or(0, |(_, _, value)| *value);
                 unlabeled(value as f64)
             });
         }
     }
 
-    fn register_members(&self, registry: &Registry) {
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_members",
-            "Cluster members by state and liveness, as seen by this node.",
-            MetricKind::Gauge,
-            move || {
-                // Always present, so that a query for down members has a result.
-                let mut counts = BTreeMap::from([(("normal".to_owned(), false), 0_u64)]);
-                for member in managed.store.metadata.state().members.active() {
-                    let up = managed.membership.liveness.is_up(&member.host_id);
-                    *counts.entry((member.state.to_string(), up)).or_default() += 1;
-                }
-                let labels =
-                    |(state, up): (String, bool)| vec![("state", state), ("up", up.to_string())];
-                counts.into_iter().map(|(key, count)| (labels(key), count as f64)).collect()
-            },
-        );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_gossip_phi",
-            "Failure detector phi value per peer. A peer is convicted at 4.",
-            MetricKind::Gauge,
-            move || {
-                let Some(gossip) = managed.membership.gossip() else { return Vec::new() };
-                let gossip = gossip.reader();
-                let view = gossip.view();
-                let phi = |heartbeat: &helenus_gossip::HeartbeatStatus| {
-                    let address = view.get(heartbeat.host)?.address?;
-                    Some((vec![("peer", address.to_string())], heartbeat.phi?))
-                };
-                gossip.heartbeats().iter().filter_map(phi).collect()
-            },
-        );
+    fn register_members(&self) {
+        let help = "Cluster members by state and liveness, as seen by this node.";
+        self.add("helenus_members", help, MetricKind::Gauge, |managed| {
+            // Always present, so that a query for down members has a result.
+            let mut counts = BTreeMap::from([(("normal".to_owned(), false), 0_u64)]);
+            for member in managed.store.metadata.state().members.active() {
+                let up = managed.membership.liveness.is_up(&member.host_id);
+                *counts.entry((member.state.to_string(), up)).or_default() += 1;
+            }
+            let labels =
+                |(state, up): (String, bool)| vec![("state", state), ("up", up.to_string())];
+            counts.into_iter().map(|(key, count)| (labels(key), count as f64)).collect()
+        });
+        let help = "Failure detector phi value per peer. A peer is convicted at 4.";
+        self.add("helenus_gossip_phi", help, MetricKind::Gauge, |managed| {
+            let Some(gossip) = managed.membership.gossip() else { return Vec::new() };
+            let gossip = gossip.reader();
+            let view = gossip.view();
+            let phi = |heartbeat: &helenus_gossip::HeartbeatStatus| {
+                let address = view.get(heartbeat.host)?.address?;
+                Some((vec![("peer", address.to_string())], heartbeat.phi?))
+            };
+            gossip.heartbeats().iter().filter_map(phi).collect()
+        });
         let counters: [MetricDef<GossipReader, u64>; 4] = [
             (
                 "helenus_gossip_messages_dropped_total",
@@ -198,34 +173,26 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in counters {
-            let managed = self.managed.clone();
-            registry.callback(name, help, MetricKind::Counter, move || {
+            self.add(name, help, MetricKind::Counter, move |managed| {
                 managed
                     .membership
                     .gossip()
                     .map_or_else(Vec::new, |gossip| unlabeled(read(&gossip.reader()) as f64))
             });
         }
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_clock_skew_seconds",
-            "Offset of a peer's clock from the local clock; positive if the peer is ahead.",
-            MetricKind::Gauge,
-            move || {
-                let skews = managed.clock_skews.all();
-                let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
-                skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
-            },
-        );
-        let snapshots = self.managed.store.snapshots.clone();
-        let help = "1 while the automatic snapshot of a committed TRUNCATE or DROP keeps failing.";
-        registry.callback("helenus_snapshot_deferred", help, MetricKind::Gauge, move || {
-            unlabeled(f64::from(snapshots.has_deferred()))
+        let help = "Offset of a peer's clock from the local clock; positive if the peer is ahead.";
+        self.add("helenus_clock_skew_seconds", help, MetricKind::Gauge, |managed| {
+            let skews = managed.clock_skews.all();
+            let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
+            skews.iter().map(|(id, micros)| (labels(id), *micros as f64 / 1e6)).collect()
         });
-        let health = self.managed.store.health.clone();
+        let help = "1 while the automatic snapshot of a committed TRUNCATE or DROP keeps failing.";
+        self.add("helenus_snapshot_deferred", help, MetricKind::Gauge, |managed| {
+            unlabeled(f64::from(managed.store.snapshots.has_deferred()))
+        });
         let help = "1 while the node has diagnosed this fault in itself.";
-        registry.callback("helenus_condition", help, MetricKind::Gauge, move || {
-            let raised = health.conditions();
+        self.add("helenus_condition", help, MetricKind::Gauge, |managed| {
+            let raised = managed.store.health.conditions();
             let sample = |condition: Condition| {
                 let labels = vec![("condition", condition.name().to_owned())];
                 (labels, f64::from(raised.contains(condition)))
@@ -234,7 +201,7 @@ impl NodeMetrics {
         });
     }
 
-    fn register_metadata(&self, registry: &Registry) {
+    fn register_metadata(&self) {
         let definitions: [MetricDef<Metadata, u64>; 8] = [
             ("helenus_feature_level", "The feature level of the cluster.", |metadata| {
                 u64::from(metadata.state().feature_level)
@@ -274,8 +241,7 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in definitions {
-            let managed = self.managed.clone();
-            registry.callback(name, help, MetricKind::Gauge, move || {
+            self.add(name, help, MetricKind::Gauge, move |managed| {
                 unlabeled(read(&managed.store.metadata) as f64)
             });
         }
@@ -302,18 +268,16 @@ impl NodeMetrics {
             ),
         ];
         for (kind, name, help, read) in definitions {
-            let managed = self.managed.clone();
-            registry.callback(name, help, kind, move || {
+            self.add(name, help, kind, move |managed| {
                 unlabeled(read(&managed.store.metadata.stats()) as f64)
             });
         }
     }
 
-    fn register_connections(&self, registry: &Registry) {
+    fn register_connections(&self) {
         let register_per_channel =
             |direction, (name, help, read): MetricDef<ConnectionInfo, usize>| {
-                let managed = self.managed.clone();
-                registry.callback(name, help, MetricKind::Gauge, move || {
+                self.add(name, help, MetricKind::Gauge, move |managed| {
                     let connections = managed
                         .membership
                         .internode()
@@ -357,34 +321,27 @@ impl NodeMetrics {
                 |connection| connection.pending,
             ),
         );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_internode_reconnects_total",
-            "Outbound connections that were re-established.",
-            MetricKind::Counter,
-            move || {
-                let connections = managed
-                    .membership
-                    .internode()
-                    .map_or_else(Vec::new, |internode| internode.connections());
-                let mut reconnects_by_peer: BTreeMap<String, u64> = BTreeMap::new();
-                for connection in connections
-                    .iter()
-                    .filter(|connection| connection.direction == Direction::Outbound)
-                {
-                    let count =
-                        reconnects_by_peer.entry(connection.address.to_string()).or_default();
-                    *count += connection.opened.saturating_sub(1);
-                }
-                reconnects_by_peer
-                    .into_iter()
-                    .map(|(peer, n)| (vec![("peer", peer)], n as f64))
-                    .collect()
-            },
-        );
+        let help = "Outbound connections that were re-established.";
+        self.add("helenus_internode_reconnects_total", help, MetricKind::Counter, |managed| {
+            let connections = managed
+                .membership
+                .internode()
+                .map_or_else(Vec::new, |internode| internode.connections());
+            let mut reconnects_by_peer: BTreeMap<String, u64> = BTreeMap::new();
+            for connection in
+                connections.iter().filter(|connection| connection.direction == Direction::Outbound)
+            {
+                let count = reconnects_by_peer.entry(connection.address.to_string()).or_default();
+                *count += connection.opened.saturating_sub(1);
+            }
+            reconnects_by_peer
+                .into_iter()
+                .map(|(peer, n)| (vec![("peer", peer)], n as f64))
+                .collect()
+        });
     }
 
-    fn register_repair(&self, registry: &Registry) {
+    fn register_repair(&self) {
         let gauges: [MetricDef<RepairAge, u64>; 2] = [
             (
                 "helenus_repair_oldest_unrepaired_seconds",
@@ -398,8 +355,7 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in gauges {
-            let managed = self.managed.clone();
-            registry.callback(name, help, MetricKind::Gauge, move || {
+            self.add(name, help, MetricKind::Gauge, move |managed| {
                 let host = managed.store.metadata.host_id();
                 let age = managed.repair_ages(Some(host)).remove(&host).unwrap_or_default();
                 unlabeled(read(&age) as f64)
@@ -407,7 +363,7 @@ impl NodeMetrics {
         }
     }
 
-    fn register_hints(&self, registry: &Registry) {
+    fn register_hints(&self) {
         type Definition = (&'static str, &'static str, fn(&HintStats) -> &AtomicU64);
         let counters: [Definition; 5] = [
             (
@@ -436,8 +392,7 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in counters {
-            let managed = self.managed.clone();
-            registry.callback(name, help, MetricKind::Counter, move || {
+            self.add(name, help, MetricKind::Counter, move |managed| {
                 managed.hints().map_or_else(Vec::new, |hints| {
                     unlabeled(read(hints.stats()).load(Relaxed) as f64)
                 })
@@ -453,8 +408,7 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in gauges {
-            let managed = self.managed.clone();
-            registry.callback(name, help, MetricKind::Gauge, move || {
+            self.add(name, help, MetricKind::Gauge, move |managed| {
                 let backlogs =
                     managed.hints().map(|hints| hints.report_backlog()).unwrap_or_default();
                 let labels = |host_id: &HostId| vec![("host_id", host_id.to_string())];
@@ -463,7 +417,7 @@ impl NodeMetrics {
         }
     }
 
-    fn register_streaming(&self, registry: &Registry) {
+    fn register_streaming(&self) {
         type Definition = (&'static str, &'static str, fn(&StreamingStats) -> &AtomicU64);
         let counters: [Definition; 3] = [
             (
@@ -483,8 +437,7 @@ impl NodeMetrics {
             ),
         ];
         for (name, help, read) in counters {
-            let managed = self.managed.clone();
-            registry.callback(name, help, MetricKind::Counter, move || {
+            self.add(name, help, MetricKind::Counter, move |managed| {
                 let counts = managed
                     .replication
                     .as_ref()
@@ -492,30 +445,19 @@ impl NodeMetrics {
                 counts.map_or_else(Vec::new, |counts| unlabeled(read(counts).load(Relaxed) as f64))
             });
         }
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_topology_operations_active",
-            "Topology operations in progress in the cluster.",
-            MetricKind::Gauge,
-            move || unlabeled(managed.store.metadata.state().operations.active().count() as f64),
-        );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_topology_receivers_suspended",
-            "Nodes that are suspended from streaming their future ranges.",
-            MetricKind::Gauge,
-            move || unlabeled(managed.store.metadata.state().suspended.len() as f64),
-        );
-        let managed = self.managed.clone();
-        registry.callback(
-            "helenus_stream_sessions_ranges_remaining",
-            "Token ranges that remain to be streamed to this node.",
-            MetricKind::Gauge,
-            move || {
-                let progress = managed.stream_progress().unwrap_or_default();
-                unlabeled(progress.ranges_total.saturating_sub(progress.ranges_completed) as f64)
-            },
-        );
+        let help = "Topology operations in progress in the cluster.";
+        self.add("helenus_topology_operations_active", help, MetricKind::Gauge, |managed| {
+            unlabeled(managed.store.metadata.state().operations.active().count() as f64)
+        });
+        let help = "Nodes that are suspended from streaming their future ranges.";
+        self.add("helenus_topology_receivers_suspended", help, MetricKind::Gauge, |managed| {
+            unlabeled(managed.store.metadata.state().suspended.len() as f64)
+        });
+        let help = "Token ranges that remain to be streamed to this node.";
+        self.add("helenus_stream_sessions_ranges_remaining", help, MetricKind::Gauge, |managed| {
+            let progress = managed.stream_progress().unwrap_or_default();
+            unlabeled(progress.ranges_total.saturating_sub(progress.ranges_completed) as f64)
+        });
     }
 }
 

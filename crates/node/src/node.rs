@@ -5,7 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Once, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::{Either, join, select};
@@ -34,7 +34,7 @@ use helenus_data_dir::reserve::Reserve;
 use helenus_data_dir::store::LocalStore;
 use helenus_frontend::handler::{RequestHandler, RequestState, StatementCache};
 use helenus_frontend::login::{LoginService, superuser};
-use helenus_frontend::serve::{ClientServer, ServerHandle};
+use helenus_frontend::serve::ClientServer;
 use helenus_frontend::serving::ServingStatus;
 use helenus_frontend::virtual_tables::NodeVirtualTables;
 use helenus_internode::Internode;
@@ -51,15 +51,15 @@ use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
 use helenus_topology::{TransactionModeContext, TransactionModeService};
-use helenus_transport::{EventHub, Limits, ServerMetrics};
-use helenus_workload_stats::{PartitionSampler, TableLatencies};
+use helenus_transport::{EventHub, Limits, Server, ServerMetrics};
+use helenus_workload_stats::PartitionSampler;
 
 use crate::Platform;
 use crate::backup_host::NodeBackupHost;
 use crate::config::{Config, Seed};
 use crate::failure_policy::DiskFailureWatcher;
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
-use crate::metrics::{MetricsService, NodeMetrics};
+use crate::metrics;
 use crate::queues::{QueueUsage, queue_usage};
 use crate::readiness::{NotReady, Readiness};
 use crate::replication::Replication;
@@ -70,27 +70,19 @@ use crate::tls::{self, NodeTls};
 #[derive(Clone)]
 pub struct Node {
     pub(crate) shared: Arc<NodeServices>,
+    /// Declared last, because dropping it unlocks the data directory.
+    managed: Arc<ManagedServices>,
 }
 
-/// The services of a node. None of them refers back to the node.
+/// The services that admin commands do not use. No service refers back to the node.
 pub(crate) struct NodeServices {
     platform: Platform,
-    config: Arc<Config>,
-    tasks: Supervisor,
     is_closing: AtomicBool,
     pub(crate) failure_state: Arc<FailureState>,
-    pub(crate) maintenance: Arc<StorageMaintenance>,
-    membership: Arc<Membership>,
-    /// `None` on a standalone node.
-    replication: Option<Arc<Replication>>,
     cdc: Arc<CdcService>,
     transaction_mode: Arc<TransactionModeService>,
-    readiness: Arc<Readiness>,
     pub(crate) server: ClientServer,
-    pub(crate) managed: Arc<ManagedServices>,
-    metrics: MetricsService,
-    /// Declared last, because dropping it unlocks the data directory.
-    pub(crate) store: Arc<LocalStore>,
+    register_metrics: Once,
 }
 
 impl std::fmt::Debug for Node {
@@ -128,11 +120,11 @@ impl Node {
             .inspect_err(|_| store.close_after_failed_start())?;
         node.start_disk_monitor(reserve);
         node.start_local_services();
-        node.shared.managed.encryption.start_rewriting();
+        node.managed.encryption.start_rewriting();
         if let Some(password) = password {
-            superuser::create(node.services(), &node.shared.tasks, password);
+            superuser::create(node.services(), &node.managed.supervisor, password);
         }
-        node.shared.readiness.finish_starting();
+        node.managed.readiness.finish_starting();
         Ok(node)
     }
 
@@ -198,17 +190,15 @@ impl Node {
                     .map_err(explain_error)?;
             node.start_disk_monitor(reserve);
             if let Err(error) = node.start_services(seeds.unwrap_or_default()).await {
-                if let Err(error) = node.close().await {
-                    tracing::warn!(%error, "clean shutdown failed");
-                }
+                node.close_after_failed_start().await;
                 return Err(explain_error(error));
             }
-            let shared = &node.shared;
+            let managed = &node.managed;
             on_open(&node);
-            if let Some(replication) = &shared.replication {
+            if let Some(replication) = &managed.replication {
                 let join = async {
-                    shared.membership.join(&replication.range_movements).await;
-                    shared.membership.await_promotion().await;
+                    managed.membership.join(&replication.range_movements).await;
+                    managed.membership.await_promotion().await;
                     replication.rollback.await_catch_up().await;
                     node.clock_monitor().compare_with_peers().await;
                 };
@@ -217,28 +207,32 @@ impl Node {
                     Either::Right(_) => None,
                 };
                 if let Some(message) = failure {
-                    if let Err(error) = node.close().await {
-                        tracing::warn!(%error, "clean shutdown failed");
-                    }
+                    node.close_after_failed_start().await;
                     return Err(OpenError::Cluster(message));
                 }
             }
-            let disk = shared.platform.disk.as_ref();
-            if let Err(error) = superuser::ensure(node.services(), &shared.tasks, disk).await {
-                if let Err(error) = node.close().await {
-                    tracing::warn!(%error, "clean shutdown failed");
-                }
+            let disk = node.platform().disk.as_ref();
+            if let Err(error) = superuser::ensure(node.services(), &managed.supervisor, disk).await
+            {
+                node.close_after_failed_start().await;
                 return Err(error);
             }
-            shared.managed.encryption.await_activation().await;
-            shared.readiness.finish_starting();
+            managed.encryption.await_activation().await;
+            managed.readiness.finish_starting();
             Ok(node)
         })
     }
 
+    async fn close_after_failed_start(&self) {
+        if let Err(error) = self.close().await {
+            tracing::warn!(%error, "clean shutdown failed");
+        }
+    }
+
     /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
     async fn await_join_failure(&self) -> String {
-        let NodeServices { membership, failure_state, platform, config, .. } = &*self.shared;
+        let NodeServices { failure_state, platform, .. } = &*self.shared;
+        let ManagedServices { membership, config, .. } = &*self.managed;
         let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
         match select(pin!(membership.await_fence()), pin!(fatal)).await {
             Either::Left((reason, _)) => {
@@ -260,56 +254,61 @@ impl Node {
     ) -> Result<Node, OpenError> {
         let config = Arc::new(config);
         let tasks = Supervisor::nested(platform.runtime.clone());
-        let failure_state = Arc::<FailureState>::default();
         let maintenance = StorageMaintenance::new(store.clone(), &config.compaction, tasks.clone());
         let membership =
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
         let tracer =
             Arc::new(Tracer::new(platform.clock.clone(), platform.random.clone(), &registry));
+        let (paxos, replication) =
+            open_data_path(&platform, &config, &store, &membership, &registry, &tasks)?;
+        let requests = RequestState {
+            statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
+            running: Arc::default(),
+            rejections: Arc::default(),
+            write_queue: paxos.coordinator.write_queue.clone(),
+            tracer,
+            statement_stats: Arc::default(),
+            latencies: Arc::default(),
+        };
         let builder = NodeBuilder {
+            internode: membership.messaging().map(|messaging| messaging.internode.clone()),
+            client_limits: Arc::new(helenus_frontend::serve::limits(&platform, &config)),
+            slow_query_threshold: Live::new(config.log.slow_query_log_timeout),
+            failure_state: Arc::default(),
+            process: Arc::default(),
             platform,
             config,
             registry,
             tasks,
-            failure_state,
             maintenance,
             membership,
+            paxos,
+            replication,
+            requests,
             store,
         };
 
-        let data_path = builder.data_path()?;
-        let transaction_mode = builder.transaction_mode(&data_path);
-        let cdc = builder.cdc(&data_path);
-        let query_path = builder.query_path(&data_path, tracer)?;
-        let managed = builder.managed(&data_path, &query_path, tls);
-        let server = builder.client_server(query_path, managed.server_metrics.clone());
-        let metric_sources =
-            NodeMetrics { managed: managed.clone(), requests: managed.requests.clone() };
+        let transaction_mode = builder.transaction_mode();
+        let cdc = builder.cdc();
+        let (query, settings) = builder.query_services()?;
+        let managed = builder.managed(query, settings, tls);
         let services = NodeServices {
+            server: builder.client_server(&managed),
             platform: builder.platform,
-            config: builder.config,
-            tasks: builder.tasks,
             is_closing: AtomicBool::new(false),
             failure_state: builder.failure_state,
-            maintenance: builder.maintenance,
-            membership: builder.membership,
-            replication: data_path.replication,
             cdc,
             transaction_mode,
-            readiness: managed.readiness.clone(),
-            server,
-            managed,
-            metrics: MetricsService::new(builder.registry, metric_sources),
-            store: builder.store,
+            register_metrics: Once::new(),
         };
-        Ok(Node { shared: Arc::new(services) })
+        Ok(Node { shared: Arc::new(services), managed })
     }
 
     /// Announces the node to `seeds`, if it has internode messaging, and starts all services.
     async fn start_services(&self, seeds: Vec<SocketAddr>) -> Result<(), OpenError> {
-        let NodeServices { tasks, membership, store, managed, .. } = &*self.shared;
+        let ManagedServices { supervisor: tasks, membership, store, .. } = &*self.managed;
         let Some((messaging, replication)) =
-            membership.messaging().zip(self.shared.replication.as_ref())
+            membership.messaging().zip(self.managed.replication.as_ref())
         else {
             self.start_local_services();
             return Ok(());
@@ -334,7 +333,7 @@ impl Node {
         };
         tasks.spawn("cluster watch", watcher.run());
         if self.config().parsed_seeds().any(|seed| matches!(seed, Seed::Name(..))) {
-            let config = self.shared.config.clone();
+            let config = self.managed.config.clone();
             let membership = membership.clone();
             let task = follow_seed_names(config, membership, store.clone(), tasks.clone());
             tasks.spawn("seed names", task);
@@ -344,7 +343,7 @@ impl Node {
         helenus_query::register_verbs(self.services(), &messaging.verbs);
         self.shared.cdc.register_verbs(&messaging.verbs);
         self.shared.transaction_mode.register_verbs(&messaging.verbs);
-        managed.backups.register_verbs(&messaging.verbs);
+        self.managed.backups.register_verbs(&messaging.verbs);
         let failure_state = self.shared.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
         let virtual_tables = self.services().virtual_tables.clone();
@@ -359,7 +358,8 @@ impl Node {
 
     /// Starts the metadata service, storage maintenance and the disk failure policies.
     fn start_local_services(&self) {
-        let NodeServices { platform, config, store, membership, .. } = &*self.shared;
+        let ManagedServices { supervisor: tasks, config, store, membership, .. } = &*self.managed;
+        let platform = self.platform();
         let applier = Arc::new(EngineApplier {
             runs: store.runs.clone(),
             engine: store.engine.clone(),
@@ -367,10 +367,10 @@ impl Node {
             failure_state: self.shared.failure_state.clone(),
             snapshots: store.snapshots.clone(),
             auto_snapshot: config.snapshot.auto_snapshot,
-            tasks: self.shared.tasks.clone(),
+            tasks: tasks.clone(),
             identity: store.identity.clone(),
             events: self.events().clone(),
-            latencies: self.shared.managed.latencies.clone(),
+            latencies: self.managed.requests.latencies.clone(),
             counter_id: store.counter_id.clone(),
             clock: platform.clock.clone(),
             repair_times: RepairTimesApplier::new(store.engine.clone(), store.metadata.host_id())
@@ -397,17 +397,16 @@ impl Node {
                  run `helenus finalizeupgrade` once every node is upgraded"
             );
         }
-        self.clock_monitor().start(&self.shared.tasks);
-        self.shared.maintenance.start(config.commit_log.sync);
-        store.snapshots.retry_deferred(&self.shared.tasks);
-        self.shared.managed.backups.start();
-        self.shared.managed.encryption.start();
-        let tasks = &self.shared.tasks;
+        self.clock_monitor().start(tasks);
+        self.managed.maintenance.start(config.commit_log.sync);
+        store.snapshots.retry_deferred(tasks);
+        self.managed.backups.start();
+        self.managed.encryption.start();
         let cdc = Box::pin(self.shared.cdc.clone().run());
         tasks.spawn("change data capture", tasks.cancel_on_stop(cdc));
         let transaction_mode = Box::pin(self.shared.transaction_mode.clone().run());
         tasks.spawn("transactional mode", tasks.cancel_on_stop(transaction_mode));
-        let views = Box::pin(self.shared.managed.views.clone().run());
+        let views = Box::pin(self.managed.views.clone().run());
         tasks.spawn_worker("helenus-views", tasks.cancel_on_stop(views));
         let watcher = DiskFailureWatcher {
             engine: store.engine.clone(),
@@ -415,21 +414,21 @@ impl Node {
             failure_state: self.shared.failure_state.clone(),
             membership: membership.clone(),
         };
-        watcher.start(&self.shared.tasks);
+        watcher.start(tasks);
     }
 
     fn start_disk_monitor(&self, reserve: Arc<Reserve>) {
-        let NodeServices { store, config, tasks, .. } = &*self.shared;
+        let ManagedServices { supervisor: tasks, store, config, .. } = &*self.managed;
         let guardrails = self.services().guardrails.clone();
         helenus_data_dir::disk_monitor::start(store, config, guardrails, reserve, tasks);
     }
 
     fn clock_monitor(&self) -> ClockMonitor {
         ClockMonitor {
-            store: self.shared.store.clone(),
-            membership: self.shared.membership.clone(),
-            skews: self.shared.managed.clock_skews.clone(),
-            purge_delay: PurgeDelayPolicy::new(&self.shared.config),
+            store: self.managed.store.clone(),
+            membership: self.managed.membership.clone(),
+            skews: self.managed.clock_skews.clone(),
+            purge_delay: PurgeDelayPolicy::new(&self.managed.config),
             timeouts: self.services().coordinator.timeouts().clone(),
         }
     }
@@ -445,15 +444,15 @@ impl Node {
         &self,
         network: &dyn Network,
         address: SocketAddr,
-    ) -> io::Result<ServerHandle> {
-        let shared = &self.shared;
-        superuser::await_roles(self.services(), &shared.tasks).await;
-        let network = shared.managed.tls.client_network(network);
+    ) -> io::Result<Arc<Server>> {
+        let Node { shared, managed } = self;
+        superuser::await_roles(self.services(), &managed.supervisor).await;
+        let network = managed.tls.client_network(network);
         let server =
-            shared.server.start(&shared.platform, &shared.config, &*network, address).await?;
-        shared.readiness.set_listening();
-        shared.membership.publish_client_address();
-        *shared.managed.client_server.lock().await = Arc::downgrade(&server.server);
+            shared.server.start(&shared.platform, &managed.config, &*network, address).await?;
+        managed.readiness.set_listening();
+        managed.membership.publish_client_address();
+        *managed.client_server.lock().await = Arc::downgrade(&server);
         Ok(server)
     }
 
@@ -467,15 +466,15 @@ impl Node {
         &self,
         network: &MemoryNetwork,
         address: SocketAddr,
-    ) -> io::Result<ServerHandle> {
-        let shared = &self.shared;
-        superuser::await_roles(self.services(), &shared.tasks).await;
+    ) -> io::Result<Arc<Server>> {
+        let Node { shared, managed } = self;
+        superuser::await_roles(self.services(), &managed.supervisor).await;
         shared.server.start_internal(&shared.platform, network, address).await
     }
 
     /// Completes once another node serves clients, or at once for a standalone node.
     pub async fn await_serving_peer(&self) {
-        let Some(gossip) = self.shared.membership.gossip() else { return };
+        let Some(gossip) = self.managed.membership.gossip() else { return };
         let has_serving_peer =
             || gossip.view().nodes().any(|node| node.up && node.client_address.is_some());
         gossip.changed().wait_until(has_serving_peer).await;
@@ -484,20 +483,20 @@ impl Node {
     /// Returns the tracer, from which an exporter takes the node's spans.
     #[must_use]
     pub fn tracer(&self) -> &Arc<Tracer> {
-        &self.shared.managed.requests.tracer
+        &self.managed.requests.tracer
     }
 
     /// Returns the internode address that the node advertises.
     #[must_use]
     pub fn internode_address(&self) -> SocketAddr {
-        self.shared.membership.addresses.internode
+        self.managed.membership.addresses.internode
     }
 
     /// Completes when the node must shut down: it is no longer part of its cluster, or its disk
     /// failed. A fenced node rejects all requests from then on.
     pub async fn await_shutdown_reason(&self) -> ShutdownReason {
         let failure_state = &self.shared.failure_state;
-        let reason = (self.shared.membership)
+        let reason = (self.managed.membership)
             .await_shutdown_reason(failure_state.changed(), || failure_state.fatal_reason())
             .await;
         let disk = self.platform().disk.as_ref();
@@ -525,7 +524,7 @@ impl Node {
     /// Announces shutdown through gossip and closes all internode connections. Call this after
     /// clients have disconnected.
     pub async fn stop_messaging(&self) {
-        self.shared.membership.stop_messaging().await;
+        self.managed.membership.stop_messaging().await;
     }
 
     /// Rejects all further requests and flushes every memtable.
@@ -534,7 +533,7 @@ impl Node {
     ///
     /// Fails if a flush fails or the node is closed meanwhile.
     pub async fn drain(&self) -> Result<(), MaintenanceError> {
-        self.shared.managed.drain().await
+        self.managed.drain().await
     }
 
     /// Stops background tasks, syncs the commit log, records a clean shutdown and unlocks the data
@@ -548,29 +547,29 @@ impl Node {
     /// Fails if the engine cannot be closed or the identity cannot be written. Acknowledged writes
     /// remain safe: the next start replays the commit log.
     pub async fn close(&self) -> Result<(), OpenError> {
-        let shared = &self.shared;
+        let Node { shared, managed } = self;
         self.task_registry().shut_down();
         self.stop_messaging().await;
         // Stop the metadata service before the flush task, which an in-flight schema change may be
         // waiting for.
-        shared.store.metadata.stop().await;
+        managed.store.metadata.stop().await;
         if shared.is_closing.swap(true, Ordering::SeqCst) {
-            shared.tasks.join().await;
+            managed.supervisor.join().await;
             return Ok(());
         }
-        shared.managed.backups.archive_now().await;
+        managed.backups.archive_now().await;
         self.services().hash_pool.close();
-        shared.tasks.stop();
-        shared.maintenance.wake_workers();
-        if let Some(replication) = &shared.replication {
+        managed.supervisor.stop();
+        managed.maintenance.wake_workers();
+        if let Some(replication) = &managed.replication {
             replication.close();
         }
-        shared.tasks.join().await;
+        managed.supervisor.join().await;
         self.services().audit.close().await;
-        shared.maintenance.boost.clear();
-        let result = shared.store.close();
+        managed.maintenance.boost.clear();
+        let result = managed.store.close();
         // No task of this node writes to the directory after this point.
-        shared.store.unlock();
+        managed.store.unlock();
         result
     }
 
@@ -579,19 +578,19 @@ impl Node {
     ///
     /// `join_workers` must wait for the node's threads, which may still write to the directory.
     pub fn close_after_panic(&self, join_workers: impl FnOnce()) {
-        self.shared.tasks.stop();
-        self.shared.store.workers.close();
+        self.managed.supervisor.stop();
+        self.managed.store.workers.close();
         if let Err(error) = self.engine().close_after_panic() {
             tracing::warn!(%error, "closing the commit log failed");
         }
         join_workers();
-        self.shared.store.unlock();
+        self.managed.store.unlock();
     }
 
     /// Returns the services that admin commands operate on.
     #[must_use]
     pub fn managed(&self) -> &Arc<ManagedServices> {
-        &self.shared.managed
+        &self.managed
     }
 
     /// Returns a status message if the node serves clients as a normal cluster member.
@@ -600,24 +599,27 @@ impl Node {
     ///
     /// Returns the reason otherwise.
     pub fn readiness(&self) -> Result<String, NotReady> {
-        self.shared.readiness.check()
+        self.managed.readiness.check()
     }
 
     /// Returns the registry of all metrics. The first call registers the node-level ones.
     #[must_use]
     pub fn metrics_registry(&self) -> Arc<Registry> {
-        self.shared.metrics.registry()
+        let registry = &self.shared.server.registry;
+        self.shared.register_metrics.call_once(|| metrics::register(registry, &self.managed));
+        registry.clone()
     }
 
     /// Starts recording the samples that the `requesthistory` admin command returns. Call it once.
     pub fn start_request_history(&self) {
-        let NodeServices { managed, platform, tasks, .. } = &*self.shared;
-        let history = managed.request_history.clone();
-        let metrics = managed.server_metrics.clone();
-        tasks.spawn(
-            "request history",
-            history.record(metrics, platform.clock.clone(), tasks.clone()),
+        let ManagedServices { supervisor: tasks, request_history, server_metrics, store, .. } =
+            &*self.managed;
+        let record = request_history.clone().record(
+            server_metrics.clone(),
+            store.clock.clone(),
+            tasks.clone(),
         );
+        tasks.spawn("request history", record);
     }
 
     /// Wraps `network` for the HTTP listener, as `tls.http` requires.
@@ -625,21 +627,21 @@ impl Node {
         &self,
         network: &'a dyn Network,
     ) -> impl std::ops::Deref<Target = dyn Network + 'a> + use<'a> {
-        self.shared.managed.tls.http_network(network)
+        self.managed.tls.http_network(network)
     }
 
     /// Returns the usage of the memory, worker and internode queues.
     #[must_use]
     pub fn queues(&self) -> Vec<QueueUsage> {
-        let workers = &self.shared.store.workers;
-        let internode = self.shared.membership.internode();
-        queue_usage(&self.shared.managed.requests.write_queue, workers, internode)
+        let workers = &self.managed.store.workers;
+        let internode = self.managed.membership.internode();
+        queue_usage(&self.managed.requests.write_queue, workers, internode)
     }
 
     /// Returns the configuration with which the node started. Mutable keys may have changed since.
     #[must_use]
     pub fn config(&self) -> &Config {
-        &self.shared.config
+        &self.managed.config
     }
 
     /// Returns the platform that the node runs on.
@@ -657,43 +659,43 @@ impl Node {
     /// Returns the services that statements execute against.
     #[must_use]
     pub fn services(&self) -> &Arc<Services> {
-        self.request_handler().services()
+        &self.managed.query
     }
 
     /// Returns the node's running and recently finished tasks.
     #[must_use]
     pub fn task_registry(&self) -> &Arc<TaskRegistry> {
-        &self.shared.store.task_registry
+        &self.managed.store.task_registry
     }
 
     /// Returns the stream transport, or `None` if internode messaging is disabled.
     #[must_use]
     pub fn stream_service(&self) -> Option<&Arc<helenus_streaming::StreamService>> {
-        Some(&self.shared.replication.as_ref()?.streams)
+        Some(&self.managed.replication.as_ref()?.streams)
     }
 
     /// Returns the storage engine.
     #[must_use]
     pub fn engine(&self) -> &Engine {
-        &self.shared.store.engine
+        &self.managed.store.engine
     }
 
     /// Returns the cluster metadata service.
     #[must_use]
     pub fn metadata(&self) -> &Metadata {
-        &self.shared.store.metadata
+        &self.managed.store.metadata
     }
 
     /// Returns the node's persistent identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
-        self.shared.store.identity.get()
+        self.managed.store.identity.get()
     }
 
     /// Returns the generator of server-side write timestamps.
     #[must_use]
     pub fn timestamps(&self) -> &TimestampGenerator {
-        &self.shared.store.timestamps
+        &self.managed.store.timestamps
     }
 
     /// Returns the hub that publishes events to clients.
@@ -705,31 +707,31 @@ impl Node {
     /// Returns the source of peer liveness. Without gossip, every node is considered up.
     #[must_use]
     pub fn liveness(&self) -> &Arc<dyn Liveness> {
-        &self.shared.membership.liveness
+        &self.managed.membership.liveness
     }
 
     /// Returns the internode service, or `None` on a standalone node.
     #[must_use]
     pub fn internode(&self) -> Option<&Internode> {
-        self.shared.membership.internode()
+        self.managed.membership.internode()
     }
 
     /// Returns the node's Paxos state.
     #[must_use]
     pub fn paxos(&self) -> &Paxos {
-        &self.shared.managed.paxos
+        &self.managed.query.paxos
     }
 
     /// Returns the metrics of replicated reads, or `None` on a standalone node.
     #[must_use]
     pub fn read_metrics(&self) -> Option<&ReadMetrics> {
-        self.shared.replication.as_ref().map(|replication| &*replication.read_metrics)
+        self.managed.replication.as_ref().map(|replication| &*replication.read_metrics)
     }
 
     /// Returns the hint service, or `None` on a standalone node.
     #[must_use]
     pub fn hints(&self) -> Option<&Arc<Hints>> {
-        self.shared.replication.as_ref().map(|replication| &replication.hints)
+        self.managed.replication.as_ref().map(|replication| &replication.hints)
     }
 }
 
@@ -742,84 +744,74 @@ struct NodeBuilder {
     failure_state: Arc<FailureState>,
     maintenance: Arc<StorageMaintenance>,
     membership: Arc<Membership>,
-    store: Arc<LocalStore>,
-}
-
-/// The services that read and write data, on this node and on other replicas.
-struct DataPath {
-    replica: LocalReplica,
-    locator: Arc<ReplicaLocator>,
     internode: Option<Arc<Internode>>,
     paxos: Arc<Paxos>,
-    write_queue: WriteWaitQueue,
-    coordinator: Arc<Coordinator>,
     replication: Option<Arc<Replication>>,
-}
-
-/// The services that execute statements, and the settings that adjust them.
-struct QueryPath {
-    services: Services,
     requests: RequestState,
-    latencies: Arc<TableLatencies>,
-    settings: Arc<Settings<Config>>,
     process: Arc<OnceLock<Arc<dyn ServerProcess>>>,
     client_limits: Arc<Limits>,
     slow_query_threshold: Live<Duration>,
+    store: Arc<LocalStore>,
+}
+
+/// Constructs the services that read and write data, on this node and on other replicas.
+fn open_data_path(
+    platform: &Platform,
+    config: &Config,
+    store: &Arc<LocalStore>,
+    membership: &Membership,
+    registry: &Registry,
+    tasks: &Supervisor,
+) -> Result<(Arc<Paxos>, Option<Arc<Replication>>), OpenError> {
+    let liveness = membership.gossip().map(|gossip| gossip.liveness());
+    let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
+        .with_outbox(store.outbox.clone());
+    let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
+    let write_queue = WriteWaitQueue::for_clients(
+        replica.clone(),
+        platform.clock.clone(),
+        platform.runtime.clone(),
+    );
+    let coordinator_services = CoordinatorServices {
+        write_queue,
+        replica,
+        locator,
+        clock: platform.clock.clone(),
+        random: platform.random.clone(),
+        runtime: platform.runtime.clone(),
+        workers: store.workers.clone(),
+        timestamps: store.timestamps.clone(),
+        counter_id: store.counter_id.clone(),
+        address: membership.addresses.internode,
+        view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(registry),
+    };
+    let (paxos, replication) = match membership.messaging() {
+        None => {
+            let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
+            (Arc::new(Paxos::open(Arc::new(coordinator), registry)), None)
+        }
+        Some(messaging) => {
+            let replication = Replication::new(
+                platform,
+                config,
+                store,
+                messaging,
+                registry,
+                tasks,
+                coordinator_services,
+            )?;
+            (replication.paxos.clone(), Some(Arc::new(replication)))
+        }
+    };
+    paxos.coordinator.pointer_metrics.register(registry);
+    Ok((paxos, replication))
 }
 
 impl NodeBuilder {
-    fn data_path(&self) -> Result<DataPath, OpenError> {
-        let NodeBuilder { platform, config, registry, tasks, membership, store, .. } = self;
-        let liveness = membership.gossip().map(|gossip| gossip.liveness());
-        let replica = LocalReplica::new(store.engine.clone(), store.metadata.clone())
-            .with_outbox(store.outbox.clone());
-        let internode = membership.messaging().map(|messaging| messaging.internode.clone());
-        let locator = ReplicaLocator::new(store.metadata.host_id(), liveness);
-        let write_queue = WriteWaitQueue::for_clients(
-            replica.clone(),
-            platform.clock.clone(),
-            platform.runtime.clone(),
-        );
-        let coordinator_services = CoordinatorServices {
-            write_queue: write_queue.clone(),
-            replica: replica.clone(),
-            locator: locator.clone(),
-            clock: platform.clock.clone(),
-            random: platform.random.clone(),
-            runtime: platform.runtime.clone(),
-            workers: store.workers.clone(),
-            timestamps: store.timestamps.clone(),
-            counter_id: store.counter_id.clone(),
-            address: membership.addresses.internode,
-            view_read_metrics: helenus_coordinator::views::ViewReadMetrics::new(registry),
-        };
-        let (paxos, replication) = match membership.messaging() {
-            None => {
-                let coordinator = Coordinator::new(coordinator_services, config.timeouts, None);
-                (Arc::new(Paxos::open(Arc::new(coordinator), registry)), None)
-            }
-            Some(messaging) => {
-                let replication = Replication::new(
-                    platform,
-                    config,
-                    store,
-                    messaging,
-                    registry,
-                    tasks,
-                    coordinator_services,
-                )?;
-                (replication.paxos.clone(), Some(Arc::new(replication)))
-            }
-        };
-        let coordinator = paxos.coordinator.clone();
-        coordinator.pointer_metrics.register(registry);
-        Ok(DataPath { replica, locator, internode, paxos, write_queue, coordinator, replication })
-    }
-
-    fn transaction_mode(&self, data_path: &DataPath) -> Arc<TransactionModeService> {
-        let NodeBuilder { platform, tasks, store, .. } = self;
-        let DataPath { replica, locator, internode, paxos, coordinator, replication, .. } =
-            data_path;
+    fn transaction_mode(&self) -> Arc<TransactionModeService> {
+        let NodeBuilder { platform, tasks, internode, paxos, replication, store, .. } = self;
+        let coordinator = &self.paxos.coordinator;
+        let Coordinator { replica, locator, .. } = &**coordinator;
         TransactionModeService::new(TransactionModeContext {
             services: ClusterContext {
                 replica: replica.clone(),
@@ -836,8 +828,9 @@ impl NodeBuilder {
         })
     }
 
-    fn cdc(&self, data_path: &DataPath) -> Arc<CdcService> {
+    fn cdc(&self) -> Arc<CdcService> {
         let NodeBuilder { registry, store, .. } = self;
+        let coordinator = &self.paxos.coordinator;
         let recovery = if store.may_have_lost_writes.load(Ordering::SeqCst) {
             Recovery::LostWrites
         } else if store.may_have_lost_hints {
@@ -845,32 +838,25 @@ impl NodeBuilder {
         } else {
             Recovery::Clean
         };
-        CdcService::new(data_path.coordinator.clone(), store.outbox.clone(), recovery, registry)
+        CdcService::new(coordinator.clone(), store.outbox.clone(), recovery, registry)
     }
 
-    fn query_path(
-        &self,
-        data_path: &DataPath,
-        tracer: Arc<Tracer>,
-    ) -> Result<QueryPath, OpenError> {
-        let NodeBuilder { platform, config, registry, store, .. } = self;
-        let DataPath { replica, locator, internode, write_queue, coordinator, replication, .. } =
-            data_path;
+    /// Constructs the services that execute statements, and the settings that adjust them.
+    fn query_services(&self) -> Result<(Arc<Services>, Arc<Settings<Config>>), OpenError> {
+        let NodeBuilder { platform, config, registry, membership, replication, store, .. } = self;
+        let coordinator = &self.paxos.coordinator;
         let audit = helenus_frontend::audit::start(platform, config, registry)?;
         let guardrails = Live::new(Guardrails::new(config.guardrails.clone()));
-        let client_limits = Arc::new(helenus_frontend::serve::limits(platform, config));
-        let slow_query_threshold = Live::new(config.log.slow_query_log_timeout);
-        let process = Arc::new(OnceLock::new());
         let setting_targets = SettingTargets {
             platform: platform.clone(),
-            process: process.clone(),
+            process: self.process.clone(),
             engine: store.engine.clone(),
-            tracer: tracer.clone(),
+            tracer: self.requests.tracer.clone(),
             audit: audit.clone(),
             coordinator: coordinator.clone(),
             guardrails: guardrails.clone(),
-            client_limits: client_limits.clone(),
-            slow_query_threshold: slow_query_threshold.clone(),
+            client_limits: self.client_limits.clone(),
+            slow_query_threshold: self.slow_query_threshold.clone(),
             streams: replication.as_ref().map(|replication| replication.streams.clone()),
             hints: replication.as_ref().map(|replication| replication.hints.clone()),
             counter_tombstones_max: replication
@@ -878,28 +864,20 @@ impl NodeBuilder {
                 .map(|replication| replication.counter_tombstones_max.clone()),
         };
         let settings = setting_targets.connect(config);
-        let requests = RequestState {
-            statements: Arc::new(StatementCache::new(config.cache.prepared_statements_cache_size)),
-            running: Arc::default(),
-            rejections: Arc::default(),
-            write_queue: write_queue.clone(),
-            tracer,
-            statement_stats: Arc::default(),
-            partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
+        let virtual_tables = NodeVirtualTables {
+            config: config.clone(),
+            settings: settings.clone(),
+            identity: store.identity.clone(),
+            addresses: membership.addresses,
+            coordinator: coordinator.clone(),
+            requests: self.requests.clone(),
+            clients: store.clients.clone(),
+            gossip: membership.gossip().map(|gossip| gossip.reader()),
+            task_registry: store.task_registry.clone(),
         };
-        let latencies = Arc::<TableLatencies>::default();
-        let virtual_tables = self.virtual_tables(data_path, &settings, &requests, &latencies);
         let services = Services {
             coordinator: coordinator.clone(),
-            paxos: data_path.paxos.clone(),
-            replica: replica.clone(),
-            locator: locator.clone(),
-            internode: internode.clone(),
-            workers: store.workers.clone(),
-            runtime: platform.runtime.clone(),
-            clock: platform.clock.clone(),
-            random: platform.random.clone(),
-            timestamps: store.timestamps.clone(),
+            paxos: self.paxos.clone(),
             guardrails,
             data_center: config.data_center.clone(),
             internal_clients: config.internal_clients(),
@@ -911,60 +889,22 @@ impl NodeBuilder {
                 config.auth.bcrypt_cost,
             ),
             audit,
-            partitions: requests.partitions.clone(),
+            partitions: Arc::new(PartitionSampler::new(platform.clock.clone())),
             aggregate_metrics: helenus_query::AggregateMetrics::new(registry),
-            memory: client_limits.memory_pool(),
+            memory: self.client_limits.memory_pool(),
             page_bytes_max: config.limits.page_bytes_max,
             virtual_tables: Arc::new(virtual_tables),
         };
-        Ok(QueryPath {
-            services,
-            requests,
-            latencies,
-            settings,
-            process,
-            client_limits,
-            slow_query_threshold,
-        })
+        Ok((Arc::new(services), settings))
     }
 
-    fn virtual_tables(
-        &self,
-        data_path: &DataPath,
-        settings: &Arc<Settings<Config>>,
-        requests: &RequestState,
-        latencies: &Arc<TableLatencies>,
-    ) -> NodeVirtualTables {
-        let NodeBuilder { platform, config, membership, store, .. } = self;
-        let DataPath { locator, internode, coordinator, .. } = data_path;
-        NodeVirtualTables {
-            settings: settings.clone(),
-            timeouts: coordinator.timeouts().clone(),
-            config: config.clone(),
-            identity: store.identity.clone(),
-            addresses: membership.addresses,
-            metadata: store.metadata.clone(),
-            engine: store.engine.clone(),
-            tracer: requests.tracer.clone(),
-            statement_stats: requests.statement_stats.clone(),
-            statements: requests.statements.clone(),
-            clients: store.clients.clone(),
-            gossip: membership.gossip().map(|gossip| gossip.reader()),
-            internode: internode.clone(),
-            locator: locator.clone(),
-            latencies: latencies.clone(),
-            running: requests.running.clone(),
-            task_registry: store.task_registry.clone(),
-            clock: platform.clock.clone(),
-            workers: store.workers.clone(),
-        }
-    }
-
-    fn backups(&self, data_path: &DataPath) -> Arc<BackupService> {
-        let NodeBuilder { platform, config, registry, tasks, store, .. } = self;
-        let DataPath { replica, locator, internode, replication, .. } = data_path;
+    fn backups(&self) -> Arc<BackupService> {
+        let NodeBuilder {
+            platform, config, registry, tasks, internode, replication, store, ..
+        } = self;
+        let Coordinator { replica, locator, .. } = &*self.paxos.coordinator;
         let range_movements = replication.as_ref().map(|r| r.range_movements.clone());
-        let coordinator = data_path.coordinator.clone();
+        let coordinator = self.paxos.coordinator.clone();
         let backup_context = BackupContext {
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
@@ -990,23 +930,14 @@ impl NodeBuilder {
 
     fn managed(
         &self,
-        data_path: &DataPath,
-        query_path: &QueryPath,
+        query: Arc<Services>,
+        settings: Arc<Settings<Config>>,
         tls: NodeTls,
     ) -> Arc<ManagedServices> {
         let NodeBuilder {
-            platform,
-            config,
-            registry,
-            tasks,
-            failure_state,
-            maintenance,
-            membership,
-            store,
-            ..
+            platform, config, registry, tasks, maintenance, membership, store, ..
         } = self;
-        let DataPath { locator, paxos, replication, .. } = data_path;
-        let QueryPath { services, requests, latencies, settings, process, .. } = query_path;
+        let NodeBuilder { failure_state, replication, requests, .. } = self;
         let readiness = Arc::new(Readiness::new(
             store.engine.clone(),
             membership.clone(),
@@ -1015,12 +946,12 @@ impl NodeBuilder {
             tasks.clone(),
             config.cluster_name.clone(),
         ));
-        let server_metrics = Arc::new(ServerMetrics::new(registry, latencies.clone()));
+        let server_metrics = Arc::new(ServerMetrics::new(registry, requests.latencies.clone()));
         if let Some(replication) = replication {
             replication.streams.protect_latency(server_metrics.latency_histograms());
         }
-        let views = crate::views::service(services, config, store, maintenance, registry);
-        let backups = self.backups(data_path);
+        let views = crate::views::service(&query, config, store, maintenance, registry);
+        let backups = self.backups();
         let encryption = Arc::new(EncryptionService {
             disk: platform.disk.clone(),
             data_dir: config.data_dir.clone(),
@@ -1032,7 +963,7 @@ impl NodeBuilder {
         });
         encryption.register_metrics(registry);
         Arc::new(ManagedServices {
-            settings: settings.clone(),
+            settings,
             backups,
             views,
             encryption,
@@ -1041,40 +972,29 @@ impl NodeBuilder {
             maintenance: maintenance.clone(),
             membership: membership.clone(),
             clock_skews: Arc::<ClockSkews>::default(),
-            locator: locator.clone(),
-            paxos: paxos.clone(),
+            query,
             replication: replication.clone(),
             readiness,
             server_metrics,
             request_history: Arc::default(),
-            task_registry: store.task_registry.clone(),
             supervisor: tasks.clone(),
-            audit: services.audit.clone(),
-            clients: store.clients.clone(),
             client_server: async_lock::Mutex::new(Weak::new()),
-            process: process.clone(),
+            process: self.process.clone(),
             reload_failures: registry.counter(
                 "helenus_config_reload_failures_total",
                 "Reloads of the configuration that were rejected.",
                 Vec::new(),
             ),
-            random: platform.random.clone(),
             tls: Arc::new(tls),
             timed_samplings: async_lock::Semaphore::new(TIMED_SAMPLINGS_MAX),
             requests: requests.clone(),
-            latencies: latencies.clone(),
         })
     }
 
-    fn client_server(
-        &self,
-        query_path: QueryPath,
-        server_metrics: Arc<ServerMetrics>,
-    ) -> ClientServer {
+    fn client_server(&self, managed: &ManagedServices) -> ClientServer {
         let NodeBuilder {
             platform, config, registry, tasks, failure_state, membership, store, ..
         } = self;
-        let QueryPath { services, requests, client_limits, slow_query_threshold, .. } = query_path;
         let status = ServingStatus {
             runs: store.runs.clone(),
             clock: store.guarded_clock.clone(),
@@ -1085,12 +1005,11 @@ impl NodeBuilder {
             failure_state: failure_state.clone(),
         };
         let handler = RequestHandler::new(
-            services,
-            store.workers.clone(),
+            managed.query.clone(),
             status,
-            requests,
+            self.requests.clone(),
             tasks.clone(),
-            slow_query_threshold,
+            self.slow_query_threshold.clone(),
         );
         ClientServer {
             login: LoginService::new(handler.services(), &platform.runtime, config, registry),
@@ -1100,8 +1019,8 @@ impl NodeBuilder {
                 metadata: Arc::downgrade(&store.metadata),
             }),
             clients: store.clients.clone(),
-            limits: client_limits,
-            metrics: server_metrics,
+            limits: self.client_limits.clone(),
+            metrics: managed.server_metrics.clone(),
             registry: registry.clone(),
         }
     }

@@ -34,12 +34,12 @@ pub(crate) fn service(
         may_have_lost_writes: store.may_have_lost_writes.load(Ordering::SeqCst),
         compact: Box::new(compact),
         coordinator: services.coordinator.clone(),
-        replica: services.replica.clone(),
-        metadata: services.replica.metadata().clone(),
-        locator: services.locator.clone(),
+        replica: services.coordinator.replica.clone(),
+        metadata: services.coordinator.metadata.clone(),
+        locator: services.coordinator.locator.clone(),
         task_registry: store.task_registry.clone(),
-        clock: services.clock.clone(),
-        runtime: services.runtime.clone(),
+        clock: services.coordinator.clock.clone(),
+        runtime: services.coordinator.runtime.clone(),
     };
     ViewService::new(context, registry)
 }

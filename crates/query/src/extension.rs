@@ -63,7 +63,7 @@ impl TermCompiler<'_> {
 
 /// Checks that the cluster may use `feature` of the extended CQL.
 pub(crate) fn require_level(services: &Services, feature: &str) -> Result<()> {
-    services.replica.metadata().borrow_state().require_level(EXTENDED_CQL_LEVEL, feature)
+    services.coordinator.metadata.borrow_state().require_level(EXTENDED_CQL_LEVEL, feature)
 }
 
 pub(crate) fn batch_member_timeout_error() -> Error {
@@ -116,7 +116,8 @@ impl Extension {
             services.coordinator.record_write_timeout(timeout);
         }
 
-        let mut context = request.context.with_deadline(services.clock.monotonic() + timeout);
+        let mut context =
+            request.context.with_deadline(services.coordinator.clock.monotonic() + timeout);
         context.timeout = Some(timeout);
         let timed_request = Request { context: &context, ..*request };
         let mut execution = execute_plan(&timed_request, prepared, budget, writer)?;
@@ -198,9 +199,11 @@ impl TimedRequest {
         services: &Arc<Services>,
         output: &mut impl DeferredOutput,
     ) -> Result<Option<LogPosition>> {
-        let remaining = self.context.deadline.saturating_sub(services.clock.monotonic());
+        let remaining =
+            self.context.deadline.saturating_sub(services.coordinator.clock.monotonic());
         let completion = select.complete(status, services, &self.context, output);
-        let result = services.runtime.timeout(remaining + CANCELLATION_DELAY, completion).await;
+        let result =
+            services.coordinator.runtime.timeout(remaining + CANCELLATION_DELAY, completion).await;
         result.unwrap_or_else(|| {
             let counts = no_responses(self.consistency);
             Err(Error::new(

@@ -414,7 +414,7 @@ impl Planner<'_> {
                     let mut compiler = new_compiler(self.schema, &table, self.meter)?;
                     compiler.compile_timeout(timeout)?;
                     self.signature.extension = compiler.take_extension();
-                    self.signature.markers = marker_specs(compiler.markers)?;
+                    self.signature.markers = compiler.markers.finish()?;
                 }
                 Plan::Truncate(table)
             }
@@ -440,7 +440,7 @@ impl Planner<'_> {
         let plan = select::prepare(&mut compiler, &table, select, self.text)?;
         self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
-        self.signature.markers = marker_specs(compiler.markers)?;
+        self.signature.markers = compiler.markers.finish()?;
         self.signature.has_changeable_columns = select.selection == Selection::All
             || plan.columns.iter().any(|column| has_udt(&column.ty));
         self.signature.columns = Some(plan.columns.clone());
@@ -477,7 +477,7 @@ impl Planner<'_> {
         let plan = plan_modification(&mut compiler, &table, statement)?;
         self.signature.extension = compiler.take_extension();
         self.signature.key_indexes = compiler.markers.key_indexes(&table);
-        self.signature.markers = marker_specs(compiler.markers)?;
+        self.signature.markers = compiler.markers.finish()?;
         Ok(Plan::Modify(Arc::new(plan)))
     }
 
@@ -550,10 +550,6 @@ pub(crate) fn new_compiler<'a>(
     Ok(TermCompiler::new(schema, &table.keyspace, &table.name, meter))
 }
 
-fn marker_specs(markers: Markers) -> Result<Vec<ColumnSpec>> {
-    markers.finish()
-}
-
 /// Returns the result metadata id, which v5 clients compare to detect changes.
 fn metadata_id(columns: Option<&[ColumnSpec]>) -> [u8; 16] {
     let mut digest = Md5::new();
@@ -612,11 +608,10 @@ pub(crate) fn plan_modification(
         )));
     }
     check_not_derived(table, DirectChange::Modify)?;
-    let mut plan = match statement {
+    let plan = match statement {
         Modification::Insert(insert) => prepare_insert(compiler, table, insert),
         Modification::Update(update) => prepare_update(compiler, table, update),
         Modification::Delete(delete) => prepare_delete(compiler, table, delete),
     }?;
-    plan.is_simple = plan.qualifies_as_simple();
-    Ok(plan)
+    plan.complete(compiler.meter)
 }

@@ -43,7 +43,7 @@ impl SchemaChange {
         response: &mut DetachedResponse,
     ) -> Result<bool> {
         let limits = &services.guardrails.limits;
-        let uuid = services.random.uuid_v4();
+        let uuid = services.coordinator.random.uuid_v4();
         let mut ddl_plan = DdlPlan::default();
         let plan = |state: &ClusterState| {
             // A permission may have been revoked, or a name reused, since the statement started.
@@ -67,7 +67,8 @@ impl SchemaChange {
                     if let Some(feature) = &plan.extended_cql {
                         state.require_level(EXTENDED_CQL_LEVEL, feature)?;
                     }
-                    let changes = state.with_derived_changes(plan.changes, &*services.random)?;
+                    let changes =
+                        state.with_derived_changes(plan.changes, &*services.coordinator.random)?;
                     DdlPlan { changes, ..plan }
                 }
                 _ => DdlPlan::default(),
@@ -81,12 +82,12 @@ impl SchemaChange {
                 let coordinator = &services.coordinator;
                 Truncation { coordinator, table, timeout: self.timeout }.run(plan).await?
             }
-            _ => services.replica.metadata().change_with_drops(plan).await?,
+            _ => services.coordinator.metadata.change_with_drops(plan).await?,
         };
         if let Some(table) = ddl_plan.enables_transactions {
             ddl_plan
                 .warnings
-                .extend(services.replica.metadata().wait_for_transactions(&[table]).await);
+                .extend(services.coordinator.metadata.wait_for_transactions(&[table]).await);
         }
         response.with_writer(|writer| {
             match &ddl_plan.event {

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use helenus_driver::Session;
 use helenus_node::config::Config;
-use helenus_node::{Node, Platform, ServerHandle};
+use helenus_node::{Node, Platform, Server};
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::MemoryDisk;
 use helenus_platform::net::TokioNetwork;
@@ -14,7 +14,7 @@ use helenus_platform::runtime::TokioRuntime;
 
 /// A node that listens on an ephemeral port until the process exits.
 struct TestServer {
-    server: ServerHandle,
+    server: Arc<Server>,
     _node: Node,
     _runtime: Arc<TokioRuntime>,
 }

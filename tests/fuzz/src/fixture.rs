@@ -12,7 +12,7 @@ use cql_lite::wire::{
     Response, ResponseWriter, ResultBody, decode_response,
 };
 use helenus_node::config::{Config, DurabilityMode};
-use helenus_node::{Node, OpenError, Platform, ServerHandle};
+use helenus_node::{Node, OpenError, Platform, Server};
 use helenus_platform::budget::Budget;
 use helenus_platform::clock::ManualClock;
 use helenus_platform::disk::{Disk, MemoryDisk};
@@ -71,7 +71,7 @@ impl Fixture {
     }
 
     /// Starts the native protocol server on a private in-memory network.
-    pub(crate) fn serve(&self) -> (MemoryNetwork, ServerHandle) {
+    pub(crate) fn serve(&self) -> (MemoryNetwork, Arc<Server>) {
         let node = self.node().clone();
         self.block_on(async move {
             let network = MemoryNetwork::new();

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{self, Consistency, QueryOptions};
-use helenus_client::{
-    ClientError, ContactPoint, Endpoint, Pool, PoolError, PoolOptions, RangeScanner, ResolveError,
-};
+use helenus_client::{ClientError, ContactPoint, Pool, PoolError, PoolOptions, RangeScanner};
 use helenus_driver::cdc::Source;
 use helenus_driver::{Error, ErrorKind, PagingState, Result, Rows};
 use helenus_platform::runtime::{BoxFuture, Runtime};
@@ -20,18 +18,6 @@ use super::BridgeError;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_ROWS: i32 = 1000;
-
-/// A node whose name is resolved for every connection, since its address can change.
-struct NamedNode {
-    host: Host,
-    args: ConnectionArgs,
-}
-
-impl ContactPoint for NamedNode {
-    fn resolve(&self) -> std::result::Result<Endpoint, ResolveError> {
-        Ok(self.args.endpoint(&self.host)?)
-    }
-}
 
 /// Reads pages at `QUORUM`, and reports failures as the driver does.
 pub(super) struct Nodes {
@@ -45,9 +31,12 @@ impl Nodes {
         args: &ConnectionArgs,
         runtime: Arc<dyn Runtime>,
     ) -> std::result::Result<Self, BridgeError> {
-        let mut nodes: Vec<Box<dyn ContactPoint>> = Vec::new();
+        let mut nodes: Vec<ContactPoint> = Vec::new();
         for host in hosts {
-            nodes.push(Box::new(NamedNode { host: host.clone(), args: args.clone() }));
+            let host = host.clone();
+            let args = args.clone();
+            // The name is resolved for every connection, since its address can change.
+            nodes.push(Box::new(move || Ok(args.endpoint(&host)?)));
         }
         let options = PoolOptions {
             handshake: args.credentials()?,

@@ -23,6 +23,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the contact point of a node whose address does not change.
+    pub fn into_contact_point(self) -> ContactPoint {
+        Box::new(move || Ok(self.clone()))
+    }
+
     /// Describes a failed connection attempt, with the likely remedy.
     pub fn explain(&self, error: &ClientError) -> String {
         // Errors of the TLS layer include their own remedy.
@@ -52,14 +57,5 @@ impl fmt::Debug for Endpoint {
 /// The reason why a [`ContactPoint`] has no endpoint.
 pub type ResolveError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A node of a [`Pool`](crate::Pool).
-pub trait ContactPoint: Send + Sync {
-    /// Returns the node's current endpoint. Called for every new connection.
-    fn resolve(&self) -> Result<Endpoint, ResolveError>;
-}
-
-impl ContactPoint for Endpoint {
-    fn resolve(&self) -> Result<Endpoint, ResolveError> {
-        Ok(self.clone())
-    }
-}
+/// A node of a [`Pool`](crate::Pool): returns its current endpoint, for every new connection.
+pub type ContactPoint = Box<dyn Fn() -> Result<Endpoint, ResolveError> + Send + Sync>;

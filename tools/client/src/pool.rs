@@ -97,7 +97,7 @@ pub struct Call<'a> {
 /// operations. A failed or cancelled operation closes its connection. The pool never repeats a
 /// request, because only the caller knows whether it is idempotent.
 pub struct Pool {
-    nodes: Vec<Box<dyn ContactPoint>>,
+    nodes: Vec<ContactPoint>,
     options: PoolOptions,
     /// Declared before `runtime`, which must outlive the connections.
     state: Mutex<State>,
@@ -128,11 +128,7 @@ impl Pool {
     /// # Panics
     ///
     /// Panics if `nodes` is empty.
-    pub fn new(
-        runtime: Arc<dyn Runtime>,
-        nodes: Vec<Box<dyn ContactPoint>>,
-        options: PoolOptions,
-    ) -> Pool {
+    pub fn new(runtime: Arc<dyn Runtime>, nodes: Vec<ContactPoint>, options: PoolOptions) -> Pool {
         assert!(!nodes.is_empty(), "a pool needs a node");
         Pool { nodes, options, state: Mutex::default(), runtime }
     }
@@ -232,7 +228,7 @@ impl Pool {
     }
 
     async fn open(&self, node: usize) -> Result<PooledConnection> {
-        let endpoint = Arc::new(self.nodes[node].resolve().map_err(PoolError::Resolve)?);
+        let endpoint = Arc::new(self.nodes[node]().map_err(PoolError::Resolve)?);
         let timeout = self.options.connect_timeout;
         let open = Connection::open(&*endpoint.network, endpoint.address, &self.options.handshake);
         let outcome = self.runtime.timeout(timeout, open).await;

@@ -37,7 +37,7 @@ pub use error::MigrateError;
 use layout::Layout;
 use scan::RANGES;
 use schema::SchemaPlan;
-use session::{Session, Side};
+use session::Session;
 
 /// The text that follows the options in `--help`.
 pub const HELP: &str = "Without a step option, creates the missing schema, copies the \
@@ -342,14 +342,14 @@ pub fn run(options: &MigrateOptions) -> Result<()> {
     let source_args = options.source.to_connection_args();
     let sessions = &Sessions {
         source: Session::new(
-            Side::Source,
+            MigrateError::Source,
             &options.from,
             &source_args,
             options.from_consistency,
             runtime.clone(),
         )?,
         target: Session::new(
-            Side::Target,
+            MigrateError::Target,
             &options.to,
             &options.target,
             options.consistency,

@@ -17,20 +17,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const ATTEMPTS_MAX: u32 = 12;
 const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(10));
 
-#[derive(Clone, Copy)]
-pub(super) enum Side {
-    Source,
-    Target,
-}
-
-impl Side {
-    fn error(self, cause: impl Into<ClusterError>) -> MigrateError {
-        match self {
-            Side::Source => MigrateError::Source(cause.into()),
-            Side::Target => MigrateError::Target(cause.into()),
-        }
-    }
-}
+/// Attributes an error to a cluster: [`MigrateError::Source`] or [`MigrateError::Target`].
+type Side = fn(ClusterError) -> MigrateError;
 
 /// The connections to one cluster, shared by all workers.
 pub(super) struct Session {
@@ -48,16 +36,20 @@ impl Session {
         consistency: Consistency,
         runtime: Arc<dyn Runtime>,
     ) -> Result<Self> {
-        let endpoint = args.endpoint(host).map_err(|error| side.error(error))?;
+        let endpoint = args.endpoint(host).map_err(|error| side(error.into()))?;
         let options = PoolOptions {
-            handshake: args.credentials().map_err(|error| side.error(error))?,
+            handshake: args.credentials().map_err(|error| side(error.into()))?,
             // Older versions lack `now_in_seconds`.
             version_min: Some(ProtocolVersion::V5),
             connect_timeout: RESPONSE_TIMEOUT,
             request_timeout: RESPONSE_TIMEOUT,
         };
-        let pool = Pool::new(runtime, vec![Box::new(endpoint)], options);
+        let pool = Pool::new(runtime, vec![endpoint.into_contact_point()], options);
         Ok(Session { side, pool, consistency })
+    }
+
+    fn error(&self, cause: impl Into<ClusterError>) -> MigrateError {
+        (self.side)(cause.into())
     }
 
     /// Returns the options of a request that the node evaluates as of `now`, in Unix seconds.
@@ -78,7 +70,7 @@ impl Session {
         match self.pool.query(text, QueryOptions::default()).await {
             Ok(ResultBody::Rows(rows)) => Ok(rows),
             Ok(_) => Ok(Rows::default()),
-            Err(error) => Err(self.side.error(error)),
+            Err(error) => Err(self.error(error)),
         }
     }
 
@@ -98,13 +90,13 @@ impl Session {
     pub(super) async fn wall_micros(&self) -> Result<i64> {
         let query = "SELECT CAST(toUnixTimestamp(now()) AS text) FROM system.local";
         let millis = self.query_text(query).await?.pop().and_then(|[text]| text.parse().ok());
-        let millis: i64 = millis.ok_or_else(|| self.side.error(ClusterError::NoTime))?;
+        let millis: i64 = millis.ok_or_else(|| self.error(ClusterError::NoTime))?;
         Ok(millis.saturating_mul(1000))
     }
 
     /// Prepares a statement, without retries.
     pub(super) async fn prepare(&self, text: &str) -> Result<Prepared> {
-        self.pool.prepare(text).await.map_err(|error| self.side.error(error))
+        self.pool.prepare(text).await.map_err(|error| self.error(error))
     }
 
     /// Executes idempotent calls, retrying transient failures. Returns the results in order.
@@ -118,7 +110,7 @@ impl Session {
 
     /// Executes each call at most once.
     pub(super) async fn execute_once(&self, calls: &[Call<'_>]) -> Result<Vec<Rows>> {
-        self.pool.execute(calls).await.map_err(|error| self.side.error(error))
+        self.pool.execute(calls).await.map_err(|error| self.error(error))
     }
 
     /// Reads the next page of a scan, retrying transient failures.
@@ -135,7 +127,7 @@ impl Session {
         loop {
             let error = match request().await {
                 Ok(response) => return Ok(response),
-                Err(error) => self.side.error(error),
+                Err(error) => self.error(error),
             };
             let delay = backoff.next_delay();
             if !error.is_transient() || backoff.failures() == ATTEMPTS_MAX {

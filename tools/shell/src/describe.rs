@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use cql_lite::types::serialization::{list_elements, map_entries};
-use cql_lite::wire::{Query, Request, Response, ResultBody, Rows};
+use cql_lite::wire::Rows;
 
 use super::error::ShellError;
 use super::execute::plain_text;
@@ -13,18 +13,8 @@ use super::session::Session;
 /// Executes a DESCRIBE statement and prints the result.
 pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), ShellError> {
     let mut rows = DescribeResult::default();
-    let mut paging_state: Option<Vec<u8>> = None;
-    loop {
-        let options = session.options(paging_state.as_deref());
-        let body = session.call(&Request::Query(Query { text, options }), false)?;
-        let Response::Result(ResultBody::Rows(page)) = body.response else {
-            return Err(ShellError::unexpected(&body.response));
-        };
+    for page in session.query_pages(text, session.options(None))? {
         rows.add(&page);
-        paging_state = page.metadata.paging_state;
-        if paging_state.is_none() {
-            break;
-        }
     }
     let terminal_width = session.sink.terminal_width();
     let text = if rows.has_column("create_statement") {

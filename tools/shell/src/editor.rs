@@ -30,10 +30,6 @@ impl CompletionState {
     pub(super) fn set(&self, schema: Arc<Schema>, keyspace: Option<String>) {
         *self.0.lock() = (schema, keyspace);
     }
-
-    fn get(&self) -> (Arc<Schema>, Option<String>) {
-        self.0.lock().clone()
-    }
 }
 
 /// Builds a line editor that completes names from `state`.
@@ -56,7 +52,7 @@ pub(super) fn editor(state: CompletionState, colors: bool) -> Reedline {
     let menu = ColumnarMenu::default().with_name(MENU).with_columns(4);
     let editor = Reedline::create()
         .with_ansi_colors(colors)
-        .with_completer(Box::new(CqlCompleter(state)))
+        .with_completer(Box::new(state))
         .with_quick_completions(true)
         .with_partial_completions(true)
         .with_menu(ReedlineMenu::EngineCompleter(Box::new(menu)))
@@ -70,11 +66,9 @@ pub(super) fn editor(state: CompletionState, colors: bool) -> Reedline {
     }
 }
 
-struct CqlCompleter(CompletionState);
-
-impl Completer for CqlCompleter {
+impl Completer for CompletionState {
     fn complete(&mut self, line: &str, position: usize) -> CompletionResult {
-        let (schema, keyspace) = self.0.get();
+        let (schema, keyspace) = self.0.lock().clone();
         let completion = complete(line, position, &schema, keyspace.as_deref());
         let suggestions = completion.candidates.into_iter().map(|candidate| {
             let is_prefix = candidate.text.ends_with(['.', '(', '{']);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cql_lite::types::text::{cast_text, json};
 use cql_lite::types::{CqlType, ValueError};
 use cql_lite::wire::{ColumnSpec, Query, Request, Response, ResultBody, Rows};
+use helenus_schema::ColumnKind;
 
 use super::command::Expand;
 use super::copy::csv;
@@ -12,7 +13,7 @@ use super::error::ShellError;
 use super::print::color::{Highlight, colored};
 use super::print::table::Page;
 use super::print::value::ValueStyle;
-use super::schema::{ColumnKind, Schema};
+use super::schema::Schema;
 use super::session::{OutputFormat, Session};
 use super::sink;
 use super::trace;

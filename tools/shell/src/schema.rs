@@ -4,22 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::{CqlType, Value, decode};
 use cql_lite::wire::Rows;
+use helenus_schema::ColumnKind;
 
 use super::error::ShellError;
 use super::session::Session;
-
-/// The role of a column in its table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum ColumnKind {
-    /// A partition key column.
-    PartitionKey,
-    /// A clustering column.
-    Clustering,
-    /// A static column.
-    Static,
-    /// A regular column.
-    Regular,
-}
 
 /// Column metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use cql_lite::types::Value;
 use cql_lite::types::names::maybe_quote;
 use cql_lite::wire::{
-    Consistency, ErrorKind, Query, QueryOptions, Request, Response, ResponseBody, ResultBody,
+    Consistency, ErrorKind, Query, QueryOptions, Request, Response, ResponseBody, ResultBody, Rows,
 };
 use helenus_client::{ClientError, ConnectOptions, Connection, Endpoint, Pool, PoolOptions};
 use helenus_platform::clock::{Clock, RealClock};
@@ -126,7 +126,7 @@ impl Session {
             connect_timeout: self.settings.connect_timeout,
             request_timeout,
         };
-        Pool::new(self.runtime.clone(), vec![Box::new(self.endpoint.clone())], options)
+        Pool::new(self.runtime.clone(), vec![self.endpoint.clone().into_contact_point()], options)
     }
 
     /// Returns the connection, reconnecting and restoring the current keyspace if necessary.
@@ -230,22 +230,28 @@ impl Session {
 
     /// Runs an internal query and returns the rows of all pages.
     pub(super) fn query_all(&mut self, text: &str) -> Result<Vec<Vec<Option<Value>>>, ShellError> {
-        let mut all_rows = Vec::new();
-        let mut paging_state: Option<Vec<u8>> = None;
+        let options = QueryOptions { page_size: Some(PAGE_SIZE_PIPE), ..QueryOptions::default() };
+        Ok(self.query_pages(text, options)?.iter().flat_map(schema::decode_rows).collect())
+    }
+
+    /// Runs a query and returns all of its pages.
+    pub(super) fn query_pages(
+        &mut self,
+        text: &str,
+        options: QueryOptions<'_>,
+    ) -> Result<Vec<Rows>, ShellError> {
+        let mut pages: Vec<Rows> = Vec::new();
         loop {
-            let options = QueryOptions {
-                page_size: Some(PAGE_SIZE_PIPE),
-                paging_state: paging_state.as_deref(),
-                ..QueryOptions::default()
-            };
+            let paging_state = pages.last().and_then(|page| page.metadata.paging_state.as_deref());
+            let options = QueryOptions { paging_state, ..options };
             let body = self.call(&Request::Query(Query { text, options }), false)?;
-            let Response::Result(ResultBody::Rows(rows)) = body.response else {
+            let Response::Result(ResultBody::Rows(page)) = body.response else {
                 return Err(ShellError::unexpected(&body.response));
             };
-            all_rows.extend(schema::decode_rows(&rows));
-            paging_state = rows.metadata.paging_state;
-            if paging_state.is_none() {
-                return Ok(all_rows);
+            let is_last = page.metadata.paging_state.is_none();
+            pages.push(page);
+            if is_last {
+                return Ok(pages);
             }
         }
     }

@@ -131,11 +131,6 @@ impl ConnectionArgs {
     }
 }
 
-/// An argument that names no consistency level.
-#[derive(Debug, thiserror::Error)]
-#[error("expected one of {}", consistency_names())]
-pub struct UnknownConsistency;
-
 /// Returns the consistency levels that a client may request, separated by commas.
 pub fn consistency_names() -> String {
     let levels = Consistency::ALL.iter().filter(|level| **level != Consistency::NodeLocal);
@@ -144,8 +139,9 @@ pub fn consistency_names() -> String {
 }
 
 /// Parses a consistency level, ignoring case.
-pub fn parse_consistency(text: &str) -> Result<Consistency, UnknownConsistency> {
-    Consistency::from_name(&text.to_uppercase()).ok_or(UnknownConsistency)
+pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
+    let level = Consistency::from_name(&text.to_uppercase());
+    level.ok_or_else(|| format!("expected one of {}", consistency_names()))
 }
 
 /// Reads a password from `file`, without its final line break.

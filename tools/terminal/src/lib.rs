@@ -5,8 +5,8 @@ mod file;
 mod progress;
 
 pub use connection::{
-    ConnectionArgs, ConnectionArgsError, DEFAULT_PORT, Host, UnknownConsistency, consistency_names,
-    parse_consistency, prompt_password, read_password,
+    ConnectionArgs, ConnectionArgsError, DEFAULT_PORT, Host, consistency_names, parse_consistency,
+    prompt_password, read_password,
 };
 pub use file::{ReadTextError, read_text, read_text_from};
 pub use progress::{Progress, counted};

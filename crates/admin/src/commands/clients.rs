@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::layout::{Out, header_row, write_columns};
-use crate::command::{Command, Invoke, Reply};
+use crate::command::{Command, Reply};
 use crate::error::Result;
 
 /// The clients of a node (`nodetool clientstats`).
@@ -61,11 +61,17 @@ impl From<ClientState> for ClientConnection {
     }
 }
 
-/// Returns [`ClientStatsReport`].
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the connected clients
+#[derive(Debug, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus clientstats\n  helenus clientstats --all")]
 pub struct ClientStats {
-    /// Whether to list each connection.
+    /// List each connection
+    #[arg(id = "all", long = "all")]
     pub list_connections: bool,
+    /// List each connection with its STARTUP options
+    #[arg(long)]
+    #[serde(skip)]
+    client_options: bool,
 }
 
 impl Command for ClientStats {
@@ -75,7 +81,7 @@ impl Command for ClientStats {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let mut report = ClientStatsReport::default();
-        for client in node.clients.snapshot() {
+        for client in node.store.clients.snapshot() {
             *report.connections_by_user.entry(client.identity.name().to_owned()).or_default() += 1;
             if self.list_connections {
                 report.connections.push(client.into());
@@ -83,26 +89,14 @@ impl Command for ClientStats {
         }
         Ok(Reply::Done(report))
     }
-}
 
-/// Show the connected clients
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  helenus clientstats\n  helenus clientstats --all")]
-pub(crate) struct ClientStatsArgs {
-    /// List each connection
-    #[arg(long)]
-    all: bool,
-    /// List each connection with its STARTUP options
-    #[arg(long)]
-    client_options: bool,
-}
+    fn print(&self, out: Out<'_>, report: Self::Output) -> io::Result<()> {
+        write_clientstats(out, &report, self.client_options)
+    }
 
-impl Invoke for ClientStatsArgs {
-    fn invoke(self, node: &NodeArgs) -> Result<(), String> {
-        let command = ClientStats { list_connections: self.all || self.client_options };
-        node.execute_and_print(command, |out, report| {
-            write_clientstats(out, &report, self.client_options)
-        })
+    fn invoke(mut self, node: &NodeArgs) -> Result<(), String> {
+        self.list_connections |= self.client_options;
+        node.execute(self)
     }
 }
 

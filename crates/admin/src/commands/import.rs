@@ -35,7 +35,7 @@ impl Command for Import {
         }
         spawn_task(node, Self::NAME, directories.join(" "), |node, task| async move {
             // Imports share a snapshot directory, so only the oldest may run.
-            let mut tasks = node.task_registry.list();
+            let mut tasks = node.store.task_registry.list();
             tasks.retain(|other| other.kind == Self::NAME && !other.state.is_finished());
             if let Some(older) = tasks.iter().find(|other| other.id < task.id()) {
                 let message = format!(

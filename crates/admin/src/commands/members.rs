@@ -12,7 +12,7 @@ use helenus_cluster::ring::{ReplicaMap, Strategy, TokenRange};
 use helenus_cluster::state::ClusterState;
 use helenus_data_dir::store::LocalStore;
 use helenus_gossip::{EndpointView, HostId};
-use helenus_membership::gossip_states::{application_states, schema_version_at};
+use helenus_membership::gossip_states::{ApplicationState, application_states, schema_version_at};
 use helenus_membership::{ClockSkews, Membership};
 use helenus_node::config::Config;
 use helenus_node::managed::ManagedServices;
@@ -163,18 +163,7 @@ pub struct GossipInfoReport {
     /// Milliseconds since the last heartbeat.
     pub silent_ms: u64,
     /// The application states.
-    pub states: Vec<GossipState>,
-}
-
-/// One gossip application state.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GossipState {
-    /// The name, matching Cassandra's where one exists.
-    pub name: String,
-    /// The version assigned by the publishing node.
-    pub version: u64,
-    /// The formatted value.
-    pub value: String,
+    pub states: Vec<ApplicationState>,
 }
 
 /// Token ownership per member.
@@ -601,7 +590,7 @@ fn gossip_info(membership: &Membership) -> Vec<GossipInfoReport> {
     let heartbeats = reader.heartbeats();
     let info = |node: &EndpointView| {
         let heartbeat = heartbeats.iter().find(|heartbeat| heartbeat.host == node.host);
-        let states = application_states(node, &state).into_iter();
+        let states = application_states(node, &state);
         let silence = heartbeat.map_or(0, |heartbeat| heartbeat.silence.as_millis());
         GossipInfoReport {
             address: node.address.map(|address| address.to_string()).unwrap_or_default(),
@@ -611,13 +600,7 @@ fn gossip_info(membership: &Membership) -> Vec<GossipInfoReport> {
             heartbeat: heartbeat.map_or(0, |heartbeat| heartbeat.heartbeat),
             phi: heartbeat.and_then(|heartbeat| heartbeat.phi),
             silent_ms: u64::try_from(silence).unwrap_or(u64::MAX),
-            states: states
-                .map(|entry| GossipState {
-                    name: entry.name,
-                    version: entry.version,
-                    value: entry.value,
-                })
-                .collect(),
+            states,
         }
     };
     let view = reader.view();

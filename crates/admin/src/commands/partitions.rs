@@ -229,7 +229,7 @@ impl Gather for TopPartitions {
     async fn part(&self, node: &ManagedServices) -> Result<Self::Part> {
         self.validate()?;
         let tables = resolve_names(&node.store.metadata.schema(), &self.names)?;
-        let sampler = &node.requests.partitions;
+        let sampler = &node.query.partitions;
         let (counts, window) = match self.duration() {
             None => sampler.recent(),
             Some(duration) => {

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::{Access, RemoteClient};
 use crate::cli::args::NodeArgs;
 use crate::cli::layout::{Out, header_row, printable, write_columns, write_unreachable};
-use crate::command::{Command, Filter, Gather, Invoke, Reply, Scope, change_setting};
+use crate::command::{Command, Filter, Gather, Reply, Scope, change_setting};
 use crate::error::{AdminError, Result};
 use crate::peers::{gather, node_name};
 
@@ -92,12 +92,25 @@ fn parse_trace_id(id: &str) -> Result<[u8; 16]> {
     })
 }
 
-/// Returns a [`StatementReport`].
-#[derive(Debug, Serialize, Deserialize)]
+/// Show the calls, latency, rows and tombstones of each statement
+#[derive(Clone, Copy, Debug, Default, Args, Serialize, Deserialize)]
+#[command(
+    after_help = "Totals count from the start of the coordinator. Literals are removed.\n\nExamples:\n  \
+    helenus statementstats --cluster\n  helenus statementstats --sort tombstones --top 5"
+)]
 pub struct StatementStats {
-    /// Merges the statistics of all members.
+    /// Merge the statistics of all nodes
+    #[arg(long)]
     #[serde(default)]
     pub cluster: bool,
+    /// Order of the statements, descending
+    #[arg(short, long, value_enum, default_value = "time")]
+    #[serde(skip)]
+    pub(crate) sort: StatementOrder,
+    /// Number of statements to show
+    #[arg(short, long, default_value_t = 20)]
+    #[serde(skip)]
+    pub(crate) top: usize,
 }
 
 impl Command for StatementStats {
@@ -126,29 +139,9 @@ impl Command for StatementStats {
         statements.sort_by_key(|summary| Reverse(summary.total_micros));
         Ok(Reply::Done(StatementReport { statements, unreachable }))
     }
-}
 
-/// Show the calls, latency, rows and tombstones of each statement
-#[derive(Debug, Args)]
-#[command(
-    after_help = "Totals count from the start of the coordinator. Literals are removed.\n\nExamples:\n  \
-    helenus statementstats --cluster\n  helenus statementstats --sort tombstones --top 5"
-)]
-pub(crate) struct StatementStatsArgs {
-    /// Merge the statistics of all nodes
-    #[arg(long)]
-    cluster: bool,
-    /// Order of the statements, descending
-    #[arg(short, long, value_enum, default_value = "time")]
-    sort: StatementOrder,
-    /// Number of statements to show
-    #[arg(short, long, default_value_t = 20)]
-    top: usize,
-}
-
-impl Invoke for StatementStatsArgs {
     fn invoke(self, node: &NodeArgs) -> Result<(), String> {
-        let mut report: StatementReport = node.request(StatementStats { cluster: self.cluster })?;
+        let mut report = node.request(self)?;
         let weight = |statement: &StatementSummary| match self.sort {
             StatementOrder::Time => statement.total_micros as f64,
             StatementOrder::Calls => statement.calls as f64,
@@ -389,9 +382,10 @@ impl Command for SetTraceProbability {
 
 const TRACE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum StatementOrder {
+#[derive(Clone, Copy, Debug, Default, ValueEnum)]
+pub(crate) enum StatementOrder {
     /// Total time
+    #[default]
     Time,
     /// Number of calls
     Calls,
@@ -408,7 +402,7 @@ enum StatementOrder {
 #[expect(clippy::print_stderr, reason = "runs on the command line")]
 fn await_trace(node: &NodeArgs, id: &str) -> Result<String, String> {
     let latest_trace = || {
-        let report: StatementReport = node.request(StatementStats { cluster: true })?;
+        let report = node.request(StatementStats { cluster: true, ..Default::default() })?;
         let statement = report.statements.into_iter().find(|statement| statement.id == id);
         let unknown =
             || format!("unknown statement {id}; `helenus statementstats --cluster` lists the ids");

@@ -305,11 +305,33 @@ fn info(node: &ManagedServices) -> NodeInfo {
     }
 }
 
-/// Returns a [`TableStatsReport`] for each table.
-#[derive(Debug, Serialize, Deserialize)]
+/// Show table statistics
+#[derive(Debug, Default, Args, Serialize, Deserialize)]
+#[command(after_help = "Examples:\n  helenus tablestats shop\n  \
+                        helenus tablestats shop.orders --json")]
 pub struct TableStats {
-    /// Keyspace or `keyspace.table` names. Empty selects all.
+    /// Keyspaces, or tables as KEYSPACE.TABLE [default: all]
     pub names: Vec<String>,
+    /// Show all tables except the named ones
+    #[arg(short)]
+    #[serde(skip)]
+    ignore: bool,
+    #[command(flatten)]
+    #[serde(skip)]
+    sizes: SizeFormat,
+    /// Print nodetool's JSON layout
+    #[arg(short = 'F', long, value_name = "json", value_parser = only_value("json"))]
+    #[serde(skip)]
+    format: Option<String>,
+    /// Sort in descending order by a statistic, such as space_used_live or read_latency
+    #[arg(short, long, value_name = "KEY", value_parser = parse_sort_key)]
+    #[serde(skip)]
+    sort: Option<SortKey>,
+    /// Show only the first K tables of the sort order
+    #[arg(short, long, value_name = "K", requires = "sort")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    #[serde(skip)]
+    top: Option<u16>,
 }
 
 impl Command for TableStats {
@@ -321,37 +343,11 @@ impl Command for TableStats {
         let tables = resolve_names(&node.store.metadata.schema(), &self.names)?;
         Ok(Reply::Done(run_blocking(node, move |store| table_stats(store, &tables)).await?))
     }
-}
 
-/// Show table statistics
-#[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  helenus tablestats shop\n  \
-                        helenus tablestats shop.orders --json")]
-pub(crate) struct TableStatsArgs {
-    /// Keyspaces, or tables as KEYSPACE.TABLE [default: all]
-    names: Vec<String>,
-    /// Show all tables except the named ones
-    #[arg(short)]
-    ignore: bool,
-    #[command(flatten)]
-    sizes: SizeFormat,
-    /// Print nodetool's JSON layout
-    #[arg(short = 'F', long, value_name = "json", value_parser = only_value("json"))]
-    format: Option<String>,
-    /// Sort in descending order by a statistic, such as space_used_live or read_latency
-    #[arg(short, long, value_name = "KEY", value_parser = parse_sort_key)]
-    sort: Option<SortKey>,
-    /// Show only the first K tables of the sort order
-    #[arg(short, long, value_name = "K", requires = "sort")]
-    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
-    top: Option<u16>,
-}
-
-impl Invoke for TableStatsArgs {
     fn invoke(self, node: &NodeArgs) -> Result<(), String> {
         let (names, ignored) =
             if self.ignore { (vec![], self.names) } else { (self.names, vec![]) };
-        let mut tables: Vec<TableStatsReport> = node.request(TableStats { names })?;
+        let mut tables = node.request(TableStats { names, ..TableStats::default() })?;
         let full_name = |stats: &TableStatsReport| format!("{}.{}", stats.keyspace, stats.table);
         tables.retain(|stats| {
             !ignored.contains(&stats.keyspace) && !ignored.contains(&full_name(stats))

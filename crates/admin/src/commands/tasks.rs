@@ -46,11 +46,11 @@ where
 }
 
 fn register_task(node: &ManagedServices, kind: &'static str, description: String) -> Result<Task> {
-    let tasks = node.task_registry.list();
+    let tasks = node.store.task_registry.list();
     if tasks.iter().filter(|task| !task.state.is_finished()).count() >= RUNNING_TASKS_MAX {
         return Err(AdminError::TooManyTasks(RUNNING_TASKS_MAX));
     }
-    let task = node.task_registry.start(kind, description.clone());
+    let task = node.store.task_registry.start(kind, description.clone());
     let id = task.id();
     tracing::info!(task = %id, kind, description, "task started");
     Ok(task)
@@ -101,7 +101,7 @@ impl Command for ListTasks {
     type Output = Vec<TaskStatus>;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(node.task_registry.list()))
+        Ok(Reply::Done(node.store.task_registry.list()))
     }
 
     fn print(&self, out: Out<'_>, tasks: Self::Output) -> io::Result<()> {
@@ -146,8 +146,13 @@ impl Command for WaitTask {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let timeout = Duration::from_millis(self.timeout_millis).min(WAIT_MAX);
-        node.supervisor.runtime().timeout(timeout, node.task_registry.finished(self.id)).await;
-        Ok(Reply::Done(node.task_registry.get(self.id).ok_or(AdminError::UnknownTask(self.id))?))
+        node.supervisor
+            .runtime()
+            .timeout(timeout, node.store.task_registry.finished(self.id))
+            .await;
+        Ok(Reply::Done(
+            node.store.task_registry.get(self.id).ok_or(AdminError::UnknownTask(self.id))?,
+        ))
     }
 
     fn authorize(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
@@ -169,7 +174,9 @@ impl Command for CancelTask {
     type Output = TaskStatus;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(node.task_registry.cancel(self.id).ok_or(AdminError::UnknownTask(self.id))?))
+        Ok(Reply::Done(
+            node.store.task_registry.cancel(self.id).ok_or(AdminError::UnknownTask(self.id))?,
+        ))
     }
 
     fn authorize(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {
@@ -199,7 +206,7 @@ fn authorize_task(
     id: TaskId,
 ) -> Result<(), Error> {
     // An unknown task is rejected here, because a backup could take its id after the check.
-    let Some(task) = node.task_registry.get(id) else {
+    let Some(task) = node.store.task_registry.get(id) else {
         return Err(Error::invalid(AdminError::UnknownTask(id).to_string()));
     };
     if is_backup_task(&task.kind) {

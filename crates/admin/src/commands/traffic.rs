@@ -332,7 +332,11 @@ impl Command for NetStats {
     type Output = NetStatsReport;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(net_stats(&node.membership, &node.locator, node.replication.as_deref())?))
+        Ok(Reply::Done(net_stats(
+            &node.membership,
+            &node.query.coordinator.locator,
+            node.replication.as_deref(),
+        )?))
     }
 
     fn print(&self, out: Out<'_>, stats: Self::Output) -> io::Result<()> {
@@ -482,8 +486,8 @@ impl Command for ProxyHistograms {
         let now = node.store.clock.monotonic();
         Ok(Reply::Done(proxy_histograms(
             &node.server_metrics,
-            &node.latencies,
-            &node.paxos.metrics,
+            &node.requests.latencies,
+            &node.query.paxos.metrics,
             now,
         )))
     }

@@ -57,7 +57,7 @@ pub fn create(services: &Arc<Services>, tasks: &Supervisor, password: String) {
                 let changes = is_created.then(|| state.roles.plan_superuser(name, &hash));
                 Ok::<_, Error>(changes.into_iter().flatten().map(Change::Role).collect())
             };
-            match services.replica.metadata().change(plan).await {
+            match services.coordinator.metadata.change(plan).await {
                 Ok(_) if is_created => return record_creation(&services),
                 Ok(_) => return,
                 Err(error) => tracing::warn!(%error, "cannot create the first superuser, retrying"),
@@ -80,8 +80,8 @@ fn record_creation(services: &Services) {
 
 /// Waits a bounded time until the cluster has a role, if it needs one.
 pub async fn await_roles(services: &Services, tasks: &Supervisor) {
-    let has_roles = || !needs_superuser(&services.auth, services.replica.metadata());
-    let created = services.replica.metadata().signal().wait_until(has_roles);
+    let has_roles = || !needs_superuser(&services.auth, services.coordinator.replica.metadata());
+    let created = services.coordinator.metadata.signal().wait_until(has_roles);
     if tasks.wait(created, Some(SUPERUSER_WAIT)).await.is_ok() && !has_roles() {
         tracing::warn!("the cluster has no roles yet, so no client can log in");
     }
@@ -94,7 +94,7 @@ pub async fn ensure(
     disk: &dyn Disk,
 ) -> Result<(), OpenError> {
     let auth = &services.auth;
-    let metadata = services.replica.metadata();
+    let metadata = services.coordinator.replica.metadata();
     let has_password = auth.superuser_password.is_some() || auth.superuser_password_file.is_some();
     // A peer may be creating the superuser, or this node may not have applied that change yet.
     if !has_password && metadata.state().members.active().count() > 1 {

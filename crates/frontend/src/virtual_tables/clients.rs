@@ -33,7 +33,7 @@ impl NodeVirtualTables {
     }
 
     pub(super) fn prepared_statements(&self) -> Vec<Vec<Cell>> {
-        let statements = self.statements.all().into_iter();
+        let statements = self.requests.statements.all().into_iter();
         let row = |prepared: std::sync::Arc<helenus_query::Prepared>| {
             let keyspace = prepared.keyspace.as_deref().and_then(text);
             vec![Some(prepared.id.to_vec()), keyspace, text(&prepared.text)]

@@ -27,7 +27,7 @@ impl NodeVirtualTables {
         range_types: &[Option<&str>],
         keyspaces: Option<&[&[u8]]>,
     ) -> Vec<Vec<Option<Vec<u8>>>> {
-        let ring = self.metadata.state().ring.clone();
+        let ring = self.coordinator.metadata.state().ring.clone();
         let local_index = ring.index_of(&self.identity().host_id);
         let is_local = |range: &TokenRange| Some(range.owner) == local_index;
         let ranges: Vec<(i64, i64)> =
@@ -45,7 +45,10 @@ impl NodeVirtualTables {
             if table.source != TableSource::Stored || !is_selected {
                 continue;
             }
-            let Some(extents) = self.engine.size_estimates(table.id, &tokens) else { continue };
+            let Some(extents) = self.coordinator.replica.engine().size_estimates(table.id, &tokens)
+            else {
+                continue;
+            };
             let (starts, ends) = extents.split_at(ranges.len());
             for range_type in range_types {
                 for (((start, end), start_totals), end_totals) in

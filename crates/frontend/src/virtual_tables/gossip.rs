@@ -17,7 +17,7 @@ fn saturating_int(value: u64) -> Cell {
 impl NodeVirtualTables {
     pub(super) fn gossip_info(&self, table: &Table) -> Vec<Vec<Cell>> {
         let Some(reader) = self.gossip.as_ref() else { return Vec::new() };
-        let state = self.metadata.state();
+        let state = self.coordinator.metadata.state();
         let heartbeats = reader.heartbeats();
         let row = |node: &EndpointView| {
             let address = node.address?;

@@ -30,7 +30,7 @@ impl NodeVirtualTables {
         let tables = schema.tables().values();
         let stored_tables = tables.filter(|table| table.source == TableSource::Stored);
         let rows = stored_tables.filter_map(|table| {
-            let stats = self.engine.table_stats(table.id)?;
+            let stats = self.coordinator.replica.engine().table_stats(table.id)?;
             let mut cells = vec![text(&table.keyspace), text(&table.name)];
             cells.extend(row(table, stats)?);
             Some(cells)
@@ -63,7 +63,7 @@ impl NodeVirtualTables {
                 summary.trace_id.as_deref().and_then(parse_uuid).and_then(uuid),
             ]
         };
-        statement_summaries(schema, &self.statement_stats).into_iter().map(row).collect()
+        statement_summaries(schema, &self.requests.statement_stats).into_iter().map(row).collect()
     }
 
     pub(super) fn max_partition_size(&self, schema: &Schema) -> Vec<Vec<Cell>> {
@@ -77,7 +77,7 @@ impl NodeVirtualTables {
         operation: OperationType,
     ) -> Vec<Vec<Cell>> {
         self.rows_per_table(schema, |table, stats| {
-            let latencies = self.engine.table_latencies(table.id)?;
+            let latencies = self.coordinator.replica.engine().table_latencies(table.id)?;
             Some(match operation {
                 OperationType::Read => latency_cells(stats.reads, &latencies.read),
                 OperationType::Range => latency_cells(stats.scans, &latencies.scan),
@@ -94,16 +94,16 @@ impl NodeVirtualTables {
         schema: &Schema,
         operation: OperationType,
     ) -> Vec<Vec<Cell>> {
-        let now = self.clock.monotonic();
+        let now = self.coordinator.clock.monotonic();
         self.rows_per_table(schema, |table, _| {
-            let (count, stats) = self.latencies.stats(table.id, operation, now);
+            let (count, stats) = self.requests.latencies.stats(table.id, operation, now);
             Some(latency_cells(count, &stats))
         })
     }
 
     /// Returns the deferred requests in flight.
     pub(super) fn queries(&self) -> Vec<Vec<Cell>> {
-        let now = self.clock.monotonic();
+        let now = self.coordinator.clock.monotonic();
         let micros = |time: Duration| bigint(i64::try_from(time.as_micros()).unwrap_or(i64::MAX));
         let row = |(index, request): (usize, RunningRequest)| {
             let RunningRequest { client, stream, statement, extra_statements, deferred_at, .. } =
@@ -122,7 +122,7 @@ impl NodeVirtualTables {
             };
             vec![text(thread), micros(queue_time), micros(run_time), text(task)]
         };
-        self.running.snapshot().into_iter().enumerate().map(row).collect()
+        self.requests.running.snapshot().into_iter().enumerate().map(row).collect()
     }
 
     /// Returns the running compactions and index builds.
@@ -136,11 +136,11 @@ impl NodeVirtualTables {
                 [task.total, task.completed].map(|bytes| bigint(saturating_i64(bytes)));
             vec![keyspace, table, uuid(id), ratio, kind, progress, sstables, None, total, unit]
         };
-        sstable_tasks(&self.engine, schema).into_iter().map(row).collect()
+        sstable_tasks(self.coordinator.replica.engine(), schema).into_iter().map(row).collect()
     }
 
     pub(super) fn caches(&self) -> Vec<Vec<Cell>> {
-        let cache = self.engine.block_cache();
+        let cache = self.coordinator.replica.engine().block_cache();
         let (hits, misses) = cache.hits_and_misses();
         let requests = hits + misses;
         let ratio = if requests == 0 { f64::NAN } else { hits as f64 / requests as f64 };
@@ -171,7 +171,7 @@ impl NodeVirtualTables {
                 saturating_int(pending as u64),
             ]
         };
-        self.workers.stats().map(row).into()
+        self.coordinator.workers.stats().map(row).into()
     }
 }
 

@@ -26,14 +26,14 @@ impl NodeVirtualTables {
                 bigint(trace.started_at.as_millis() as i64),
             ])
         };
-        filter_by_session(self.tracer.traces(), keys).into_iter().filter_map(row).collect()
+        filter_by_session(self.requests.tracer.traces(), keys).into_iter().filter_map(row).collect()
     }
 
     pub(super) fn trace_events(&self, keys: Option<&[PartitionKey]>) -> Vec<Vec<Cell>> {
         let mut rows = Vec::new();
         // Event ids must also differ between nodes.
-        let [_, _, _, _, _, _, _, _, node_bytes @ ..] = self.metadata.host_id().0;
-        for trace in filter_by_session(self.tracer.traces(), keys) {
+        let [_, _, _, _, _, _, _, _, node_bytes @ ..] = self.coordinator.metadata.host_id().0;
+        for trace in filter_by_session(self.requests.tracer.traces(), keys) {
             let mut last_ticks = i64::MIN;
             for event in trace.events() {
                 let elapsed = micros(event.elapsed);

@@ -90,7 +90,7 @@ fn p99_latencies(managed: &ManagedServices) -> Vec<(Labels, f64)> {
             (OperationType::Range, "range"),
             (OperationType::Write, "write"),
         ] {
-            let (_, recent) = managed.latencies.stats(table.id, kind, now);
+            let (_, recent) = managed.requests.latencies.stats(table.id, kind, now);
             if recent.weights.count() > 0 {
                 let mut labels = labels(&table.keyspace, &table.name);
                 labels.push(("work", work.to_owned()));

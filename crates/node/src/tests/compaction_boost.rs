@@ -48,8 +48,8 @@ fn unclaimed_jobs_are_dropped_on_close() {
     let fixture = Fixture::new();
     let node = fixture.open().unwrap();
     let job = compaction_job(&fixture, &node);
-    node.shared.maintenance.boost.request_job();
-    assert!(node.shared.maintenance.boost.offer(job).is_none());
+    node.managed().maintenance.boost.request_job();
+    assert!(node.managed().maintenance.boost.offer(job).is_none());
     assert_eq!(node.engine().running_compactions().len(), 1);
     let handle = node.clone();
     fixture.close(node);

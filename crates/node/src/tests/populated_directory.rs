@@ -83,10 +83,10 @@ fn snapshot(fixture: &Fixture, node: &Node, tag: &str) {
     let state = node.metadata().state();
     let tables: Vec<_> =
         TABLES.iter().filter_map(|table| state.schema.table("k", table).cloned()).collect();
-    let pending = node.shared.store.snapshots.begin(&state, tag, &tables).unwrap();
+    let pending = node.managed().store.snapshots.begin(&state, tag, &tables).unwrap();
     fixture.runtime.run_for(Duration::from_secs(1));
     let files = pending.poll().expect("flushes are complete").map_err(Into::into);
-    node.shared.store.snapshots.finish(pending, files).unwrap();
+    node.managed().store.snapshots.finish(pending, files).unwrap();
 }
 
 /// Restores [`SNAPSHOT`] into a new node. A failure must leave that node unchanged.
@@ -94,7 +94,7 @@ pub(super) fn restore_snapshot(fixture: &Fixture) -> Result<Node, String> {
     let mut config = Config { data_dir: "/restored".into(), ..Config::default() };
     config.commit_log.segment_size = 1 << 16;
     let node = Node::open(fixture.platform(), config).unwrap();
-    let backups = node.shared.managed.backups.clone();
+    let backups = node.managed().backups.clone();
     let result = wait_for(async move {
         let options = RestoreOptions { urls: vec![SNAPSHOT.into()], ..RestoreOptions::default() };
         backups.restore(&options, &Task::detached()).await.map_err(|error| error.to_string())

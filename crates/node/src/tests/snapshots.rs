@@ -25,7 +25,7 @@ fn open(disk: &FaultyDisk, runtime: &SimRuntime, clock: &Arc<ManualClock>) -> No
 }
 
 fn take_snapshot(node: &Node) -> Result<(), String> {
-    let snapshots = &node.shared.store.snapshots;
+    let snapshots = &node.managed().store.snapshots;
     let state = node.metadata().state();
     let pending = snapshots.begin(&state, "s", &[]).map_err(|error| error.to_string())?;
     let files = pending.poll().unwrap().map_err(SnapshotError::from);
@@ -60,14 +60,14 @@ fn snapshot_is_atomic_across_power_loss() {
         let runtime = SimRuntime::new(2, clock.clone());
         let node = open(&disk, &runtime, &clock);
         let exists = disk.for_process().exists(Path::new("/data/snapshots/s")).unwrap();
-        let snapshot_dirs = node.shared.store.snapshots.snapshot_dirs().unwrap();
+        let snapshot_dirs = node.managed().store.snapshots.snapshot_dirs().unwrap();
         assert_eq!(exists, !snapshot_dirs.is_empty(), "call {call}: incomplete snapshot remains");
         assert!(snapshot_dirs.iter().all(|(_, is_complete)| *is_complete), "call {call}");
         assert!(result.is_err() || exists, "call {call}: acknowledged snapshot was lost");
         // A complete snapshot is readable, and an incomplete one does not block the next attempt.
-        node.shared.store.snapshots.list().unwrap();
+        node.managed().store.snapshots.list().unwrap();
         if exists {
-            assert_eq!(node.shared.store.snapshots.clear(Some("s")).unwrap(), ["s"]);
+            assert_eq!(node.managed().store.snapshots.clear(Some("s")).unwrap(), ["s"]);
             complete_count += 1;
         }
         take_snapshot(&node).unwrap();
@@ -83,7 +83,7 @@ fn invalid_and_duplicate_tags_are_rejected() {
     let clock = Arc::new(ManualClock::new(1_700_000_000_000_000));
     let runtime = SimRuntime::new(1, clock.clone());
     let node = open(&disk, &runtime, &clock);
-    let snapshots = &node.shared.store.snapshots;
+    let snapshots = &node.managed().store.snapshots;
     let state = node.metadata().state();
     for tag in ["", ".", "..", "../x", "a/b", "a b", ".hidden"] {
         assert!(snapshots.begin(&state, tag, &[]).is_err(), "{tag}");

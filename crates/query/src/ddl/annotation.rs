@@ -10,7 +10,7 @@ use helenus_schema::{
 };
 
 use super::derived::{DirectChange, check_not_derived};
-use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace, resolve_keyspace};
+use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace};
 
 /// Cassandra's default limits, in UTF-16 code units.
 const COMMENT_LENGTH_MAX: usize = 128;
@@ -114,9 +114,7 @@ fn annotate_table(
     name: &QualifiedName,
     column: Option<&Identifier>,
 ) -> Result<DdlPlan> {
-    let keyspace = resolve_keyspace(name, context.keyspace)?;
-    let name = name.name.as_str();
-    check_modifiable(schema, keyspace)?;
+    let (keyspace, name) = context.resolve_target(schema, name)?;
     let Some(old_table) = existing_keyspace(schema, keyspace)?.tables.get(name) else {
         return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
     };
@@ -152,9 +150,7 @@ fn annotate_type(
     name: &QualifiedName,
     field: Option<&Identifier>,
 ) -> Result<DdlPlan> {
-    let keyspace_name = resolve_keyspace(name, context.keyspace)?;
-    let name = name.name.as_str();
-    check_modifiable(schema, keyspace_name)?;
+    let (keyspace_name, name) = context.resolve_target(schema, name)?;
     let keyspace = existing_keyspace(schema, keyspace_name)?;
     let Some(udt) = keyspace.types.get(name) else {
         return Err(Error::invalid(format!("Type '{keyspace_name}.{name}' doesn't exist")));

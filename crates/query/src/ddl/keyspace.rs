@@ -118,10 +118,7 @@ fn parse_properties(list: &[Property]) -> Result<NativeProperties> {
 }
 
 fn handle_missing_keyspace(name: &str, if_exists: bool) -> Result<DdlPlan> {
-    if if_exists {
-        return Ok(DdlPlan::no_op());
-    }
-    Err(Error::invalid(format!("Keyspace '{name}' doesn't exist")))
+    DdlPlan::no_op_if(if_exists, format!("Keyspace '{name}' doesn't exist"))
 }
 
 fn durable_writes(specified_properties: &Properties, default: bool) -> Result<bool> {

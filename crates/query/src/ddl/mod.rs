@@ -67,6 +67,17 @@ pub struct DdlContext<'a> {
 }
 
 impl DdlContext<'_> {
+    /// Returns the keyspace and the name of an object that the statement creates or changes.
+    fn resolve_target<'n>(
+        &'n self,
+        schema: &Schema,
+        name: &'n QualifiedName,
+    ) -> Result<(&'n str, &'n str)> {
+        let keyspace = resolve_keyspace(name, self.keyspace)?;
+        check_modifiable(schema, keyspace)?;
+        Ok((keyspace, name.name.as_str()))
+    }
+
     /// Resolves a type name. A short name can denote a type with thousands of components, which
     /// later checks traverse several times.
     fn resolve_type(
@@ -115,6 +126,11 @@ impl DdlPlan {
 
     fn no_op() -> DdlPlan {
         DdlPlan::default()
+    }
+
+    /// Returns a no-op for a statement with `IF [NOT] EXISTS`, and otherwise fails with `message`.
+    fn no_op_if(is_conditional: bool, message: String) -> Result<DdlPlan> {
+        if is_conditional { Ok(DdlPlan::no_op()) } else { Err(Error::invalid(message)) }
     }
 
     /// Adds the warnings and the requirement of the options of other servers.

@@ -20,9 +20,7 @@ use super::index::check_not_indexed;
 use super::mask::set_mask;
 use super::table_create::check_non_frozen_udt;
 use super::view::check_altered_base;
-use super::{
-    DdlContext, DdlPlan, check_modifiable, native_table_properties, properties, resolve_keyspace,
-};
+use super::{DdlContext, DdlPlan, native_table_properties, properties};
 
 /// The cost of moving a column when another is inserted or removed before it, in nanoseconds.
 const SHIFT_COST: usize = 4;
@@ -32,14 +30,10 @@ pub(super) fn alter(
     context: &DdlContext<'_>,
     statement: &AlterTable,
 ) -> Result<DdlPlan> {
-    let keyspace = resolve_keyspace(&statement.table, context.keyspace)?;
-    let name = statement.table.name.as_str();
-    check_modifiable(schema, keyspace)?;
+    let (keyspace, name) = context.resolve_target(schema, &statement.table)?;
     let Some(old_table) = schema.table(keyspace, name) else {
-        if statement.if_exists {
-            return Ok(DdlPlan::no_op());
-        }
-        return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
+        let message = format!("Table '{keyspace}.{name}' doesn't exist");
+        return DdlPlan::no_op_if(statement.if_exists, message);
     };
     check_not_derived(old_table, DirectChange::Alter)?;
     let mut table = Table::clone(old_table);

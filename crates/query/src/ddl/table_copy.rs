@@ -13,8 +13,8 @@ use super::index::{check_index_name, default_name};
 use super::table_alter::{full_name, set_options};
 use super::table_create::{check_name, plan_for_existing};
 use super::{
-    DdlContext, DdlPlan, TYPE_COMPONENT_COST, check_modifiable, existing_keyspace,
-    native_table_properties, properties, resolve_keyspace,
+    DdlContext, DdlPlan, TYPE_COMPONENT_COST, existing_keyspace, native_table_properties,
+    properties, resolve_keyspace,
 };
 use crate::guardrails::definition::DefinitionGuard;
 
@@ -23,9 +23,7 @@ pub(super) fn create(
     context: &DdlContext<'_>,
     statement: &CreateTableLike,
 ) -> Result<DdlPlan> {
-    let keyspace_name = resolve_keyspace(&statement.table, context.keyspace)?;
-    let name = statement.table.name.as_str();
-    check_modifiable(schema, keyspace_name)?;
+    let (keyspace_name, name) = context.resolve_target(schema, &statement.table)?;
     let source = find_source(schema, context, statement)?;
     let mut guard = DefinitionGuard::new(context.limits);
     let native = native_table_properties(properties(&statement.properties)?, &mut guard)?;

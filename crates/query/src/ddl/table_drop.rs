@@ -9,18 +9,14 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Schema};
 
 use super::derived::{DirectChange, check_not_derived};
-use super::{DdlContext, DdlPlan, check_modifiable, resolve_keyspace};
+use super::{DdlContext, DdlPlan};
 
 pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
-    let keyspace = resolve_keyspace(&statement.name, context.keyspace)?;
-    let name = statement.name.name.as_str();
-    check_modifiable(schema, keyspace)?;
+    let (keyspace, name) = context.resolve_target(schema, &statement.name)?;
     check_drop_table(context.limits)?;
     let Some(table) = schema.table(keyspace, name) else {
-        if statement.if_exists {
-            return Ok(DdlPlan::no_op());
-        }
-        return Err(Error::invalid(format!("Table '{keyspace}.{name}' doesn't exist")));
+        let message = format!("Table '{keyspace}.{name}' doesn't exist");
+        return DdlPlan::no_op_if(statement.if_exists, message);
     };
     // The consumers table may be dropped once its keyspace has no change log.
     let is_unused = table.base_name().is_none()

@@ -18,21 +18,17 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Column, Keyspace, Schema, Table};
 
 use super::annotation::remove_type_annotations;
-use super::{DdlContext, DdlPlan, check_modifiable, existing_keyspace, resolve_keyspace};
+use super::{DdlContext, DdlPlan, existing_keyspace};
 
 pub(super) fn create(
     schema: &Schema,
     context: &DdlContext<'_>,
     statement: &CreateType,
 ) -> Result<DdlPlan> {
-    let keyspace = resolve_keyspace(&statement.name, context.keyspace)?;
-    let name = statement.name.name.as_str();
-    check_modifiable(schema, keyspace)?;
+    let (keyspace, name) = context.resolve_target(schema, &statement.name)?;
     if existing_keyspace(schema, keyspace)?.types.contains_key(name) {
-        if statement.if_not_exists {
-            return Ok(DdlPlan::no_op());
-        }
-        return Err(Error::invalid(format!("A user type with name '{name}' already exists")));
+        let message = format!("A user type with name '{name}' already exists");
+        return DdlPlan::no_op_if(statement.if_not_exists, message);
     }
     let mut seen = BTreeSet::new();
     for (field, _) in &statement.fields {
@@ -80,17 +76,13 @@ pub(super) fn alter(
     context: &DdlContext<'_>,
     statement: &AlterType,
 ) -> Result<DdlPlan> {
-    let keyspace_name = resolve_keyspace(&statement.name, context.keyspace)?;
-    let name = statement.name.name.as_str();
-    check_modifiable(schema, keyspace_name)?;
+    let (keyspace_name, name) = context.resolve_target(schema, &statement.name)?;
     let existing = schema
         .keyspace(keyspace_name)
         .and_then(|keyspace| keyspace.types.get(name).map(|udt| (keyspace, udt)));
     let Some((keyspace, old_type)) = existing else {
-        if statement.if_exists {
-            return Ok(DdlPlan::no_op());
-        }
-        return Err(Error::invalid(format!("Type {keyspace_name}.{name} doesn't exist")));
+        let message = format!("Type {keyspace_name}.{name} doesn't exist");
+        return DdlPlan::no_op_if(statement.if_exists, message);
     };
     let new = match &statement.alteration {
         TypeAlteration::FieldType { .. } => {
@@ -289,15 +281,11 @@ fn replace_udt(ty: &CqlType, new: &Arc<UdtType>) -> CqlType {
 }
 
 pub(super) fn drop(schema: &Schema, context: &DdlContext<'_>, statement: &Drop) -> Result<DdlPlan> {
-    let keyspace_name = resolve_keyspace(&statement.name, context.keyspace)?;
-    let name = statement.name.name.as_str();
-    check_modifiable(schema, keyspace_name)?;
+    let (keyspace_name, name) = context.resolve_target(schema, &statement.name)?;
     let existing = schema.keyspace(keyspace_name).filter(|ks| ks.types.contains_key(name));
     let Some(keyspace) = existing else {
-        if statement.if_exists {
-            return Ok(DdlPlan::no_op());
-        }
-        return Err(Error::invalid(format!("Type '{keyspace_name}.{name}' doesn't exist")));
+        let message = format!("Type '{keyspace_name}.{name}' doesn't exist");
+        return DdlPlan::no_op_if(statement.if_exists, message);
     };
     let uses_type = |ty: &CqlType| ty.references_udt(keyspace_name, name);
     let types: Vec<&str> = keyspace

@@ -161,7 +161,8 @@ pub(crate) fn check_modifications(
         let timestamp = match &plan.timestamp {
             None => batch_timestamp,
             Some(term) => {
-                let environment = Environment::new(bindings, now, &*services.random, meter);
+                let environment =
+                    Environment::new(bindings, now, &*services.coordinator.random, meter);
                 timestamp_value(term, &environment)?.or(Some(now))
             }
         };

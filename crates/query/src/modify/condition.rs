@@ -1,10 +1,10 @@
 //! `IF` conditions on a row or the static row.
 
-use cql_lite::ast::{self, CompareOperator, ConditionPart, InValues, Predicate};
+use cql_lite::ast::{self, CompareOperator, ConditionPart, Predicate};
 use cql_lite::types::order::compare;
 use cql_lite::types::{CqlType, serialization};
 
-use crate::restriction::{ColumnRef, InTerms, find_column};
+use crate::restriction::{ColumnRef, InTerms, element_receiver, find_column, in_terms};
 use crate::term::{Environment, Receiver, Term, TermCompiler, TermValue};
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, ColumnKind, Table};
@@ -125,24 +125,13 @@ fn compile_condition(
             check_durations(*operator, &ty)?;
             ConditionPredicate::Compare(*operator, compiler.compile(value, &receiver)?)
         }
-        Predicate::In(InValues::List(terms)) => {
-            let terms = terms.iter().map(|term| compiler.compile(term, &receiver));
-            ConditionPredicate::In(InTerms::List(terms.collect::<Result<_>>()?))
-        }
-        Predicate::In(InValues::Marker(marker)) => {
-            let list = CqlType::List(Box::new(ty.clone())).canonical();
-            let list = Receiver::new(format!("in({})", receiver.name), list);
-            ConditionPredicate::In(InTerms::Marker {
-                term: compiler.compile_marker(marker, &list),
-                element: ty.clone(),
-            })
-        }
+        Predicate::In(values) => ConditionPredicate::In(in_terms(compiler, &receiver, values)?),
         Predicate::Contains(term) => {
-            let receiver = element_receiver(column, false)?;
+            let receiver = searched_receiver(column, false)?;
             ConditionPredicate::Contains(compiler.compile(term, &receiver)?)
         }
         Predicate::ContainsKey(term) => {
-            let receiver = element_receiver(column, true)?;
+            let receiver = searched_receiver(column, true)?;
             ConditionPredicate::ContainsKey(compiler.compile(term, &receiver)?)
         }
         Predicate::Between { .. }
@@ -230,23 +219,20 @@ fn compile_target(
     }
 }
 
-fn element_receiver(column: &Column, is_key: bool) -> Result<Receiver> {
+/// Returns the receiver of the operand of `CONTAINS`, or of `CONTAINS KEY` if `is_key`.
+fn searched_receiver(column: &Column, is_key: bool) -> Result<Receiver> {
     let name = &column.name;
-    let (subject, ty) = match (column.ty.unfrozen(), is_key) {
-        (CqlType::Map(ty, _), true) => ("key", ty),
-        (CqlType::Map(_, ty) | CqlType::List(ty) | CqlType::Set(ty), false) => ("value", ty),
+    match (column.ty.unfrozen(), is_key) {
+        (CqlType::Map(..), _) | (CqlType::List(_) | CqlType::Set(_), false) => {
+            Ok(element_receiver(column, is_key))
+        }
         (_, true) => {
-            return Err(Error::invalid(format!(
-                "Cannot use CONTAINS KEY on non-map column {name}"
-            )));
+            Err(Error::invalid(format!("Cannot use CONTAINS KEY on non-map column {name}")))
         }
         (_, false) => {
-            return Err(Error::invalid(format!(
-                "Cannot use CONTAINS on non-collection column {name}"
-            )));
+            Err(Error::invalid(format!("Cannot use CONTAINS on non-collection column {name}")))
         }
-    };
-    Ok(Receiver::new(format!("{subject}({name})"), (**ty).clone()))
+    }
 }
 
 /// Evaluates a condition operand, rejecting unset values.

@@ -41,15 +41,14 @@ pub(super) fn check_deletable(table: &Table, column: &Column) -> Result<()> {
 }
 
 impl ModifyPlan {
-    /// Adds the table's constraints to the plan.
-    ///
-    /// # Errors
-    ///
-    /// Fails if an `INSERT` or `UPDATE` omits a `NOT NULL` column, since either may create the row.
-    pub(super) fn with_constraints(mut self, meter: &Meter) -> Result<ModifyPlan> {
+    /// Sorts the operations of a new plan, and derives its constraints and whether it is simple.
+    pub(crate) fn complete(mut self, meter: &Meter) -> Result<ModifyPlan> {
+        self.regulars.sort_by_key(|operation| operation.column.id);
+        self.statics.sort_by_key(|operation| operation.column.id);
         if self.table.constraints.is_some() {
             self.constraints = Some(Box::new(WriteConstraints::new(&self, meter)?));
         }
+        self.is_simple = self.qualifies_as_simple();
         Ok(self)
     }
 }

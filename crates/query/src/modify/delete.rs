@@ -89,9 +89,7 @@ pub(crate) fn prepare(
     } else {
         Target::Range(clustering_restrictions)
     };
-    regulars.sort_by_key(|operation| operation.column.id);
-    statics.sort_by_key(|operation| operation.column.id);
-    let plan = ModifyPlan {
+    Ok(ModifyPlan {
         term_size: compiler.size,
         is_simple: false,
         table: Arc::clone(table),
@@ -104,8 +102,7 @@ pub(crate) fn prepare(
         statics,
         conditions,
         constraints: None,
-    };
-    plan.with_constraints(compiler.meter)
+    })
 }
 
 /// Returns the error for a column deletion that does not specify the full clustering key.

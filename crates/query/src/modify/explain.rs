@@ -131,7 +131,7 @@ impl WriteRequest<'_> {
 
     /// Lists the materialized views that the request may add rows to. Deletions write no pointers.
     fn push_views(&self, out: &mut Explanation) {
-        let schema = self.request.services.replica.metadata().schema();
+        let schema = self.request.services.coordinator.metadata.schema();
         let mut views = BTreeMap::new();
         for statement in self.statements {
             if matches!(statement.plan.kind, ModifyKind::Delete) {

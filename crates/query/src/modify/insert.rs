@@ -153,8 +153,7 @@ pub(crate) fn prepare(
         condition::check_table(table, &statement.attributes)?;
     }
     let (timestamp, ttl) = compile_attributes(compiler, &statement.attributes)?;
-    let Assignments { key, clustering, mut regulars, mut statics } = assignments;
-    let join_names = |names: Vec<&str>| names.join(", ");
+    let Assignments { key, clustering, mut regulars, statics } = assignments;
     let missing_columns: Vec<&str> = table
         .partition_key
         .iter()
@@ -165,7 +164,7 @@ pub(crate) fn prepare(
     if !missing_columns.is_empty() {
         return Err(Error::invalid(format!(
             "Some partition key parts are missing: {}",
-            join_names(missing_columns)
+            missing_columns.join(", ")
         )));
     }
     let missing_columns: Vec<&str> = table
@@ -182,7 +181,7 @@ pub(crate) fn prepare(
     if !missing_columns.is_empty() && !only_static && !compact::is_dense_row(table, &clustering)? {
         return Err(Error::invalid(format!(
             "Some clustering keys are missing: {}",
-            join_names(missing_columns)
+            missing_columns.join(", ")
         )));
     }
     let target = if only_static && !table.clustering.is_empty() {
@@ -193,9 +192,7 @@ pub(crate) fn prepare(
     if regulars.is_empty() {
         regulars.extend(compact::implicit_value(table)?);
     }
-    regulars.sort_by_key(|operation| operation.column.id);
-    statics.sort_by_key(|operation| operation.column.id);
-    let plan = ModifyPlan {
+    Ok(ModifyPlan {
         term_size: compiler.size,
         is_simple: false,
         table: Arc::clone(table),
@@ -208,6 +205,5 @@ pub(crate) fn prepare(
         statics,
         conditions: if statement.if_not_exists { Conditions::NotExists } else { Conditions::None },
         constraints: None,
-    };
-    plan.with_constraints(compiler.meter)
+    })
 }

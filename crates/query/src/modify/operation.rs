@@ -1,8 +1,8 @@
 //! Column operations of `INSERT`, `UPDATE` and `DELETE`.
 
 use cql_lite::ast::{self, AssignmentOperation};
-use cql_lite::types::CqlType;
 use cql_lite::types::functions::arithmetic::{self, Operator};
+use cql_lite::types::{CqlType, UdtType};
 
 use crate::function::Function;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -80,18 +80,9 @@ impl Action {
     }
 }
 
-fn non_collection_error(expression: &str, column: &Column) -> Error {
-    Error::invalid(format!(
-        "Invalid operation ({expression}) for non collection column {}",
-        column.name
-    ))
-}
-
-fn frozen_collection_error(expression: &str, column: &Column) -> Error {
-    Error::invalid(format!(
-        "Invalid operation ({expression}) for frozen collection column {}",
-        column.name
-    ))
+/// Returns the error for an operation that a column of this `kind` does not support.
+fn operation_error(expression: &str, kind: &str, column: &Column) -> Error {
+    Error::invalid(format!("Invalid operation ({expression}) for {kind} column {}", column.name))
 }
 
 fn list_index_receiver(column: &Column) -> Receiver {
@@ -158,9 +149,14 @@ pub(super) fn compile_assignment(
         }
         AssignmentOperation::SetField { field, value } => {
             let expression = format!("{}.{} = {value}", column.name, field.as_str());
-            let index = field_index(column, field, &expression)?;
-            let ty = field_type(column, index);
-            let receiver = Receiver::new(format!("{}.{}", column.name, field.as_str()), ty);
+            let (index, ty) = match &column.ty {
+                CqlType::Udt(udt) => find_field(column, udt, field)?,
+                ty if ty.is_udt() => {
+                    return Err(operation_error(&expression, "frozen UDT", column));
+                }
+                _ => return Err(operation_error(&expression, "non-UDT", column)),
+            };
+            let receiver = Receiver::new(format!("{}.{}", column.name, field.as_str()), ty.clone());
             Ok(Action::SetField(index, compiler.compile(value, &receiver)?))
         }
     }
@@ -188,16 +184,10 @@ fn compile_addition(
         CqlType::Set(_) | CqlType::Map(..) => {
             Ok(Action::Put(compiler.compile(term, column_receiver)?))
         }
-        ty if ty.is_collection() => Err(frozen_collection_error(&expression, column)),
-        ty if ty.is_tuple() || ty.is_udt() => Err(Error::invalid(format!(
-            "Invalid operation ({expression}) for {} column {}",
-            if ty.is_udt() { "UDT" } else { "tuple" },
-            column.name
-        ))),
-        _ => Err(Error::invalid(format!(
-            "Invalid operation ({expression}) for non counter column {}",
-            column.name
-        ))),
+        ty if ty.is_collection() => Err(operation_error(&expression, "frozen collection", column)),
+        ty if ty.is_udt() => Err(operation_error(&expression, "UDT", column)),
+        ty if ty.is_tuple() => Err(operation_error(&expression, "tuple", column)),
+        _ => Err(operation_error(&expression, "non counter", column)),
     }
 }
 
@@ -218,11 +208,8 @@ fn compile_subtraction(
             let receiver = Receiver::new(column.name.clone(), ty);
             Ok(Action::RemoveKeys(compiler.compile(term, &receiver)?))
         }
-        ty if ty.is_collection() => Err(frozen_collection_error(&expression, column)),
-        _ => Err(Error::invalid(format!(
-            "Invalid operation ({expression}) for non counter column {}",
-            column.name
-        ))),
+        ty if ty.is_collection() => Err(operation_error(&expression, "frozen collection", column)),
+        _ => Err(operation_error(&expression, "non counter", column)),
     }
 }
 
@@ -244,41 +231,22 @@ fn compile_set_element(
             let value = compiler.compile(value, &value_receiver(column, value_type))?;
             Ok(Action::SetEntry(key, value))
         }
-        CqlType::Set(_) => Err(Error::invalid(format!(
-            "Invalid operation ({expression}) for set column {}",
-            column.name
-        ))),
-        ty if ty.is_collection() => Err(frozen_collection_error(&expression, column)),
-        _ => Err(non_collection_error(&expression, column)),
+        CqlType::Set(_) => Err(operation_error(&expression, "set", column)),
+        ty if ty.is_collection() => Err(operation_error(&expression, "frozen collection", column)),
+        _ => Err(operation_error(&expression, "non collection", column)),
     }
 }
 
-fn field_index(column: &Column, field: &ast::Identifier, expression: &str) -> Result<usize> {
-    match &column.ty {
-        CqlType::Udt(udt) => match udt.field(field.as_str()) {
-            Some((index, _)) => Ok(index),
-            None => Err(Error::invalid(format!(
-                "UDT column {} does not have a field named {}",
-                column.name,
-                field.as_str()
-            ))),
-        },
-        ty if ty.is_udt() => Err(Error::invalid(format!(
-            "Invalid operation ({expression}) for frozen UDT column {}",
-            column.name
-        ))),
-        _ => Err(Error::invalid(format!(
-            "Invalid operation ({expression}) for non-UDT column {}",
-            column.name
-        ))),
-    }
-}
-
-fn field_type(column: &Column, index: usize) -> CqlType {
-    match &column.ty {
-        CqlType::Udt(udt) => udt.fields.get(index).map_or(CqlType::Empty, |(_, ty)| ty.clone()),
-        _ => CqlType::Empty,
-    }
+fn find_field<'u>(
+    column: &Column,
+    udt: &'u UdtType,
+    field: &ast::Identifier,
+) -> Result<(usize, &'u CqlType)> {
+    let name = &column.name;
+    let field = field.as_str();
+    udt.field(field).ok_or_else(|| {
+        Error::invalid(format!("UDT column {name} does not have a field named {field}"))
+    })
 }
 
 /// Compiles the deletion of a column, collection element or UDT field.
@@ -309,14 +277,7 @@ pub(super) fn compile_deletion(
             ))),
         },
         ast::DeleteTarget::Field { field, .. } => match &column.ty {
-            CqlType::Udt(udt) => match udt.field(field.as_str()) {
-                Some((index, _)) => Ok(Action::RemoveField(index)),
-                None => Err(Error::invalid(format!(
-                    "UDT column {} does not have a field named {}",
-                    column.name,
-                    field.as_str()
-                ))),
-            },
+            CqlType::Udt(udt) => Ok(Action::RemoveField(find_field(column, udt, field)?.0)),
             ty if ty.is_udt() => Err(Error::invalid(format!(
                 "Frozen UDT column {} does not support field deletions",
                 column.name

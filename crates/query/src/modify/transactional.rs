@@ -79,7 +79,7 @@ impl WriteRequest<'_> {
             let batch = Box::new(TransactionalBatch {
                 request: TransactionRequest { update, selection, params, access },
                 plain_params: self.update_params(self.write_type()),
-                epoch: self.request.services.replica.metadata().epoch(),
+                epoch: self.request.services.coordinator.metadata.epoch(),
             });
             return Ok(Some(Execution::deferred(RemainingWork::TransactionalBatch(batch))));
         }

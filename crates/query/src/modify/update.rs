@@ -56,9 +56,7 @@ pub(crate) fn prepare(
     } else {
         Target::Rows(restrictions.clustering)
     };
-    regulars.sort_by_key(|operation| operation.column.id);
-    statics.sort_by_key(|operation| operation.column.id);
-    let plan = ModifyPlan {
+    Ok(ModifyPlan {
         term_size: compiler.size,
         is_simple: false,
         table: Arc::clone(table),
@@ -71,6 +69,5 @@ pub(crate) fn prepare(
         statics,
         conditions,
         constraints: None,
-    };
-    plan.with_constraints(compiler.meter)
+    })
 }

@@ -175,7 +175,8 @@ impl Modification {
     }
 
     fn environment<'a>(&'a self, bindings: &'a Bindings<'a>, meter: &'a Meter) -> Environment<'a> {
-        let mut environment = Environment::new(bindings, self.now, &*self.services.random, meter);
+        let mut environment =
+            Environment::new(bindings, self.now, &*self.services.coordinator.random, meter);
         environment.partition_key = self.conditional_key.as_ref();
         environment
     }
@@ -264,7 +265,9 @@ impl Modification {
                 meter.allocate(2 * value.map_or(0, <[u8]>::len))?;
                 match self.masks.as_ref().filter(|_| is_reported) {
                     Some(masks) => writer.cell(
-                        masks.apply(*column, value, &*self.services.random, meter)?.as_deref(),
+                        masks
+                            .apply(*column, value, &*self.services.coordinator.random, meter)?
+                            .as_deref(),
                     ),
                     None => writer.cell(value),
                 }

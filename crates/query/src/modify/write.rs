@@ -63,7 +63,7 @@ impl<'a> WriteContext<'a> {
             is_conditional: false,
             list_operations: None,
             now_seconds,
-            timestamps: &services.timestamps,
+            timestamps: &services.coordinator.timestamps,
             bytes_max: services.coordinator.write_bytes_max(),
             guard,
         }

@@ -454,7 +454,9 @@ impl<'a> Parser<'a> {
 
     fn named_class(&mut self, name: &str) -> Result<CharClass> {
         if names_block(name) {
-            return Err(format!("unsupported Unicode block {{{name:.40}}}; use a script or a range"));
+            return Err(format!(
+                "unsupported Unicode block {{{name:.40}}}; use a script or a range"
+            ));
         }
         let ignores_case = self.flags.has(Flags::IGNORE_CASE);
         let is_unicode = self.flags.has(Flags::UNICODE_CLASSES);

@@ -13,11 +13,8 @@ use helenus_schema::{ColumnKind, IndexOperator, IndexTarget, Table};
 
 use super::filter::{Filter, FilterPredicate};
 use super::index::{RestrictedColumn, are_served};
-use super::merge::{
-    ColumnRestriction, add_clustering_restriction, multi_column_restriction,
-    single_column_restriction,
-};
-use super::relation::{ColumnPredicate, Relation, TupleTerm, compile};
+use super::merge::{ColumnRestriction, add_clustering_restriction, single_column_restriction};
+use super::relation::{Relation, TupleTerm, compile};
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 use super::{
     AnnOrdering, ColumnRef, InTerms, IndexUsage, KeyComponentRestriction, PartitionRestriction,
@@ -102,11 +99,9 @@ impl<'t> RestrictionsBuilder<'t> {
         }
         for relation in compile(compiler, self.table, relation)? {
             match relation {
-                Relation::Single { column, predicate } => self.add_single(column, predicate)?,
-                Relation::Multi { first, count, predicate } => {
-                    self.add_clustering(multi_column_restriction(first, count, predicate))?;
-                }
-                Relation::Token { predicate } => self.add_token(predicate)?,
+                Relation::Single(column, predicate) => self.add_single(column, predicate)?,
+                Relation::Multi(restriction) => self.add_clustering(restriction)?,
+                Relation::Token(predicate) => self.add_token(predicate)?,
             }
         }
         let non_key = self.non_key_columns.iter().map(|(_, restriction)| restriction);
@@ -130,7 +125,7 @@ impl<'t> RestrictionsBuilder<'t> {
         column.definition(self.table).map_or_else(String::new, |column| column.name.clone())
     }
 
-    fn add_single(&mut self, column: ColumnRef, predicate: ColumnPredicate) -> Result<()> {
+    fn add_single(&mut self, column: ColumnRef, predicate: FilterPredicate) -> Result<()> {
         let name = self.column_name(column);
         let is_read = self.kind == StatementKind::Select;
         match column.kind {
@@ -164,7 +159,7 @@ impl<'t> RestrictionsBuilder<'t> {
         }
     }
 
-    fn add_token(&mut self, predicate: ColumnPredicate) -> Result<()> {
+    fn add_token(&mut self, predicate: FilterPredicate) -> Result<()> {
         let names: Vec<&str> = self.table.partition_key.iter().map(|c| c.name.as_str()).collect();
         self.token.add(&format!("token({})", names.join(", ")), predicate)
     }

@@ -42,7 +42,7 @@ struct SupportingIndex {
     reader: Arc<ColumnReader>,
 }
 
-/// A filter's predicate on its column.
+/// The predicate of a relation or a filter on its column.
 #[derive(Debug, Clone)]
 pub(crate) enum FilterPredicate {
     /// `= term`, `CONTAINS term` or `CONTAINS KEY term`, depending on the target.

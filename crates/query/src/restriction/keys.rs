@@ -8,14 +8,14 @@ use helenus_platform::codec::Reader;
 use helenus_platform::murmur3;
 use helenus_storage::model::{PartitionBound, PartitionKey, Slice, Token};
 
-use crate::term::{Environment, Term, TermValue};
+use crate::term::{Environment, Term};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
 use super::{
-    KeyComponentRestriction, TokenBounds, charge_product, null_value_error, unset_value_error,
+    KeyComponentRestriction, TokenBounds, charge_product, null_value_error, required_value,
 };
 
 /// Builds a partition key, computing its token.
@@ -54,23 +54,16 @@ pub(crate) fn partition_keys(
     if let ([KeyComponentRestriction::Equal(term)], [column]) =
         (restrictions, table.partition_key.as_slice())
     {
-        return match term.evaluate(environment)? {
-            TermValue::Bytes(bytes) => {
-                check_single_component_key(&bytes)?;
-                Ok(vec![decorate_key(&bytes)])
-            }
-            TermValue::Null => Err(null_value_error(&column.name)),
-            TermValue::Unset => Err(unset_value_error(&column.name)),
-        };
+        let bytes = required_value(term, &column.name, environment)?;
+        check_single_component_key(&bytes)?;
+        return Ok(vec![decorate_key(&bytes)]);
     }
     let mut keys: Vec<Vec<Vec<u8>>> = vec![Vec::new()];
     for (restriction, column) in restrictions.iter().zip(&table.partition_key) {
         let mut values = match restriction {
-            KeyComponentRestriction::Equal(term) => match term.evaluate(environment)? {
-                TermValue::Bytes(bytes) => vec![bytes.into_owned()],
-                TermValue::Null => return Err(null_value_error(&column.name)),
-                TermValue::Unset => return Err(unset_value_error(&column.name)),
-            },
+            KeyComponentRestriction::Equal(term) => {
+                vec![required_value(term, &column.name, environment)?.into_owned()]
+            }
             KeyComponentRestriction::In(values) => {
                 let values = values.evaluate(environment, &column.name)?.into_iter();
                 let non_null_values =
@@ -164,13 +157,7 @@ pub(crate) fn token_range(
 }
 
 fn token_value(term: &Term, environment: &Environment<'_>) -> Result<Token> {
-    const NAME: &str = "partition key token";
-    match term.evaluate(environment)? {
-        TermValue::Bytes(bytes) => Reader::new(&bytes)
-            .i64_be()
-            .map(Token)
-            .map_err(|_| Error::invalid("Invalid empty value for a token")),
-        TermValue::Null => Err(null_value_error(NAME)),
-        TermValue::Unset => Err(unset_value_error(NAME)),
-    }
+    let bytes = required_value(term, "partition key token", environment)?;
+    let token = Reader::new(&bytes).i64_be();
+    token.map(Token).map_err(|_| Error::invalid("Invalid empty value for a token"))
 }

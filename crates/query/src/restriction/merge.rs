@@ -6,7 +6,7 @@ use helenus_schema::IndexTarget;
 
 use super::InTerms;
 use super::filter::FilterPredicate;
-use super::relation::{ColumnPredicate, TuplePredicate, TupleTerm};
+use super::relation::TupleTerm;
 use super::slices::{ClusteringRestriction, ClusteringRestrictionKind, TupleBound};
 
 /// The combined relations on one column.
@@ -67,43 +67,29 @@ impl ColumnRestriction {
     }
 
     /// Adds a relation on the column called `name`.
-    pub(super) fn add(&mut self, name: &str, predicate: ColumnPredicate) -> Result<()> {
+    pub(super) fn add(&mut self, name: &str, predicate: FilterPredicate) -> Result<()> {
         self.check_compatible(name, &predicate)?;
         match predicate {
-            ColumnPredicate::Equal(term) => self.equal = Some(term),
-            ColumnPredicate::In(values) => self.in_values = Some(values),
-            ColumnPredicate::GreaterThan(term, inclusive) => {
-                if self.lower.replace((term, inclusive)).is_some() {
+            FilterPredicate::Equal(IndexTarget::Simple, term) => self.equal = Some(term),
+            FilterPredicate::In(values) => self.in_values = Some(values),
+            FilterPredicate::Range(lower, upper) => {
+                if lower.is_some() && self.lower.is_some() {
                     return Err(duplicate_bound_error("start", name));
                 }
-            }
-            ColumnPredicate::LessThan(term, inclusive) => {
-                if self.upper.replace((term, inclusive)).is_some() {
+                if upper.is_some() && self.upper.is_some() {
                     return Err(duplicate_bound_error("end", name));
                 }
+                self.lower = self.lower.take().or(lower);
+                self.upper = self.upper.take().or(upper);
             }
-            ColumnPredicate::NotIn(values) => self.excluded.push(values),
-            ColumnPredicate::Like(term) => self.likes.push(term),
-            ColumnPredicate::Contains(term) => {
-                self.elements.push(FilterPredicate::Equal(IndexTarget::Values, term));
-            }
-            ColumnPredicate::ContainsKey(term) => {
-                self.elements.push(FilterPredicate::Equal(IndexTarget::Keys, term));
-            }
-            ColumnPredicate::NotContains(target, term) => {
-                self.elements.push(FilterPredicate::NotContains(target, term));
-            }
-            ColumnPredicate::Entry(key, value) => {
-                self.elements.push(FilterPredicate::Entry(key, value))
-            }
-            ColumnPredicate::UnequalEntry(key, value) => {
-                self.elements.push(FilterPredicate::UnequalEntry(key, value));
-            }
+            FilterPredicate::NotIn(values) => self.excluded.push(values),
+            FilterPredicate::Like(term) => self.likes.push(term),
+            element => self.elements.push(element),
         }
         Ok(())
     }
 
-    fn check_compatible(&self, name: &str, predicate: &ColumnPredicate) -> Result<()> {
+    fn check_compatible(&self, name: &str, predicate: &FilterPredicate) -> Result<()> {
         if self.is_empty() {
             return Ok(());
         }
@@ -115,20 +101,18 @@ impl ColumnRestriction {
         }
         if !self.has_contains() {
             return match predicate {
-                ColumnPredicate::GreaterThan(..)
-                | ColumnPredicate::LessThan(..)
-                | ColumnPredicate::NotIn(_)
-                | ColumnPredicate::Like(_) => Ok(()),
+                FilterPredicate::Range(..)
+                | FilterPredicate::NotIn(_)
+                | FilterPredicate::Like(_) => Ok(()),
                 _ if !self.likes.is_empty() => Err(multiple_relations_error(name, "a LIKE")),
                 _ => Err(equality_and_slice_error(name)),
             };
         }
         match predicate {
-            ColumnPredicate::Contains(_)
-            | ColumnPredicate::ContainsKey(_)
-            | ColumnPredicate::NotContains(..)
-            | ColumnPredicate::Entry(..)
-            | ColumnPredicate::UnequalEntry(..) => Ok(()),
+            FilterPredicate::Equal(IndexTarget::Values | IndexTarget::Keys, _)
+            | FilterPredicate::NotContains(..)
+            | FilterPredicate::Entry(..)
+            | FilterPredicate::UnequalEntry(..) => Ok(()),
             _ => Err(Error::invalid(format!(
                 "Collection column {name} can only be restricted by CONTAINS, CONTAINS KEY, or \
                  map-entry equality"
@@ -156,83 +140,29 @@ fn equality_and_slice_error(name: &str) -> Error {
 /// Converts a single-column relation to a clustering restriction on a one-column tuple.
 pub(super) fn single_column_restriction(
     first: usize,
-    predicate: ColumnPredicate,
+    predicate: FilterPredicate,
     nullable: bool,
 ) -> Option<ClusteringRestriction> {
-    let as_tuple = |term: Term| TupleTerm::Components(vec![term]);
+    let bound = |(term, inclusive)| TupleBound {
+        term: TupleTerm::Components(vec![term]),
+        count: 1,
+        inclusive,
+        nullable,
+    };
     let kind = match predicate {
-        ColumnPredicate::Equal(term) => {
-            ClusteringRestrictionKind::Equal { count: 1, term: as_tuple(term) }
+        FilterPredicate::Equal(IndexTarget::Simple, term) => {
+            return Some(ClusteringRestriction::equal(first, term));
         }
-        ColumnPredicate::In(values) => ClusteringRestrictionKind::InSingle(values),
-        ColumnPredicate::GreaterThan(term, inclusive) => {
-            let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
-            ClusteringRestrictionKind::Slice {
-                lower: Some(bound),
-                upper: None,
-                excluded: Vec::new(),
-            }
+        FilterPredicate::In(values) => ClusteringRestrictionKind::InSingle(values),
+        FilterPredicate::NotIn(values) => {
+            ClusteringRestrictionKind::InSingle(values).negated(first)
         }
-        ColumnPredicate::LessThan(term, inclusive) => {
-            let bound = TupleBound { term: as_tuple(term), count: 1, inclusive, nullable };
-            ClusteringRestrictionKind::Slice {
-                lower: None,
-                upper: Some(bound),
-                excluded: Vec::new(),
-            }
+        FilterPredicate::Range(lower, upper) => {
+            ClusteringRestrictionKind::between(lower.map(bound), upper.map(bound))
         }
-        ColumnPredicate::NotIn(values) => {
-            excluding(first, ClusteringRestrictionKind::InSingle(values))
-        }
-        ColumnPredicate::Contains(_)
-        | ColumnPredicate::ContainsKey(_)
-        | ColumnPredicate::NotContains(..)
-        | ColumnPredicate::Entry(..)
-        | ColumnPredicate::UnequalEntry(..)
-        | ColumnPredicate::Like(_) => return None,
+        _ => return None,
     };
     Some(ClusteringRestriction { first_column: first, kind })
-}
-
-/// Converts a multi-column relation to a clustering restriction.
-pub(super) fn multi_column_restriction(
-    first: usize,
-    count: usize,
-    predicate: TuplePredicate,
-) -> ClusteringRestriction {
-    let kind = match predicate {
-        TuplePredicate::Equal(term) => ClusteringRestrictionKind::Equal { count, term },
-        TuplePredicate::Not(predicate) => {
-            excluding(first, multi_column_restriction(first, count, *predicate).kind)
-        }
-        TuplePredicate::In(tuples) => ClusteringRestrictionKind::InTuples { count, tuples },
-        TuplePredicate::InMarker(term, types) => {
-            ClusteringRestrictionKind::InMarker { term, types }
-        }
-        TuplePredicate::GreaterThan(term, inclusive) => {
-            let bound = TupleBound { term, count, inclusive, nullable: false };
-            ClusteringRestrictionKind::Slice {
-                lower: Some(bound),
-                upper: None,
-                excluded: Vec::new(),
-            }
-        }
-        TuplePredicate::LessThan(term, inclusive) => {
-            let bound = TupleBound { term, count, inclusive, nullable: false };
-            ClusteringRestrictionKind::Slice {
-                lower: None,
-                upper: Some(bound),
-                excluded: Vec::new(),
-            }
-        }
-    };
-    ClusteringRestriction { first_column: first, kind }
-}
-
-/// Returns the slice of all values except those that an equality or `IN` matches.
-fn excluding(first_column: usize, kind: ClusteringRestrictionKind) -> ClusteringRestrictionKind {
-    let excluded = vec![ClusteringRestriction { first_column, kind }];
-    ClusteringRestrictionKind::Slice { lower: None, upper: None, excluded }
 }
 
 /// Adds `new` to `restrictions`, merging it with an existing restriction on the same columns.

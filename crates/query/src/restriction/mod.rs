@@ -15,6 +15,8 @@ mod relation;
 mod slices;
 mod view;
 
+use std::borrow::Cow;
+
 use cql_lite::types::normalize::normalize;
 use cql_lite::types::validate::validate;
 use cql_lite::types::{CqlType, cost};
@@ -29,7 +31,7 @@ pub(crate) use index::without_excluded_indexes;
 pub use keys::decorate_key;
 pub(crate) use keys::{partition_keys, retain_within, token_range};
 pub(crate) use nearest::{AnnOrdering, check_vector, vector_components};
-pub(crate) use relation::{UNINDEXED_LIKE, find_column};
+pub(crate) use relation::{UNINDEXED_LIKE, element_receiver, find_column, in_terms};
 pub(crate) use slices::{ClusteringRestriction, row_keys, slices};
 pub(crate) use view::view_restrictions;
 
@@ -168,6 +170,20 @@ pub(crate) fn unset_value_error(column: &str) -> Error {
 /// Returns the error for a null where a value is required.
 pub(crate) fn null_value_error(column: &str) -> Error {
     Error::invalid(format!("Invalid null value in condition for column {column}"))
+}
+
+/// Evaluates a term that must be neither null nor unset.
+#[inline(always)]
+fn required_value<'a>(
+    term: &'a Term,
+    column: &str,
+    environment: &Environment<'a>,
+) -> Result<Cow<'a, [u8]>> {
+    match term.evaluate(environment)? {
+        TermValue::Bytes(bytes) => Ok(bytes),
+        TermValue::Null => Err(null_value_error(column)),
+        TermValue::Unset => Err(unset_value_error(column)),
+    }
 }
 
 /// The restriction on one partition key component.

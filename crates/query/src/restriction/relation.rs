@@ -8,63 +8,22 @@ use crate::term::{Receiver, Term, TermCompiler};
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Column, IndexOperator, IndexTarget, Table};
 
+use super::filter::FilterPredicate;
 use super::index::custom_expression_error;
+use super::slices::{ClusteringRestriction, ClusteringRestrictionKind as Kind, TupleBound};
 use super::{ColumnRef, InTerms};
 
 /// The name of a feature in errors.
 pub(crate) const UNINDEXED_LIKE: &str = "LIKE without an index";
 
-/// A predicate on a single value.
+/// A compiled relation. A range in it has only one bound.
 #[derive(Debug, Clone)]
-pub(crate) enum ColumnPredicate {
-    /// `= term`
-    Equal(Term),
-    /// `IN …`
-    In(InTerms),
-    /// `> term`, or `>= term` if the flag is set.
-    GreaterThan(Term, bool),
-    /// `< term`, or `<= term` if the flag is set.
-    LessThan(Term, bool),
-    /// `CONTAINS term`
-    Contains(Term),
-    /// `CONTAINS KEY term`
-    ContainsKey(Term),
-    /// `column[key] = value`
-    Entry(Term, Term),
-    /// `LIKE term`
-    Like(Term),
-    /// `NOT IN …`, or `!= term` as a list of one.
-    NotIn(InTerms),
-    /// `NOT CONTAINS term` or `NOT CONTAINS KEY term`, depending on the target.
-    NotContains(IndexTarget, Term),
-    /// `column[key] != value`
-    UnequalEntry(Term, Term),
-}
-
-/// A compiled relation.
-#[derive(Debug, Clone)]
-pub(crate) enum Relation {
-    /// A relation on one column.
-    Single {
-        /// The restricted column.
-        column: ColumnRef,
-        /// The predicate on the column.
-        predicate: ColumnPredicate,
-    },
+pub(super) enum Relation {
+    Single(ColumnRef, FilterPredicate),
     /// A relation on a tuple of consecutive clustering columns.
-    Multi {
-        /// The index of the first column in the clustering key.
-        first: usize,
-        /// The number of columns.
-        count: usize,
-        /// The predicate on the tuple.
-        predicate: TuplePredicate,
-    },
+    Multi(ClusteringRestriction),
     /// A relation on the partition key's token.
-    Token {
-        /// The predicate on the token.
-        predicate: ColumnPredicate,
-    },
+    Token(FilterPredicate),
 }
 
 /// A tuple of values to compare several columns with.
@@ -74,23 +33,6 @@ pub(crate) enum TupleTerm {
     Components(Vec<Term>),
     /// One bind marker for the whole tuple, with the component types.
     Marker(Term, Vec<CqlType>),
-}
-
-/// A predicate on a tuple of columns.
-#[derive(Debug, Clone)]
-pub(crate) enum TuplePredicate {
-    /// `= (…)`
-    Equal(TupleTerm),
-    /// `IN ((…), …)`
-    In(Vec<TupleTerm>),
-    /// `IN ?`, a list of tuples of these types.
-    InMarker(Term, Vec<CqlType>),
-    /// `> (…)`, or `>= (…)` if the flag is set.
-    GreaterThan(TupleTerm, bool),
-    /// `< (…)`, or `<= (…)` if the flag is set.
-    LessThan(TupleTerm, bool),
-    /// `!= (…)` or `NOT IN …`: the negation of an equality or `IN`.
-    Not(Box<TuplePredicate>),
 }
 
 /// Looks up a column by name, failing with Cassandra's error if it does not exist.
@@ -109,7 +51,7 @@ pub(crate) fn find_column<'t>(table: &'t Table, name: &str) -> Result<(ColumnRef
 }
 
 /// Compiles a relation. `BETWEEN` yields two.
-pub(crate) fn compile(
+pub(super) fn compile(
     compiler: &mut TermCompiler<'_>,
     table: &Table,
     relation: &ast::Relation,
@@ -217,17 +159,11 @@ fn check_column(column: &Column, predicate: &Predicate) -> Result<()> {
 }
 
 /// Returns the receiver for a collection's key, or for its value or element.
-pub(super) fn element_receiver(column: &Column, is_key: bool) -> Receiver {
+pub(crate) fn element_receiver(column: &Column, is_key: bool) -> Receiver {
     let subject = if is_key { "key" } else { "value" };
     let ty = match column.ty.unfrozen() {
-        CqlType::List(element) | CqlType::Set(element) => element,
-        CqlType::Map(map_key, value) => {
-            if is_key {
-                map_key
-            } else {
-                value
-            }
-        }
+        CqlType::Map(key, _) if is_key => key,
+        CqlType::List(element) | CqlType::Set(element) | CqlType::Map(_, element) => element,
         other => other,
     };
     Receiver::new(format!("{subject}({})", column.name), ty.clone())
@@ -243,24 +179,17 @@ fn compile_single_column(
     let (column_ref, column) = find_column(table, name.as_str())?;
     check_column(column, predicate)?;
     let receiver = Receiver::new(column.name.clone(), column.ty.clone());
+    let target = match predicate {
+        Predicate::ContainsKey(_) | Predicate::NotContainsKey(_) => IndexTarget::Keys,
+        _ => IndexTarget::Values,
+    };
+    let element = || element_receiver(column, target == IndexTarget::Keys);
     let predicates = match predicate {
-        Predicate::Contains(term) => {
-            vec![ColumnPredicate::Contains(
-                compiler.compile(term, &element_receiver(column, false))?,
-            )]
+        Predicate::Contains(term) | Predicate::ContainsKey(term) => {
+            vec![FilterPredicate::Equal(target, compiler.compile(term, &element())?)]
         }
-        Predicate::ContainsKey(term) => {
-            vec![ColumnPredicate::ContainsKey(
-                compiler.compile(term, &element_receiver(column, true))?,
-            )]
-        }
-        Predicate::NotContains(term) => {
-            let term = compiler.compile(term, &element_receiver(column, false))?;
-            vec![ColumnPredicate::NotContains(IndexTarget::Values, term)]
-        }
-        Predicate::NotContainsKey(term) => {
-            let term = compiler.compile(term, &element_receiver(column, true))?;
-            vec![ColumnPredicate::NotContains(IndexTarget::Keys, term)]
+        Predicate::NotContains(term) | Predicate::NotContainsKey(term) => {
+            vec![FilterPredicate::NotContains(target, compiler.compile(term, &element())?)]
         }
         Predicate::Like(term) => {
             let term = compiler.compile(term, &receiver)?;
@@ -268,28 +197,25 @@ fn compile_single_column(
             {
                 compiler.use_extension(UNINDEXED_LIKE);
             }
-            vec![ColumnPredicate::Like(term)]
+            vec![FilterPredicate::Like(term)]
         }
         other => scalar_predicates(compiler, &receiver, other, relation)?,
     };
     for test in &predicates {
         let terms = match test {
-            ColumnPredicate::Equal(term)
-            | ColumnPredicate::Like(term)
-            | ColumnPredicate::GreaterThan(term, _)
-            | ColumnPredicate::LessThan(term, _) => std::slice::from_ref(term),
-            ColumnPredicate::In(InTerms::List(terms))
-            | ColumnPredicate::NotIn(InTerms::List(terms)) => terms,
+            FilterPredicate::Equal(IndexTarget::Simple, term)
+            | FilterPredicate::Like(term)
+            | FilterPredicate::Range(Some((term, _)), _)
+            | FilterPredicate::Range(_, Some((term, _))) => std::slice::from_ref(term),
+            FilterPredicate::In(InTerms::List(terms))
+            | FilterPredicate::NotIn(InTerms::List(terms)) => terms,
             _ => &[],
         };
         for term in terms.iter() {
             compiler.markers.record_column_value(column, term);
         }
     }
-    Ok(predicates
-        .into_iter()
-        .map(|test| Relation::Single { column: column_ref, predicate: test })
-        .collect())
+    Ok(predicates.into_iter().map(|test| Relation::Single(column_ref, test)).collect())
 }
 
 /// Compiles a comparison, `BETWEEN` or `[NOT] IN` on a single value. `IN` with one value is `=`.
@@ -298,39 +224,40 @@ fn scalar_predicates(
     receiver: &Receiver,
     predicate: &Predicate,
     relation: &ast::Relation,
-) -> Result<Vec<ColumnPredicate>> {
+) -> Result<Vec<FilterPredicate>> {
     Ok(vec![match predicate {
         Predicate::Compare { operator, value } => {
             let term = compiler.compile(value, receiver)?;
             match operator {
-                CompareOperator::Less => ColumnPredicate::LessThan(term, false),
-                CompareOperator::LessOrEqual => ColumnPredicate::LessThan(term, true),
-                CompareOperator::Greater => ColumnPredicate::GreaterThan(term, false),
-                CompareOperator::GreaterOrEqual => ColumnPredicate::GreaterThan(term, true),
-                CompareOperator::Equal => ColumnPredicate::Equal(term),
-                CompareOperator::NotEqual => ColumnPredicate::NotIn(InTerms::List(vec![term])),
+                CompareOperator::Less => FilterPredicate::Range(None, Some((term, false))),
+                CompareOperator::LessOrEqual => FilterPredicate::Range(None, Some((term, true))),
+                CompareOperator::Greater => FilterPredicate::Range(Some((term, false)), None),
+                CompareOperator::GreaterOrEqual => FilterPredicate::Range(Some((term, true)), None),
+                CompareOperator::Equal => FilterPredicate::Equal(IndexTarget::Simple, term),
+                CompareOperator::NotEqual => FilterPredicate::NotIn(InTerms::List(vec![term])),
             }
         }
         Predicate::Between { low, high } => {
             let low = compiler.compile(low, receiver)?;
             let high = compiler.compile(high, receiver)?;
             return Ok(vec![
-                ColumnPredicate::GreaterThan(low, true),
-                ColumnPredicate::LessThan(high, true),
+                FilterPredicate::Range(Some((low, true)), None),
+                FilterPredicate::Range(None, Some((high, true))),
             ]);
         }
         Predicate::In(values) => match in_terms(compiler, receiver, values)? {
             InTerms::List(mut terms) if terms.len() == 1 => {
-                ColumnPredicate::Equal(terms.swap_remove(0))
+                FilterPredicate::Equal(IndexTarget::Simple, terms.swap_remove(0))
             }
-            terms => ColumnPredicate::In(terms),
+            terms => FilterPredicate::In(terms),
         },
-        Predicate::NotIn(values) => ColumnPredicate::NotIn(in_terms(compiler, receiver, values)?),
+        Predicate::NotIn(values) => FilterPredicate::NotIn(in_terms(compiler, receiver, values)?),
         other => return Err(unsupported_relation_error(operator_name(other), relation)),
     }])
 }
 
-fn in_terms(
+/// Compiles the right-hand side of an `IN` on a single value.
+pub(crate) fn in_terms(
     compiler: &mut TermCompiler<'_>,
     receiver: &Receiver,
     values: &InValues,
@@ -370,18 +297,18 @@ fn compile_map_entry(
         CqlType::Map(..) => {}
         _ => return Err(Error::invalid(format!("Column {name} cannot be used as a map"))),
     }
-    let (entry_predicate, value): (fn(Term, Term) -> ColumnPredicate, _) = match predicate {
+    let (entry_predicate, value): (fn(Term, Term) -> FilterPredicate, _) = match predicate {
         Predicate::Compare { operator: CompareOperator::Equal, value } => {
-            (ColumnPredicate::Entry, value)
+            (FilterPredicate::Entry, value)
         }
         Predicate::Compare { operator: CompareOperator::NotEqual, value } => {
-            (ColumnPredicate::UnequalEntry, value)
+            (FilterPredicate::UnequalEntry, value)
         }
         _ => return Err(Error::invalid("Only = and != relations are supported on map entries")),
     };
     let key = compiler.compile(key, &element_receiver(column, true))?;
     let value = compiler.compile(value, &element_receiver(column, false))?;
-    Ok(Relation::Single { column: column_ref, predicate: entry_predicate(key, value) })
+    Ok(Relation::Single(column_ref, entry_predicate(key, value)))
 }
 
 /// Resolves the columns of a tuple, which must be consecutive clustering columns.
@@ -467,49 +394,45 @@ fn compile_multi_column(
     relation: &ast::Relation,
 ) -> Result<Vec<Relation>> {
     let (first, columns) = tuple_columns(table, names, relation)?;
-    let predicates = match predicate {
+    let count = columns.len();
+    let bound = |term, inclusive| Some(TupleBound { term, count, inclusive, nullable: false });
+    let kinds = match predicate {
         Predicate::Compare { operator, value } => {
             let term = tuple_term(compiler, &columns, value)?;
             vec![match operator {
-                CompareOperator::Less => TuplePredicate::LessThan(term, false),
-                CompareOperator::LessOrEqual => TuplePredicate::LessThan(term, true),
-                CompareOperator::Greater => TuplePredicate::GreaterThan(term, false),
-                CompareOperator::GreaterOrEqual => TuplePredicate::GreaterThan(term, true),
-                CompareOperator::Equal => TuplePredicate::Equal(term),
-                CompareOperator::NotEqual => {
-                    TuplePredicate::Not(Box::new(TuplePredicate::Equal(term)))
-                }
+                CompareOperator::Less => Kind::between(None, bound(term, false)),
+                CompareOperator::LessOrEqual => Kind::between(None, bound(term, true)),
+                CompareOperator::Greater => Kind::between(bound(term, false), None),
+                CompareOperator::GreaterOrEqual => Kind::between(bound(term, true), None),
+                CompareOperator::Equal => Kind::Equal { count, term },
+                CompareOperator::NotEqual => Kind::Equal { count, term }.negated(first),
             }]
         }
         Predicate::Between { low, high } => vec![
-            TuplePredicate::GreaterThan(tuple_term(compiler, &columns, low)?, true),
-            TuplePredicate::LessThan(tuple_term(compiler, &columns, high)?, true),
+            Kind::between(bound(tuple_term(compiler, &columns, low)?, true), None),
+            Kind::between(None, bound(tuple_term(compiler, &columns, high)?, true)),
         ],
-        Predicate::In(values) => vec![tuple_in_predicate(compiler, &columns, values)?],
-        Predicate::NotIn(values) => {
-            vec![TuplePredicate::Not(Box::new(tuple_in_predicate(compiler, &columns, values)?))]
-        }
+        Predicate::In(values) => vec![tuple_in(compiler, &columns, values)?],
+        Predicate::NotIn(values) => vec![tuple_in(compiler, &columns, values)?.negated(first)],
         other => return Err(unsupported_relation_error(operator_name(other), relation)),
     };
-    let count = columns.len();
-    Ok(predicates
-        .into_iter()
-        .map(|test| Relation::Multi { first, count, predicate: test })
-        .collect())
+    let relation = |kind| Relation::Multi(ClusteringRestriction { first_column: first, kind });
+    Ok(kinds.into_iter().map(relation).collect())
 }
 
 /// Compiles an `IN` on a tuple of columns. With one tuple, it is `=`.
-fn tuple_in_predicate(
+fn tuple_in(
     compiler: &mut TermCompiler<'_>,
     columns: &[&Column],
     values: &InValues,
-) -> Result<TuplePredicate> {
+) -> Result<Kind> {
+    let count = columns.len();
     Ok(match values {
         InValues::List(terms) => {
             let terms = terms.iter().map(|term| tuple_term(compiler, columns, term));
             match <[_; 1]>::try_from(terms.collect::<Result<Vec<_>>>()?) {
-                Ok([tuple]) => TuplePredicate::Equal(tuple),
-                Err(tuples) => TuplePredicate::In(tuples),
+                Ok([term]) => Kind::Equal { count, term },
+                Err(tuples) => Kind::InTuples { count, tuples },
             }
         }
         InValues::Marker(marker) => {
@@ -517,7 +440,7 @@ fn tuple_in_predicate(
             let tuple = CqlType::Tuple(types.clone());
             let list = CqlType::List(Box::new(tuple)).canonical();
             let receiver = Receiver::new(format!("in{}", tuple_name(columns)), list);
-            TuplePredicate::InMarker(compiler.compile_marker(marker, &receiver), types)
+            Kind::InMarker { term: compiler.compile_marker(marker, &receiver), types }
         }
     })
 }
@@ -559,5 +482,5 @@ fn compile_token(
         return Err(unsupported_relation_error(operator_name(predicate), relation));
     }
     let predicates = scalar_predicates(compiler, &receiver, predicate, relation)?;
-    Ok(predicates.into_iter().map(|test| Relation::Token { predicate: test }).collect())
+    Ok(predicates.into_iter().map(Relation::Token).collect())
 }

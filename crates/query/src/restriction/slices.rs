@@ -21,8 +21,8 @@ use helenus_schema::{Column, IndexOperator, IndexTarget};
 
 use super::relation::TupleTerm;
 use super::{
-    COMBINATIONS_MAX, InTerms, charge_product, check_in_values, null_value_error,
-    too_many_combinations_error, unset_value_error,
+    COMBINATIONS_MAX, InTerms, charge_product, check_in_values, null_value_error, required_value,
+    too_many_combinations_error,
 };
 
 /// A restriction on consecutive clustering columns.
@@ -69,6 +69,18 @@ pub(crate) enum ClusteringRestrictionKind {
         /// The equalities and `IN` restrictions that are negated. They start at the same column.
         excluded: Vec<ClusteringRestriction>,
     },
+}
+
+impl ClusteringRestrictionKind {
+    pub(super) fn between(lower: Option<TupleBound>, upper: Option<TupleBound>) -> Self {
+        Self::Slice { lower, upper, excluded: Vec::new() }
+    }
+
+    /// Returns the slice of all values except those that this equality or `IN` matches.
+    pub(super) fn negated(self, first_column: usize) -> Self {
+        let excluded = vec![ClusteringRestriction { first_column, kind: self }];
+        Self::Slice { lower: None, upper: None, excluded }
+    }
 }
 
 /// One bound of a slice. The two bounds may cover different numbers of columns.
@@ -177,14 +189,9 @@ fn tuple_values(
     match term {
         TupleTerm::Components(terms) => {
             let values = terms.iter().enumerate().map(|(index, component)| {
-                match component.evaluate(environment)? {
-                    TermValue::Bytes(bytes) => {
-                        environment.meter.allocate(bytes.len())?;
-                        Ok(bytes.into_owned())
-                    }
-                    TermValue::Null => Err(null_value_error(name(index))),
-                    TermValue::Unset => Err(unset_value_error(name(index))),
-                }
+                let bytes = required_value(component, name(index), environment)?;
+                environment.meter.allocate(bytes.len())?;
+                Ok(bytes.into_owned())
             });
             values.collect()
         }
@@ -234,15 +241,12 @@ pub(super) fn matching_tuples(
         ClusteringRestrictionKind::InTuples { tuples, .. } => {
             tuples.iter().map(|tuple| tuple_values(tuple, columns, environment)).collect()
         }
-        ClusteringRestrictionKind::InMarker { term, types } => match term.evaluate(environment)? {
-            TermValue::Bytes(bytes) => {
-                check_in_values(&bytes, name)?;
-                let tuples = serialization::list_elements(&bytes)?;
-                tuples.map(|tuple| split_tuple(tuple?, types, columns)).collect()
-            }
-            TermValue::Null => Err(null_value_error(name)),
-            TermValue::Unset => Err(unset_value_error(name)),
-        },
+        ClusteringRestrictionKind::InMarker { term, types } => {
+            let bytes = required_value(term, name, environment)?;
+            check_in_values(&bytes, name)?;
+            let tuples = serialization::list_elements(&bytes)?;
+            tuples.map(|tuple| split_tuple(tuple?, types, columns)).collect()
+        }
         ClusteringRestrictionKind::Slice { .. } => Ok(Vec::new()),
     }
 }
@@ -256,13 +260,8 @@ fn single_range(
     let mut prefix = Vec::new();
     for (restriction, column) in restrictions.iter().zip(columns) {
         let Some(term) = restriction.single_term() else { return Ok(None) };
-        match term.evaluate(environment)? {
-            TermValue::Bytes(bytes) => {
-                encode_component(&column.ty, Some(&bytes), column.descending, &mut prefix)?;
-            }
-            TermValue::Null => return Err(null_value_error(&column.name)),
-            TermValue::Unset => return Err(unset_value_error(&column.name)),
-        }
+        let bytes = required_value(term, &column.name, environment)?;
+        encode_component(&column.ty, Some(&bytes), column.descending, &mut prefix)?;
     }
     Ok(Some(PositionRange::for_prefix(&prefix)))
 }

@@ -19,6 +19,15 @@ pub(super) struct NeededColumns {
 }
 
 impl NeededColumns {
+    /// Collects the columns that `selectors` reference.
+    pub(super) fn of(selectors: &[Selector]) -> NeededColumns {
+        let mut needed = NeededColumns::default();
+        for selector in selectors {
+            needed.add_selector(selector);
+        }
+        needed
+    }
+
     /// Creates an empty set that leaves out the arguments of aggregates.
     pub(super) fn outside_aggregates() -> NeededColumns {
         NeededColumns { skips_aggregates: true, ..NeededColumns::default() }

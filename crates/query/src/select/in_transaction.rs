@@ -38,11 +38,7 @@ const PARTITION_COST: usize = 200;
 impl SelectPlan {
     /// Returns the columns that the selection uses.
     pub(crate) fn selected_columns(&self) -> Vec<ColumnRef> {
-        let mut needed = NeededColumns::default();
-        for selector in &self.selectors {
-            needed.add_selector(selector);
-        }
-        needed.columns
+        NeededColumns::of(&self.selectors).columns
     }
 
     /// Checks that this may be the query of `variable`, or else the `SELECT` of a transaction.

@@ -82,10 +82,7 @@ pub(crate) fn prepare(
     if let Some(timeout) = &statement.timeout {
         compiler.compile_timeout(timeout)?;
     }
-    let mut needed_columns = NeededColumns::default();
-    for output in outputs.iter() {
-        needed_columns.add_selector(output);
-    }
+    let mut needed_columns = NeededColumns::of(&outputs);
     for filter in restrictions.filters.iter() {
         needed_columns.add(filter.column);
     }
@@ -226,10 +223,7 @@ fn result_columns(
 }
 
 fn selects_only_static(table: &Table, outputs: &[Selector]) -> bool {
-    let mut needed_columns = NeededColumns::default();
-    for output in outputs.iter() {
-        needed_columns.add_selector(output);
-    }
+    let needed_columns = NeededColumns::of(outputs);
     !table.statics.is_empty()
         && needed_columns.columns.iter().any(|column| column.kind == ColumnKind::Static)
         && needed_columns
@@ -250,10 +244,7 @@ fn check_distinct(
              static columns.",
         ));
     }
-    let mut needed_columns = NeededColumns::default();
-    for output in outputs.iter() {
-        needed_columns.add_selector(output);
-    }
+    let needed_columns = NeededColumns::of(outputs);
     let name = |column: &ColumnRef| column.definition(table).map_or("", |column| &column.name);
     let is_disallowed =
         |column: &&ColumnRef| matches!(column.kind, ColumnKind::Clustering | ColumnKind::Regular);

@@ -152,7 +152,7 @@ impl RangeScan {
         )?;
         let replicas = ranges.iter().flat_map(|range| range.replicas.iter());
         let nodes = replicas.map(|node| node.host_id).collect::<std::collections::BTreeSet<_>>();
-        let steps_per_node = services.workers.compute().stats().workers;
+        let steps_per_node = services.coordinator.workers.compute().stats().workers;
         let grouping = template.query.aggregates.grouping;
         // A range with too few tokens for its slices is read completely.
         let bounds = ranges.first().zip(ranges.last());
@@ -175,7 +175,7 @@ impl RangeScan {
             groups: Groups::new(grouping),
             slice_groups: time_limit.map(|_| Groups::new(grouping)),
             slices_done: None,
-            timer: time_limit.map(|duration| services.runtime.sleep(duration)),
+            timer: time_limit.map(|duration| services.coordinator.runtime.sleep(duration)),
             tokens_seen: 0.0,
             groups_seen: 0.0,
             stats: ReadStats::default(),
@@ -183,7 +183,9 @@ impl RangeScan {
             is_finished: false,
         };
         match limit {
-            Some(limit) => scan.add_slices(&ranges, &choose_slices(limit, &*services.random)),
+            Some(limit) => {
+                scan.add_slices(&ranges, &choose_slices(limit, &*services.coordinator.random))
+            }
             None => ranges.into_iter().for_each(|range| scan.insert(scan.splits.len(), range)),
         }
         if let Some(first) = scan.splits.front_mut() {
@@ -299,7 +301,7 @@ impl RangeScan {
         let horizon = self.horizon();
         let has_memory = self.lookahead_bytes() < LOOKAHEAD_BYTES && !services.memory.is_low();
         let plan = &self.template.query.plan;
-        let schema = services.replica.metadata().schema();
+        let schema = services.coordinator.metadata.schema();
         // Peers would plan the statement differently once the table has been altered.
         // They also cannot tell when the client of an expensive statement leaves.
         let can_delegate = !context.is_expensive()
@@ -524,7 +526,7 @@ impl Attempts {
     /// final: it is that of an ordinary read at the query's consistency level.
     async fn run(self, split: u64, nodes: Vec<Node>) -> StepOutcome {
         let attempt = |node| Box::pin(self.attempt(node));
-        let mut retry = SpeculativeRetry::new(&*self.services.runtime, &nodes, attempt);
+        let mut retry = SpeculativeRetry::new(&*self.services.coordinator.runtime, &nodes, attempt);
         let mut failed_peers = Vec::new();
         loop {
             let is_retry = retry.spares().len() < nodes.len();
@@ -581,8 +583,8 @@ impl Attempts {
     }
 
     async fn request(&self, peer: &ReadReplica) -> Result<StepOutput> {
-        let Services { internode, coordinator, aggregate_metrics, .. } = &*self.services;
-        let internode = internode.as_ref().ok_or(CoordinatorError::Standalone)?;
+        let Services { coordinator, aggregate_metrics, .. } = &*self.services;
+        let internode = &coordinator.peers().ok_or(CoordinatorError::Standalone)?.internode;
         let request = self.step.encode(self.schema_epoch, self.context.client);
         aggregate_metrics.bytes_exchanged.add(request.len() as u64);
         let timeout = self.context.timeout_or(coordinator.timeouts().range);

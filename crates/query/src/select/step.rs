@@ -230,8 +230,8 @@ impl AggregateStep {
     ) -> Result<(AggregateStep, ClientId)> {
         let request: AggregateRequest<'_> = encoding::decode(payload).map_err(malformed)?;
         let AggregateRequest { schema_epoch, keyspace, statement, .. } = request;
-        services.replica.catch_up(schema_epoch, timeout).await?;
-        let schema = services.replica.metadata().schema();
+        services.coordinator.replica.catch_up(schema_epoch, timeout).await?;
+        let schema = services.coordinator.metadata.schema();
         if schema.epoch != schema_epoch {
             return Err(Error::server("the schema has changed"));
         }
@@ -260,7 +260,7 @@ impl AggregateStep {
             masks: masks.transpose()?,
             now: request.now_micros,
             now_seconds: command.now,
-            random: Arc::clone(&services.random),
+            random: Arc::clone(&services.coordinator.random),
             per_partition: request.per_partition,
             is_partial: true,
         });
@@ -343,8 +343,8 @@ async fn respond(
     payload: &[u8],
 ) -> Result<(Encoded<AggregateResponse<'static>>, LogPosition)> {
     let services = services.upgrade().ok_or_else(|| Error::server("the node is stopping"))?;
-    let Services { runtime, workers, .. } = &*services;
-    let timeout = context.deadline.saturating_sub(services.clock.monotonic());
+    let helenus_coordinator::Coordinator { runtime, workers, .. } = &*services.coordinator;
+    let timeout = context.deadline.saturating_sub(services.coordinator.clock.monotonic());
     let response = runtime.timeout(timeout, async {
         let (step, client) = AggregateStep::decode(&services, payload, timeout).await?;
         // The sender has chosen the timeout, which may be that of the statement.

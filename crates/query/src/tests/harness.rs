@@ -190,13 +190,11 @@ impl TestNode {
             random: random.clone(),
             runtime: Arc::new(runtime.clone()),
             workers: Arc::new(Workers::new(&runtime, shared_clock.clone(), 1, 16)),
-            timestamps: timestamps.clone(),
+            timestamps,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
             view_read_metrics: ViewReadMetrics::new(&Default::default()),
         };
-        let locator = coordinator_services.locator.clone();
-        let workers = coordinator_services.workers.clone();
         let coordinator =
             Arc::new(Coordinator::new(coordinator_services, Timeouts::default(), None));
         let hash_pool = helenus_auth::HashPool::new(
@@ -213,15 +211,7 @@ impl TestNode {
             )),
             paxos: Arc::new(Paxos::open(coordinator.clone(), &Default::default())),
             coordinator,
-            replica,
-            locator,
-            internode: None,
-            workers,
-            runtime: Arc::new(runtime.clone()),
             virtual_tables: Arc::new(NoLiveState),
-            clock: shared_clock.clone(),
-            random,
-            timestamps,
             internal_clients: Default::default(),
             auth: Default::default(),
             data_center: "datacenter1".to_owned(),
@@ -249,7 +239,7 @@ impl TestNode {
 
     pub(super) fn prepare(&self, cql: &str) -> Result<Arc<Prepared>> {
         let keyspace = self.keyspace.lock().clone();
-        let schema = self.services.replica.metadata().schema();
+        let schema = self.services.coordinator.metadata.schema();
         prepare(&schema, keyspace.as_deref(), cql, None, &Default::default()).map(Arc::new)
     }
 
@@ -292,7 +282,7 @@ impl TestNode {
         prepared: &Arc<Prepared>,
         options: &QueryOptions<'_>,
     ) -> Result<StartedStatement> {
-        let context = RequestContext::new(self.services.clock.wall_micros());
+        let context = RequestContext::new(self.services.coordinator.clock.wall_micros());
         self.start_with_context(prepared, options, context)
     }
 
@@ -304,7 +294,7 @@ impl TestNode {
     ) -> Result<StartedStatement> {
         let services = &self.services;
         let (schema, keyspace) =
-            (services.replica.metadata().schema(), self.keyspace.lock().clone());
+            (services.coordinator.metadata.schema(), self.keyspace.lock().clone());
         let request = Request {
             services,
             schema: &schema,

@@ -179,8 +179,8 @@ impl BoundTransaction {
     ) -> Result<(BoundTransaction, ReadSelection)> {
         let Request { services, context, meter, .. } = *request;
         services
-            .replica
-            .metadata()
+            .coordinator
+            .metadata
             .borrow_state()
             .require_level(TRANSACTIONS_LEVEL, "BEGIN TRANSACTION")?;
         check_guardrails(request, plan, writer)?;
@@ -251,7 +251,7 @@ impl BoundTransaction {
     }
 
     fn environment<'a>(&'a self, bindings: &'a Bindings<'a>, meter: &'a Meter) -> Environment<'a> {
-        Environment::new(bindings, self.now, &*self.services.random, meter)
+        Environment::new(bindings, self.now, &*self.services.coordinator.random, meter)
     }
 
     fn evaluate(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Evaluation)> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use helenus_admin::{Decommission, serve_remote};
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_node::config::Config;
-use helenus_node::{Node, Platform, ServerHandle, ShutdownReason};
+use helenus_node::{Node, Platform, Server, ShutdownReason};
 use helenus_platform::clock::{Clock, ManualClock};
 use helenus_platform::disk::{Disk, FaultyDisk, PowerLossOptions};
 use helenus_platform::net::{Network, SimNetwork};
@@ -45,7 +45,7 @@ enum NodeStatus {
     Absent,
     Starting,
     /// The node and its listener.
-    Serving(Node, ServerHandle),
+    Serving(Node, Arc<Server>),
     /// Shutting down cleanly.
     Stopping,
     /// Shut down by [`Machine::restart_cleanly`].
@@ -508,7 +508,7 @@ async fn start_node(
     network: ReorderingNetwork,
     config: Config,
     address: SocketAddr,
-) -> Result<(Node, ServerHandle), String> {
+) -> Result<(Node, Arc<Server>), String> {
     let network: Arc<dyn Network> = Arc::new(network);
     let node = Node::start_with_callbacks(platform, network.clone(), config, |_| {}, serve_remote);
     let node = node.await.map_err(|error| format!("failed to start: {error}"))?;

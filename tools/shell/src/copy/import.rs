@@ -17,6 +17,7 @@ use flate2::read::MultiGzDecoder;
 use helenus_config::text::strip_byte_order_mark;
 use helenus_platform::channel::{Receiver, Sender, TrySendError, bounded};
 use helenus_platform::runtime::Runtime;
+use helenus_schema::ColumnKind;
 use helenus_terminal::{Progress, counted};
 
 use super::constraints::not_null_columns;
@@ -33,7 +34,6 @@ use super::record::RECORD_BYTES_MAX;
 use super::{CopyTable, quoted_list};
 use crate::batch::expand_home;
 use crate::error::ShellError;
-use crate::schema::ColumnKind;
 use crate::session::Session;
 use crate::sink::Sink;
 use crate::wait::interruptible;

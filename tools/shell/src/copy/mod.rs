@@ -27,9 +27,10 @@ mod record;
 use cql_lite::types::names::maybe_quote;
 #[cfg(feature = "parquet")]
 use cql_lite::wire::{Prepare, Prepared, Request, Response, ResultBody};
+use helenus_schema::ColumnKind;
 
 use super::error::ShellError;
-use super::schema::{Column, ColumnKind};
+use super::schema::Column;
 use super::session::Session;
 use error::{CopyUsageError, Suggestion};
 use options::CopyCommand;

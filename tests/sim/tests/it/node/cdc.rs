@@ -341,7 +341,7 @@ fn copy_unpublished_write_and_crash(cluster: &SimCluster, copy: fn(&SimCluster))
         request_micros: i64::MAX,
     };
     InjectedFault::StallChangePublisher.scope(|| {
-        node.services().replica.apply(&[&mutation], u64::MAX, origin).unwrap();
+        node.services().coordinator.replica.apply(&[&mutation], u64::MAX, origin).unwrap();
         drop(node);
         copy(cluster);
         cluster.crash(0);

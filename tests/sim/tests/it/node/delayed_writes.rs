@@ -188,7 +188,13 @@ fn delayed_read_repair_does_not_undo_an_old_delete() {
         deletion.table(table).partition_deletion(Deletion::new(2, deleted_at));
         for (node, mutation) in [(0, row.clone()), (1, deletion.finish().unwrap())] {
             let origin = WriteOrigin::Local { deferred: false, space: WriteSpace::Free };
-            cluster.node(node).services().replica.apply(&[&mutation], u64::MAX, origin).unwrap();
+            cluster
+                .node(node)
+                .services()
+                .coordinator
+                .replica
+                .apply(&[&mutation], u64::MAX, origin)
+                .unwrap();
         }
         cluster.stop(1);
         cluster.run_for(3 * SECOND);
@@ -371,7 +377,7 @@ fn old_commit_is_applied_until_a_paxos_repair_covers_its_ballot() {
     let mutation = RequestStamp { micros, epoch: state.epoch }.add_to(&insert_mutation(&node, 0));
     let commit = |ballot| {
         let origin = WriteOrigin::Peer { placement_epoch: state.epoch, space: WriteSpace::Free };
-        let replica = &node.services().replica;
+        let replica = &node.services().coordinator.replica;
         let result = replica.apply_with_ballot(&[&mutation], Some(ballot), state.epoch, origin);
         result.map(|position| replica.submit(position)).map_err(|error| error.code())
     };

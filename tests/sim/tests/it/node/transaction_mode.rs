@@ -136,7 +136,7 @@ fn earlier_writes_reach_every_replica_and_later_ones_are_rejected() {
             WriteOrigin::Peer { placement_epoch, space: helenus_replica::WriteSpace::Free },
             WriteOrigin::Hint { placement_epoch },
         ] {
-            let result = services.replica.apply(&[&mutation], old_epoch, origin);
+            let result = services.coordinator.replica.apply(&[&mutation], old_epoch, origin);
             assert!(matches!(result, Err(ReplicaError::Sealed)), "{mode}: {result:?}");
         }
     }

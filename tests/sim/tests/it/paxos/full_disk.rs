@@ -39,7 +39,12 @@ fn start() -> Script {
 impl Script {
     fn is_full(&self, node: usize) -> bool {
         let node = self.cluster.node(node);
-        node.managed().locator.conditions(&node.identity().host_id).contains(Condition::DiskFull)
+        node.managed()
+            .query
+            .coordinator
+            .locator
+            .conditions(&node.identity().host_id)
+            .contains(Condition::DiskFull)
     }
 
     /// Takes all free space, and then the space that the nodes free in response.

@@ -68,7 +68,7 @@ impl Script {
     }
 
     fn grouped_updates(&self) -> u64 {
-        self.cluster.node(0).managed().paxos.metrics.grouped_updates.get()
+        self.cluster.node(0).managed().query.paxos.metrics.grouped_updates.get()
     }
 }
 
@@ -176,7 +176,7 @@ fn grouped_transactions_match_sequential_ones() {
         let select = format!("SELECT * FROM sim.t WHERE p IN ({key}, {}, {})", key + 1, key + 2);
         assert_eq!(describe(&run_on("sim.a", &select)), describe(&run_on("sim.b", &select)));
     }
-    let grouped = cluster.node(0).managed().paxos.metrics.transactions.grouped.get();
+    let grouped = cluster.node(0).managed().query.paxos.metrics.transactions.grouped.get();
     assert!(grouped > 100, "{grouped}");
 }
 

@@ -39,7 +39,7 @@ fn coordinators_take_turns_until_the_contention_ends() {
     let script = contend(&[]);
     script.sleep(Duration::from_secs(2));
     for node in NODES {
-        let paxos = script.cluster.node(node).managed().paxos.clone();
+        let paxos = script.cluster.node(node).managed().query.paxos.clone();
         let leases = paxos.metrics.leases.get();
         let contentions = paxos.metrics.contentions.get();
         assert!(leases > 30 && contentions < 10, "{leases} leases, {contentions} contentions");
