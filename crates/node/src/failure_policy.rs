@@ -3,12 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_data_dir::failure_state::FailureState;
-use helenus_membership::Membership;
-use helenus_platform::runtime::Supervisor;
-use helenus_storage::{Engine, ErrorKind};
+use helenus_storage::ErrorKind;
 
-use crate::config::{CommitFailurePolicy, DiskFailurePolicy, FailurePolicies};
+use crate::config::{CommitFailurePolicy, DiskFailurePolicy};
+use crate::managed::ManagedServices;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,26 +19,20 @@ enum FailureAction {
     Die,
 }
 
-/// Applies the failure policies when the storage engine reports a disk failure.
-pub(super) struct DiskFailureWatcher {
-    pub(super) engine: Engine,
-    pub(super) policies: FailurePolicies,
-    pub(super) failure_state: Arc<FailureState>,
-    pub(super) membership: Arc<Membership>,
-}
-
-impl DiskFailureWatcher {
-    /// Starts watching, if either policy does more than fail the affected requests.
-    pub(super) fn start(self, tasks: &Supervisor) {
-        if self.policies.disk != DiskFailurePolicy::Ignore
-            || self.policies.commit != CommitFailurePolicy::StopCommit
+impl ManagedServices {
+    /// Starts applying the failure policies, if either does more than fail the affected requests.
+    pub(super) fn watch_disk_failures(self: &Arc<Self>) {
+        let policies = &self.config.failure_policies;
+        if policies.disk != DiskFailurePolicy::Ignore
+            || policies.commit != CommitFailurePolicy::StopCommit
         {
-            tasks.spawn("disk-watch", self.run(tasks.clone()));
+            self.supervisor.spawn("disk-watch", self.clone().poll_disk_failures());
         }
     }
 
     /// Polls for disk failures until a policy is triggered or the node stops.
-    async fn run(self, tasks: Supervisor) {
+    async fn poll_disk_failures(self: Arc<Self>) {
+        let tasks = &self.supervisor;
         while !tasks.is_stopping() {
             match self.required_action() {
                 Some((FailureAction::Die, reason)) => return self.failure_state.set_fatal(reason),
@@ -50,7 +42,7 @@ impl DiskFailureWatcher {
                          restart: {reason}"
                     );
                     self.failure_state.set_stopped(reason);
-                    self.engine.drain();
+                    self.store.engine.drain();
                     self.membership.stop_messaging().await;
                     return;
                 }
@@ -64,13 +56,13 @@ impl DiskFailureWatcher {
 
     /// Returns the most severe action required by the current failures, with its reason.
     fn required_action(&self) -> Option<(FailureAction, String)> {
-        let engine = &self.engine;
-        let commit_action = match self.policies.commit {
+        let engine = &self.store.engine;
+        let commit_action = match self.config.failure_policies.commit {
             CommitFailurePolicy::StopCommit => None,
             CommitFailurePolicy::Stop => Some(FailureAction::Stop),
             CommitFailurePolicy::Die => Some(FailureAction::Die),
         };
-        let corruption_action = |kind| match self.policies.disk {
+        let corruption_action = |kind| match self.config.failure_policies.disk {
             DiskFailurePolicy::Ignore => None,
             DiskFailurePolicy::Stop => (kind == ErrorKind::Io).then_some(FailureAction::Stop),
             DiskFailurePolicy::StopParanoid => Some(FailureAction::Stop),

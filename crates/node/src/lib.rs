@@ -8,7 +8,6 @@
 //! | `StorageMaintenance` | `data-dir` | Commit log sync, flush, compaction and verification |
 //! | `Membership` | `membership` | Internode messaging, gossip, bootstrap and decommission |
 //! | `Replication` | `node` | Wires replica verbs, hints, streaming, repair and `recovery` |
-//! | `Readiness` | `node` | The readiness check |
 //! | `BackupService` | `backup` | Cluster backup and restore |
 //! | `EncryptionService` | `data-dir` | Turning on encryption at rest, and rotating its keys |
 //! | [`managed::ManagedServices`] | `node` | What admin commands and metrics use of the above |

@@ -10,6 +10,7 @@ use helenus_backup::BackupService;
 use helenus_config::Settings;
 use helenus_coordinator::hints::Hints;
 use helenus_data_dir::encryption::EncryptionService;
+use helenus_data_dir::failure_state::FailureState;
 use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
 use helenus_data_dir::store::LocalStore;
 use helenus_frontend::handler::RequestState;
@@ -53,7 +54,8 @@ pub struct ManagedServices {
     pub backups: Arc<BackupService>,
     pub views: Arc<ViewService>,
     pub encryption: Arc<EncryptionService>,
-    pub readiness: Arc<Readiness>,
+    pub readiness: Readiness,
+    pub(crate) failure_state: Arc<FailureState>,
     pub server_metrics: Arc<ServerMetrics>,
     pub request_history: Arc<RequestSamples>,
     pub requests: RequestState,

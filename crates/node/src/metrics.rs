@@ -78,7 +78,7 @@ impl NodeMetrics<'_> {
         );
         let help = "1 if the node serves clients as a member of its cluster.";
         self.add("helenus_ready", help, MetricKind::Gauge, |managed| {
-            unlabeled(f64::from(managed.readiness.check().is_ok()))
+            unlabeled(f64::from(managed.check_readiness().is_ok()))
         });
         let help = "Bytes of client writes waiting for memtable space.";
         self.add("helenus_writes_waiting_bytes", help, MetricKind::Gauge, |managed| {

@@ -25,7 +25,6 @@ use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
 use helenus_data_dir::applier::EngineApplier;
 use helenus_data_dir::clock::GuardedClock;
 use helenus_data_dir::encryption::{EncryptionService, with_keyring};
-use helenus_data_dir::failure_state::FailureState;
 use helenus_data_dir::maintenance::{MaintenanceError, StorageMaintenance};
 use helenus_data_dir::open::{OpenError, explain_write_denied};
 use helenus_data_dir::purge_delay::PurgeDelayPolicy;
@@ -57,7 +56,6 @@ use helenus_workload_stats::PartitionSampler;
 use crate::Platform;
 use crate::backup_host::NodeBackupHost;
 use crate::config::{Config, Seed};
-use crate::failure_policy::DiskFailureWatcher;
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
 use crate::metrics;
 use crate::queues::{QueueUsage, queue_usage};
@@ -78,7 +76,6 @@ pub struct Node {
 pub(crate) struct NodeServices {
     platform: Platform,
     is_closing: AtomicBool,
-    pub(crate) failure_state: Arc<FailureState>,
     cdc: Arc<CdcService>,
     transaction_mode: Arc<TransactionModeService>,
     pub(crate) server: ClientServer,
@@ -231,8 +228,8 @@ impl Node {
 
     /// Completes with the reason once the node is fenced, or cannot follow the metadata log.
     async fn await_join_failure(&self) -> String {
-        let NodeServices { failure_state, platform, .. } = &*self.shared;
-        let ManagedServices { membership, config, .. } = &*self.managed;
+        let platform = self.platform();
+        let ManagedServices { membership, failure_state, config, .. } = &*self.managed;
         let fatal = wait_for([failure_state.changed()], || failure_state.fatal_reason());
         match select(pin!(membership.await_fence()), pin!(fatal)).await {
             Either::Left((reason, _)) => {
@@ -274,7 +271,6 @@ impl Node {
             internode: membership.messaging().map(|messaging| messaging.internode.clone()),
             client_limits: Arc::new(helenus_frontend::serve::limits(&platform, &config)),
             slow_query_threshold: Live::new(config.log.slow_query_log_timeout),
-            failure_state: Arc::default(),
             process: Arc::default(),
             platform,
             config,
@@ -296,7 +292,6 @@ impl Node {
             server: builder.client_server(&managed),
             platform: builder.platform,
             is_closing: AtomicBool::new(false),
-            failure_state: builder.failure_state,
             cdc,
             transaction_mode,
             register_metrics: Once::new(),
@@ -344,7 +339,7 @@ impl Node {
         self.shared.cdc.register_verbs(&messaging.verbs);
         self.shared.transaction_mode.register_verbs(&messaging.verbs);
         self.managed.backups.register_verbs(&messaging.verbs);
-        let failure_state = self.shared.failure_state.clone();
+        let failure_state = self.managed.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
         let virtual_tables = self.services().virtual_tables.clone();
         helenus_frontend::remote_traces::register_verbs(
@@ -364,7 +359,7 @@ impl Node {
             runs: store.runs.clone(),
             engine: store.engine.clone(),
             disk: platform.disk.clone(),
-            failure_state: self.shared.failure_state.clone(),
+            failure_state: self.managed.failure_state.clone(),
             snapshots: store.snapshots.clone(),
             auto_snapshot: config.snapshot.auto_snapshot,
             tasks: tasks.clone(),
@@ -408,13 +403,7 @@ impl Node {
         tasks.spawn("transactional mode", tasks.cancel_on_stop(transaction_mode));
         let views = Box::pin(self.managed.views.clone().run());
         tasks.spawn_worker("helenus-views", tasks.cancel_on_stop(views));
-        let watcher = DiskFailureWatcher {
-            engine: store.engine.clone(),
-            policies: config.failure_policies.clone(),
-            failure_state: self.shared.failure_state.clone(),
-            membership: membership.clone(),
-        };
-        watcher.start(tasks);
+        self.managed.watch_disk_failures();
     }
 
     fn start_disk_monitor(&self, reserve: Arc<Reserve>) {
@@ -495,7 +484,7 @@ impl Node {
     /// Completes when the node must shut down: it is no longer part of its cluster, or its disk
     /// failed. A fenced node rejects all requests from then on.
     pub async fn await_shutdown_reason(&self) -> ShutdownReason {
-        let failure_state = &self.shared.failure_state;
+        let failure_state = &self.managed.failure_state;
         let reason = (self.managed.membership)
             .await_shutdown_reason(failure_state.changed(), || failure_state.fatal_reason())
             .await;
@@ -599,7 +588,7 @@ impl Node {
     ///
     /// Returns the reason otherwise.
     pub fn readiness(&self) -> Result<String, NotReady> {
-        self.managed.readiness.check()
+        self.managed.check_readiness()
     }
 
     /// Returns the registry of all metrics. The first call registers the node-level ones.
@@ -741,7 +730,6 @@ struct NodeBuilder {
     config: Arc<Config>,
     registry: Arc<Registry>,
     tasks: Supervisor,
-    failure_state: Arc<FailureState>,
     maintenance: Arc<StorageMaintenance>,
     membership: Arc<Membership>,
     internode: Option<Arc<Internode>>,
@@ -937,15 +925,7 @@ impl NodeBuilder {
         let NodeBuilder {
             platform, config, registry, tasks, maintenance, membership, store, ..
         } = self;
-        let NodeBuilder { failure_state, replication, requests, .. } = self;
-        let readiness = Arc::new(Readiness::new(
-            store.engine.clone(),
-            membership.clone(),
-            failure_state.clone(),
-            store.health.clone(),
-            tasks.clone(),
-            config.cluster_name.clone(),
-        ));
+        let NodeBuilder { replication, requests, .. } = self;
         let server_metrics = Arc::new(ServerMetrics::new(registry, requests.latencies.clone()));
         if let Some(replication) = replication {
             replication.streams.protect_latency(server_metrics.latency_histograms());
@@ -974,7 +954,8 @@ impl NodeBuilder {
             clock_skews: Arc::<ClockSkews>::default(),
             query,
             replication: replication.clone(),
-            readiness,
+            readiness: Readiness::default(),
+            failure_state: Arc::default(),
             server_metrics,
             request_history: Arc::default(),
             supervisor: tasks.clone(),
@@ -992,9 +973,7 @@ impl NodeBuilder {
     }
 
     fn client_server(&self, managed: &ManagedServices) -> ClientServer {
-        let NodeBuilder {
-            platform, config, registry, tasks, failure_state, membership, store, ..
-        } = self;
+        let NodeBuilder { platform, config, registry, tasks, membership, store, .. } = self;
         let status = ServingStatus {
             runs: store.runs.clone(),
             clock: store.guarded_clock.clone(),
@@ -1002,7 +981,7 @@ impl NodeBuilder {
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
             gossip: membership.gossip().map(|gossip| gossip.reader()),
-            failure_state: failure_state.clone(),
+            failure_state: managed.failure_state.clone(),
         };
         let handler = RequestHandler::new(
             managed.query.clone(),

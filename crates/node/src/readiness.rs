@@ -3,13 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use helenus_cluster::health::{Condition, Health};
+use helenus_cluster::health::Condition;
 use helenus_cluster::members::MemberState;
 use helenus_data_dir::disk_monitor::{FAILURE_REMEDY, SPACE_REMEDY};
-use helenus_data_dir::failure_state::FailureState;
-use helenus_membership::Membership;
-use helenus_platform::runtime::Supervisor;
-use helenus_storage::Engine;
+
+use crate::managed::ManagedServices;
 
 /// The reason a node does not serve clients as a normal cluster member.
 #[derive(Debug, thiserror::Error)]
@@ -41,51 +39,23 @@ pub enum NotReady {
     TransportDisabled,
 }
 
-/// Tracks the progress of startup and reports whether the node is ready.
+/// The progress of startup, and the state of the native protocol port.
+#[derive(Default)]
 pub struct Readiness {
-    engine: Engine,
-    membership: Arc<Membership>,
-    failure_state: Arc<FailureState>,
-    health: Arc<Health>,
-    tasks: Supervisor,
-    cluster_name: String,
-    is_starting: AtomicBool,
+    has_started: AtomicBool,
     is_listening: AtomicBool,
     is_transport_disabled: AtomicBool,
 }
 
 impl Readiness {
-    pub(crate) fn new(
-        engine: Engine,
-        membership: Arc<Membership>,
-        failure_state: Arc<FailureState>,
-        health: Arc<Health>,
-        tasks: Supervisor,
-        cluster_name: String,
-    ) -> Readiness {
-        let is_starting = AtomicBool::new(true);
-        let is_listening = AtomicBool::new(false);
-        Readiness {
-            engine,
-            membership,
-            failure_state,
-            health,
-            tasks,
-            cluster_name,
-            is_starting,
-            is_listening,
-            is_transport_disabled: AtomicBool::new(false),
-        }
-    }
-
     /// Returns whether the node is still joining or catching up. Only read-only admin commands are
     /// allowed meanwhile.
     pub fn is_starting(&self) -> bool {
-        self.is_starting.load(Ordering::SeqCst)
+        !self.has_started.load(Ordering::SeqCst)
     }
 
     pub(crate) fn finish_starting(&self) {
-        self.is_starting.store(false, Ordering::SeqCst);
+        self.has_started.store(true, Ordering::SeqCst);
     }
 
     /// Returns whether the native protocol server has started.
@@ -105,14 +75,16 @@ impl Readiness {
     pub(crate) fn set_transport_disabled(&self, is_disabled: bool) {
         self.is_transport_disabled.store(is_disabled, Ordering::SeqCst);
     }
+}
 
+impl ManagedServices {
     fn is_only_warning(&self, condition: Condition) -> bool {
         match condition {
             // A stall may be momentary, and shared by all nodes of an overloaded cluster.
             Condition::DiskLow | Condition::DiskStalled | Condition::IncompleteRanges => true,
             Condition::DiskFull | Condition::DiskFailed | Condition::StaleData => false,
             // Writes continue until the commit log or a flush needs a file.
-            Condition::TooManyOpenFiles => self.engine.descriptor_shortage().is_none(),
+            Condition::TooManyOpenFiles => self.store.engine.descriptor_shortage().is_none(),
             // The peer that would confirm the time may not be started until this node is ready.
             Condition::SuspectClock => {
                 let state = self.membership.metadata.state();
@@ -123,8 +95,8 @@ impl Readiness {
     }
 
     /// Returns a status message if the node serves clients as a normal cluster member.
-    pub fn check(&self) -> Result<String, NotReady> {
-        if self.tasks.is_stopping() {
+    pub fn check_readiness(&self) -> Result<String, NotReady> {
+        if self.supervisor.is_stopping() {
             return Err(NotReady::Stopping);
         }
         if let Some(reason) = self.membership.gossip().and_then(|gossip| gossip.fatal_error()) {
@@ -143,31 +115,31 @@ impl Readiness {
         if let Some(reason) = self.failure_state.stop_reason() {
             return Err(NotReady::DiskFailed(reason.to_owned()));
         }
-        if self.engine.is_drained() {
+        if self.store.engine.is_drained() {
             return Err(NotReady::Drained);
         }
-        if let Some(error) = self.engine.failure() {
+        if let Some(error) = self.store.engine.failure() {
             return Err(NotReady::EngineFailed(error));
         }
-        if let Some(error) = self.engine.disk_full() {
+        if let Some(error) = self.store.engine.disk_full() {
             return Err(NotReady::DiskFull(error));
         }
         let mut warnings = String::new();
         for condition in Condition::ALL {
-            let Some(reason) = self.health.reason(condition) else { continue };
+            let Some(reason) = self.store.health.reason(condition) else { continue };
             if !self.is_only_warning(condition) {
                 return Err(NotReady::Unhealthy(reason));
             }
             warnings.push_str("; warning: ");
             warnings.push_str(&reason);
         }
-        if !self.is_listening() {
+        if !self.readiness.is_listening() {
             return Err(NotReady::NotListening);
         }
-        if self.is_transport_disabled() {
+        if self.readiness.is_transport_disabled() {
             return Err(NotReady::TransportDisabled);
         }
-        let name = &self.cluster_name;
+        let name = &self.config.cluster_name;
         let clients = self.membership.addresses.clients;
         Ok(format!("ready: a member of cluster {name}, serving clients on {clients}{warnings}"))
     }

@@ -748,8 +748,8 @@ impl CompletionContext<'_> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::schema::ColumnKind;
     use super::*;
+    use helenus_schema::ColumnKind;
 
     fn schema() -> Schema {
         let column = |name: &str, kind| Column {

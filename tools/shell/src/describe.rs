@@ -7,12 +7,12 @@ use cql_lite::wire::Rows;
 
 use super::error::ShellError;
 use super::execute::plain_text;
-use super::print::table::columnize;
+use super::print::table::{Page, columnize};
 use super::session::Session;
 
 /// Executes a DESCRIBE statement and prints the result.
 pub(super) fn describe(session: &mut Session, text: &str) -> Result<(), ShellError> {
-    let mut rows = DescribeResult::default();
+    let mut rows = Page::default();
     for page in session.query_pages(text, session.options(None))? {
         rows.add(&page);
     }
@@ -44,14 +44,8 @@ fn range_lines(map: &[u8]) -> Option<String> {
     ranges.into_iter().map(line).collect()
 }
 
-/// The rows of all result pages as text, with their column names.
-#[derive(Default)]
-struct DescribeResult {
-    names: Vec<String>,
-    rows: Vec<Vec<String>>,
-}
-
-impl DescribeResult {
+/// The rows of all result pages are collected as text in one `Page`.
+impl Page {
     fn add(&mut self, page: &Rows) {
         let columns = page.metadata.columns.as_deref().unwrap_or_default();
         self.names = columns.iter().map(|column| column.name.clone()).collect();

@@ -359,7 +359,9 @@ fn find_name(statement: &str, name: &str) -> Option<Span> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::schema::{Column, ColumnKind, Keyspace};
+    use helenus_schema::ColumnKind;
+
+    use super::super::schema::{Column, Keyspace};
     use super::*;
 
     fn schema() -> Schema {

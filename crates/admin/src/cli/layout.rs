@@ -1,5 +1,6 @@
 //! Table, size and address formatting that matches nodetool.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
 use serde::Serialize;
@@ -82,31 +83,16 @@ pub(crate) fn header_row<const N: usize>(names: [&str; N]) -> Vec<String> {
     names.map(str::to_owned).to_vec()
 }
 
-/// Formats node addresses, including ports if requested or if two nodes share an IP address.
-pub(crate) struct AddressFormatter {
-    with_ports: bool,
-}
-
-impl AddressFormatter {
-    /// Creates a formatter from the `(address, host id)` pairs of all nodes in the output.
-    pub(crate) fn new<'a>(
-        nodes: impl Iterator<Item = (&'a str, &'a str)>,
-        print_port: bool,
-    ) -> AddressFormatter {
-        let mut nodes: Vec<_> = nodes.collect();
-        nodes.sort_unstable();
-        nodes.dedup();
-        let with_ports = print_port
-            || nodes.windows(2).any(|pair| match pair {
-                [left, right] => left.0 == right.0,
-                _ => false,
-            });
-        AddressFormatter { with_ports }
-    }
-
-    pub(crate) fn format(&self, address: &str, port: u16) -> String {
-        if self.with_ports { format!("{address}:{port}") } else { address.to_owned() }
-    }
+/// Returns a formatter of node addresses, which includes ports if requested or if two nodes share
+/// an IP address. `nodes` has the address and an identifier of each node in the output.
+pub(crate) fn address_formatter<'a>(
+    nodes: impl Iterator<Item = (&'a str, impl Ord)>,
+    print_port: bool,
+) -> impl Fn(&str, u16) -> String {
+    let nodes: BTreeSet<_> = nodes.collect();
+    let addresses: BTreeSet<_> = nodes.iter().map(|node| node.0).collect();
+    let with_ports = print_port || addresses.len() < nodes.len();
+    move |address, port| if with_ports { format!("{address}:{port}") } else { address.to_owned() }
 }
 
 pub(crate) fn counted(count: usize, noun: &str) -> String {
@@ -142,15 +128,14 @@ mod tests {
     #[test]
     fn ports_are_shown_only_for_shared_addresses() {
         let distinct_ips =
-            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.2", "b")].into_iter(), false);
-        assert_eq!(distinct_ips.format("10.0.0.1", 7000), "10.0.0.1");
+            address_formatter([("10.0.0.1", "a"), ("10.0.0.2", "b")].into_iter(), false);
+        assert_eq!(distinct_ips("10.0.0.1", 7000), "10.0.0.1");
         let shared_ip =
-            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "b")].into_iter(), false);
-        assert_eq!(shared_ip.format("10.0.0.1", 7000), "10.0.0.1:7000");
+            address_formatter([("10.0.0.1", "a"), ("10.0.0.1", "b")].into_iter(), false);
+        assert_eq!(shared_ip("10.0.0.1", 7000), "10.0.0.1:7000");
         // `ring` lists a node once per token.
-        let repeated =
-            AddressFormatter::new([("10.0.0.1", "a"), ("10.0.0.1", "a")].into_iter(), false);
-        assert_eq!(repeated.format("10.0.0.1", 7000), "10.0.0.1");
+        let repeated = address_formatter([("10.0.0.1", "a"), ("10.0.0.1", "a")].into_iter(), false);
+        assert_eq!(repeated("10.0.0.1", 7000), "10.0.0.1");
     }
 
     #[test]

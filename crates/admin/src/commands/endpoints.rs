@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
-use crate::cli::layout::{AddressFormatter, Out};
+use crate::cli::layout::{Out, address_formatter};
 use crate::command::{Command, Reply};
 use crate::error::{AdminError, Result};
 use crate::selection::resolve_table;
@@ -233,10 +233,10 @@ impl Command for DescribeRing {
 fn write_getendpoints(out: Out<'_>, endpoints: Vec<Endpoint>, print_port: bool) -> io::Result<()> {
     let pairs =
         endpoints.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.host_id.as_str()));
-    let addresses = AddressFormatter::new(pairs, print_port);
+    let format_address = address_formatter(pairs, print_port);
     for endpoint in &endpoints {
         let pending = if endpoint.pending { " (pending)" } else { "" };
-        writeln!(out, "{}{pending}", addresses.format(&endpoint.address, endpoint.port))?;
+        writeln!(out, "{}{pending}", format_address(&endpoint.address, endpoint.port))?;
     }
     Ok(())
 }

@@ -26,7 +26,7 @@ impl Command for Ready {
     type Output = String;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(node.readiness.check()?))
+        Ok(Reply::Done(node.check_readiness()?))
     }
 
     fn print(&self, out: Out<'_>, text: Self::Output) -> io::Result<()> {

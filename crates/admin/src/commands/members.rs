@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
-use crate::cli::layout::{AddressFormatter, Out, header_row, size_or_unknown, write_columns};
+use crate::cli::layout::{Out, address_formatter, header_row, size_or_unknown, write_columns};
 use crate::command::{Command, Reply};
 use crate::error::{AdminError, Result};
 
@@ -728,7 +728,7 @@ fn format_percent(percent: Option<f64>, digits: usize) -> String {
 
 fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::Result<()> {
     let pairs = nodes.iter().map(|node| (node.address.as_str(), node.host_id.as_str()));
-    let addresses = AddressFormatter::new(pairs, print_port);
+    let format_address = address_formatter(pairs, print_port);
     let datacenters: BTreeSet<&str> = nodes.iter().map(|node| node.datacenter.as_str()).collect();
     let is_effective = nodes.iter().any(|node| node.effective);
     let drained_legend =
@@ -743,7 +743,7 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
         for node in nodes.iter().filter(|node| node.datacenter == datacenter) {
             rows.push(vec![
                 node.status.clone(),
-                addresses.format(&node.address, node.port),
+                format_address(&node.address, node.port),
                 size_or_unknown(node.load),
                 node.tokens.to_string(),
                 format_percent(node.owns, 1),
@@ -759,7 +759,7 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
     }
     write_oldest_unrepaired(out, &nodes)?;
     for node in nodes.iter().filter(|node| !node.conditions.is_empty()) {
-        let address = addresses.format(&node.address, node.port);
+        let address = format_address(&node.address, node.port);
         let conditions = node.conditions.join(", ");
         writeln!(
             out,
@@ -773,17 +773,11 @@ fn write_status(out: Out<'_>, nodes: Vec<NodeStatus>, print_port: bool) -> io::R
 }
 
 fn write_ring(out: Out<'_>, tokens: Vec<RingToken>, print_port: bool) -> io::Result<()> {
-    let mut ports: BTreeMap<&str, BTreeSet<u16>> = BTreeMap::new();
-    for entry in &tokens {
-        ports.entry(&entry.address).or_default().insert(entry.port);
-    }
-    let pairs = ports.iter().flat_map(|(ip, ports)| ports.iter().map(|port| (*ip, *port)));
-    let ids: Vec<(&str, String)> = pairs.map(|(ip, port)| (ip, port.to_string())).collect();
-    let addresses =
-        AddressFormatter::new(ids.iter().map(|(ip, id)| (*ip, id.as_str())), print_port);
+    let pairs = tokens.iter().map(|entry| (entry.address.as_str(), entry.port));
+    let format_address = address_formatter(pairs, print_port);
     let datacenters: BTreeSet<&str> =
         tokens.iter().map(|entry| entry.datacenter.as_str()).collect();
-    let address = |entry: &RingToken| addresses.format(&entry.address, entry.port);
+    let address = |entry: &RingToken| format_address(&entry.address, entry.port);
     let width = tokens.iter().map(|entry| address(entry).len()).max().unwrap_or(0);
     let write_row = |out: Out<'_>, [address, rack, status, state, load, owns, token]: [&str; 7]| {
         writeln!(

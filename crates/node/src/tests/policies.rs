@@ -16,7 +16,7 @@ enum Outcome {
 
 fn outcome(fixture: &Fixture, node: &Node) -> Outcome {
     fixture.runtime.run_for(Duration::from_secs(3));
-    match (node.shared.failure_state.fatal_reason(), node.engine().is_drained()) {
+    match (node.managed().failure_state.fatal_reason(), node.engine().is_drained()) {
         (Some(message), _) => {
             let handle = node.clone();
             let reason = fixture

@@ -11,8 +11,8 @@ use helenus_schema::{
     ConstraintSubject, Table,
 };
 
-use super::table_alter::full_name;
 use crate::constraint::{ColumnCheck, constant_type, constant_value};
+use crate::explain::table_name;
 
 /// Cassandra's limit on the constant of a constraint.
 const CONSTANT_BYTES_MAX: usize = 65_535;
@@ -43,7 +43,7 @@ pub(super) fn set_constraints(
     let Some(column) = table.column(name).filter(|column| !table.is_hidden(column)) else {
         return Err(Error::invalid(format!(
             "Column '{name}' doesn't exist in table {}",
-            full_name(table)
+            table_name(table)
         )));
     };
     if !declared.is_empty() && !is_constrainable(&column.ty) {
@@ -51,7 +51,7 @@ pub(super) fn set_constraints(
             "Constraint cannot be defined on the column {name} of type {} for the table {}: \
              non-frozen collections, tuples, composite and user-defined types take none",
             column.ty,
-            full_name(table)
+            table_name(table)
         )));
     }
     let mut constraints = Vec::new();

@@ -16,11 +16,11 @@ use helenus_schema::{
 
 use super::derived::{DirectChange, check_not_derived};
 use super::index_options::{check_sai, check_sasi};
-use super::table_alter::full_name;
 use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, is_valid_name, properties,
     resolve_keyspace,
 };
+use crate::explain::table_name;
 
 const LEGACY_CLASS: &str = "legacy_local_table";
 const SAI_CLASS: &str = "org.apache.cassandra.index.sai.StorageAttachedIndex";
@@ -141,7 +141,7 @@ pub(crate) fn suggest_index(
             && check_sai(table, column, &index, &mut Vec::new()).is_ok()
     };
     let target = [Simple, Full, Values, Keys, Entries].into_iter().find(is_suitable)?;
-    let name = crate::explain::table_name(table);
+    let name = table_name(table);
     Some(format!("CREATE INDEX ON {name} ({}) USING 'sai'", target.format(column)))
 }
 
@@ -237,7 +237,7 @@ fn resolve_target<'t>(
     let name = target.column.as_str();
     let column = table.column(name).filter(|column| !table.is_hidden(column)).ok_or_else(|| {
         let name = maybe_quote(name);
-        let table = full_name(table);
+        let table = table_name(table);
         Error::invalid(format!("Undefined column name {name} in table {table}"))
     })?;
     let target = match target.kind {

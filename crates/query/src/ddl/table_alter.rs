@@ -8,6 +8,7 @@ use cql_lite::types::names::maybe_quote;
 
 use cql_lite::wire::SchemaChangeKind;
 
+use crate::explain::table_name;
 use crate::guardrails::definition::DefinitionGuard;
 use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Column, ColumnKind, DroppedColumn, Properties, Schema, Table};
@@ -116,11 +117,6 @@ fn changes_columns(alteration: &TableAlteration) -> bool {
     )
 }
 
-/// Formats `keyspace.table` as in Cassandra's messages.
-pub(super) fn full_name(table: &Table) -> String {
-    format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name))
-}
-
 fn add_column(
     schema: &Schema,
     context: &DdlContext<'_>,
@@ -216,7 +212,7 @@ fn drop_column(
         }
         return Err(Error::invalid(format!(
             "Column {name} was not found in table '{}'",
-            full_name(table)
+            table_name(table)
         )));
     };
     if existing_column.kind.is_key() {
@@ -257,7 +253,7 @@ fn rename_column(
         return Err(Error::invalid(format!(
             "Undefined column name {} in table {}",
             maybe_quote(old_name),
-            full_name(table)
+            table_name(table)
         )));
     };
     if !column.kind.is_key() {
@@ -267,7 +263,7 @@ fn rename_column(
         return Err(Error::invalid(format!(
             "Cannot rename column {old_name} to {new_name} in table '{}'; another column with that name \
              already exists",
-            full_name(table)
+            table_name(table)
         )));
     }
     check_not_indexed(table, column, "Can't rename")?;
@@ -295,7 +291,7 @@ pub(super) fn check_transactional_mode(table: &Table) -> Result<()> {
             "Counters are not supported with transactional_mode = '{}' for table {}; use a bigint \
              column, which a transaction can increment",
             table.transactional_mode().name(),
-            full_name(table)
+            table_name(table)
         )));
     }
     Ok(())

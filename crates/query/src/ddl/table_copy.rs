@@ -10,12 +10,13 @@ use helenus_request::error::{Error, Result};
 use helenus_schema::{Change, Index, IndexClass, Keyspace, KeyspaceKind, Schema, Table};
 
 use super::index::{check_index_name, default_name};
-use super::table_alter::{full_name, set_options};
+use super::table_alter::set_options;
 use super::table_create::{check_name, plan_for_existing};
 use super::{
     DdlContext, DdlPlan, TYPE_COMPONENT_COST, existing_keyspace, native_table_properties,
     properties, resolve_keyspace,
 };
+use crate::explain::table_name;
 use crate::guardrails::definition::DefinitionGuard;
 
 pub(super) fn create(
@@ -87,7 +88,7 @@ fn find_source<'s>(
     } else {
         return Ok(source);
     };
-    Err(Error::invalid(format!("Cannot use CREATE TABLE LIKE on {kind} '{}'.", full_name(source))))
+    Err(Error::invalid(format!("Cannot use CREATE TABLE LIKE on {kind} '{}'.", table_name(source))))
 }
 
 /// Returns the definition of `source` without its history and its optional parts.

@@ -5,15 +5,14 @@ use std::sync::Arc;
 
 use cql_lite::ast::{CreateTable, Direction, Identifier, TableOption};
 use cql_lite::types::CqlType;
+use cql_lite::types::text::parse_hex;
 
 use cql_lite::wire::SchemaChangeKind;
 
 use crate::guardrails::definition::DefinitionGuard;
 use crate::type_name::is_reversed;
 use helenus_request::error::{Error, ErrorKind, Result};
-use helenus_schema::{
-    Change, Column, ColumnKind, Properties, Schema, Table, TableOptions, TableSource,
-};
+use helenus_schema::{Change, Column, ColumnKind, Properties, Schema, Table, TableOptions};
 
 use super::compact;
 use super::constraint::add_declared_constraints;
@@ -27,9 +26,6 @@ use super::{
 /// Cassandra's limit, chosen so that `<name>-<uuid>`, the table's directory name in a snapshot,
 /// fits in 255 bytes.
 const NAME_CHARS_MAX: usize = 222;
-
-/// The id of a table's first column; 0 is reserved.
-const FIRST_COLUMN_ID: u32 = 1;
 
 pub(super) fn create(
     schema: &Schema,
@@ -48,7 +44,7 @@ pub(super) fn create(
     if compact::is_requested(statement) {
         guard.check_compact_table()?;
     }
-    let native = native_table_properties(specified_properties(statement)?, &mut guard)?;
+    let native = native_table_properties(specified_properties(&statement.options)?, &mut guard)?;
     guard.check_columns(name, statement.columns.len())?;
     guard.check_new_table(schema, name)?;
     let options = TableOptions::new(&native.properties)?;
@@ -63,27 +59,9 @@ pub(super) fn create(
     check_primary_key(&key, &types, statement, name)?;
     let descending = clustering_order(statement, &key.clustering, name)?;
     let is_counter_table = check_static_and_counter_columns(statement, &key, &types, &options)?;
-    let mut table = Table {
-        id: schema.next_table_id(),
-        uuid: table_uuid(&native.properties, context)?,
-        keyspace: keyspace.to_owned(),
-        name: name.to_owned(),
-        partition_key: Vec::new(),
-        clustering: Vec::new(),
-        statics: Vec::new(),
-        regulars: Vec::new(),
-        options,
-        dropped: BTreeMap::new(),
-        indexes: Vec::new(),
-        masks: BTreeMap::new(),
-        next_column_id: FIRST_COLUMN_ID,
-        counter: is_counter_table,
-        source: TableSource::Stored,
-        view: None,
-        compact: None,
-        constraints: None,
-        annotations: None,
-    };
+    let uuid = table_uuid(&native.properties, context)?;
+    let mut table = Table::new(schema.next_table_id(), uuid, keyspace, name, options);
+    table.counter = is_counter_table;
     check_transactional_mode(&table)?;
     let mut warnings = guard.into_warnings();
     warnings.extend(table.options.warnings(&native.properties));
@@ -165,8 +143,8 @@ impl<'a> PrimaryKeyNames<'a> {
     }
 }
 
-fn specified_properties(statement: &CreateTable) -> Result<Properties> {
-    properties(statement.options.iter().filter_map(|option| match option {
+pub(super) fn specified_properties(options: &[TableOption]) -> Result<Properties> {
+    properties(options.iter().filter_map(|option| match option {
         TableOption::Property(property) => Some(property),
         _ => None,
     }))
@@ -177,17 +155,8 @@ pub(super) fn table_uuid(
     context: &DdlContext<'_>,
 ) -> Result<[u8; 16]> {
     let Some(text) = table_properties.text("id")? else { return Ok(context.uuid) };
-    let digits: Vec<u8> = text.bytes().filter(|byte| *byte != b'-').collect();
-    let hex = std::str::from_utf8(&digits).unwrap_or_default();
-    if hex.len() != 32 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return Err(Error::config("Invalid table id"));
-    }
-    let mut uuid = [0; 16];
-    for (index, byte) in uuid.iter_mut().enumerate() {
-        let pair = hex.get(2 * index..2 * index + 2).unwrap_or_default();
-        *byte = u8::from_str_radix(pair, 16).map_err(|_| Error::config("Invalid table id"))?;
-    }
-    Ok(uuid)
+    let bytes = parse_hex(&text.replace('-', ""));
+    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or_else(|| Error::config("Invalid table id"))
 }
 
 fn column_types<'a>(
@@ -284,26 +253,37 @@ pub(super) fn check_key_type(column: &str, ty: &CqlType) -> Result<()> {
     Ok(())
 }
 
+/// Returns the columns of `CLUSTERING ORDER BY`, each with whether it is descending. `kind` and
+/// `name` describe the table or view in an error.
+pub(super) fn specified_order<'o>(
+    options: &'o [TableOption],
+    kind: &str,
+    name: &str,
+) -> Result<Vec<(&'o str, bool)>> {
+    let mut order = Vec::new();
+    let mut seen = BTreeSet::new();
+    for option in options {
+        let TableOption::ClusteringOrder { columns, .. } = option else { continue };
+        for (column, direction) in columns {
+            let column = column.as_str();
+            if !seen.insert(column) {
+                return Err(Error::invalid(format!(
+                    "Duplicate column '{column}' in CLUSTERING ORDER BY clause for {kind} '{name}'"
+                )));
+            }
+            order.push((column, *direction == Direction::Descending));
+        }
+    }
+    Ok(order)
+}
+
 /// Returns, for each clustering column, whether it is descending.
 fn clustering_order(
     statement: &CreateTable,
     clustering: &[&Identifier],
     table: &str,
 ) -> Result<Vec<bool>> {
-    let mut order: Vec<(&str, bool)> = Vec::new();
-    let mut ordered_names = BTreeSet::new();
-    for option in &statement.options {
-        let TableOption::ClusteringOrder { columns, .. } = option else { continue };
-        for (column, direction) in columns {
-            let name = column.as_str();
-            if !ordered_names.insert(name) {
-                return Err(Error::invalid(format!(
-                    "Duplicate column '{name}' in CLUSTERING ORDER BY clause for table '{table}'"
-                )));
-            }
-            order.push((name, *direction == Direction::Descending));
-        }
-    }
+    let order = specified_order(&statement.options, "table", table)?;
     let clustering_names: BTreeSet<&str> = clustering.iter().map(|name| name.as_str()).collect();
     let non_clustering: Vec<&str> = order
         .iter()

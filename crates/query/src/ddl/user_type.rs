@@ -12,6 +12,7 @@ use cql_lite::types::{CqlType, UdtType};
 
 use cql_lite::wire::SchemaChangeKind;
 
+use crate::explain::table_name;
 use crate::guardrails::definition::DefinitionGuard;
 use crate::type_name;
 use helenus_request::error::{Error, Result};
@@ -165,7 +166,7 @@ fn with_field(
             .tables
             .values()
             .filter(|table| columns(table).iter().any(uses_type))
-            .map(|table| format!("{}.{}", maybe_quote(&table.keyspace), maybe_quote(&table.name)))
+            .map(|table| table_name(table))
             .collect();
         if dependent_tables.is_empty() {
             return Ok(());

@@ -4,18 +4,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cql_lite::ast::{
-    AlterView, CreateView, Direction, Drop, QualifiedName, Selection, Selector, Statement,
-    TableOption,
-};
+use cql_lite::ast::{AlterView, CreateView, Drop, QualifiedName, Selection, Selector, Statement};
 use cql_lite::wire::SchemaChangeKind;
 use helenus_platform::random::SeededRandom;
-use helenus_request::error::{Error, ErrorKind, Result};
+use helenus_request::error::{Error, Result};
 use helenus_schema::{
     Change, Column, ColumnKind, Keyspace, KeyspaceKind, Schema, Table, TableOptions, View,
 };
 
-use super::table_create::{check_key_type, check_name, table_uuid};
+use super::table_create::{
+    check_key_type, check_name, plan_for_existing, specified_order, specified_properties,
+    table_uuid,
+};
 use super::{
     DdlContext, DdlPlan, check_modifiable, existing_keyspace, native_table_properties, properties,
     resolve_keyspace,
@@ -51,21 +51,24 @@ pub(super) fn create(
             "Cannot create a materialized view on a table in a different keyspace",
         ));
     }
-    let order = clustering_order(statement)?;
+    let order = specified_order(&statement.options, "view", name)?;
     check_modifiable(schema, keyspace)?;
     let definition = existing_keyspace(schema, keyspace)?;
     let base = base_table(definition, statement.base_table.name.as_str())?;
     if let Some(existing) = definition.tables.get(name) {
-        return plan_for_existing(existing, statement.if_not_exists);
+        if !existing.is_view() {
+            return Err(Error::invalid(format!(
+                "Cannot create materialized view '{name}' - a table with the same name already \
+                 exists"
+            )));
+        }
+        return plan_for_existing(keyspace, name, statement.if_not_exists);
     }
     if base.counter {
         return Err(Error::invalid("Materialized views are not supported on counter tables"));
     }
     let mut guard = DefinitionGuard::new(context.limits);
-    let specified = properties(statement.options.iter().filter_map(|option| match option {
-        TableOption::Property(property) => Some(property),
-        _ => None,
-    }))?;
+    let specified = specified_properties(&statement.options)?;
     let native = native_table_properties(specified, &mut guard)?;
     let specified = &native.properties;
     guard.check_new_view(base, schema.views_of(base.id).len(), name)?;
@@ -214,42 +217,6 @@ fn base_table<'s>(keyspace: &'s Keyspace, name: &str) -> Result<&'s Table> {
         )));
     }
     Ok(base)
-}
-
-fn plan_for_existing(existing: &Table, if_not_exists: bool) -> Result<DdlPlan> {
-    let Table { keyspace, name, .. } = existing;
-    if !existing.is_view() {
-        return Err(Error::invalid(format!(
-            "Cannot create materialized view '{name}' - a table with the same name already exists"
-        )));
-    }
-    if if_not_exists {
-        return Ok(DdlPlan::no_op());
-    }
-    Err(Error::new(
-        ErrorKind::AlreadyExists { keyspace: keyspace.clone(), table: name.clone() },
-        format!("Cannot add already existing table \"{name}\" to keyspace \"{keyspace}\""),
-    ))
-}
-
-/// Returns the columns of `CLUSTERING ORDER BY`, each with whether it is descending.
-fn clustering_order(statement: &CreateView) -> Result<Vec<(&str, bool)>> {
-    let mut order = Vec::new();
-    let mut names = BTreeSet::new();
-    for option in &statement.options {
-        let TableOption::ClusteringOrder { columns, .. } = option else { continue };
-        for (column, direction) in columns {
-            if !names.insert(column.as_str()) {
-                return Err(Error::invalid(format!(
-                    "Duplicate column '{}' in CLUSTERING ORDER BY clause for view '{}'",
-                    column.as_str(),
-                    statement.view.name.as_str()
-                )));
-            }
-            order.push((column.as_str(), *direction == Direction::Descending));
-        }
-    }
-    Ok(order)
 }
 
 /// Returns the distinct selected columns.

@@ -167,38 +167,29 @@ impl Display for ColumnName<'_, Term> {
 
 impl Display for ColumnName<'_, TypeName> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        TypeHintName { name: self.node, keyspace: self.keyspace, frozen: false }.fmt(f)
+        write_type(f, self.node, self.keyspace, false)
     }
 }
 
-struct TypeHintName<'a> {
-    name: &'a TypeName,
-    keyspace: &'a str,
-    /// Set inside `frozen` and tuples, where every collection and UDT is spelled as frozen.
-    frozen: bool,
-}
-
-impl Display for TypeHintName<'_> {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        let TypeHintName { name, keyspace, frozen } = *self;
-        let nested = |name, frozen| TypeHintName { name, keyspace, frozen };
-        let (open, close) = if frozen { ("frozen<", ">") } else { ("", "") };
-        match &name.kind {
-            TypeKind::Frozen(inner) => nested(inner, true).fmt(f),
-            TypeKind::List(element) => {
-                write!(f, "{open}list<{}>{close}", nested(element, frozen))
-            }
-            TypeKind::Set(element) => write!(f, "{open}set<{}>{close}", nested(element, frozen)),
-            TypeKind::Map(key, value) => {
-                let key = nested(key, frozen);
-                let value = nested(value, frozen);
-                write!(f, "{open}map<{key}, {value}>{close}")
-            }
-            TypeKind::Tuple(types) => {
-                write!(f, "tuple<{}>", separated(types, |f, ty| nested(ty, true).fmt(f)))
-            }
-            TypeKind::User { name, .. } => write!(f, "{open}{keyspace}.{}{close}", name.as_str()),
-            _ => name.fmt(f),
+/// `frozen` is set inside `frozen` and tuples, where every collection and UDT is spelled as frozen.
+fn write_type(f: &mut Formatter<'_>, name: &TypeName, keyspace: &str, frozen: bool) -> Result {
+    let nested = |name, frozen| std::fmt::from_fn(move |f| write_type(f, name, keyspace, frozen));
+    let (open, close) = if frozen { ("frozen<", ">") } else { ("", "") };
+    match &name.kind {
+        TypeKind::Frozen(inner) => nested(inner, true).fmt(f),
+        TypeKind::List(element) => {
+            write!(f, "{open}list<{}>{close}", nested(element, frozen))
         }
+        TypeKind::Set(element) => write!(f, "{open}set<{}>{close}", nested(element, frozen)),
+        TypeKind::Map(key, value) => {
+            let key = nested(key, frozen);
+            let value = nested(value, frozen);
+            write!(f, "{open}map<{key}, {value}>{close}")
+        }
+        TypeKind::Tuple(types) => {
+            write!(f, "tuple<{}>", separated(types, |f, ty| nested(ty, true).fmt(f)))
+        }
+        TypeKind::User { name, .. } => write!(f, "{open}{keyspace}.{}{close}", name.as_str()),
+        _ => name.fmt(f),
     }
 }

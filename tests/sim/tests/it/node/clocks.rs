@@ -225,7 +225,7 @@ fn long_downtime_needs_the_confirmation_of_a_peer() {
     // Compose files start each node once the previous one passes such checks.
     run(&cluster, 0, "DESCRIBE KEYSPACES");
     assert_eq!(cluster.count_rows(0, "SELECT key FROM system.local", Consistency::One), 1);
-    assert!(cluster.node(0).managed().readiness.check().unwrap().contains("warning"));
+    assert!(cluster.node(0).managed().check_readiness().unwrap().contains("warning"));
     cluster.restart(1);
     cluster.run_until("both are trusted", || !is_suspect(&cluster, 0) && !is_suspect(&cluster, 1));
 }
