@@ -79,7 +79,8 @@ impl Paxos {
         proposer: HostId,
     ) -> Result<(Response, LogPosition)> {
         let Request { placement_epoch, is_local, priority, space, partition, phase } = request;
-        if self.coordinator.metadata.epoch() < *placement_epoch {
+        let epoch = self.coordinator.metadata.epoch();
+        if epoch < *placement_epoch {
             let timeout = context.deadline.saturating_sub(self.coordinator.clock.monotonic());
             Box::pin(self.coordinator.replica.catch_up(*placement_epoch, timeout)).await?;
         }
@@ -100,7 +101,7 @@ impl Paxos {
         }
         let (stored, mut position) = self.load_paxos_state(partition).await?;
         // Load the bounds afterwards, so that they cover whatever a purge has hidden.
-        let bounds = self.check_voter(request)?;
+        let (bounds, is_sole_replica) = self.check_voter(request)?;
         let floor = bounds.floor;
         let repaired = bounds.repaired;
         let is_incomplete = bounds.is_incomplete();
@@ -119,10 +120,6 @@ impl Paxos {
             Phase::Propose(ballot, _) if *ballot <= floor || *ballot < highest => {
                 return reject_below(highest);
             }
-            // The next ballot of a repair would be just as old, unless it is told the time.
-            Phase::Propose(ballot, _) if self.is_delayed(partition, *ballot) => {
-                return reject_below(highest.max(Ballot(self.coordinator.clock.wall_micros())));
-            }
             #[cfg(feature = "fault-injection")]
             Phase::Prepare(ballot, command) if InjectedFault::PromiseNotPersisted.is_active() => {
                 store.promise(partition, *ballot, scope, *space)?;
@@ -139,7 +136,12 @@ impl Paxos {
                 (Some(*ballot), command)
             }
             Phase::Propose(ballot, proposal) => {
-                let write = || store.accept(partition, *ballot, proposal, scope, *space);
+                let now = self.coordinator.clock.wall_micros();
+                if self.is_delayed(partition, *ballot, now) {
+                    // The next ballot of a repair would be just as old, unless it is told the time.
+                    return reject_below(highest.max(Ballot(now)));
+                }
+                let write = || store.accept(partition, *ballot, proposal, scope, *space, now);
                 position = self.write_vote(context, proposal.mutation_bytes(), write).await?;
                 (Some(*ballot), &None)
             }
@@ -148,7 +150,15 @@ impl Paxos {
         let (page, page_position) = self.read_page(context, command.as_ref()).await?;
         // Check again: a Paxos repair that has since raised the floor or changed the ring may have
         // missed this vote.
-        let floor = self.check_voter(request)?.floor;
+        let floor = {
+            let state = self.coordinator.metadata.borrow_state();
+            if state.epoch == epoch && !is_sole_replica {
+                // Only the bounds can have changed since the first check.
+                store.bounds(&state, partition.keyspace).floor
+            } else {
+                self.check_voter(request)?.0.floor
+            }
+        };
         let vote = match phase {
             _ if ballot.is_some_and(|ballot| ballot <= floor) => Vote::Rejected(floor),
             Phase::Propose(..) => Vote::Accepted,
@@ -159,9 +169,9 @@ impl Paxos {
 
     /// Returns whether a proposal with `ballot` is too old to accept. It may repeat a value that has
     /// been committed, deleted and purged since the prepare, which only a new prepare can tell.
-    fn is_delayed(&self, partition: &Partition, ballot: Ballot) -> bool {
+    fn is_delayed(&self, partition: &Partition, ballot: Ballot, now_micros: i64) -> bool {
         // Once a clock has been ahead, even new ballots are in the future.
-        let read_micros = ballot.0.min(self.coordinator.clock.wall_micros());
+        let read_micros = ballot.0.min(now_micros);
         self.coordinator
             .replica
             .engine()
@@ -175,8 +185,9 @@ impl Paxos {
         if is_local { Scope::Local } else { Scope::Remote }
     }
 
-    /// Checks that this node may vote on `request`, and returns the bounds for its partition.
-    fn check_voter(&self, request: &Request) -> Result<Bounds> {
+    /// Checks that this node may vote on `request`, and returns the bounds for its partition,
+    /// and whether they include the writes of a sole replica.
+    fn check_voter(&self, request: &Request) -> Result<(Bounds, bool)> {
         let Request { placement_epoch, partition, .. } = request;
         let state = self.coordinator.metadata.borrow_state();
         let placement_epoch = *placement_epoch;
@@ -196,10 +207,11 @@ impl Paxos {
             return Err(ReplicaError::Truncated(placement_epoch));
         };
         let mut bounds = self.store.bounds(&state, partition.keyspace);
-        if placement.has_or_had_one_replica() {
+        let is_sole_replica = placement.has_or_had_one_replica();
+        if is_sole_replica {
             bounds.floor = self.store.sole_replica_floor(&bounds, partition.key.token);
         }
-        Ok(bounds)
+        Ok((bounds, is_sole_replica))
     }
 
     async fn write_vote(

@@ -286,7 +286,11 @@ impl Rpc for Request {
 impl Request {
     /// Encodes the request.
     pub fn encode(&self) -> Encoded<Request> {
-        let mut out = Vec::with_capacity(256);
+        let mutation_bytes = match &self.phase {
+            Phase::Propose(_, proposal) => proposal.mutation_bytes(),
+            Phase::Probe(_) | Phase::Prepare(..) => 0,
+        };
+        let mut out = Vec::with_capacity(256 + mutation_bytes);
         out.put_u8(if self.space == WriteSpace::Free { VERSION } else { VERSION_FOR_RESERVE });
         out.put_u64_le(self.placement_epoch);
         out.put_u8(u8::from(self.is_local));

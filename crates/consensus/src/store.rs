@@ -16,7 +16,7 @@ use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
 use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, WriteSpace, local_tables};
 use helenus_storage::model::{
     ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, MutationRef, PartitionBound,
-    PartitionKey, PositionRange, RowRef, Slice, TableId, Token,
+    PartitionKey, PositionRange, RowRef, Slice, TableId, Token, position,
 };
 use helenus_storage::{
     Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, SalvageMode, Sink, TableOptions,
@@ -148,7 +148,7 @@ impl StoredPartition {
 
     /// Returns the ballot that a Paxos repair must reach before this state is purged.
     pub fn highest_ballot(&self) -> Ballot {
-        self.state.promised.max(self.state.accepted_ballot()).max(self.state.committed)
+        self.state.highest()
     }
 
     /// Returns whether a Paxos repair up to `bound` must run a round for this partition and, if so,
@@ -254,7 +254,6 @@ impl<F: FnMut(&PartitionKey, TableId, &[u8]) -> Result<bool>> Sink for RowVisito
 /// The Paxos state of this node.
 pub struct PaxosStore {
     replica: LocalReplica,
-    clock: Arc<dyn Clock>,
     bounds: RwLock<BTreeMap<KeyspaceId, Bounds>>,
     /// The highest timestamp that the fast path of a sole replica has written, striped by token.
     local_timestamps: Vec<AtomicI64>,
@@ -270,9 +269,8 @@ pub(super) fn load(
     partition: &Partition,
     may_block: bool,
 ) -> Result<Option<(AcceptorState, LogPosition)>> {
-    let mut command = ReadCommand::new(TABLE, Partitions::Single(partition.key.clone()), 0);
-    let [prefix @ .., _] = paxos_table::row_position(partition.table);
-    command.slices = vec![PositionRange::for_prefix(&prefix)];
+    let key = Partitions::Single(partition.key.clone());
+    let command = ReadCommand::of_slices(TABLE, key, vec![row_range(partition.table)], 0);
     let mut cursor = Cursor::new(&command);
     let mut stored = Ok(StoredPartition::default());
     let mut sink = |_: &[u8], row: RowRef<'_>| {
@@ -288,6 +286,13 @@ pub(super) fn load(
     }
 }
 
+/// Returns the range of the row for `table`. Its bounds share one allocation.
+fn row_range(table: TableId) -> PositionRange {
+    let [a, b, c, d, e, _] = paxos_table::row_position(table);
+    let bounds = Slice::copy(&[a, b, c, d, e, position::BEFORE, a, b, c, d, e, position::AFTER]);
+    PositionRange { start: bounds.subslice(0..6), end: bounds.into_subslice(6..12) }
+}
+
 fn bounds_key() -> PartitionKey {
     PartitionKey { token: Token(i64::MIN), key: Slice::copy(&[]) }
 }
@@ -297,9 +302,8 @@ impl PaxosStore {
         let now_micros = clock.wall_micros();
         let local_timestamps = (0..LOCAL_TIMESTAMP_STRIPES).map(|_| AtomicI64::new(0)).collect();
         let store = PaxosStore {
-            holds: TombstoneHolds::new(replica.engine().clone(), clock.clone()),
+            holds: TombstoneHolds::new(replica.engine().clone(), clock),
             replica,
-            clock,
             bounds: RwLock::default(),
             local_timestamps,
             distrusted: AtomicI64::new(Ballot::NONE.0),
@@ -434,11 +438,12 @@ impl PaxosStore {
         proposal: &Proposal,
         scope: Scope,
         space: WriteSpace,
+        now_micros: i64,
     ) -> Result<LogPosition> {
         let Partition { keyspace, table, key } = partition;
         self.extend(*keyspace, ballot, proposal.origin, space)?;
         self.holds.add(*keyspace, *table, proposal.origin, ballot);
-        let value = encode_accepted(scope, proposal, self.clock.wall_micros());
+        let value = encode_accepted(scope, proposal, now_micros);
         let column = Column::Accepted.id(*keyspace);
         self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value), space)
     }
@@ -622,6 +627,12 @@ fn encode_accepted(scope: Scope, proposal: &Proposal, now_micros: i64) -> Vec<u8
 mod tests {
     use super::*;
     use crate::message::{History, Role};
+
+    #[test]
+    fn row_range_is_that_of_the_prefix() {
+        let [prefix @ .., _] = paxos_table::row_position(TableId(7));
+        assert_eq!(row_range(TableId(7)), PositionRange::for_prefix(&prefix));
+    }
 
     #[test]
     fn accepted_value_is_pinned() {

@@ -4,7 +4,6 @@
 //! partitions at once, so it waits only for earlier requests, and cannot deadlock. A partition
 //! takes memory only while it is locked.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -14,6 +13,8 @@ use parking_lot::Mutex;
 use smallvec::SmallVec;
 
 const SHARDS: usize = 64;
+/// An idle shard keeps the memory of this many queues.
+const IDLE_QUEUES_MAX: usize = 16;
 
 /// Identifies a lock. Partitions whose tokens collide share one.
 pub type LockKey = (TableId, Token);
@@ -24,7 +25,15 @@ type Queue = SmallVec<[(u64, Option<Waker>); 1]>;
 #[derive(Default)]
 struct Shard {
     next_ticket: u64,
-    queues: BTreeMap<LockKey, Queue>,
+    /// Sorted by key. A shard usually has at most one, for which a map would cost more.
+    queues: Vec<(LockKey, Queue)>,
+}
+
+impl Shard {
+    /// Returns the index of the queue for `key`, or else the index at which it belongs.
+    fn find(&self, key: LockKey) -> Result<usize, usize> {
+        self.queues.binary_search_by_key(&key, |(key, _)| *key)
+    }
 }
 
 /// A set of partition locks.
@@ -93,7 +102,7 @@ impl PartitionLocks {
 
     /// Returns whether the partition is locked.
     pub fn is_locked(&self, key: LockKey) -> bool {
-        self.shards[key.1.0 as usize % SHARDS].lock().queues.contains_key(&key)
+        self.shards[key.1.0 as usize % SHARDS].lock().find(key).is_ok()
     }
 
     /// Takes a ticket, and returns whether it holds the lock.
@@ -102,9 +111,12 @@ impl PartitionLocks {
         let mut state = shard.lock();
         let number = state.next_ticket;
         state.next_ticket += 1;
-        let queue = state.queues.entry(key).or_default();
-        queue.push((number, None));
-        (Ticket { shard: shard.clone(), key, number }, queue.len() == 1)
+        let place = state.find(key);
+        match place {
+            Ok(index) => state.queues[index].1.push((number, None)),
+            Err(index) => state.queues.insert(index, (key, Queue::from_buf([(number, None)]))),
+        }
+        (Ticket { shard: shard.clone(), key, number }, place.is_err())
     }
 }
 
@@ -127,10 +139,11 @@ impl Ticket {
     fn granted(&self) -> impl Future<Output = ()> + '_ {
         poll_fn(|context| {
             let mut shard = self.shard.lock();
-            let Some(queue) = shard.queues.get_mut(&self.key) else {
+            let Ok(slot) = shard.find(self.key) else {
                 debug_assert!(false, "a queue outlives its tickets");
                 return Poll::Ready(());
             };
+            let queue = &mut shard.queues[slot].1;
             match queue.partition_point(|(number, _)| *number < self.number) {
                 0 => Poll::Ready(()),
                 index => {
@@ -145,16 +158,20 @@ impl Ticket {
 impl Drop for Ticket {
     fn drop(&mut self) {
         let mut shard = self.shard.lock();
-        let Some(queue) = shard.queues.get_mut(&self.key) else {
+        let Ok(slot) = shard.find(self.key) else {
             debug_assert!(false, "a queue outlives its tickets");
             return;
         };
-        queue.remove(queue.partition_point(|(number, _)| *number < self.number));
-        let Some((_, waker)) = queue.first_mut() else {
-            shard.queues.remove(&self.key);
+        let queue = &mut shard.queues[slot].1;
+        if queue.len() == 1 {
+            shard.queues.remove(slot);
+            if shard.queues.is_empty() {
+                shard.queues.shrink_to(IDLE_QUEUES_MAX);
+            }
             return;
-        };
-        let waker = waker.take();
+        }
+        queue.remove(queue.partition_point(|(number, _)| *number < self.number));
+        let waker = queue[0].1.take();
         drop(shard);
         waker.into_iter().for_each(Waker::wake);
     }

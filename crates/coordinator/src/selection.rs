@@ -215,9 +215,8 @@ impl ReadSelection {
             return Ok(None);
         }
         let (table, key) = id;
-        let mut command = ReadCommand::new(table, Partitions::Single(key), now_seconds);
-        command.slices = written_slices(&update).map_err(storage_error)?;
-        Ok(Some(command))
+        let slices = written_slices(&update).map_err(storage_error)?;
+        Ok(Some(ReadCommand::of_slices(table, Partitions::Single(key), slices, now_seconds)))
     }
 }
 
@@ -454,18 +453,16 @@ impl RowSelection {
         now_seconds: i64,
         tombstones_max: u64,
     ) -> ReadCommand {
-        let mut slices: Vec<PositionRange> = self.rows.iter().map(|row| row_range(row)).collect();
-        let mut command = ReadCommand::new(table, Partitions::Single(key), now_seconds);
+        let slices = self.rows.iter().map(|row| row_range(row)).collect();
+        let mut command = ReadCommand::of_slices(table, Partitions::Single(key), slices, now_seconds);
         command.tombstones_max = tombstones_max;
-        if slices.is_empty() && self.first_row {
+        if self.rows.is_empty() && self.first_row {
             // The row only shows that the partition exists. Deleted cells of the rows before it do
             // not concern the statement.
             command.tombstones_max = u64::MAX;
-            slices.push(PositionRange::full());
+            command.slices.push(PositionRange::full());
             command.rows_per_partition_max = 1;
         }
-        command.slices = slices;
-        command.columns = ColumnSet::All;
         command
     }
 }

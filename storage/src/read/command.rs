@@ -41,10 +41,21 @@ pub struct ReadCommand {
 impl ReadCommand {
     /// Creates a forward read of all rows and columns, without limits.
     pub fn new(table: TableId, partitions: Partitions, now: i64) -> ReadCommand {
+        ReadCommand::of_slices(table, partitions, vec![PositionRange::full()], now)
+    }
+
+    /// Like [`Self::new`], but reads only the rows in `slices`.
+    #[inline]
+    pub fn of_slices(
+        table: TableId,
+        partitions: Partitions,
+        slices: Vec<PositionRange>,
+        now: i64,
+    ) -> ReadCommand {
         ReadCommand {
             table,
             partitions,
-            slices: vec![PositionRange::full()],
+            slices,
             reversed: false,
             columns: ColumnSet::All,
             now,
