@@ -1,56 +1,36 @@
-//! Conditional updates of one partition.
-//!
-//! The partition's only replica evaluates the update under its lock, like any read-before-write.
-//! Every other coordinator [proposes](Paxos::propose_update) it.
+//! Conditional updates: transactions with one partition, on any table.
 
 use std::sync::Arc;
-use std::task::Poll;
-use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
-use helenus_coordinator::read::{Read, ReadTask, RequestMonitor};
+use futures_util::future::Either;
+use helenus_coordinator::read::RequestMonitor;
 use helenus_coordinator::{
-    Coordinator, LockKey, Partition, PartitionGuard, PartitionRows, ReadSelection, SelectedRows,
-    Update, UpdateOutcome, UpdateParams, UpdateStart, WriteGuard, WriteOptions, WriteStart,
-    lock_timeout,
+    ReadSelection, Update, UpdateOutcome, UpdateParams, UpdateStart, WriteGuard,
 };
-use helenus_platform::meter::{Meter, WorkClass};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
+use helenus_storage::Budget;
+use smallvec::SmallVec;
 
 use crate::Paxos;
-use crate::group::ConditionalUpdate;
+use crate::group::Reply;
+use crate::proposer::Proposer;
+use crate::sole_replica::SoleReplicaUpdate;
+use crate::transaction::{
+    Completion, Transaction, TransactionAccess, TransactionRequest, TransactionResult, no_partition,
+};
 
 /// A conditional update that needs Paxos rounds, its lock, disk I/O or more work budget.
 pub struct PendingCas<U: Update> {
-    request: ConditionalUpdate<U>,
-    partition: Partition,
-    serial_consistency: Consistency,
-    /// The metadata epoch before the first read. Data read earlier must not survive a truncation.
-    epoch: u64,
-    /// Held only by an update that skips Paxos.
-    locks: Option<PartitionGuard>,
-    /// The lowest timestamp that it may use without Paxos.
-    earliest_timestamp: i64,
-    /// The time to wait before it reads again, because data from the future would shadow its write.
-    retry_delay: Duration,
-    /// The sum of its earlier delays.
-    conflict_wait: Duration,
-    current_read: Option<(Read, PartitionRows)>,
-    rows: SelectedRows,
-    /// Limits the memory of the rows while they are read.
-    meter: Meter,
-    /// The status with which the update left the fast path.
-    status: Poll<ReadStatus>,
-    result: Option<(U::Output, Result<WriteStart>)>,
-    /// Present once the update is deferred.
-    guard: Option<WriteGuard>,
+    work: Either<Box<SoleReplicaUpdate<U>>, TransactionRequest<U>>,
+    _guard: WriteGuard,
 }
 
 impl Paxos {
-    /// Like [`Coordinator::update`], but linearizable at `serial_consistency`. `selection` must
-    /// cover one partition, and `params.consistency` applies to the commit.
+    /// Like [`helenus_coordinator::Coordinator::update`], but linearizable at
+    /// `serial_consistency`. `selection` must cover one partition, and `params.consistency`
+    /// applies to the commit.
     ///
     /// # Errors
     ///
@@ -74,43 +54,56 @@ impl Paxos {
                 UpdateStart::Deferred(_) => Err(Error::server("an empty update was deferred")),
             };
         };
-        let mut pending = PendingCas {
-            request: ConditionalUpdate { update, selection, params },
-            partition,
-            serial_consistency,
-            epoch: coordinator.metadata.epoch(),
-            locks: None,
-            earliest_timestamp: i64::MIN,
-            retry_delay: Duration::ZERO,
-            conflict_wait: Duration::ZERO,
-            current_read: None,
-            rows: SelectedRows::default(),
-            meter: Meter::new(WorkClass::Exempt, context.account.clone()),
-            status: Poll::Pending,
-            result: None,
-            guard: None,
+        let access = TransactionAccess::Conditional(serial_consistency);
+        let request = TransactionRequest { update, selection, params, access };
+        let work = if self.is_only_voter(&partition) {
+            let partitions = SmallVec::from_buf([partition]);
+            let mut update = SoleReplicaUpdate::new(self, context, request, partitions);
+            if update.run_inline(self, context, budget)? {
+                return update.into_outcome().map(UpdateStart::Ready);
+            }
+            Either::Left(Box::new(update))
+        } else {
+            Either::Right(request)
         };
-        if self.is_only_voter(&pending.partition) {
-            context.trace_event(|| "Acquiring partition locks for read-before-write".to_owned());
-            pending.locks = coordinator.locks.try_lock(pending.request.selection.lock_keys());
-            // The lock keeps this answer valid.
-            pending.locks.take_if(|_| !self.can_skip_paxos(&pending.partition));
-        }
-        if pending.locks.is_some() {
-            pending.status = pending.read_and_write(self, context, budget)?;
-        }
-        if pending.result.is_some() {
-            return pending.into_outcome().map(UpdateStart::Ready);
-        }
-        pending.guard = Some(coordinator.in_flight_writes.enter());
-        Ok(UpdateStart::Deferred(Box::new(pending)))
+        let guard = coordinator.in_flight_writes.enter();
+        Ok(UpdateStart::Deferred(Box::new(PendingCas { work, _guard: guard })))
+    }
+
+    /// Runs a conditional update whose partition is in use on this node.
+    async fn cas_after_others<U: Update>(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        mut transaction: Transaction,
+        request: TransactionRequest<U>,
+    ) -> Result<UpdateOutcome<U>> {
+        let proposer = transaction.first();
+        let (mut request, _group_turn) = if self.can_group(context, &request.selection) {
+            match self.run_in_group(proposer, request).await {
+                Reply::Completed(update, completion) => {
+                    return finish(proposer, update, Ok(completion));
+                }
+                Reply::Failed(failure) => return Err(record_error(proposer, failure.error)),
+                Reply::RunAlone(request, turn) => (request, Some(turn)),
+            }
+        } else {
+            // Later updates must not overtake this one.
+            self.open_groups.end_admission(proposer.partition.lock_key());
+            let turn = proposer.wait_for_turn().await;
+            let turn = turn.map_err(|error| record_error(proposer, error))?;
+            transaction.start_turn(turn);
+            transaction.wait_for_leases().await;
+            (request, None)
+        };
+        let result = Box::pin(transaction.run(&mut request)).await;
+        finish(transaction.first(), request.update, result)
     }
 }
 
 impl<U: Update> PendingCas<U> {
     /// Returns whether the update was deferred because it exhausted its work budget.
     pub fn has_exhausted_budget(&self) -> bool {
-        matches!(self.status, Poll::Ready(ReadStatus::Yield))
+        matches!(&self.work, Either::Left(update) if update.has_exhausted_budget())
     }
 
     /// Completes the update. Dropping the future releases its lock.
@@ -119,159 +112,46 @@ impl<U: Update> PendingCas<U> {
     ///
     /// See [`Paxos::cas`].
     pub async fn complete(
-        mut self: Box<Self>,
+        self: Box<Self>,
         paxos: &Arc<Paxos>,
         context: &RequestContext,
         monitor: &mut impl RequestMonitor,
     ) -> Result<UpdateOutcome<U>> {
-        let coordinator = &paxos.coordinator;
-        let _guard = self.guard.take();
-        let timeout = coordinator.write_timeout(context, WriteType::Cas);
-        let lock_deadline = context.deadline.min(coordinator.clock.monotonic() + timeout);
-        while self.result.is_none() {
-            if !self.retry_delay.is_zero() {
-                let delay = std::mem::take(&mut self.retry_delay);
-                coordinator.runtime.sleep(delay).await;
-                self.conflict_wait += delay;
-                self.status = Poll::Pending;
-            }
-            if self.locks.is_none() && paxos.is_only_voter(&self.partition) {
-                context.trace_event(|| "Waiting for a partition lock".to_owned());
-                let keys: Vec<LockKey> = self.request.selection.lock_keys().collect();
-                let remaining = lock_deadline.saturating_sub(coordinator.clock.monotonic());
-                let granted = coordinator.runtime.timeout(remaining, coordinator.locks.lock(&keys));
-                let Some(locks) = granted.await else {
-                    let selection = &self.request.selection;
-                    let consistency = self.serial_consistency;
-                    return Err(lock_timeout(coordinator, selection, consistency, WriteType::Cas));
-                };
-                if paxos.can_skip_paxos(&self.partition) {
-                    self.locks = Some(locks);
+        let mut request = match self.work {
+            Either::Right(request) => request,
+            Either::Left(update) => {
+                match Box::pin(update.complete(paxos, context, None, monitor)).await? {
+                    Either::Left(outcome) => return Ok(outcome),
+                    Either::Right(request) => request,
                 }
             }
-            if self.locks.is_none() {
-                let PendingCas { request, partition, serial_consistency, .. } = *self;
-                return paxos.propose_update(context, partition, serial_consistency, request).await;
-            }
-            let status = std::mem::replace(&mut self.status, Poll::Pending);
-            let task = SoleReplicaTask { paxos: paxos.clone(), cas: self };
-            self = coordinator.complete_read(context, task, status, monitor).await?.cas;
-        }
-        self.into_outcome()
-    }
-
-    /// Advances the local reads without blocking. After the last one, submits the mutation.
-    fn read_and_write(
-        &mut self,
-        paxos: &Arc<Paxos>,
-        context: &RequestContext,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        let coordinator = &paxos.coordinator;
-        let params = self.request.params;
-        if self.current_read.is_none()
-            && let Some((keyspace, command)) =
-                self.request.selection.peek(params.now_seconds, params.tombstones_max)
-        {
-            let read = Read::local(keyspace, command);
-            self.earliest_timestamp = paxos.earliest_timestamp(params.client_timestamp);
-            let rows = PartitionRows::for_conditional_update(self.earliest_timestamp);
-            self.current_read = Some((read, rows));
-        }
-        while let Some((read, rows)) = &mut self.current_read {
-            match rows.collect(coordinator, read, &self.meter, budget)? {
-                Poll::Ready(ReadStatus::Done | ReadStatus::Stopped) => {}
-                Poll::Ready(ReadStatus::TombstoneLimit) => {
-                    return Err(coordinator.too_many_tombstones(params.consistency));
-                }
-                status => return Ok(status),
-            }
-            if let Some((read, rows)) = self.current_read.take() {
-                let position = read.newest_position();
-                if let ReadCommand { table, partitions: Partitions::Single(key), .. } =
-                    read.into_command()
-                {
-                    self.rows.insert(table, key, rows, position);
-                }
-            }
-            if !self.rows.has_overwritten_data() {
-                self.rows.retain_memory(&self.meter);
-            }
-            self.try_write(paxos, context)?;
-        }
-        Ok(Poll::Ready(ReadStatus::Done))
-    }
-
-    /// Submits the write with a timestamp above the data that it replaces. If the clock has not
-    /// reached that yet, releases the lock and sets `retry_delay` instead. If some of that data has
-    /// not been read, sets `current_read` instead.
-    fn try_write(&mut self, paxos: &Arc<Paxos>, context: &RequestContext) -> Result<()> {
-        let ConditionalUpdate { update, selection, params } = &self.request;
-        let partition = &self.partition;
-        loop {
-            // Assigned under the lock, so that a later conditional write has a higher timestamp.
-            let partitions = std::slice::from_ref(partition);
-            let timestamp = paxos.sole_replica_timestamp(partitions, self.earliest_timestamp)?;
-            let (mutations, output) = update.apply(&self.rows, timestamp)?;
-            let Some(mutation) = mutations.first() else {
-                self.locks = None;
-                self.result = Some((output, Ok(WriteStart::Local(self.rows.newest_position()))));
-                return Ok(());
-            };
-            if !self.rows.has_overwritten_data()
-                && let Some(command) = selection.overwritten(mutation, params.now_seconds)?
-            {
-                let rows = PartitionRows::for_overwritten(self.earliest_timestamp);
-                self.current_read = Some((Read::local(partition.keyspace, command), rows));
-                return Ok(());
-            }
-            let Some(conflict) = self.rows.shadowing_timestamp(mutation, timestamp)? else {
-                let locks = self.locks.take();
-                let records: Vec<&[u8]> = mutations.iter().map(Vec::as_slice).collect();
-                let options = WriteOptions::new(params.consistency, WriteType::Cas, records.len());
-                let write =
-                    paxos.coordinator.write_locked(context, &records, self.epoch, options, locks);
-                let client = params.client_timestamp;
-                let write = write.map(|write| paxos.delay_response(write, timestamp, client));
-                self.result = Some((output, write));
-                return Ok(());
-            };
-            context.trace_event(|| format!("Data with timestamp {conflict} shadows the update"));
-            self.retry_delay =
-                paxos.conflict_delay(context, partition.table, conflict, self.conflict_wait)?;
-            if !self.retry_delay.is_zero() {
-                self.locks = None;
-                self.rows = SelectedRows::default();
-                return Ok(());
-            }
-            self.earliest_timestamp = conflict.saturating_add(1);
-        }
-    }
-
-    fn into_outcome(self) -> Result<UpdateOutcome<U>> {
-        let (output, write) = self.result.ok_or_else(|| Error::server("update has no result"))?;
-        Ok(UpdateOutcome { update: self.request.update, rows: self.rows, output, write })
+        };
+        let partition = request.selection.first().ok_or_else(no_partition)?;
+        let mut transaction = Transaction::conditional(paxos, context, partition, request.access);
+        let Some(turn) = paxos.queue.try_lock([transaction.first().partition.lock_key()]) else {
+            return Box::pin(paxos.cas_after_others(context, transaction, request)).await;
+        };
+        transaction.start_turn(turn);
+        transaction.wait_for_leases().await;
+        let result = transaction.run(&mut request).await;
+        finish(transaction.first(), request.update, result)
     }
 }
 
-/// An update that skips Paxos, while it may move to a worker thread.
-struct SoleReplicaTask<U: Update> {
-    paxos: Arc<Paxos>,
-    cas: Box<PendingCas<U>>,
+/// Counts a conditional update in the metrics, and returns its outcome.
+#[inline]
+fn finish<U: Update>(
+    proposer: &Proposer,
+    update: U,
+    result: TransactionResult<Completion<U::Output>>,
+) -> Result<UpdateOutcome<U>> {
+    let completion = result.map_err(|failure| record_error(proposer, failure.error))?;
+    proposer.record_write(completion.commit.as_ref().map(|_| completion.is_applied));
+    completion.into_outcome(update)
 }
 
-impl<U: Update, M> ReadTask<M> for SoleReplicaTask<U> {
-    fn read(&mut self) -> Option<&mut Read> {
-        self.cas.current_read.as_mut().map(|(read, _)| read)
-    }
-
-    fn advance(
-        &mut self,
-        _: &Arc<Coordinator>,
-        context: &RequestContext,
-        _: &mut M,
-        budget: &mut Budget,
-    ) -> Result<Poll<ReadStatus>> {
-        self.cas.read_and_write(&self.paxos, context, budget)
-    }
+#[cold]
+fn record_error(proposer: &Proposer, error: Error) -> Error {
+    proposer.record_write(Err(&error));
+    error
 }

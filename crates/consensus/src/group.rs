@@ -1,24 +1,22 @@
-//! Grouped updates: the conditional updates that queue for a partition become one Paxos value.
+//! Grouped updates: the conditional updates or transactions that queue for the same partitions
+//! share the rounds of one.
 //!
-//! An update that has to wait joins the group at the end of the queue. When the group's turn comes,
-//! it is evaluated as a single [`Update`]. Any member drives it, so it outlives the client that
-//! started it. docs/decisions/0011-paxos.md gives the argument.
+//! An update that has to wait joins an open group with which it shares a partition, or opens one.
+//! When the turn of its first member comes, the group closes and is evaluated as a single
+//! [`Update`]. It runs as a task, so it outlives the client that opened it.
+//! docs/decisions/0011-paxos.md gives the argument.
 //!
 //! Each member waits until its own deadline, and the group runs until the latest one. An evaluation
 //! leaves out the members whose time is up, because their clients may already have read the outcome.
 
-use std::any::Any;
-use std::collections::BTreeMap;
-use std::pin::pin;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use cql_lite::wire::{Consistency, ErrorKind};
+use cql_lite::wire::{Consistency, ErrorKind, WriteType};
 use futures_util::FutureExt;
-use futures_util::future::{Either, Shared, WeakShared, select};
 use helenus_coordinator::{
-    Coordinator, LockKey, Partition, ReadSelection, SelectedRows, Update, UpdateOutcome,
-    UpdateParams, WriteStart,
+    Coordinator, LockKey, Partition, ReadSelection, SelectedRows, Update, UpdateParams,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -28,286 +26,313 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{KeyspaceId, LogPosition, MutationBuilder, MutationRef, TableId};
+use helenus_storage::model::{LogPosition, MutationBuilder, MutationRef};
 use parking_lot::Mutex;
 
 use crate::Paxos;
-use crate::proposer::{Candidate, Decision, LEASE_ROUNDS, Proposer, TransactionKind};
-use crate::transaction::Failure;
+use crate::proposer::Proposer;
+use crate::transaction::{
+    CONCURRENT_ROUNDS_MAX, Completion, Failure, Transaction, TransactionAccess, TransactionRequest,
+};
 
-pub(super) const MEMBERS_MAX: usize = 128;
+const MEMBERS_MAX: usize = 128;
 // Each member has a timestamp of its own below the ballot.
 const _: () =
     assert!((MEMBERS_MAX as i64) < helenus_storage::model::RequestStamp::READ_REPAIR_LEAD_MICROS);
+/// The rounds of all partitions of a group run at once.
+const PARTITIONS_MAX: usize = CONCURRENT_ROUNDS_MAX;
 /// Bounds the mutations of a group, together with its members' copies of the rows.
 const GROUP_BYTES_MAX: usize = 1 << 20;
-
-/// A conditional update that needs Paxos.
-pub(crate) struct ConditionalUpdate<U> {
-    pub(crate) update: U,
-    pub(crate) selection: ReadSelection,
-    pub(crate) params: UpdateParams,
-}
 
 /// What the members of a group have in common.
 #[derive(PartialEq)]
 struct GroupKey {
-    partition: Partition,
-    serial_consistency: Consistency,
+    access: TransactionAccess,
+    /// That of conditional updates. Partitions whose tokens collide share a queue.
+    partition: Option<Partition>,
     consistency: Consistency,
     now_seconds: i64,
     epoch: u64,
 }
 
-/// A request in a group of updates or of transactions.
-pub(super) struct Member<U: Update> {
-    pub(super) request: ConditionalUpdate<U>,
+/// A request in a group. Its update is a [`SharedUpdate`], which hides the type of the output.
+struct Member {
+    request: TransactionRequest<Box<dyn Update<Output = usize>>>,
     /// The request, with the deadline that it got on arrival.
     context: RequestContext,
     /// Dropped without a reply if the member's time is up.
-    reply: Sender<Reply<U>>,
+    reply: Sender<Reply<(), usize>>,
 }
 
-/// What a group tells a member.
-pub(super) enum Reply<U: Update> {
-    Decided(U, Decision<U>),
-    Failed(Failure),
-    /// The group has written nothing, and the member must run by itself. If the group keeps the turn
-    /// for it meanwhile, dropping the sender returns that.
-    RunAlone(ConditionalUpdate<U>, Sender<()>),
-}
+/// An update that its group evaluates, and the outputs of all evaluations. The request takes them
+/// back when it stops waiting.
+#[expect(clippy::type_complexity, reason = "only `run_in_group` takes it apart")]
+struct SharedUpdate<U: Update>(Arc<Mutex<(Option<U>, Vec<U::Output>)>>);
 
-type GroupFuture = BoxFuture<'static, ()>;
+impl<U: Update> Update for SharedUpdate<U> {
+    /// The index of the real output.
+    type Output = usize;
 
-/// A group that waits for its turn.
-struct OpenGroup<U: Update> {
-    key: GroupKey,
-    members: Weak<Mutex<Vec<Member<U>>>>,
-    future: WeakShared<GroupFuture>,
-}
+    fn reads_rows(&self) -> bool {
+        self.0.lock().0.as_ref().is_some_and(U::reads_rows)
+    }
 
-/// The last group in each partition's queue. Uncontended updates never lock this.
-#[derive(Default)]
-pub(super) struct OpenGroups(Mutex<BTreeMap<LockKey, Box<dyn Any + Send>>>);
-
-/// Lets updates join a group, until it is dropped.
-struct Admission<U: Update> {
-    paxos: Arc<Paxos>,
-    lock_key: LockKey,
-    members: Arc<Mutex<Vec<Member<U>>>>,
-}
-
-impl<U: Update> Admission<U> {
-    fn close(self) -> Vec<Member<U>> {
-        let members = self.members.clone();
-        drop(self);
-        std::mem::take(&mut members.lock())
+    fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, usize)> {
+        let (update, outputs) = &mut *self.0.lock();
+        let update = update.as_ref().ok_or_else(|| Error::server("the request has timed out"))?;
+        let (mutations, output) = update.apply(rows, timestamp)?;
+        outputs.push(output);
+        Ok((mutations, outputs.len() - 1))
     }
 }
 
-impl<U: Update> Drop for Admission<U> {
-    fn drop(&mut self) {
-        let mut groups = self.paxos.open_groups.0.lock();
-        let last = groups.get(&self.lock_key).and_then(|last| last.downcast_ref::<OpenGroup<U>>());
-        if last.is_some_and(|last| last.members.as_ptr() == Arc::as_ptr(&self.members)) {
-            groups.remove(&self.lock_key);
+/// What a group tells a member with the update `U` and the output `O`.
+pub(super) enum Reply<U, O> {
+    Completed(U, Completion<O>),
+    Failed(Failure),
+    /// The group has written nothing, and the member must run by itself. If the group keeps the turn
+    /// for it meanwhile, dropping the sender returns that.
+    RunAlone(TransactionRequest<U>, Sender<()>),
+}
+
+/// A group that waits for its turn.
+struct OpenGroup {
+    key: GroupKey,
+    members: Vec<Member>,
+    partitions: BTreeSet<LockKey>,
+}
+
+impl OpenGroup {
+    fn admits(&self, key: &GroupKey, partitions: &[LockKey]) -> bool {
+        let added = partitions.iter().filter(|partition| !self.partitions.contains(partition));
+        self.key == *key
+            && self.members.len() < MEMBERS_MAX
+            && self.partitions.len() + added.count() <= PARTITIONS_MAX
+    }
+}
+
+/// The latest open group of conditional updates (`true`) and of transactions (`false`) that uses
+/// each partition. Uncontended requests never lock this.
+#[derive(Default)]
+#[expect(clippy::type_complexity, reason = "only this type's methods use it")]
+pub(super) struct OpenGroups(Mutex<BTreeMap<(LockKey, bool), Weak<Mutex<OpenGroup>>>>);
+
+impl OpenGroups {
+    /// Adds `member` to a group. Returns the group if it is a new one, which the caller must run.
+    fn join(
+        &self,
+        key: GroupKey,
+        partitions: &[LockKey],
+        member: Member,
+    ) -> Option<Arc<Mutex<OpenGroup>>> {
+        let is_conditional = key.access.is_conditional();
+        let mut groups = self.0.lock();
+        let existing = partitions
+            .iter()
+            .filter_map(|partition| groups.get(&(*partition, is_conditional))?.upgrade())
+            .find(|group| group.lock().admits(&key, partitions));
+        let is_new = existing.is_none();
+        let open = existing.unwrap_or_else(|| {
+            Arc::new(Mutex::new(OpenGroup {
+                key,
+                members: Vec::new(),
+                partitions: BTreeSet::new(),
+            }))
+        });
+        let mut group = open.lock();
+        group.members.push(member);
+        for partition in partitions {
+            group.partitions.insert(*partition);
+            groups.insert((*partition, is_conditional), Arc::downgrade(&open));
         }
+        drop(group);
+        is_new.then_some(open)
+    }
+
+    /// Keeps later conditional updates of a partition from joining the groups in its queue.
+    pub(super) fn end_admission(&self, partition: LockKey) {
+        self.0.lock().remove(&(partition, true));
+    }
+
+    /// Returns the members of a group, which admits no more.
+    fn close(&self, open: &Arc<Mutex<OpenGroup>>) -> Vec<Member> {
+        let mut groups = self.0.lock();
+        let mut group = open.lock();
+        let closed = Arc::downgrade(open);
+        for partition in &group.partitions {
+            let key = (*partition, group.key.access.is_conditional());
+            if groups.get(&key).is_some_and(|latest| latest.ptr_eq(&closed)) {
+                groups.remove(&key);
+            }
+        }
+        std::mem::take(&mut group.members)
     }
 }
 
 impl Paxos {
-    /// Runs `request` after the transactions that this node has queued for `partition`.
-    ///
-    /// # Errors
-    ///
-    /// See [`Paxos::cas`].
-    pub(crate) async fn propose_update<U: Update>(
-        self: &Arc<Self>,
-        context: &RequestContext,
-        partition: Partition,
-        serial_consistency: Consistency,
-        request: ConditionalUpdate<U>,
-    ) -> Result<UpdateOutcome<U>> {
-        let lock_key = (partition.table, partition.key.token);
-        let kind = TransactionKind::Write;
-        let mut proposer =
-            Proposer::new(self, context, partition.clone(), serial_consistency, kind);
-        if let Some(guard) = self.queue.try_lock([lock_key]) {
-            proposer.turn.start(guard);
-        } else {
-            if self.can_group(context, partition.keyspace, partition.table, &request.selection) {
-                let UpdateParams { consistency, now_seconds, .. } = request.params;
-                let epoch = self.coordinator.metadata.epoch();
-                let key =
-                    GroupKey { partition, serial_consistency, consistency, now_seconds, epoch };
-                return Box::pin(self.update_in_group(key, proposer, request)).await;
-            }
-            // Later updates must not overtake this one.
-            self.open_groups.0.lock().remove(&lock_key);
-        }
-        if let Err(error) = proposer.wait_for_write_turn().await {
-            return finish(&proposer, Err(error));
-        }
-        write_alone(proposer, request).await
-    }
-
-    /// Runs `request` as a member of a group. `proposer` holds its deadline, and builds its errors.
-    async fn update_in_group<U: Update>(
-        self: &Arc<Self>,
-        key: GroupKey,
-        mut proposer: Proposer,
-        request: ConditionalUpdate<U>,
-    ) -> Result<UpdateOutcome<U>> {
-        let (member, mut receiver) = Member::new(request, proposer.context.clone());
-        let mut group = self.join_group(key, member);
-        let reply = async {
-            match select(pin!(receiver.recv()), &mut group).await {
-                Either::Left((reply, _)) => reply,
-                Either::Right(((), reply)) => reply.await,
-            }
-        };
-        match self.coordinator.runtime.timeout(proposer.time_remaining(), reply).await.flatten() {
-            Some(Reply::Decided(update, decision)) => finish(&proposer, Ok((update, decision))),
-            Some(Reply::Failed(failure)) => finish(&proposer, Err(failure.error)),
-            Some(Reply::RunAlone(request, _turn)) => {
-                proposer.turn.start_borrowed();
-                write_alone(proposer, request).await
-            }
-            None => finish(&proposer, Err(proposer.group_timeout())),
-        }
-    }
-
-    /// Returns whether an update of `table` may be evaluated together with others.
-    pub(super) fn can_group(
+    /// Returns whether a transaction has to wait for others, and can share their rounds.
+    pub(super) fn should_group<U>(
         &self,
         context: &RequestContext,
-        keyspace: KeyspaceId,
-        table: TableId,
-        selection: &ReadSelection,
+        TransactionRequest { selection, access, .. }: &TransactionRequest<U>,
     ) -> bool {
+        *access == TransactionAccess::ReadWrite
+            && selection.lock_keys().any(|key| self.queue.is_locked(key))
+            && !selection.has_queries()
+            && selection.lock_keys().count() <= PARTITIONS_MAX
+            // A restore to a moment recognizes the data of a transaction by its one timestamp.
+            && !self.coordinator.replica.engine().is_archiving()
+            && self.can_group(context, selection)
+    }
+
+    /// Returns whether an update of `selection` may be evaluated together with others.
+    pub(super) fn can_group(&self, context: &RequestContext, selection: &ReadSelection) -> bool {
         if context.is_expensive() || context.trace.is_some() || selection.reads_first_row() {
             return false;
         }
         let state = self.coordinator.metadata.state();
-        // A change event stands for one mutation. A sole replica does not report the timestamps
-        // that it has written without Paxos.
-        let table = state.schema.table_by_id(table);
-        let placement = self.coordinator.locator.placement(&state, keyspace);
-        table.is_some_and(|table| !table.has_change_log())
-            && placement.is_ok_and(|placement| !placement.has_or_had_one_replica())
+        let mut partitions = selection.partitions().zip(selection.table_partitions());
+        partitions.all(|((keyspace, _), (table, _))| {
+            // A change event stands for one mutation. A sole replica does not report the timestamps
+            // that it has written without Paxos.
+            let table = state.schema.table_by_id(table);
+            let placement = self.coordinator.locator.placement(&state, keyspace);
+            table.is_some_and(|table| !table.has_change_log())
+                && placement.is_ok_and(|placement| !placement.has_or_had_one_replica())
+        })
     }
 
-    /// Returns the group that `member` has joined or started.
-    fn join_group<U: Update>(
+    /// Runs `request` as a member of a group. `proposer` holds its deadline, and builds its errors.
+    pub(super) async fn run_in_group<U: Update>(
         self: &Arc<Self>,
-        key: GroupKey,
-        member: Member<U>,
-    ) -> Shared<GroupFuture> {
-        let lock_key = (key.partition.table, key.partition.key.token);
-        let mut groups = self.open_groups.0.lock();
-        // The future is upgraded last, because dropping it takes the same lock.
-        if let Some(last) = groups.get(&lock_key)
-            && let Some(last) = last.downcast_ref::<OpenGroup<U>>()
-            && last.key == key
-            && let Some(members) = last.members.upgrade()
-            && members.lock().len() < MEMBERS_MAX
-            && let Some(future) = last.future.upgrade()
-        {
-            members.lock().push(member);
-            return future;
-        }
-        let context =
-            RequestContext { deadline: Duration::MAX, timeout: None, ..member.context.clone() };
-        let partition = key.partition.clone();
-        let kind = TransactionKind::Write;
-        let proposer = Proposer::new(self, &context, partition, key.serial_consistency, kind);
-        let members = Arc::new(Mutex::new(vec![member]));
-        let admission = Admission { paxos: self.clone(), lock_key, members: members.clone() };
-        let future: GroupFuture = Box::pin(run_group(proposer, admission));
-        let future = future.shared();
-        if let Some(future) = future.downgrade() {
-            let members = Arc::downgrade(&members);
-            groups.insert(lock_key, Box::new(OpenGroup { key, members, future }));
-        }
-        future
-    }
-}
-
-async fn write_alone<U: Update>(
-    mut proposer: Proposer,
-    mut request: ConditionalUpdate<U>,
-) -> Result<UpdateOutcome<U>> {
-    let result = proposer.write(&mut request).await;
-    finish(&proposer, result.map(|decision| (request.update, decision)))
-}
-
-fn finish<U: Update>(
-    proposer: &Proposer,
-    result: Result<(U, Decision<U>)>,
-) -> Result<UpdateOutcome<U>> {
-    proposer.record_write(result.as_ref().map(|(_, decision)| decision.is_applied));
-    let (update, decision) = result?;
-    Ok(decision.into_outcome(update))
-}
-
-impl<U: Update> Decision<U> {
-    pub(super) fn into_outcome(self, update: U) -> UpdateOutcome<U> {
-        let Decision { rows, output, position, .. } = self;
-        UpdateOutcome { update, rows, output, write: Ok(WriteStart::Local(position)) }
-    }
-}
-
-impl<U: Update> Member<U> {
-    pub(super) fn new(
-        request: ConditionalUpdate<U>,
-        context: RequestContext,
-    ) -> (Member<U>, Receiver<Reply<U>>) {
-        let (reply, receiver) = bounded(1);
-        (Member { request, context, reply }, receiver)
-    }
-
-    /// Asks the member to run by itself. The result is closed once it has done so, or has left.
-    pub(super) fn hand_back(self) -> Receiver<()> {
-        let (running, finished) = bounded(1);
-        send(&self.reply, Reply::RunAlone(self.request, running));
-        finished
-    }
-
-    pub(super) fn fail(self, failure: Failure) {
-        send(&self.reply, Reply::Failed(failure));
-    }
-}
-
-fn send<U: Update>(member: &Sender<Reply<U>>, reply: Reply<U>) {
-    // This fails only if the member has timed out, or its client has disconnected.
-    let _ = member.try_send(reply);
-}
-
-/// Waits for the group's turn, runs it and replies to its members. It is dropped when all have left.
-async fn run_group<U: Update>(mut proposer: Proposer, admission: Admission<U>) {
-    let paxos = admission.paxos.clone();
-    let coordinator = &paxos.coordinator;
-    let guard = paxos.queue.lock(&[admission.lock_key]).await;
-    proposer.turn.start(guard);
-    proposer.wait_for_lease(LEASE_ROUNDS).await;
-    let mut request = Group::combine(coordinator, admission.close());
-    proposer.context = request.update.context(coordinator.timeouts.write);
-    let chosen = proposer.choose(&mut request).await;
-    let ConditionalUpdate { update: group, params, .. } = request;
-    match chosen {
-        Ok((ballot, Candidate { proposal, output, .. })) => {
-            paxos.metrics.grouped_updates.add(group.members.len() as u64 - 1);
-            let commit = proposer.finish(ballot, &proposal, params).await;
-            group.reply(output, &commit.map_err(|error| Failure { error, may_be_applied: true }));
-        }
-        Err(error) if may_concern_one_member(&error) => {
-            for member in group.members {
-                member.hand_back().recv().await;
+        proposer: &Proposer,
+        request: TransactionRequest<U>,
+    ) -> Reply<U, U::Output> {
+        let TransactionRequest { update, selection, params, access } = request;
+        let shared = Arc::new(Mutex::new((Some(update), Vec::new())));
+        let update: Box<dyn Update<Output = usize>> = Box::new(SharedUpdate(shared.clone()));
+        let request = TransactionRequest { update, selection, params, access };
+        let (reply, mut receiver) = bounded(1);
+        self.join_group(proposer, Member { request, context: proposer.context.clone(), reply });
+        let runtime = &self.coordinator.runtime;
+        let reply = runtime.timeout(proposer.time_remaining(), receiver.recv()).await.flatten();
+        let (update, mut outputs) = std::mem::take(&mut *shared.lock());
+        match reply.zip(update) {
+            Some((Reply::Completed((), completion), update)) => {
+                let Completion { rows, output, is_applied, commit } = completion;
+                let output = outputs.swap_remove(output);
+                Reply::Completed(update, Completion { rows, output, is_applied, commit })
+            }
+            Some((Reply::Failed(failure), _)) => Reply::Failed(failure),
+            Some((Reply::RunAlone(TransactionRequest { selection, .. }, turn), update)) => {
+                Reply::RunAlone(TransactionRequest { update, selection, params, access }, turn)
+            }
+            None => {
+                Reply::Failed(Failure { error: proposer.group_timeout(), may_be_applied: true })
             }
         }
-        Err(error) => {
-            for member in group.members {
-                member.fail(error.clone().into());
+    }
+
+    /// Adds `member` to an open group, or opens one and starts its task.
+    fn join_group(self: &Arc<Self>, proposer: &Proposer, member: Member) {
+        let TransactionRequest { access, params, .. } = member.request;
+        let key = GroupKey {
+            access,
+            partition: access.is_conditional().then(|| proposer.partition.clone()),
+            consistency: params.consistency,
+            now_seconds: params.now_seconds,
+            epoch: self.coordinator.metadata.epoch(),
+        };
+        let partitions: Vec<LockKey> = member.request.selection.lock_keys().collect();
+        let Some(open) = self.open_groups.join(key, &partitions, member) else { return };
+        let mut task: BoxFuture<'static, ()> = if access.is_conditional() {
+            // The group's deadline is not known until it closes.
+            let context = RequestContext {
+                deadline: Duration::MAX,
+                timeout: None,
+                ..proposer.context.clone()
+            };
+            let partition = proposer.partition.clone();
+            let transaction = Transaction::conditional(self, &context, partition, access);
+            Box::pin(self.clone().run_conditional_group(open, transaction))
+        } else {
+            let timeout = proposer.context.timeout_or(self.coordinator.timeouts.write);
+            Box::pin(self.clone().run_transaction_group(open, partitions, timeout))
+        };
+        // The first poll takes the group's place in the queue, before any later request can.
+        if task.as_mut().now_or_never().is_none() {
+            self.coordinator.runtime.spawn("paxos group", task);
+        }
+    }
+
+    /// Runs a group of conditional updates. It admits members until it has its turn and its lease.
+    async fn run_conditional_group(
+        self: Arc<Self>,
+        open: Arc<Mutex<OpenGroup>>,
+        mut transaction: Transaction,
+    ) {
+        let turn = self.queue.lock(&[transaction.first().partition.lock_key()]).await;
+        transaction.start_turn(turn);
+        transaction.wait_for_leases().await;
+        let members = self.open_groups.close(&open);
+        if members.iter().all(|member| member.reply.is_closed()) {
+            return;
+        }
+        let mut request = CombinedUpdate::new_request(&self.coordinator, members);
+        transaction.adopt_request(request.update.context(self.coordinator.timeouts.write));
+        let result = transaction.run(&mut request).await;
+        let group = request.update;
+        match result {
+            Ok(completion) => {
+                self.metrics.grouped_updates.add(group.members.len() as u64 - 1);
+                group.reply(completion.output, &completion.commit);
+            }
+            Err(failure) if may_concern_one_member(&failure.error) => {
+                for member in group.members {
+                    member.hand_back().recv().await;
+                }
+            }
+            Err(failure) => group.fail(&failure),
+        }
+    }
+
+    /// Runs a group of transactions, whose first member uses `partitions` and has this `timeout`.
+    async fn run_transaction_group(
+        self: Arc<Self>,
+        open: Arc<Mutex<OpenGroup>>,
+        partitions: Vec<LockKey>,
+        timeout: Duration,
+    ) {
+        let turn = self.coordinator.runtime.timeout(timeout, self.queue.lock(&partitions)).await;
+        // The group queues again, for the partitions of all its members.
+        drop(turn);
+        let members = self.open_groups.close(&open);
+        let mut request = CombinedUpdate::new_request(&self.coordinator, members);
+        let context = request.update.context(self.coordinator.timeouts.write);
+        let result = match Transaction::start(&self, &context, &mut request).await {
+            Ok(mut transaction) => transaction.run(&mut request).await,
+            Err(error) => Err(error.into()),
+        };
+        let group = request.update;
+        match result {
+            Ok(completion) => {
+                self.metrics.transactions.grouped.add(group.members.len() as u64 - 1);
+                group.reply(completion.output, &completion.commit);
+            }
+            Err(mut failure) if failure.may_be_applied => {
+                // The type `SIMPLE` would claim that each member has written, whatever its condition.
+                let kind = &mut *failure.error.kind;
+                if let ErrorKind::WriteTimeout { write_type, contentions, .. } = kind {
+                    *write_type = WriteType::Cas;
+                    contentions.get_or_insert(0);
+                }
+                group.fail(&failure);
+            }
+            // The cause may concern only some members: a size, or the replicas of one partition.
+            Err(_) => {
+                for member in group.members {
+                    member.hand_back();
+                }
             }
         }
     }
@@ -319,17 +344,30 @@ fn may_concern_one_member(error: &Error) -> bool {
     matches!(*error.kind, Invalid | Overloaded | ReadFailure { .. } | Server)
 }
 
-/// At least one request, in arrival order.
-pub(super) struct Group<U: Update> {
-    pub(super) members: Vec<Member<U>>,
+impl Member {
+    /// Asks the member to run by itself. The result is closed once it has done so, or has left.
+    fn hand_back(self) -> Receiver<()> {
+        let (running, finished) = bounded(1);
+        let TransactionRequest { selection, params, access, .. } = self.request;
+        let request = TransactionRequest { update: (), selection, params, access };
+        send(&self.reply, Reply::RunAlone(request, running));
+        finished
+    }
+}
+
+fn send(member: &Sender<Reply<(), usize>>, reply: Reply<(), usize>) {
+    // This fails only if the member has timed out, or its client has disconnected.
+    let _ = member.try_send(reply);
+}
+
+/// The updates of a closed group as one: at least one, in arrival order.
+struct CombinedUpdate {
+    members: Vec<Member>,
     clock: Arc<dyn Clock>,
 }
 
-impl<U: Update> Group<U> {
-    pub(super) fn combine(
-        coordinator: &Coordinator,
-        members: Vec<Member<U>>,
-    ) -> ConditionalUpdate<Group<U>> {
+impl CombinedUpdate {
+    fn new_request(coordinator: &Coordinator, members: Vec<Member>) -> TransactionRequest<Self> {
         let mut selection = ReadSelection::default();
         for member in &members {
             selection.include(&member.request.selection);
@@ -337,13 +375,14 @@ impl<U: Update> Group<U> {
         // The response waits longest for the client with the lowest timestamp.
         let client_timestamp =
             members.iter().filter_map(|member| member.request.params.client_timestamp).min();
-        let params = UpdateParams { client_timestamp, ..members[0].request.params };
-        let update = Group { members, clock: coordinator.clock.clone() };
-        ConditionalUpdate { update, selection, params }
+        let TransactionRequest { params, access, .. } = members[0].request;
+        let params = UpdateParams { client_timestamp, ..params };
+        let update = CombinedUpdate { members, clock: coordinator.clock.clone() };
+        TransactionRequest { update, selection, params, access }
     }
 
     /// Returns a context with the latest deadline and the longest timeout of any member.
-    pub(super) fn context(&self, write_timeout: Duration) -> RequestContext {
+    fn context(&self, write_timeout: Duration) -> RequestContext {
         let mut context = self.members[0].context.clone();
         #[cfg(feature = "fault-injection")]
         if InjectedFault::GroupSharesDeadline.is_active() {
@@ -360,34 +399,30 @@ impl<U: Update> Group<U> {
 
     /// Sends each member its part of a chosen value. A `commit` that has failed concerns only those
     /// that have written.
-    pub(super) fn reply(
-        self,
-        decisions: Decisions<U>,
-        commit: &std::result::Result<LogPosition, Failure>,
-    ) {
-        for (member, decision) in self.members.into_iter().zip(decisions) {
-            let Member { request, reply, .. } = member;
-            let outcome = match (decision, commit) {
-                (None, _) => continue,
-                (Some(Err(error)), _) => Reply::Failed(error.into()),
-                (Some(Ok(decision)), Ok(position)) => {
-                    Reply::Decided(request.update, Decision { position: *position, ..decision })
+    fn reply(self, results: <Self as Update>::Output, commit: &Result<LogPosition>) {
+        for (member, result) in self.members.into_iter().zip(results) {
+            let reply = match result {
+                None => continue,
+                Some(Err(error)) => Reply::Failed(error.into()),
+                Some(Ok(completion)) if commit.is_ok() || completion.is_applied => {
+                    Reply::Completed((), Completion { commit: commit.clone(), ..completion })
                 }
-                (Some(Ok(decision)), Err(failure)) if decision.is_applied => {
-                    Reply::Failed(failure.clone())
-                }
-                (Some(Ok(decision)), Err(_)) => Reply::Decided(request.update, decision),
+                Some(Ok(completion)) => Reply::Completed((), completion),
             };
-            send(&reply, outcome);
+            send(&member.reply, reply);
+        }
+    }
+
+    fn fail(self, failure: &Failure) {
+        for member in self.members {
+            send(&member.reply, Reply::Failed(failure.clone()));
         }
     }
 }
 
-/// The result of each update of a group, or `None` if its time was up.
-pub(super) type Decisions<U> = Vec<Option<Result<Decision<U>>>>;
-
-impl<U: Update> Update for Group<U> {
-    type Output = Decisions<U>;
+impl Update for CombinedUpdate {
+    /// The result of each member, or `None` if its time was up.
+    type Output = Vec<Option<Result<Completion<usize>>>>;
 
     fn timestamp_count(&self) -> i64 {
         self.members.len() as i64
@@ -409,13 +444,13 @@ impl<U: Update> Update for Group<U> {
         }
         let mut current = if has_reader { rows.copy(None) } else { SelectedRows::default() };
         let mut values = BTreeMap::new();
-        let mut decisions = Vec::with_capacity(self.members.len());
+        let mut results = Vec::with_capacity(self.members.len());
         // The promises precede this moment, so a serial read that follows a member's timeout either
         // preempts the value or finds it.
         let now = self.clock.monotonic();
         for (Member { request, context, .. }, timestamp) in self.members.iter().zip(timestamp..) {
             if context.deadline <= now {
-                decisions.push(None);
+                results.push(None);
                 continue;
             }
             let rows = if request.update.reads_rows() {
@@ -426,7 +461,7 @@ impl<U: Update> Update for Group<U> {
             let (mutations, output) = match request.update.apply(&rows, timestamp) {
                 Ok(result) => result,
                 Err(error) => {
-                    decisions.push(Some(Err(error)));
+                    results.push(Some(Err(error)));
                     continue;
                 }
             };
@@ -444,14 +479,12 @@ impl<U: Update> Update for Group<U> {
                     current.apply(&mutation, request.params.now_seconds).map_err(storage_error)?;
                 }
             }
-            let position = rows.newest_position();
-            let is_applied = !mutations.is_empty();
-            decisions.push(Some(Ok(Decision { rows, output, is_applied, position })));
+            results.push(Some(Ok(Completion::new(rows, output, !mutations.is_empty()))));
         }
         let mut mutations = Vec::with_capacity(values.len());
         for value in values.into_values().filter(|value| !value.is_empty()) {
             mutations.push(value.finish().map_err(storage_error)?);
         }
-        Ok((mutations, decisions))
+        Ok((mutations, results))
     }
 }

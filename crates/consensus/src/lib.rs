@@ -9,16 +9,16 @@
 //! failed condition    prepare + read --> (empty proposal, not awaited)
 //! serial read         probe + read
 //!
-//! cas.rs               starts a conditional update, and runs it on a sole replica
+//! cas.rs               starts a conditional update
 //! serial_read.rs       starts a serial read
+//! transaction.rs       runs the attempts of both kinds of write, with a proposer for each partition
+//! sole_replica.rs      runs them without rounds on the only replica of their partitions
+//! group.rs             combines the writes that queue for the same partitions
+//! checks.rs            rejects a write that could not be committed
 //! write_order.rs       orders conditional writes with plain ones
-//! group.rs             combines the updates that queue for a partition
-//! turn.rs              a proposer's place in the local queue, and its lease
 //! leases.rs            lets the coordinators of a contended partition take turns
-//! transaction.rs       runs a transaction over several partitions, with a proposer for each
-//! transaction_group.rs combines the transactions that queue for the same partitions
 //! recovery.rs          finishes or aborts the transactions that others have left
-//! proposer.rs          runs a transaction, completes unfinished ones, retries after contention
+//! proposer.rs          runs one partition's rounds, completes unfinished ones, backs off
 //! electorate.rs        selects the voters and collects a quorum of their responses
 //! acceptor.rs          a replica's votes
 //! reservations.rs      gives the next round to the oldest preempted transaction
@@ -33,6 +33,7 @@
 
 mod acceptor;
 mod cas;
+mod checks;
 mod electorate;
 mod group;
 mod leases;
@@ -42,11 +43,10 @@ mod proposer;
 mod recovery;
 mod reservations;
 mod serial_read;
+mod sole_replica;
 mod store;
 mod tombstone_holds;
 mod transaction;
-mod transaction_group;
-mod turn;
 mod write_order;
 
 use std::sync::Arc;
@@ -84,7 +84,6 @@ pub struct Paxos {
     /// Queues the transactions that this node coordinates, so that they do not preempt each other.
     queue: PartitionLocks,
     open_groups: group::OpenGroups,
-    open_transaction_groups: transaction_group::OpenGroups,
     leases: leases::Leases,
     reservations: Reservations,
     /// Moving average of the duration of a round, in microseconds. It scales the backoff and
@@ -101,7 +100,6 @@ impl Paxos {
             coordinator,
             queue: PartitionLocks::new(),
             open_groups: group::OpenGroups::default(),
-            open_transaction_groups: transaction_group::OpenGroups::default(),
             leases: leases::Leases::new(),
             reservations: Reservations::new(),
             round_micros: AtomicU64::new(0),

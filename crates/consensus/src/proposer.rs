@@ -1,5 +1,5 @@
-//! The coordinator of a transaction: runs its Paxos rounds, completes those of earlier proposers
-//! and retries after contention.
+//! The rounds of a request on one partition: runs them, completes those of earlier proposers and
+//! prepares the next attempt after contention.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -8,41 +8,36 @@ use std::time::Duration;
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_reason};
 use helenus_cluster::members::DISK_RESERVE_LEVEL;
-use helenus_cluster::placement::NodeIndex;
+use helenus_cluster::placement::{NodeIndex, NodeIndexes};
+use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
 };
 use helenus_coordinator::{
-    CATCH_UP_TIMEOUT, Coordinator, LockKey, Partition, PartitionRows, PointerWriter, SelectedRows,
-    Update, UpdateParams, WriteOptions, WriteStage, indeterminate_error,
+    CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows, PointerWriter,
+    SelectedRows, Update, WriteOptions, WriteStage,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_replica::WriteSpace;
 use helenus_replica::failure::{ReplicaFailure, describe_failures};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
-use helenus_replica::{WriteSpace, storage_error};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_schema::ReadRepair;
-use helenus_storage::model::{ColumnSet, LogPosition, Slice};
+use helenus_storage::model::{ColumnSet, KeyspaceId, LogPosition, Slice};
 use helenus_storage::replica::ReplicaCommand;
 use helenus_storage::{Budget, Downtime, ReadCommand, ReadStatus};
 
 use crate::Paxos;
 use crate::electorate::{Electorate, Reports, RoundError, write_quorum};
-use crate::group::ConditionalUpdate;
-use crate::message::{
-    HISTORY_LEN_MAX, History, Phase, Priority, Proposal, Report, Role, check_mutation,
-};
+use crate::message::{HISTORY_LEN_MAX, History, Phase, Priority, Proposal, Report, Role};
 use crate::recovery::Lock;
 use crate::store::Scope;
-use crate::turn::Turn;
 
-/// Upper bound for the bytes that an accepted proposal takes in addition to its mutation and key.
-pub(super) const PROPOSAL_OVERHEAD_BYTES: usize = 256 + 10 * HISTORY_LEN_MAX;
 /// A proposer waits for one round and then for two: a lock's owner needs two more to commit it.
 const LOCK_WAITS_MAX: u32 = 2;
 /// The first backoff lasts up to this many rounds, enough for the winner to complete. The limit
@@ -56,8 +51,6 @@ const IMMEDIATE_RETRIES_MAX: u32 = 2;
 /// A reservation covers a rejected prepare, a prepare and a proposal.
 const RESERVATION_ROUNDS: u32 = 4;
 const RESERVATION_MIN: Duration = Duration::from_millis(10);
-/// A lease covers a transaction that must first complete its predecessor.
-pub(super) const LEASE_ROUNDS: u32 = 8;
 /// The longest backoff is this fraction of the request's timeout.
 const BACKOFFS_PER_TIMEOUT: u32 = 8;
 /// Maximum distance by which a ballot is put ahead of the clock to outrun concurrent plain writes.
@@ -73,7 +66,7 @@ pub(super) struct Prepared {
     /// The chosen values.
     pub(super) history: History,
     /// The ballot of the latest proposal if it is chosen. No older value can be chosen after it.
-    decided: Ballot,
+    pub(super) decided: Ballot,
     /// No chosen value has a higher timestamp.
     pub(super) timestamp_max: i64,
     /// Whether no other round may still succeed (CASSANDRA-12126).
@@ -81,7 +74,25 @@ pub(super) struct Prepared {
     /// Whether the read is linearizable as it is: the partition is quiescent, and the replicas
     /// agree, so their pages mix no different states.
     pub(super) is_conclusive: bool,
-    pub(super) pages: QuorumPages,
+    /// The first pages of the read, and the replicas that returned them.
+    pages: Vec<Slice>,
+    responders: NodeIndexes,
+    has_equal_pages: bool,
+}
+
+impl Prepared {
+    /// Returns the proposal that uses the promise to write nothing, or `None` after a probe.
+    fn empty_proposal(&self) -> Option<Phase> {
+        let origin = self.ballot?;
+        let proposal = Proposal {
+            origin,
+            write_epoch: self.electorate.state.epoch,
+            history: self.history.clone(),
+            mutation: Bytes::new(),
+            role: Role::Single,
+        };
+        Some(Phase::Propose(origin, proposal))
+    }
 }
 
 /// The reason that an attempt did not complete.
@@ -114,23 +125,6 @@ impl From<Error> for Interruption {
 
 pub(super) type Attempt<T> = std::result::Result<T, Interruption>;
 
-/// A value that this transaction proposed, with the result to return if it is chosen.
-pub(super) struct Candidate<U: Update> {
-    pub(super) proposal: Proposal,
-    rows: SelectedRows,
-    pub(super) output: U::Output,
-}
-
-/// The final result of a conditional update.
-pub(super) struct Decision<U: Update> {
-    /// The rows that it was evaluated against.
-    pub(super) rows: SelectedRows,
-    pub(super) output: U::Output,
-    pub(super) is_applied: bool,
-    /// The commit log position that the response must wait for.
-    pub(super) position: LogPosition,
-}
-
 /// What a [`Proposer`] runs its rounds for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransactionKind {
@@ -140,7 +134,20 @@ pub(crate) enum TransactionKind {
     Repair,
 }
 
-/// Runs one transaction.
+/// What a [`Proposer`] has spent on retries.
+#[derive(Default)]
+struct Retries {
+    contentions: u16,
+    /// How often it has waited for a lock to be committed.
+    lock_waits: u32,
+    backoffs: u32,
+    /// Retries since the last backoff.
+    immediate_retries: u32,
+    /// The time spent waiting for the clock to pass data that would shadow the value.
+    conflict_wait: Duration,
+}
+
+/// Runs the rounds of one request on one partition.
 pub(crate) struct Proposer {
     pub(super) paxos: Arc<Paxos>,
     /// The request, with the deadline for its Paxos rounds.
@@ -162,17 +169,9 @@ pub(crate) struct Proposer {
     repaired: Ballot,
     /// The locks up to this ballot are dead, unless an acceptor has their commit.
     resolved_locks: Ballot,
-    /// How often it has waited for a lock to be committed.
-    lock_waits: u32,
     /// The number of timestamps that the value takes below its ballot.
     extra_timestamps: i64,
-    contentions: u16,
-    backoffs: u32,
-    /// Retries since the last backoff.
-    immediate_retries: u32,
-    /// The time spent waiting for the clock to pass data that would shadow the value.
-    conflict_wait: Duration,
-    pub(super) turn: Turn,
+    retries: Retries,
 }
 
 impl Proposer {
@@ -208,13 +207,8 @@ impl Proposer {
             highest: Ballot::NONE,
             repaired: Ballot::NONE,
             resolved_locks: Ballot::NONE,
-            lock_waits: 0,
             extra_timestamps: 0,
-            contentions: 0,
-            backoffs: 0,
-            immediate_retries: 0,
-            conflict_wait: Duration::ZERO,
-            turn: Turn::default(),
+            retries: Retries::default(),
         }
     }
 
@@ -231,16 +225,20 @@ impl Proposer {
         }
     }
 
-    /// Returns a proposer for the primary of `lock`.
+    /// Returns a proposer for the primary of `lock`. It must not wait for its turn, whose holder
+    /// may be waiting for this request.
     pub(super) fn resolver(&self, lock: &Lock) -> Proposer {
         let mut resolver = self.for_partition(lock.primary.clone());
         resolver.has_new_value = false;
         resolver.highest = lock.ballot;
         // The lock's owner got past every earlier lock on the primary.
         resolver.resolved_locks = lock.ballot;
-        // The holder of the turn may be waiting for this request.
-        resolver.turn.start_borrowed();
         resolver
+    }
+
+    /// Replaces the request by that of a group, whose members are known only once it has its turn.
+    pub(super) fn adopt_request(&mut self, context: RequestContext) {
+        self.context = context;
     }
 
     /// Makes its ballots leave room for all timestamps of `update`.
@@ -271,14 +269,23 @@ impl Proposer {
 
     /// Linearizes a read, and returns its first pages.
     pub(crate) async fn read(mut self, mut command: Option<ReplicaCommand>) -> Result<QuorumPages> {
+        let mut turn = None;
         let result = loop {
-            match self.try_read(&mut command).await {
+            let interruption = match self.try_read(&mut command, turn.is_some()).await {
                 Ok(pages) => break Ok(pages),
-                Err(interruption) => {
-                    if let Err(error) = Box::pin(self.recover(interruption)).await {
-                        break Err(error);
-                    }
+                Err(interruption) => interruption,
+            };
+            // A probe preempts nobody, but a prepare must wait for this node's other requests.
+            let needs_prepare =
+                matches!(interruption, Interruption::Locked(_) | Interruption::Restart);
+            if needs_prepare && turn.is_none() {
+                match Box::pin(self.wait_for_turn()).await {
+                    Ok(guard) => turn = Some(guard),
+                    Err(error) => break Err(error),
                 }
+            }
+            if let Err(error) = Box::pin(self.recover(interruption)).await {
+                break Err(error);
             }
         };
         if self.kind != TransactionKind::Repair {
@@ -287,153 +294,33 @@ impl Proposer {
         result
     }
 
-    async fn try_read(&mut self, command: &mut Option<ReplicaCommand>) -> Attempt<QuorumPages> {
-        if !self.turn.has_started() {
-            let probed = self.prepare(command.clone(), true).await?;
-            return if probed.is_conclusive {
-                Ok(probed.pages)
-            } else {
-                Err(Interruption::Restart)
-            };
+    async fn try_read(
+        &mut self,
+        command: &mut Option<ReplicaCommand>,
+        has_turn: bool,
+    ) -> Attempt<QuorumPages> {
+        if !has_turn {
+            let mut probed = self.prepare_with(None, command.clone()).await?;
+            if !probed.is_conclusive {
+                return Err(Interruption::Restart);
+            }
+            return Ok(self.take_pages(&mut probed));
         }
         // Read repair needs the values of all columns.
         for command in command.iter_mut() {
             command.read.columns = ColumnSet::All;
         }
-        let prepared = Box::pin(self.prepare(command.clone(), false)).await?;
+        let mut prepared = Box::pin(self.prepare(command.clone())).await?;
         // Pages that differ may merge into fewer rows than requested. The rest would be read after
         // the proposal, which does not validate it.
-        if let Some(command) = command.as_mut().filter(|_| !prepared.pages.are_equal())
+        if let Some(command) = command.as_mut().filter(|_| !prepared.has_equal_pages)
             && std::mem::replace(&mut command.rows_max, u64::MAX) != u64::MAX
         {
             return Err(Interruption::Restart);
         }
-        Box::pin(self.conclude(
-            &prepared.electorate,
-            prepared.ballot,
-            prepared.history,
-            prepared.is_conclusive,
-        ))
-        .await?;
-        Ok(prepared.pages)
-    }
-
-    /// Makes the result of `request` the partition's next value. The caller must have the turn.
-    ///
-    /// # Errors
-    ///
-    /// Once a value has been proposed, every error is one that leaves the outcome open.
-    pub(super) async fn write<U: Update>(
-        &mut self,
-        request: &mut ConditionalUpdate<U>,
-    ) -> Result<Decision<U>> {
-        let (ballot, Candidate { proposal, rows, output }) = self.choose(request).await?;
-        let position = self.finish(ballot, &proposal, request.params).await?;
-        Ok(Decision { rows, output, is_applied: !proposal.mutation.is_empty(), position })
-    }
-
-    /// Like [`Self::write`], but leaves the commit to [`Self::finish`].
-    pub(super) async fn choose<U: Update>(
-        &mut self,
-        request: &mut ConditionalUpdate<U>,
-    ) -> Result<(Ballot, Candidate<U>)> {
-        self.paxos.coordinator.check_open()?;
-        self.reserve_timestamps(&request.update);
-        let mut candidates = Vec::new();
-        loop {
-            let interruption = match self.try_write(request, &mut candidates).await {
-                Ok(chosen) => return Ok(chosen),
-                Err(interruption) => interruption,
-            };
-            match Box::pin(self.recover(interruption)).await {
-                Ok(()) => {}
-                Err(error) if candidates.is_empty() => return Err(error),
-                Err(error) => return Err(self.unknown_outcome(error)),
-            }
-        }
-    }
-
-    /// Returns the chosen value and its ballot. The value is empty if the condition failed.
-    /// `candidates` collects the proposals that may have been accepted.
-    async fn try_write<U: Update>(
-        &mut self,
-        ConditionalUpdate { update, selection, params }: &mut ConditionalUpdate<U>,
-        candidates: &mut Vec<Candidate<U>>,
-    ) -> Attempt<(Ballot, Candidate<U>)> {
-        let Some((_, command)) = selection.peek(params.now_seconds, params.tombstones_max) else {
-            return Err(Error::server("a conditional update selects no partition").into());
-        };
-        let replica_command =
-            ReplicaCommand { bytes_max: PAGE_BYTES_MAX, ..ReplicaCommand::new(command.clone()) };
-        let Prepared {
-            electorate,
-            ballot,
-            history,
-            decided,
-            timestamp_max,
-            is_conclusive,
-            pages,
-            ..
-        } = self.prepare(Some(replica_command), false).await?;
-        let outcome = |candidate: &Candidate<U>| history.contains(candidate.proposal.origin);
-        if let Some(index) = candidates.iter().position(|c| outcome(c) == Some(true)) {
-            self.context.trace_event(|| "Another coordinator completed the proposal".to_owned());
-            self.release(&electorate, ballot, history);
-            let candidate = candidates.swap_remove(index);
-            return Ok((candidate.proposal.origin, candidate));
-        }
-        if candidates.iter().any(|candidate| outcome(candidate).is_none()) {
-            return Err(Error::server("later transactions have replaced the Paxos state").into());
-        }
-        // No candidate has been chosen, and the next proposal supersedes the remaining ones.
-        candidates.retain(|candidate| candidate.proposal.origin > decided);
-        let origin = ballot.unwrap_or_default();
-        let first_timestamp = origin.0 - self.extra_timestamps;
-        if self.extra_timestamps > 0 && first_timestamp <= timestamp_max {
-            // The promise covers only the last timestamp. The next ballot leaves room for all.
-            return Err(Interruption::Restart);
-        }
-        let partition = PartitionRows::for_conditional_update(first_timestamp);
-        let mut rows = self.read_rows(command, pages, partition).await?;
-        let (mut mutations, output) = update.apply(&rows, first_timestamp)?;
-        let mutation = Bytes::from(mutations.pop().unwrap_or_default());
-        if mutation.is_empty() {
-            let proposal = self.proposal(&electorate, origin, History::default(), mutation);
-            self.conclude(&electorate, ballot, history, is_conclusive).await?;
-            return Ok((origin, Candidate { proposal, rows, output }));
-        }
-        self.check_committable(&electorate, &mutation, mutations.is_empty(), params.consistency)?;
-        if !electorate.has_only_paxos_values(self.partition.table)
-            && let Some(overwritten) = selection.overwritten(&mutation, params.now_seconds)?
-        {
-            // Unless the ballot is preempted, only plain writes can be newer.
-            let partition = PartitionRows::for_overwritten(first_timestamp);
-            rows.merge(Box::pin(self.read_quorum(overwritten, partition)).await?, None);
-        }
-        if let Some(timestamp) = rows.shadowing_timestamp(&mutation, first_timestamp)? {
-            // The data may be that of a later transaction. That one preempts the empty proposal,
-            // and is then passed without waiting for its clock.
-            Box::pin(self.conclude(&electorate, ballot, history, false)).await?;
-            return Err(Interruption::Shadowed(timestamp));
-        }
-        if electorate.state.has_view_fence_after(0, &[&mutation]) {
-            // Once the value is proposed, any node may commit it.
-            Box::pin(self.write_pointers(&[&mutation], params.consistency)).await?;
-        }
-        let proposal = self.proposal(&electorate, origin, history, mutation);
-        let candidate = Candidate { proposal: proposal.clone(), rows, output };
-        match self.propose(&electorate, origin, proposal).await {
-            Ok(()) => Ok((origin, candidate)),
-            Err(interruption) => {
-                candidates.push(candidate);
-                // Learn the outcome without a backoff, while the history still covers it.
-                if let Interruption::Round(RoundError::Preempted(ballot)) = interruption {
-                    self.record_preemption(ballot);
-                    return Err(Interruption::Restart);
-                }
-                Err(interruption)
-            }
-        }
+        let pages = self.take_pages(&mut prepared);
+        Box::pin(self.conclude(&prepared, prepared.is_conclusive)).await?;
+        Ok(pages)
     }
 
     /// Writes the view pointers of a value that is to be committed at `consistency`.
@@ -449,57 +336,6 @@ impl Proposer {
         let writer = PointerWriter { coordinator: &self.paxos.coordinator, context: &self.context };
         writer.write_pointers(records, WriteStage::New, options).await?;
         Ok(())
-    }
-
-    /// Rejects a value that could not be committed, while that is still a definite outcome.
-    fn check_committable(
-        &self,
-        electorate: &Electorate,
-        mutation: &[u8],
-        is_only_mutation: bool,
-        consistency: Consistency,
-    ) -> Result<()> {
-        if !is_only_mutation {
-            return Err(Error::invalid("Batch with conditions cannot span multiple partitions"));
-        }
-        check_mutation(mutation, &self.partition).map_err(storage_error)?;
-        let overhead = PROPOSAL_OVERHEAD_BYTES + self.partition.key.key.len();
-        let bytes = mutation.len();
-        let bytes_max = self.paxos.coordinator.write_bytes_max().saturating_sub(overhead);
-        if bytes > bytes_max {
-            return Err(Error::invalid(format!(
-                "Mutation of {bytes} bytes is too large for the maximum size of {bytes_max} bytes"
-            )));
-        }
-        self.paxos.coordinator.check_capture_size(&electorate.state, &[mutation], overhead)?;
-        self.paxos.coordinator.check_replicas(&electorate.state, &[mutation], consistency).map(drop)
-    }
-
-    /// Commits the chosen value, and returns the commit log position that the response must wait
-    /// for.
-    pub(super) async fn finish(
-        &mut self,
-        ballot: Ballot,
-        proposal: &Proposal,
-        params: UpdateParams,
-    ) -> Result<LogPosition> {
-        if proposal.mutation.is_empty() {
-            return Ok(LogPosition::START);
-        }
-        let commit = self.commit(ballot, proposal, &proposal.mutation, params.consistency);
-        // The next prepare follows the commit on every connection.
-        self.turn.end();
-        let position = commit.await.map_err(|error| match *error.kind {
-            ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
-            _ => {
-                let records = [&*proposal.mutation];
-                let counts =
-                    self.paxos.coordinator.initial_response_counts(&records, params.consistency);
-                indeterminate_error(&error.message, WriteType::Simple, counts)
-            }
-        })?;
-        self.paxos.wait_for_response_time(proposal.origin.0, params.client_timestamp).await;
-        Ok(position)
     }
 
     /// Makes a `mutation` of an earlier proposer's value durable on a quorum.
@@ -561,18 +397,13 @@ impl Proposer {
         async move { Ok(start?.outcome().await?.unwrap_or_default()) }
     }
 
-    /// Runs a prepare round, or a probe, and completes the latest proposal that it finds.
+    /// Runs a prepare round with a new ballot, and completes the latest proposal that it finds.
     pub(super) fn prepare(
         &mut self,
         command: Option<ReplicaCommand>,
-        is_probe: bool,
     ) -> impl Future<Output = Attempt<Prepared>> {
-        let mut ballot = None;
-        if !is_probe {
-            self.highest = self.next_ballot();
-            ballot = Some(self.highest);
-        }
-        self.prepare_with(ballot, command)
+        self.highest = self.next_ballot();
+        self.prepare_with(Some(self.highest), command)
     }
 
     /// Returns the lowest ballot that the next prepare may use.
@@ -632,9 +463,9 @@ impl Proposer {
         let highest = reports().map(|report| report.state.highest()).max();
         let (decided, history) =
             self.complete_latest(&electorate, ballot, repaired, &quorum).await?;
-        let pages = self.quorum_pages(&electorate, quorum);
-        let is_agreed =
-            pages.are_equal() && pages.pages.iter().all(|page| page.len() < PAGE_BYTES_MAX);
+        let (responders, pages) = self.select_pages(&electorate, quorum);
+        let has_equal_pages = pages.windows(2).all(|pair| pair[0] == pair[1]);
+        let is_agreed = has_equal_pages && pages.iter().all(|page| page.len() < PAGE_BYTES_MAX);
         // A bound supersedes a round only once a quorum knows it. Until then, a proposer that does
         // not know it either could complete that round.
         let superseded = decided.max(lowest_bound);
@@ -650,6 +481,8 @@ impl Proposer {
             is_quiescent,
             is_conclusive,
             pages,
+            responders,
+            has_equal_pages,
         })
     }
 
@@ -740,19 +573,31 @@ impl Proposer {
         Ok((decided, history))
     }
 
-    fn quorum_pages(
+    /// Returns the pages that count toward the read, and the replicas that they came from.
+    fn select_pages(
         &self,
         electorate: &Electorate,
         Reports { mut reports, incomplete }: Reports,
-    ) -> QuorumPages {
-        let placement = &electorate.placement;
+    ) -> (NodeIndexes, Vec<Slice>) {
         reports.retain(|(index, _)| electorate.serves_reads(*index));
         // A replica that has lost Paxos state may also have lost data.
         if incomplete.is_empty() {
-            reports.truncate(placement.block_for(self.consistency).total());
+            reports.truncate(electorate.placement.block_for(self.consistency).total());
         }
-        let (mut indexes, pages): (Vec<NodeIndex>, Vec<Slice>) =
-            reports.into_iter().map(|(index, report)| (index, report.page)).unzip();
+        let mut responders = NodeIndexes::new();
+        let mut pages = Vec::with_capacity(reports.len());
+        for (index, report) in reports {
+            responders.push(index);
+            pages.push(report.page);
+        }
+        (responders, pages)
+    }
+
+    /// Takes the pages of a round, to start a read of the replicas with them.
+    fn take_pages(&self, prepared: &mut Prepared) -> QuorumPages {
+        let Prepared { electorate, responders, pages, .. } = prepared;
+        let placement = &electorate.placement;
+        let mut indexes = std::mem::take(responders);
         for index in self.paxos.coordinator.locator.alive(placement, &electorate.replicas.natural) {
             if !indexes.contains(&index) && electorate.serves_reads(index) {
                 indexes.push(index);
@@ -760,24 +605,25 @@ impl Proposer {
         }
         let replicas =
             placement.resolve_nodes(&indexes).into_iter().map(ReadReplica::from).collect();
+        let pages = std::mem::take(pages);
         QuorumPages { placement_epoch: electorate.state.required_epoch(), replicas, pages }
     }
 
-    /// Collects the rows of the read whose first `pages` a round has returned.
+    /// Collects the rows of the read whose first pages a round has returned.
     pub(super) async fn read_rows(
         &self,
-        command: ReadCommand,
-        pages: QuorumPages,
+        command: &ReadCommand,
+        prepared: &mut Prepared,
         mut partition: PartitionRows,
     ) -> Result<SelectedRows> {
-        let params = read_params(self.consistency);
         let Partition { keyspace, table, key } = &self.partition;
         let meter = Meter::new(WorkClass::Exempt, self.context.account.clone());
-        if let [page, _, ..] = pages.pages.as_slice()
+        if let [page, _, ..] = prepared.pages.as_slice()
             && page.len() <= PLAIN_PAGE_BYTES_MAX
-            && pages.are_equal()
-            && partition.collect_page(page, &command, &meter)?
+            && prepared.has_equal_pages
+            && partition.collect_page(page, command, &meter)?
         {
+            prepared.pages.clear();
             // Acceptors report only durable data.
             let mut rows = SelectedRows::default();
             rows.insert(*table, key.clone(), partition, LogPosition::START);
@@ -787,9 +633,9 @@ impl Proposer {
         let read = self.paxos.coordinator.read_replicas(
             &self.context,
             *keyspace,
-            command,
-            params,
-            Some(pages),
+            command.clone(),
+            read_params(self.consistency),
+            Some(self.take_pages(prepared)),
         )?;
         Box::pin(self.collect(read, partition)).await
     }
@@ -807,11 +653,7 @@ impl Proposer {
     }
 
     /// Runs a `read` of this partition to its end.
-    pub(super) async fn collect(
-        &self,
-        read: Read,
-        partition: PartitionRows,
-    ) -> Result<SelectedRows> {
+    async fn collect(&self, read: Read, partition: PartitionRows) -> Result<SelectedRows> {
         let Proposer { paxos, context, .. } = self;
         let coordinator = &paxos.coordinator;
         let meter = Meter::new(WorkClass::Exempt, context.account.clone());
@@ -829,17 +671,6 @@ impl Proposer {
         Ok(rows)
     }
 
-    fn proposal(
-        &self,
-        electorate: &Electorate,
-        origin: Ballot,
-        history: History,
-        mutation: Bytes,
-    ) -> Proposal {
-        let write_epoch = electorate.state.epoch;
-        Proposal { origin, write_epoch, history, mutation, role: Role::Single }
-    }
-
     pub(super) async fn propose(
         &self,
         electorate: &Electorate,
@@ -849,31 +680,24 @@ impl Proposer {
         self.run_round(electorate, Phase::Propose(ballot, proposal)).await.map(drop)
     }
 
-    /// Ends a prepared round that writes nothing.
-    pub(super) async fn conclude(
-        &self,
-        electorate: &Electorate,
-        ballot: Option<Ballot>,
-        history: History,
-        is_conclusive: bool,
-    ) -> Attempt<()> {
-        let (Some(ballot), false) = (ballot, is_conclusive) else {
-            self.release(electorate, ballot, history);
-            return Ok(());
-        };
-        let proposal = self.proposal(electorate, ballot, history, Bytes::new());
-        self.propose(electorate, ballot, proposal).await
+    /// Ends a prepared round that writes nothing. Unless `is_conclusive`, a quorum must accept an
+    /// empty proposal.
+    pub(super) async fn conclude(&self, prepared: &Prepared, is_conclusive: bool) -> Attempt<()> {
+        if is_conclusive {
+            self.release(prepared);
+        } else if let Some(phase) = prepared.empty_proposal() {
+            self.run_round(&prepared.electorate, phase).await?;
+        }
+        Ok(())
     }
 
     /// Sends an empty proposal without waiting. Otherwise the next transaction would find an open
     /// promise, and need a second round trip to supersede it.
-    fn release(&self, electorate: &Electorate, ballot: Option<Ballot>, history: History) {
-        let Some(ballot) = ballot else { return };
+    pub(super) fn release(&self, prepared: &Prepared) {
+        let Some(phase) = prepared.empty_proposal() else { return };
         self.context.trace_event(|| "Releasing the Paxos promise without waiting".to_owned());
-        let proposal = self.proposal(electorate, ballot, history, Bytes::new());
-        let phase = Phase::Propose(ballot, proposal);
-        let request = electorate.request(&self.partition, phase, self.vote_space());
-        electorate.notify(&self.paxos, &self.context, &request);
+        let request = prepared.electorate.request(&self.partition, phase, self.vote_space());
+        prepared.electorate.notify(&self.paxos, &self.context, &request);
     }
 
     pub(super) async fn run_round(
@@ -890,7 +714,7 @@ impl Proposer {
         let coordinator = &paxos.coordinator;
         let mut request = electorate.request(&self.partition, phase, self.vote_space());
         let start = coordinator.clock.monotonic();
-        request.priority = (self.contentions > 0).then(|| Priority {
+        request.priority = (self.retries.contentions > 0).then(|| Priority {
             age: start.saturating_sub(self.started_at),
             duration: (paxos.round_time() * RESERVATION_ROUNDS).max(RESERVATION_MIN),
         });
@@ -905,24 +729,14 @@ impl Proposer {
         let is_repair = self.kind == TransactionKind::Repair;
         let electorate =
             Electorate::new(&self.paxos.coordinator, &self.partition, self.consistency, is_repair);
-        electorate.map_err(|error| self.name_keyspace(error))
-    }
-
-    /// Adds the keyspace to an Unavailable error. That of a lightweight transaction on its own
-    /// partition stays Cassandra's.
-    #[cold]
-    pub(super) fn name_keyspace(&self, mut error: Error) -> Error {
-        let state = self.paxos.coordinator.metadata.state();
-        if matches!(*error.kind, ErrorKind::Unavailable { .. })
-            && (self.is_one_of_several || state.transaction_state(self.partition.table).is_some())
-            && let Some(keyspace) = state.schema.keyspace_by_id(self.partition.keyspace)
-        {
-            error.message = format!(
-                "{}: keyspace {} has too few live replicas; see `helenus status`",
-                error.message, keyspace.name
-            );
-        }
-        error
+        electorate.map_err(|error| {
+            let state = self.paxos.coordinator.metadata.state();
+            // The error of a lightweight transaction on its own partition stays Cassandra's.
+            if !self.is_one_of_several && state.transaction_state(self.partition.table).is_none() {
+                return error;
+            }
+            name_keyspace(&state, self.partition.keyspace, error)
+        })
     }
 
     fn vote_space(&self) -> WriteSpace {
@@ -949,54 +763,28 @@ impl Proposer {
         self.context.deadline.saturating_sub(self.paxos.coordinator.clock.monotonic())
     }
 
-    fn lock_key(&self) -> LockKey {
-        self.partition.lock_key()
-    }
-
-    /// Waits for this node's earlier transactions and, under contention, for other coordinators.
-    pub(super) async fn wait_for_write_turn(&mut self) -> Result<()> {
-        self.wait_for_turn().await?;
-        self.wait_for_lease(LEASE_ROUNDS).await;
-        Ok(())
-    }
-
-    /// Waits for a lease of `rounds` if other coordinators have recently used the partition.
-    pub(super) async fn wait_for_lease(&mut self, rounds: u32) {
-        let Proposer { paxos, context, partition, .. } = self;
-        if paxos.leases.is_contended(partition.lock_key(), self.started_at) {
-            let lease = Box::pin(paxos.acquire_lease(context, partition, rounds)).await;
-            self.turn.set_lease(lease);
-        }
+    /// Returns whether other coordinators had recently used the partition when the request started.
+    #[inline]
+    pub(super) fn is_contended(&self) -> bool {
+        self.paxos.leases.is_contended(self.partition.lock_key(), self.started_at)
     }
 
     /// Waits for the transactions that this node started earlier on the partition.
-    pub(super) async fn wait_for_turn(&mut self) -> Result<()> {
-        let paxos = &*self.paxos;
-        let runtime = &paxos.coordinator.runtime;
-        let key = [self.lock_key()];
-        if !self.turn.has_started()
-            && let Some(guard) = paxos.queue.try_lock(key)
-        {
-            self.turn.start(guard);
+    pub(super) async fn wait_for_turn(&self) -> Result<PartitionGuard> {
+        let Paxos { queue, coordinator, .. } = &*self.paxos;
+        let key = [self.partition.lock_key()];
+        if let Some(guard) = queue.try_lock(key) {
+            return Ok(guard);
         }
-        if !self.turn.has_started() {
-            self.context
-                .trace_event(|| "Waiting for earlier transactions on the partition".to_owned());
-            let turn =
-                Box::pin(runtime.timeout(self.time_remaining(), paxos.queue.lock(&key))).await;
-            let guard = turn.ok_or_else(|| self.contention_timeout())?;
-            self.turn.start(guard);
-        }
-        Ok(())
+        self.context.trace_event(|| "Waiting for earlier transactions on the partition".to_owned());
+        let turn = coordinator.runtime.timeout(self.time_remaining(), queue.lock(&key)).await;
+        turn.ok_or_else(|| self.contention_timeout())
     }
 
     /// Prepares the next attempt, or returns the error that ends the transaction.
     pub(super) async fn recover(&mut self, interruption: Interruption) -> Result<()> {
         match interruption {
-            Interruption::Locked(lock) => {
-                self.wait_for_turn().await?;
-                self.pass_lock(&lock).await?;
-            }
+            Interruption::Locked(lock) => self.pass_lock(&lock).await?,
             Interruption::Failed(error) => return Err(self.own_error(error)),
             Interruption::RecoveryRejected(error) => {
                 if !self.fall_back_on_reserve() {
@@ -1015,7 +803,7 @@ impl Proposer {
                 self.paxos.coordinator.metadata.wait_for_epoch(epoch + 1, timeout).await;
             }
             Interruption::Round(RoundError::Preempted(ballot)) => self.back_off(ballot).await,
-            Interruption::Restart => self.wait_for_turn().await?,
+            Interruption::Restart => {}
             Interruption::Repaired(bound) => self.repaired = bound,
             Interruption::Shadowed(timestamp) => self.pass_timestamp(timestamp).await?,
         }
@@ -1028,12 +816,12 @@ impl Proposer {
         self.record_preemption(lock.ballot);
         let paxos = self.paxos.clone();
         let metrics = &paxos.metrics.transactions;
-        if self.lock_waits < LOCK_WAITS_MAX {
+        if self.retries.lock_waits < LOCK_WAITS_MAX {
             self.context
                 .trace_event(|| format!("Waiting for the lock of ballot {}", lock.ballot.0));
             metrics.lock_waits.increment();
-            let delay = paxos.round_time().max(ROUND_TIME_MIN) * (1 << self.lock_waits);
-            self.lock_waits += 1;
+            let delay = paxos.round_time().max(ROUND_TIME_MIN) * (1 << self.retries.lock_waits);
+            self.retries.lock_waits += 1;
             paxos.coordinator.runtime.sleep(delay.min(self.time_remaining())).await;
             return Ok(());
         }
@@ -1053,10 +841,10 @@ impl Proposer {
             .sort_by_key(|(_, interruption)| !matches!(interruption, Interruption::Failed(_)));
         let mut resolved: Vec<Lock> = Vec::new();
         let mut has_waited = false;
-        let mut lock_waits = proposers[0].lock_waits;
+        let mut lock_waits = proposers[0].retries.lock_waits;
         for (index, interruption) in interruptions {
             let proposer = &mut *proposers[index];
-            proposer.lock_waits = lock_waits;
+            proposer.retries.lock_waits = lock_waits;
             match interruption {
                 Interruption::Locked(lock) if resolved.contains(&lock) => {
                     proposer.resolved_locks = lock.ballot;
@@ -1077,13 +865,13 @@ impl Proposer {
                     proposer.recover(interruption).await?;
                 }
             }
-            lock_waits = proposer.lock_waits;
+            lock_waits = proposer.retries.lock_waits;
         }
         // The oldest transaction must win on all its partitions at once.
-        let contentions = proposers.iter().map(|proposer| proposer.contentions).max();
+        let contentions = proposers.iter().map(|proposer| proposer.retries.contentions).max();
         for proposer in proposers {
-            proposer.contentions = contentions.unwrap_or_default();
-            proposer.lock_waits = lock_waits;
+            proposer.retries.contentions = contentions.unwrap_or_default();
+            proposer.retries.lock_waits = lock_waits;
         }
         Ok(())
     }
@@ -1106,9 +894,9 @@ impl Proposer {
             &self.context,
             self.partition.table,
             timestamp,
-            self.conflict_wait,
+            self.retries.conflict_wait,
         )?;
-        self.conflict_wait += delay;
+        self.retries.conflict_wait += delay;
         if !delay.is_zero() {
             runtime.sleep(delay.min(self.time_remaining())).await;
         }
@@ -1124,8 +912,8 @@ impl Proposer {
         self.context.trace_event(|| format!("Preempted by Paxos ballot {}", preempted_by.0));
         self.paxos.metrics.contentions.increment();
         let now = self.paxos.coordinator.clock.monotonic();
-        self.paxos.leases.record_contention(self.lock_key(), now);
-        self.contentions = self.contentions.saturating_add(1);
+        self.paxos.leases.record_contention(self.partition.lock_key(), now);
+        self.retries.contentions = self.retries.contentions.saturating_add(1);
         self.highest = self.highest.max(preempted_by);
     }
 
@@ -1135,13 +923,15 @@ impl Proposer {
         let Coordinator { clock, random, runtime, .. } = &*self.paxos.coordinator;
         // A ballot from the future indicates clock skew rather than a concurrent round. After a
         // backoff it would be outdated, and a node with a slow clock would never win.
-        if preempted_by.0 >= clock.wall_micros() && self.immediate_retries < IMMEDIATE_RETRIES_MAX {
-            self.immediate_retries += 1;
+        if preempted_by.0 >= clock.wall_micros()
+            && self.retries.immediate_retries < IMMEDIATE_RETRIES_MAX
+        {
+            self.retries.immediate_retries += 1;
             return;
         }
-        self.immediate_retries = 0;
-        let rounds = (BACKOFF_ROUNDS_MIN << self.backoffs.min(8)).min(BACKOFF_ROUNDS_MAX);
-        self.backoffs += 1;
+        self.retries.immediate_retries = 0;
+        let rounds = (BACKOFF_ROUNDS_MIN << self.retries.backoffs.min(8)).min(BACKOFF_ROUNDS_MAX);
+        self.retries.backoffs += 1;
         let timeout = self.context.deadline.saturating_sub(self.started_at);
         let limit =
             (paxos.round_time().max(ROUND_TIME_MIN) * rounds).min(timeout / BACKOFFS_PER_TIMEOUT);
@@ -1152,7 +942,7 @@ impl Proposer {
     fn timeout(&self, counts: ResponseCounts, message: String) -> Error {
         let counts = ResponseCounts { consistency: self.consistency, ..counts };
         let write_type = WriteType::Cas;
-        let contentions = Some(self.contentions);
+        let contentions = Some(self.retries.contentions);
         if self.is_write() {
             Error::new(ErrorKind::WriteTimeout { counts, write_type, contentions }, message)
         } else {
@@ -1167,8 +957,10 @@ impl Proposer {
     }
 
     pub(super) fn contention_timeout(&self) -> Error {
-        let message =
-            format!("CAS operation timed out - encountered contentions: {}", self.contentions);
+        let message = format!(
+            "CAS operation timed out - encountered contentions: {}",
+            self.retries.contentions
+        );
         self.timeout(self.no_responses(), message)
     }
 
@@ -1179,11 +971,15 @@ impl Proposer {
         self.timeout(self.no_responses(), message.to_owned())
     }
 
-    /// Returns the error for a transaction that ran out of time between its reads.
-    pub(super) fn reads_timeout(&self) -> Error {
+    /// Fails if the time is up before another read of the partition. A transaction may repeat an
+    /// expensive read thousands of times, while other requests wait for the partition.
+    pub(super) fn check_time_to_read(&self) -> Result<()> {
+        if !self.time_remaining().is_zero() {
+            return Ok(());
+        }
         let message = "The transaction timed out while reading, and wrote nothing: use fewer or \
                        smaller queries";
-        self.timeout(self.no_responses(), message.to_owned())
+        Err(self.timeout(self.no_responses(), message.to_owned()))
     }
 
     fn no_quorum(&self, counts: ResponseCounts, failures: &[ReplicaFailure]) -> Error {
@@ -1222,6 +1018,7 @@ impl Proposer {
     }
 
     /// Counts a conditional update in the metrics, given whether it was applied.
+    #[inline]
     pub(super) fn record_write(&self, result: std::result::Result<bool, &Error>) {
         if matches!(result, Ok(false)) {
             self.paxos.metrics.conditions_not_met.increment();
@@ -1241,6 +1038,20 @@ impl Proposer {
             _ => {}
         }
     }
+}
+
+/// Adds the keyspace to an Unavailable error.
+#[cold]
+pub(super) fn name_keyspace(state: &ClusterState, keyspace: KeyspaceId, mut error: Error) -> Error {
+    if matches!(*error.kind, ErrorKind::Unavailable { .. })
+        && let Some(keyspace) = state.schema.keyspace_by_id(keyspace)
+    {
+        error.message = format!(
+            "{}: keyspace {} has too few live replicas; see `helenus status`",
+            error.message, keyspace.name
+        );
+    }
+    error
 }
 
 fn read_params(consistency: Consistency) -> ReadParams<'static> {

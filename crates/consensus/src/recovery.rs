@@ -82,11 +82,11 @@ impl Proposer {
         if self.state_since(lock.epoch)?.schema.table_by_id(self.partition.table).is_none() {
             return Ok(None);
         }
-        let prepared = self.prepare(None, false).await?;
+        let prepared = self.prepare(None).await?;
         let outcome = prepared.history.contains(lock.ballot);
         // A promise is not enough: a later proposer could still find the decision on a minority.
         let is_final = prepared.is_quiescent || outcome == Some(true);
-        self.conclude(&prepared.electorate, prepared.ballot, prepared.history, is_final).await?;
+        self.conclude(&prepared, is_final).await?;
         Ok(outcome)
     }
 

@@ -11,49 +11,55 @@
 //! ```
 //!
 //! A transaction takes its place in the serial order at the end of step 1. A read-only one first
-//! tries two probes, which write nothing. The only replica of all partitions needs no rounds.
+//! tries two probes, which write nothing. The only replica of all partitions
+//! [needs no rounds](crate::sole_replica).
+//!
+//! A conditional update is a transaction with one partition, which leaves steps 1, 3 and 5. It
+//! differs in how it learns the outcome of an interrupted proposal, and keeps Cassandra's errors.
 
+#[cfg(feature = "fault-injection")]
+mod faults;
+
+use std::borrow::Borrow;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, WriteType};
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all};
 use helenus_cluster::state::ClusterState;
-use helenus_coordinator::read::{QuorumPages, Read};
 use helenus_coordinator::{
-    Coordinator, LockKey, Partition, PartitionRead, PartitionRows, ReadSelection, SelectedRows,
-    Update, UpdateOutcome, UpdateParams, WriteGuard, WriteOptions, WriteStart,
+    Coordinator, LockKey, Partition, PartitionGuard, PartitionRead, PartitionRows, ReadSelection,
+    SelectedRows, Update, UpdateOutcome, UpdateParams, WriteGuard, WriteStart, indeterminate_error,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
-use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{ColumnSet, KeyspaceId, LogPosition, MutationRef};
+use helenus_storage::model::{ColumnSet, LogPosition};
 use helenus_storage::replica::ReplicaCommand;
 use parking_lot::Mutex;
 
 use crate::Paxos;
-use crate::electorate::{Electorate, RoundError};
-use crate::group::ConditionalUpdate;
-use crate::message::{History, Proposal, Role, TRANSACTION_PARTITIONS_MAX, check_mutation};
-use crate::proposer::{
-    Attempt, Interruption, PROPOSAL_OVERHEAD_BYTES, Prepared, Proposer, TransactionKind,
-};
+use crate::checks::{Writes, check_tables, find_conflict, records};
+use crate::electorate::RoundError;
+use crate::group::Reply;
+use crate::leases::Lease;
+use crate::message::{Proposal, Role, TRANSACTION_PARTITIONS_MAX};
+use crate::proposer::{Attempt, Interruption, Prepared, Proposer, TransactionKind};
 use crate::recovery::Lock;
+use crate::sole_replica::SoleReplicaUpdate;
 
 /// Maximum number of a transaction's partitions whose rounds run at a time.
 pub(super) const CONCURRENT_ROUNDS_MAX: usize = 64;
 /// A lease covers the wait for the other partitions' leases, and five rounds.
 const LEASE_ROUNDS: u32 = 24;
+/// A lease covers a conditional update that must first complete its predecessor.
+const CONDITIONAL_LEASE_ROUNDS: u32 = 8;
 /// The partitions share one page for their first reads, but each gets at least this much.
 const FIRST_PAGE_BYTES_MIN: usize = 4 << 10;
-/// Upper bound for the encoded length of each mutation in a decision.
-const LENGTH_BYTES: usize = 5;
 
 /// The kind of statement that a transaction executes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +70,30 @@ pub enum TransactionAccess {
     ReadWrite,
     /// An ordinary write of several partitions, at least one of them in a transactional table.
     Batch,
+    /// A conditional update of one partition of any table, at this serial level. Only
+    /// [`Paxos::cas`] starts one.
+    Conditional(Consistency),
+}
+
+impl TransactionAccess {
+    #[inline]
+    pub(super) fn is_conditional(self) -> bool {
+        matches!(self, TransactionAccess::Conditional(_))
+    }
+
+    #[inline]
+    pub(super) fn serial_consistency(self) -> Consistency {
+        match self {
+            TransactionAccess::Conditional(consistency) => consistency,
+            _ => Consistency::Serial,
+        }
+    }
+
+    /// Returns whether all tables of the statement must have transactions enabled.
+    #[inline]
+    pub(super) fn needs_enabled_tables(self) -> bool {
+        matches!(self, TransactionAccess::ReadOnly | TransactionAccess::ReadWrite)
+    }
 }
 
 /// The input of [`Paxos::transact`].
@@ -94,34 +124,43 @@ struct Participant {
     reads: Vec<PartitionRead>,
     /// Whether the update depends on the rows. If not, they only show what would shadow it.
     keeps_rows: bool,
-    #[cfg(feature = "fault-injection")]
-    is_skipped: bool,
-}
-
-/// What an attempt holds on one partition once it has been prepared and read.
-struct Promise {
-    electorate: Electorate,
-    history: History,
-    /// The highest ballot that the acceptors reported.
-    highest: i64,
-    is_quiescent: bool,
-    /// Whether the partition's reads are linearizable without another round.
-    is_conclusive: bool,
+    /// The turn among coordinators. It is returned before the next local transaction requests it.
+    lease: Option<Lease>,
+    /// The turn among this node's requests. Like the lease, it does not affect safety.
+    turn: Option<PartitionGuard>,
 }
 
 /// The interruptions of one step, each with the index of its participant.
 type Interruptions = Vec<(usize, Interruption)>;
 type Step<T> = std::result::Result<T, Interruptions>;
 
-/// The mutation of each participant, empty if it is only read.
-type Writes = Vec<Bytes>;
-
-/// A transaction that has taken effect, or has nothing to write.
-pub(super) struct Completion<U: Update> {
-    rows: SelectedRows,
-    pub(super) output: U::Output,
-    pub(super) write: WriteStart,
+/// The result of an update that has been chosen, or has nothing to write.
+pub(super) struct Completion<O> {
+    /// The rows that it was evaluated against.
+    pub(super) rows: SelectedRows,
+    pub(super) output: O,
+    pub(super) is_applied: bool,
+    /// The commit log position that the response must wait for. Only a conditional update reports
+    /// a failed commit here: it is known to be applied.
+    pub(super) commit: Result<LogPosition>,
 }
+
+impl<O> Completion<O> {
+    /// Creates the result of an evaluation, before its commit.
+    #[inline]
+    pub(super) fn new(rows: SelectedRows, output: O, is_applied: bool) -> Completion<O> {
+        Completion { commit: Ok(rows.newest_position()), rows, output, is_applied }
+    }
+
+    #[inline]
+    pub(super) fn into_outcome<U: Update<Output = O>>(self, update: U) -> Result<UpdateOutcome<U>> {
+        let Completion { rows, output, commit, .. } = self;
+        Ok(UpdateOutcome { update, rows, output, write: Ok(WriteStart::Local(commit?)) })
+    }
+}
+
+/// The interrupted proposals of a conditional update, each with its result if it is chosen.
+type Candidates<O> = Vec<(Proposal, Completion<O>)>;
 
 /// The error that ends a transaction.
 #[derive(Clone)]
@@ -138,17 +177,17 @@ impl From<Error> for Failure {
 
 pub(super) type TransactionResult<T> = std::result::Result<T, Failure>;
 
-/// The part of a transaction that its concurrent rounds share.
-struct Participants {
-    paxos: Arc<Paxos>,
+/// The rounds of a transaction or conditional update on all its partitions.
+pub(super) struct Transaction {
     /// At least one, in the order of their locks.
     members: Vec<Participant>,
-    selection: ReadSelection,
-    params: UpdateParams,
     access: TransactionAccess,
     /// Whether a decision has been proposed and not been found dead.
     may_be_applied: bool,
-    guard: WriteGuard,
+    /// Whether it has asked for a lease in vain.
+    has_missed_lease: bool,
+    /// That of a conditional update is held by its caller.
+    guard: Option<WriteGuard>,
 }
 
 impl Paxos {
@@ -168,15 +207,13 @@ impl Paxos {
         context: &RequestContext,
         request: TransactionRequest<U>,
     ) -> Result<UpdateOutcome<U>> {
-        let TransactionRequest { update, selection, params, access } = request;
+        let access = request.access;
         let started_at = self.coordinator.clock.monotonic();
-        let request = ConditionalUpdate { update, selection, params };
-        let result =
-            if access == TransactionAccess::ReadWrite && self.should_group(context, &request) {
-                Box::pin(self.run_in_group(context, request)).await
-            } else {
-                self.run_alone(context, request, access).await
-            };
+        let result = if self.should_group(context, &request) {
+            Box::pin(self.transact_in_group(context, request)).await
+        } else {
+            self.transact_alone(context, request).await
+        };
 
         let metrics = &self.metrics.transactions;
         let is_read_only = access == TransactionAccess::ReadOnly;
@@ -194,40 +231,42 @@ impl Paxos {
         Err(error)
     }
 
-    pub(super) async fn run_alone<U: Update>(
+    async fn transact_in_group<U: Update>(
         self: &Arc<Self>,
         context: &RequestContext,
-        request: ConditionalUpdate<U>,
-        access: TransactionAccess,
+        request: TransactionRequest<U>,
     ) -> TransactionResult<UpdateOutcome<U>> {
-        let ConditionalUpdate { mut update, selection, params } = request;
-        let Completion { rows, output, write } =
-            self.run_transaction(context, &mut update, selection, params, access).await?;
-        Ok(UpdateOutcome { update, rows, output, write: Ok(write) })
+        let first = request.selection.first().ok_or_else(no_partition)?;
+        let kind = TransactionKind::Write;
+        let proposer = Proposer::new(self, context, first, Consistency::Serial, kind);
+        match self.run_in_group(&proposer, request).await {
+            Reply::Completed(update, completion) => Ok(completion.into_outcome(update)?),
+            Reply::Failed(failure) => Err(failure),
+            Reply::RunAlone(request, _) => self.transact_alone(&proposer.context, request).await,
+        }
     }
 
-    pub(super) async fn run_transaction<U: Update>(
+    async fn transact_alone<U: Update>(
         self: &Arc<Self>,
         context: &RequestContext,
-        update: &mut U,
-        selection: ReadSelection,
-        params: UpdateParams,
-        access: TransactionAccess,
-    ) -> TransactionResult<Completion<U>> {
-        let keeps_rows = update.reads_rows();
-        let mut participants =
-            Participants::new(self, context, selection, params, access, keeps_rows)?;
-        for member in &mut participants.members {
-            member.proposer.reserve_timestamps(update);
-        }
-        match Box::pin(participants.run(update)).await {
-            Ok(completion) => Ok(completion),
-            Err(error) if participants.may_be_applied => {
-                let error = participants.first().unknown_outcome(error);
-                Err(Failure { error, may_be_applied: true })
+        mut request: TransactionRequest<U>,
+    ) -> TransactionResult<UpdateOutcome<U>> {
+        let mut transaction = Transaction::start(self, context, &mut request).await?;
+        let members = &transaction.members;
+        if members.iter().all(|member| self.is_only_voter(member.partition())) {
+            let partitions = members.iter().map(|member| member.partition().clone()).collect();
+            let proposer = transaction.first();
+            let context = &proposer.context;
+            let update = Box::new(SoleReplicaUpdate::new(self, context, request, partitions));
+            match Box::pin(update.complete(self, context, Some(proposer), &mut ())).await? {
+                Either::Left(outcome) => {
+                    return Ok(UpdateOutcome { write: Ok(outcome.write?), ..outcome });
+                }
+                Either::Right(unwritten) => request = unwritten,
             }
-            Err(error) => Err(error.into()),
         }
+        let completion = Box::pin(transaction.run(&mut request)).await?;
+        Ok(completion.into_outcome(request.update)?)
     }
 }
 
@@ -253,74 +292,134 @@ fn failed(error: Error) -> Interruptions {
     vec![(0, Interruption::Failed(error))]
 }
 
+pub(super) fn no_partition() -> Error {
+    Error::server("the update selects no partition")
+}
+
+fn history_too_short() -> Interruptions {
+    failed(Error::server("later transactions have replaced the Paxos state"))
+}
+
+impl Borrow<Partition> for Participant {
+    fn borrow(&self) -> &Partition {
+        self.partition()
+    }
+}
+
 impl Participant {
+    #[inline]
+    fn new(proposer: Proposer, reads: Vec<PartitionRead>, keeps_rows: bool) -> Participant {
+        Participant { proposer, reads, keeps_rows, lease: None, turn: None }
+    }
+
+    #[inline]
     fn partition(&self) -> &Partition {
         &self.proposer.partition
     }
 
-    /// Fails if the time is up before the read with this index. A transaction may repeat an
-    /// expensive read thousands of times, while other requests wait for the partition.
-    fn check_deadline(&self, index: usize) -> Result<()> {
-        if index > 0 && self.proposer.time_remaining().is_zero() {
-            return Err(self.proposer.reads_timeout());
-        }
-        Ok(())
+    /// Returns the lease, and lets this node's next request start.
+    #[inline]
+    fn end_turn(&mut self) {
+        self.lease = None;
+        self.turn = None;
     }
 
     /// Prepares `ballot`, or probes without one, and runs the reads. `meter` is shared by those of
-    /// all partitions.
+    /// all partitions. Returns no rows if the attempt cannot evaluate the update, because the
+    /// ballot is too low or one of the `undecided` proposals may have been chosen.
     async fn read(
         &self,
         ballot: Option<Ballot>,
+        undecided: &[Ballot],
         page_bytes_max: usize,
         meter: &Mutex<Meter>,
-    ) -> Attempt<(Promise, Vec<SelectedRows>)> {
+    ) -> Attempt<(Prepared, SelectedRows)> {
+        let proposer = &self.proposer;
         let mut command = ReplicaCommand::new(self.reads[0].command.clone());
         command.bytes_max = page_bytes_max;
         // Read repair needs the values of all columns.
         command.read.columns = ColumnSet::All;
-        let (promise, pages) = self.prepare(ballot, Some(command)).await?;
-        let earliest =
-            ballot.map_or(i64::MAX, |ballot| ballot.0 - self.proposer.extra_timestamps());
-        let mut pages = Some(pages);
-        let mut results = Vec::with_capacity(self.reads.len());
+        let mut prepared = proposer.prepare_with(ballot, Some(command)).await?;
+        prepared.is_conclusive &= self.reads.len() == 1;
+        let mut rows = SelectedRows::default();
+        let may_be_chosen = |origin: &Ballot| prepared.history.contains(*origin) != Some(false);
+        if undecided.iter().any(may_be_chosen) || self.lacks_timestamps(&prepared) {
+            return Ok((prepared, rows));
+        }
+        let earliest = ballot.map_or(i64::MAX, |ballot| ballot.0 - proposer.extra_timestamps());
         for (index, read) in self.reads.iter().enumerate() {
-            self.check_deadline(index)?;
-            let command = read.command.clone();
             let collector = read.collector(earliest, self.keeps_rows);
-            let mut result = match pages.take() {
-                Some(pages) => self.proposer.read_rows(command, pages, collector).await?,
-                None => Box::pin(self.proposer.read_quorum(command, collector)).await?,
+            let mut result = if index == 0 {
+                proposer.read_rows(&read.command, &mut prepared, collector).await?
+            } else {
+                proposer.check_time_to_read()?;
+                Box::pin(proposer.read_quorum(read.command.clone(), collector)).await?
             };
             result.move_memory_to(&meter.lock())?;
-            results.push(result);
+            rows.merge(result, read.query);
         }
-        Ok((promise, results))
+        Ok((prepared, rows))
     }
 
-    async fn prepare(
+    /// Returns whether an earlier value may have one of the timestamps of a group. The promise
+    /// covers only the last one.
+    #[inline]
+    fn lacks_timestamps(&self, prepared: &Prepared) -> bool {
+        let extra = self.proposer.extra_timestamps();
+        extra > 0
+            && prepared.ballot.is_some_and(|ballot| ballot.0 - extra <= prepared.timestamp_max)
+    }
+
+    /// Removes and returns the candidate that another coordinator has got chosen, if there is one.
+    /// Otherwise keeps those that could still be chosen, until the next proposal supersedes them.
+    #[cold]
+    fn take_chosen<O>(
         &self,
-        ballot: Option<Ballot>,
-        command: Option<ReplicaCommand>,
-    ) -> Attempt<(Promise, QuorumPages)> {
-        let Prepared {
-            electorate, history, timestamp_max, is_quiescent, is_conclusive, pages, ..
-        } = self.proposer.prepare_with(ballot, command).await?;
-        let is_conclusive = is_conclusive && self.reads.len() == 1;
-        let highest = timestamp_max;
-        Ok((Promise { electorate, history, highest, is_quiescent, is_conclusive }, pages))
+        candidates: &mut Candidates<O>,
+        prepared: &Prepared,
+    ) -> Step<Option<(Proposal, Completion<O>)>> {
+        let outcome = |proposal: &Proposal| prepared.history.contains(proposal.origin);
+        let chosen = candidates.iter().position(|(proposal, _)| outcome(proposal) == Some(true));
+        if let Some(index) = chosen {
+            let proposer = &self.proposer;
+            proposer
+                .context
+                .trace_event(|| "Another coordinator completed the proposal".to_owned());
+            proposer.release(prepared);
+            return Ok(Some(candidates.swap_remove(index)));
+        }
+        if candidates.iter().any(|(proposal, _)| outcome(proposal).is_none()) {
+            return Err(history_too_short());
+        }
+        candidates.retain(|(proposal, _)| proposal.origin > prepared.decided);
+        Ok(None)
     }
 }
 
-impl Participants {
-    fn new(
+impl Transaction {
+    /// Creates a conditional update. The caller waits for its turn and lease before it runs it.
+    #[inline]
+    pub(super) fn conditional(
         paxos: &Arc<Paxos>,
         context: &RequestContext,
-        selection: ReadSelection,
-        mut params: UpdateParams,
+        partition: Partition,
         access: TransactionAccess,
-        keeps_rows: bool,
-    ) -> Result<Participants> {
+    ) -> Transaction {
+        let kind = TransactionKind::Write;
+        let proposer = Proposer::new(paxos, context, partition, access.serial_consistency(), kind);
+        let members = vec![Participant::new(proposer, Vec::new(), true)];
+        Transaction { members, access, may_be_applied: false, has_missed_lease: false, guard: None }
+    }
+
+    /// Creates any other transaction, and adjusts the parameters of its `request`.
+    pub(super) async fn start<U: Update>(
+        paxos: &Arc<Paxos>,
+        context: &RequestContext,
+        request: &mut TransactionRequest<U>,
+    ) -> Result<Transaction> {
+        let TransactionRequest { update, selection, params, access } = request;
+        let access = *access;
+        debug_assert!(!access.is_conditional());
         let reads = selection.reads(params.now_seconds, params.tombstones_max);
         if reads.len() > TRANSACTION_PARTITIONS_MAX {
             return Err(Error::invalid(format!(
@@ -346,72 +445,90 @@ impl Participants {
         let template = Proposer::new(paxos, context, partition, Consistency::Serial, kind);
         let mut members = Vec::with_capacity(reads.len());
         for reads in reads {
-            let proposer = template.for_partition(reads[0].partition.clone());
-            members.push(Participant {
-                proposer,
-                reads,
-                keeps_rows,
-                #[cfg(feature = "fault-injection")]
-                is_skipped: false,
-            });
+            let mut proposer = template.for_partition(reads[0].partition.clone());
+            proposer.reserve_timestamps(update);
+            members.push(Participant::new(proposer, reads, update.reads_rows()));
         }
-        Ok(Participants {
-            paxos: paxos.clone(),
-            members,
-            selection,
-            params,
-            access,
-            may_be_applied: false,
-            guard: paxos.coordinator.in_flight_writes.enter(),
-        })
+        let guard = Some(paxos.coordinator.in_flight_writes.enter());
+        let transaction =
+            Transaction { members, access, may_be_applied: false, has_missed_lease: false, guard };
+        transaction.wait_until_enabled().await;
+        Ok(transaction)
     }
 
-    fn first(&self) -> &Proposer {
+    /// Returns the proposer of the first partition, which also builds the request's errors.
+    #[inline]
+    pub(super) fn first(&self) -> &Proposer {
         &self.members[0].proposer
     }
 
-    /// Returns the meter that limits the rows of one attempt.
-    fn new_meter(&self) -> Meter {
-        Meter::new(WorkClass::Exempt, self.first().context.account.clone())
+    #[inline]
+    fn coordinator(&self) -> &Coordinator {
+        &self.first().paxos.coordinator
     }
 
-    async fn run<U: Update>(&mut self, update: &mut U) -> Result<Completion<U>> {
-        self.wait_until_enabled().await;
-        let paxos = self.paxos.clone();
-        let coordinator = &paxos.coordinator;
-        if self.first().extra_timestamps() == 0
-            && self.members.iter().all(|member| paxos.is_only_voter(member.partition()))
-            && let Some(completion) = Box::pin(self.run_locally(update)).await?
-        {
-            return Ok(completion);
-        }
-        if self.access == TransactionAccess::ReadOnly
+    /// Gives a conditional update its place at the head of this node's queue.
+    #[inline]
+    pub(super) fn start_turn(&mut self, turn: PartitionGuard) {
+        self.members[0].turn = Some(turn);
+    }
+
+    /// Makes a conditional update run for a group, with the request that stands for its members.
+    pub(super) fn adopt_request(&mut self, context: RequestContext) {
+        self.guard = Some(self.coordinator().in_flight_writes.enter());
+        self.members[0].proposer.adopt_request(context);
+    }
+
+    /// Repeats attempts until the result of `request` is committed, or has nothing to write.
+    ///
+    /// # Errors
+    ///
+    /// Once a value has been proposed, every error is one that leaves the outcome open.
+    pub(super) async fn run<U: Update>(
+        &mut self,
+        request: &mut TransactionRequest<U>,
+    ) -> TransactionResult<Completion<U::Output>> {
+        if self.access.is_conditional() {
+            self.plan_conditional(request)?;
+        } else if self.access == TransactionAccess::ReadOnly
             && let Some(rows) = Box::pin(self.read_without_promises()).await
         {
-            let (_, output) = update.apply(&rows, self.params.timestamp)?;
-            let write = WriteStart::Local(rows.newest_position());
-            return Ok(Completion { rows, output, write });
+            let (_, output) = request.update.apply(&rows, request.params.timestamp)?;
+            return Ok(Completion::new(rows, output, false));
+        } else {
+            Box::pin(self.wait_for_turns()).await?;
         }
-        if coordinator.peers().is_none() {
-            // No Paxos repair would purge the promises of an attempt that cannot succeed.
-            for member in &self.members {
-                member.proposer.electorate()?;
-            }
-        }
-        self.wait_for_turns().await?;
+        let mut candidates = Vec::new();
         loop {
-            self.wait_for_leases().await;
-            match self.attempt(update).await {
+            let interruptions = match self.attempt(request, &mut candidates).await {
                 Ok(completion) => return Ok(completion),
-                Err(interruptions) => Box::pin(self.recover(interruptions)).await?,
+                Err(interruptions) => interruptions,
+            };
+            let Err(error) = Box::pin(self.recover(interruptions)).await else { continue };
+            if !self.may_be_applied && candidates.is_empty() {
+                return Err(error.into());
             }
-            paxos.metrics.transactions.retries.increment();
+            return Err(Failure {
+                error: self.first().unknown_outcome(error),
+                may_be_applied: true,
+            });
         }
+    }
+
+    /// Sets the read of a conditional update. That of a group is not known before its turn.
+    fn plan_conditional<U: Update>(&mut self, request: &TransactionRequest<U>) -> Result<()> {
+        self.coordinator().check_open()?;
+        let read =
+            request.selection.peek(request.params.now_seconds, request.params.tombstones_max);
+        let only = &mut self.members[0];
+        only.reads = vec![read.ok_or_else(no_partition)?];
+        only.proposer.reserve_timestamps(&request.update);
+        Ok(())
     }
 
     /// Gives a table whose mode has just been turned on half of the timeout to become enabled.
     async fn wait_until_enabled(&self) {
-        let Coordinator { metadata, clock, .. } = &*self.paxos.coordinator;
+        let Coordinator { metadata, clock, .. } = self.coordinator();
         let deadline = clock.monotonic() + self.first().time_remaining() / 2;
         loop {
             let state = metadata.state();
@@ -421,7 +538,7 @@ impl Participants {
                 !state.are_transactions_enabled(id)
                     && table.is_some_and(|table| table.is_transactional())
             };
-            if self.access == TransactionAccess::Batch || !self.members.iter().any(is_enabling) {
+            if !self.access.needs_enabled_tables() || !self.members.iter().any(is_enabling) {
                 return;
             }
             let timeout = deadline.saturating_sub(clock.monotonic());
@@ -431,124 +548,91 @@ impl Participants {
         }
     }
 
-    /// Checks that the statement may run on its tables.
-    fn check_tables(&self, state: &ClusterState) -> Result<()> {
-        for member in &self.members {
-            let Some(table) = state.schema.table_by_id(member.partition().table) else {
-                return Err(Error::invalid("the table no longer exists"));
-            };
-            if self.access == TransactionAccess::Batch || state.are_transactions_enabled(table.id) {
-                continue;
-            }
-            let name = format!("{}.{}", table.keyspace, table.name);
-            if state.is_closed_for_drop(table.id) {
-                return Err(Error::invalid(format!("The table {name} is being dropped")));
-            }
-            return Err(Error::invalid(if let Some(status) = state.describe_enabling(table.id) {
-                format!(
-                    "{status}. Retry later, and see \"Turn the mode on or off\" in \
-                     docs/transactions.md"
-                )
-            } else {
-                format!(
-                    "Transactions are disabled on {name}. Enable them with ALTER TABLE {name} \
-                     WITH transactional_mode = 'full'"
-                )
-            }));
-        }
-        Ok(())
-    }
-
-    fn lock_keys(&self) -> Vec<LockKey> {
-        self.members.iter().map(|member| member.partition().lock_key()).collect()
-    }
-
-    /// Waits for this node's earlier transactions on any of the partitions.
+    /// Waits for this node's earlier transactions on any of the partitions, and for the leases.
     async fn wait_for_turns(&mut self) -> Result<()> {
-        let paxos = &*self.paxos;
-        let runtime = &paxos.coordinator.runtime;
-        let keys = self.lock_keys();
-        let turns = runtime.timeout(self.first().time_remaining(), paxos.queue.lock(&keys)).await;
-        let mut turns = turns.ok_or_else(|| self.first().contention_timeout())?;
-        for (member, key) in self.members.iter_mut().zip(keys) {
-            member.proposer.turn.start(turns.split_off(key));
+        let first = self.first();
+        let Paxos { coordinator, queue, .. } = &*first.paxos;
+        if coordinator.peers().is_none() {
+            // No Paxos repair would purge the promises of an attempt that cannot succeed.
+            for member in &self.members {
+                member.proposer.electorate()?;
+            }
         }
+        let keys: Vec<LockKey> =
+            self.members.iter().map(|member| member.partition().lock_key()).collect();
+        let turns = coordinator.runtime.timeout(first.time_remaining(), queue.lock(&keys)).await;
+        let mut turns = turns.ok_or_else(|| first.contention_timeout())?;
+        for (member, key) in self.members.iter_mut().zip(keys) {
+            member.turn = Some(turns.split_off(key));
+        }
+        self.wait_for_leases().await;
         Ok(())
     }
 
     /// Waits for the other coordinators of the contended partitions. The order avoids deadlock.
-    async fn wait_for_leases(&mut self) {
+    pub(super) async fn wait_for_leases(&mut self) {
         for member in &mut self.members {
-            member.proposer.turn.return_lease();
+            member.lease = None;
         }
-        // An arbiter that is down must not delay every partition in every attempt.
-        if self.members.iter().any(|member| member.proposer.turn.has_missed_lease()) {
-            return;
-        }
+        let is_conditional = self.access.is_conditional();
+        let rounds = if is_conditional { CONDITIONAL_LEASE_ROUNDS } else { LEASE_ROUNDS };
         let mut previous = None;
-        for Participant { proposer, .. } in &mut self.members {
-            let key = Some(proposer.partition.lock_key());
-            if key != previous {
-                proposer.wait_for_lease(LEASE_ROUNDS).await;
-            }
-            if proposer.turn.has_missed_lease() {
+        for Participant { proposer, lease, .. } in &mut self.members {
+            // An arbiter that is down must not delay every partition in every attempt.
+            if self.has_missed_lease {
                 return;
+            }
+            let Proposer { paxos, context, partition, .. } = &*proposer;
+            let key = Some(partition.lock_key());
+            if key != previous && proposer.is_contended() {
+                *lease = Box::pin(paxos.acquire_lease(context, partition, rounds)).await;
+                self.has_missed_lease = lease.is_none();
             }
             previous = key;
         }
     }
 
-    /// Prepares `ballot` on all partitions, or probes them, and reads them.
+    /// Runs step 1. Prepares the ballot for each participant's index, or probes without one.
     async fn read(
         &self,
         state: &ClusterState,
-        ballot: Option<Ballot>,
-    ) -> Step<(Vec<Promise>, SelectedRows)> {
-        self.check_tables(state).map_err(failed)?;
-        let page_bytes_max = (PAGE_BYTES_MAX / self.members.len()).max(FIRST_PAGE_BYTES_MIN);
-        let meter = Mutex::new(self.new_meter());
-        let mut rounds = Vec::with_capacity(self.members.len());
-        for member in &self.members {
-            #[cfg(feature = "fault-injection")]
-            let ballot = ballot.filter(|_| !member.is_skipped);
-            rounds.push(member.read(ballot, page_bytes_max, &meter));
+        ballot: impl Fn(usize) -> Option<Ballot>,
+        undecided: &[Ballot],
+    ) -> Step<(Vec<Prepared>, SelectedRows)> {
+        if !self.access.is_conditional() {
+            check_tables(state, &self.members, self.access).map_err(failed)?;
         }
-        let mut promises = Vec::with_capacity(rounds.len());
+        let bytes_max = (PAGE_BYTES_MAX / self.members.len()).max(FIRST_PAGE_BYTES_MIN);
+        let meter = Mutex::new(Meter::new(WorkClass::Exempt, self.first().context.account.clone()));
+        let mut promises = Vec::with_capacity(self.members.len());
         let mut rows = SelectedRows::default();
-        for (member, (promise, results)) in self.members.iter().zip(run_step(rounds).await?) {
-            check_fence(state, member, &promise)?;
-            for (read, result) in member.reads.iter().zip(results) {
-                rows.merge(result, read.query);
-            }
+        if let [only] = self.members.as_slice() {
+            let result = only.read(ballot(0), undecided, bytes_max, &meter).await;
+            let promise;
+            (promise, rows) = result.map_err(|interruption| vec![(0, interruption)])?;
             promises.push(promise);
+        } else {
+            let mut rounds = Vec::with_capacity(self.members.len());
+            for (index, member) in self.members.iter().enumerate() {
+                rounds.push(member.read(ballot(index), undecided, bytes_max, &meter));
+            }
+            for (promise, result) in run_step(rounds).await? {
+                promises.push(promise);
+                rows.merge(result, None);
+            }
+        }
+        for (member, promise) in self.members.iter().zip(&promises) {
+            check_fence(state, member, promise)?;
         }
         rows.retain_memory(&meter.lock());
         Ok((promises, rows))
     }
 
-    /// Evaluates the update once more, to learn which partitions the injected fault neglects.
-    #[cfg(feature = "fault-injection")]
-    async fn skip_read_set<U: Update>(&mut self, update: &mut U) -> Step<()> {
-        for member in &mut self.members {
-            member.proposer.turn.end();
-            member.proposer.turn.start_borrowed();
-        }
-        let state = self.paxos.coordinator.metadata.state();
-        let (_, rows) = self.read(&state, None).await?;
-        let (mutations, _) = update.apply(&rows, self.params.timestamp).map_err(failed)?;
-        let writes = self.assign_writes(&state, &mutations).map_err(failed)?;
-        let has_writes = !mutations.is_empty();
-        for (member, mutation) in self.members.iter_mut().zip(writes) {
-            member.is_skipped = has_writes && mutation.is_empty();
-        }
-        Ok(())
-    }
-
     /// Reads all partitions between two probes, and returns their rows if no ballot was used on any
     /// of them meanwhile. Whatever goes wrong here recurs in a full attempt, which reports it.
     async fn read_without_promises(&self) -> Option<SelectedRows> {
-        let state = self.paxos.coordinator.metadata.state();
-        let (before, rows) = self.read(&state, None).await.ok()?;
+        let state = self.coordinator().metadata.state();
+        let (before, rows) = self.read(&state, |_| None, &[]).await.ok()?;
         if let [only] = before.as_slice()
             && only.is_conclusive
         {
@@ -560,12 +644,15 @@ impl Participants {
                 return None;
             }
         }
-        let probes = self.members.iter().map(|member| member.prepare(None, None)).collect();
+        let mut probes = Vec::with_capacity(before.len());
+        for member in &self.members {
+            probes.push(member.proposer.prepare_with(None, None));
+        }
         let after = run_step(probes).await.ok()?;
-        for ((member, before), (after, _)) in self.members.iter().zip(&before).zip(&after) {
+        for ((member, before), after) in self.members.iter().zip(&before).zip(&after) {
             check_fence(&state, member, after).ok()?;
             let has_moved = after.electorate.state.ring_epoch != state.ring_epoch;
-            if has_moved || after.highest > before.highest {
+            if has_moved || after.timestamp_max > before.timestamp_max {
                 return None;
             }
         }
@@ -573,148 +660,155 @@ impl Participants {
     }
 
     /// Runs the transaction with a new ballot.
-    async fn attempt<U: Update>(&mut self, update: &mut U) -> Step<Completion<U>> {
+    async fn attempt<U: Update>(
+        &mut self,
+        request: &mut TransactionRequest<U>,
+        candidates: &mut Candidates<U::Output>,
+    ) -> Step<Completion<U::Output>> {
         #[cfg(feature = "fault-injection")]
-        if InjectedFault::TransactionSkipsReadSet.is_active() {
-            Box::pin(self.skip_read_set(update)).await?;
+        let neglected = Box::pin(self.neglect_read_set(request)).await?;
+        let params = request.params;
+        let is_conditional = self.access.is_conditional();
+        let state = self.coordinator().metadata.state();
+        let ballot = self.next_ballot();
+        let ballot_for = |_| Some(ballot);
+        #[cfg(feature = "fault-injection")]
+        let ballot_for = |index| ballot_for(index).filter(|_| !neglected.contains(&index));
+        let undecided: Vec<Ballot> =
+            candidates.iter().map(|(proposal, _)| proposal.origin).collect();
+        let (mut promises, mut rows) = self.read(&state, ballot_for, &undecided).await?;
+        if !candidates.is_empty()
+            && let Some((chosen, completion)) =
+                self.members[0].take_chosen(candidates, &promises[0])?
+        {
+            let commit = Box::pin(self.commit(&chosen, 0, params)).await;
+            return Ok(Completion { commit, ..completion });
         }
-        let state = self.paxos.coordinator.metadata.state();
+        if self
+            .members
+            .iter()
+            .zip(&promises)
+            .any(|(member, promise)| member.lacks_timestamps(promise))
+        {
+            // The next ballot leaves room for all.
+            return Err(vec![(0, Interruption::Restart)]);
+        }
+
+        let timestamp = ballot.0 - self.first().extra_timestamps();
+        let (primary, writes, output) = match self.evaluate(&state, request, &rows, timestamp) {
+            Ok((Some(primary), writes, output)) => (primary, writes, output),
+            Ok((None, _, output)) => {
+                self.validate(&promises).await?;
+                return Ok(Completion::new(rows, output, false));
+            }
+            Err(error) if is_conditional => return Err(failed(error)),
+            Err(error) => {
+                // The rows may be inconsistent, and have caused the error.
+                Box::pin(self.validate(&promises)).await?;
+                return Err(failed(error));
+            }
+        };
+        let selection = &request.selection;
+        let shadowed = self.find_shadowed(
+            selection,
+            params.now_seconds,
+            &promises,
+            &writes,
+            timestamp,
+            &mut rows,
+        );
+        if let Some((index, timestamp)) = shadowed.await.map_err(failed)? {
+            // The data may be that of a later transaction. That one preempts the validation, and is
+            // then passed without waiting for its clock.
+            promises[0].is_conclusive &= !is_conditional;
+            Box::pin(self.validate(&promises)).await?;
+            return Err(vec![(index, Interruption::Shadowed(timestamp))]);
+        }
+        let records = records(&writes);
+        if state.has_view_fence_after(0, &records) {
+            // Once the value is proposed, any node may commit it.
+            let pointers = self.first().write_pointers(&records, params.consistency);
+            Box::pin(pointers).await.map_err(failed)?;
+        }
+
+        let decision = Proposal {
+            origin: ballot,
+            write_epoch: state.epoch,
+            history: std::mem::take(&mut promises[primary].history),
+            mutation: writes[primary].clone(),
+            role: decision_role(&writes, primary),
+        };
+        if !is_conditional {
+            Box::pin(self.lock(&promises, &writes, &decision, primary)).await?;
+            self.may_be_applied = true;
+        }
+        let proposer = &mut self.members[primary].proposer;
+        let electorate = &promises[primary].electorate;
+        let mut completion = Completion::new(rows, output, true);
+        let proposed = proposer.propose(electorate, ballot, decision.clone()).await;
+        let Err(mut interruption) = proposed else {
+            completion.commit = self.commit(&decision, primary, params).await;
+            if !is_conditional && let Err(error) = completion.commit {
+                return Err(failed(error));
+            }
+            return Ok(completion);
+        };
+        // Learn the outcome without a backoff, while the history still covers it.
+        if let Interruption::Round(RoundError::Preempted(ballot)) = interruption {
+            proposer.record_preemption(ballot);
+            interruption = Interruption::Restart;
+        }
+        if is_conditional {
+            // It has no locks that must be known to be dead, so its next prepare is soon enough.
+            candidates.push((decision, completion));
+            return Err(vec![(primary, interruption)]);
+        }
+        let position = Box::pin(self.settle(&decision, primary, params, interruption)).await?;
+        Ok(Completion { commit: Ok(position), ..completion })
+    }
+
+    /// Chooses one ballot for all partitions.
+    fn next_ballot(&mut self) -> Ballot {
         let ballots = self.members.iter().map(|member| member.proposer.next_ballot());
         let ballot = ballots.max().unwrap_or_default();
         for member in &mut self.members {
             member.proposer.adopt_ballot(ballot);
         }
-        let (promises, mut rows) = self.read(&state, Some(ballot)).await?;
-        let timestamp = ballot.0 - self.first().extra_timestamps();
-        if timestamp < ballot.0 && promises.iter().any(|promise| promise.highest >= timestamp) {
-            // The promises cover only the last timestamp. The next ballot leaves room for all.
-            return Err(vec![(0, Interruption::Restart)]);
-        }
-        let evaluation = update.apply(&rows, timestamp);
-        let evaluation = evaluation.and_then(|(mutations, output)| {
-            let writes = self.assign_writes(&state, &mutations)?;
-            Ok((self.choose_primary(&state, &writes)?, writes, output))
-        });
-        let (primary, writes, output) = match evaluation {
-            Ok((Some(primary), writes, output)) => (primary, writes, output),
-            Ok((None, _, output)) => {
-                self.validate(&promises, ballot).await?;
-                let write = WriteStart::Local(rows.newest_position());
-                return Ok(Completion { rows, output, write });
-            }
-            Err(error) => {
-                // The rows may be inconsistent, and have caused the error.
-                self.validate(&promises, ballot).await?;
-                return Err(failed(error));
-            }
-        };
-        let shadowed = self.find_shadowed(&writes, timestamp, &mut rows, Some(&promises)).await;
-        if let Some((index, timestamp)) = shadowed.map_err(failed)? {
-            // The data may be that of a later transaction, which then preempts the validation.
-            Box::pin(self.validate(&promises, ballot)).await?;
-            return Err(vec![(index, Interruption::Shadowed(timestamp))]);
-        }
-        let records = records(&writes);
-        if state.has_view_fence_after(0, &records) {
-            let pointers = self.first().write_pointers(&records, self.params.consistency);
-            Box::pin(pointers).await.map_err(failed)?;
-        }
-        let proposals = self.proposals(&state, &promises, ballot, primary, &writes);
-        let position = self.decide_and_commit(&promises, &proposals, primary).await?;
-        Ok(Completion { rows, output, write: WriteStart::Local(position) })
+        ballot
     }
 
-    /// Splits `mutations` by table, and rejects them if they could not be committed.
-    fn assign_writes(&self, state: &Arc<ClusterState>, mutations: &[Vec<u8>]) -> Result<Writes> {
-        let mut writes = vec![Bytes::new(); self.members.len()];
-        let mut overhead = PROPOSAL_OVERHEAD_BYTES;
-        for mutation in mutations {
-            let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
-            let key = mutation.key().to_key();
-            for update in mutation.tables() {
-                let table = update.map_err(storage_error)?.table();
-                let index = self.members.binary_search_by(|member| {
-                    (member.partition().table, &member.partition().key).cmp(&(table, &key))
-                });
-                let Some(index) = index.ok().filter(|index| writes[*index].is_empty()) else {
-                    return Err(Error::server("a transaction writes an undeclared partition"));
-                };
-                let part = mutation.without_tables(|other| other != table);
-                writes[index] = part.map_err(storage_error)?.unwrap_or_default().into();
-                check_mutation(&writes[index], self.members[index].partition())
-                    .map_err(storage_error)?;
-                overhead += LENGTH_BYTES + key.key.len();
-            }
-        }
-        let records = records(&writes);
-        let bytes: usize = records.iter().map(|record| record.len()).sum();
-        let bytes_max = self.paxos.coordinator.write_bytes_max().saturating_sub(overhead);
-        if bytes > bytes_max {
-            return Err(Error::invalid(format!(
-                "The transaction writes {bytes} bytes, the maximum is {bytes_max}: split it. The \
-                 limit is half of commit_log.segment_size"
-            )));
-        }
-        self.paxos.coordinator.check_capture_size(state, &records, overhead)?;
-        let mut keyspaces = Vec::new();
-        for (member, mutation) in self.members.iter().zip(&writes) {
-            if mutation.is_empty() {
-                continue;
-            }
-            let Participant { proposer, .. } = member;
-            let replicas =
-                self.paxos.coordinator.check_replicas(state, &[mutation], self.params.consistency);
-            replicas.map_err(|error| proposer.name_keyspace(error))?;
-            if !keyspaces.contains(&proposer.partition.keyspace) {
-                keyspaces.push(proposer.partition.keyspace);
-            }
-        }
-        self.check_replication(state, &keyspaces)?;
-        Ok(writes)
-    }
-
-    /// Rejects writes to keyspaces that can lose their quorums independently. An unfinished
-    /// transaction blocks all its written partitions until each has a quorum, so the least
-    /// replicated keyspace would make the others unavailable.
-    fn check_replication(&self, state: &Arc<ClusterState>, keyspaces: &[KeyspaceId]) -> Result<()> {
-        #[cfg(feature = "fault-injection")]
-        if InjectedFault::LockAcrossReplicationFactors.is_active() {
-            return Ok(());
-        }
-        let locator = &self.paxos.coordinator.locator;
-        let describe = |id: KeyspaceId| {
-            let keyspace = state.schema.keyspace_by_id(id);
-            keyspace.map_or("", |keyspace| keyspace.name.as_str())
+    /// Applies the update to `rows`. Returns the primary, the writes and the update's output.
+    fn evaluate<U: Update>(
+        &self,
+        state: &Arc<ClusterState>,
+        request: &TransactionRequest<U>,
+        rows: &SelectedRows,
+        timestamp: i64,
+    ) -> Result<(Option<usize>, Writes, U::Output)> {
+        let (mutations, output) = request.update.apply(rows, timestamp)?;
+        let Proposer { paxos, partition, .. } = self.first();
+        let consistency = request.params.consistency;
+        let writes = if self.access.is_conditional() {
+            paxos.assign_conditional_write(state, partition, mutations, consistency)?
+        } else {
+            paxos.assign_writes(state, &self.members, &mutations, consistency)?
         };
-        for (index, first) in keyspaces.iter().enumerate() {
-            for second in &keyspaces[index + 1..] {
-                let placement = locator.placement(state, *first)?;
-                if placement.is_replicated_like(&*locator.placement(state, *second)?) {
-                    continue;
-                }
-                return Err(Error::invalid(format!(
-                    "The keyspaces {} and {} differ in their replication, so one transaction \
-                     cannot write both, and nothing was written. Give them the same replication \
-                     with ALTER KEYSPACE, or write them in separate statements. A batch that \
-                     writes a transactional table is a transaction",
-                    describe(*first),
-                    describe(*second)
-                )));
-            }
-        }
-        Ok(())
+        Ok((self.choose_primary(state, &writes)?, writes, output))
     }
 
     /// Returns the participant that gets the decision, or `None` if nothing is written.
     fn choose_primary(&self, state: &ClusterState, writes: &Writes) -> Result<Option<usize>> {
-        let written: Vec<usize> = (0..writes.len()).filter(|i| !writes[*i].is_empty()).collect();
-        if written.len() <= 1 {
-            return Ok(written.first().copied());
+        let written = (0..writes.len()).filter(|index| !writes[*index].is_empty());
+        if written.clone().count() <= 1 {
+            return Ok(written.min());
         }
         // Other tables can be dropped without committing their decisions first.
         for index in written {
             let table = state.transaction_state(self.members[index].partition().table);
-            if table.is_some_and(|table| self.guard.may_decide_in(table)) {
+            if table
+                .zip(self.guard.as_ref())
+                .is_some_and(|(table, guard)| guard.may_decide_in(table))
+            {
                 return Ok(Some(index));
             }
         }
@@ -725,33 +819,24 @@ impl Participants {
     }
 
     /// Returns a participant with data that would shadow its write, and that data's timestamp.
-    /// Without `promises`, it reads only this node.
+    /// Unless the ballot is preempted, only plain writes can be newer.
     async fn find_shadowed(
         &self,
+        selection: &ReadSelection,
+        now_seconds: i64,
+        promises: &[Prepared],
         writes: &Writes,
         timestamp: i64,
         rows: &mut SelectedRows,
-        promises: Option<&[Promise]>,
     ) -> Result<Option<(usize, i64)>> {
         let mut reads = Vec::new();
-        for (index, (member, mutation)) in self.members.iter().zip(writes).enumerate() {
-            if let Some(promises) = promises
-                && promises[index].electorate.has_only_paxos_values(member.partition().table)
-            {
-                continue;
-            }
+        for ((member, promise), mutation) in self.members.iter().zip(promises).zip(writes) {
             if !mutation.is_empty()
-                && let Some(command) =
-                    self.selection.overwritten(mutation, self.params.now_seconds)?
+                && !promise.electorate.has_only_paxos_values(member.partition().table)
+                && let Some(command) = selection.overwritten(mutation, now_seconds)?
             {
-                reads.push(Box::pin(async move {
-                    let collector = PartitionRows::for_overwritten(timestamp);
-                    if promises.is_none() {
-                        let read = Read::local(member.partition().keyspace, command);
-                        return member.proposer.collect(read, collector).await;
-                    }
-                    member.proposer.read_quorum(command, collector).await
-                }));
+                let collector = PartitionRows::for_overwritten(timestamp);
+                reads.push(Box::pin(member.proposer.read_quorum(command, collector)));
             }
         }
         for chunk in reads.chunks_mut(CONCURRENT_ROUNDS_MAX) {
@@ -759,98 +844,58 @@ impl Participants {
                 rows.merge(result?, None);
             }
         }
-        for (index, mutation) in writes.iter().enumerate() {
-            if !mutation.is_empty()
-                && let Some(conflict) = rows.shadowing_timestamp(mutation, timestamp)?
-            {
-                return Ok(Some((index, conflict)));
-            }
-        }
-        Ok(None)
+        find_conflict(rows, writes, timestamp)
     }
 
     /// Ends an attempt that writes nothing. Its reads are valid if no partition has been preempted.
-    async fn validate(&self, promises: &[Promise], ballot: Ballot) -> Step<()> {
+    async fn validate(&self, promises: &[Prepared]) -> Step<()> {
+        if let [only] = promises {
+            let result = self.first().conclude(only, only.is_conclusive).await;
+            return result.map_err(|interruption| vec![(0, interruption)]);
+        }
         let mut rounds = Vec::with_capacity(promises.len());
         for (member, promise) in self.members.iter().zip(promises) {
-            let is_conclusive = promise.is_conclusive && promises.len() == 1;
-            let Promise { electorate, history, .. } = promise;
-            let history = history.clone();
-            rounds.push(member.proposer.conclude(electorate, Some(ballot), history, is_conclusive));
+            rounds.push(member.proposer.conclude(promise, false));
         }
         run_step(rounds).await?;
         Ok(())
     }
 
-    /// Returns the value of each participant: the decision, a lock, or an empty proposal.
-    fn proposals(
-        &self,
-        state: &ClusterState,
-        promises: &[Promise],
-        ballot: Ballot,
-        primary: usize,
-        writes: &Writes,
-    ) -> Vec<Proposal> {
-        let mut proposals = Vec::with_capacity(writes.len());
-        let mut secondaries = Vec::new();
-        for (index, (promise, mutation)) in promises.iter().zip(writes).enumerate() {
-            let mut role = Role::Single;
-            if index != primary && !mutation.is_empty() {
-                role = Role::Lock { primary: self.members[primary].partition().clone() };
-                secondaries.push(mutation.clone());
-            }
-            proposals.push(Proposal {
-                origin: ballot,
-                write_epoch: state.epoch,
-                history: promise.history.clone(),
-                mutation: mutation.clone(),
-                role,
-            });
-        }
-        if !secondaries.is_empty() {
-            proposals[primary].role = Role::Decision { secondaries };
-        }
-        proposals
-    }
-
-    /// Runs steps 2 to 5. Returns the commit log position that the response must wait for.
-    async fn decide_and_commit(
+    /// Runs step 2: locks the secondaries of `decision`, and validates the other reads.
+    async fn lock(
         &mut self,
-        promises: &[Promise],
-        proposals: &[Proposal],
+        promises: &[Prepared],
+        writes: &Writes,
+        decision: &Proposal,
         primary: usize,
-    ) -> Step<LogPosition> {
-        let decision = &proposals[primary];
-        let ballot = decision.origin;
+    ) -> Step<()> {
+        let Proposal { origin, write_epoch, .. } = *decision;
         // There is a next attempt only if these locks are dead.
         for member in &mut self.members {
-            member.proposer.record_resolved_lock(ballot);
+            member.proposer.record_resolved_lock(origin);
         }
-        let members = &self.members;
-        let propose = |index: usize| {
-            let electorate = &promises[index].electorate;
-            members[index].proposer.propose(electorate, ballot, proposals[index].clone())
-        };
-        let mut locks = Vec::with_capacity(members.len());
-        for index in 0..members.len() {
-            locks.push(async move {
-                #[cfg(feature = "fault-injection")]
-                if members[index].is_skipped && proposals[index].mutation.is_empty() {
-                    return Ok(());
-                }
+        let primary_partition = self.members[primary].partition();
+        let mut rounds = Vec::with_capacity(promises.len());
+        for (index, (member, promise)) in self.members.iter().zip(promises).enumerate() {
+            rounds.push(async move {
                 if index == primary {
                     return Ok(());
                 }
-                propose(index).await
+                if writes[index].is_empty() {
+                    return member.proposer.conclude(promise, false).await;
+                }
+                let lock = Proposal {
+                    origin,
+                    write_epoch,
+                    history: promise.history.clone(),
+                    mutation: writes[index].clone(),
+                    role: Role::Lock { primary: primary_partition.clone() },
+                };
+                member.proposer.propose(&promise.electorate, origin, lock).await
             });
         }
-        run_step(locks).await?;
-
-        self.may_be_applied = true;
-        if let Err(interruption) = propose(primary).await {
-            return Box::pin(self.settle(decision, primary, interruption)).await;
-        }
-        self.commit(proposals, primary).await.map_err(failed)
+        run_step(rounds).await?;
+        Ok(())
     }
 
     /// Finds out whether a decision whose proposal was interrupted takes effect. If it does, the
@@ -859,15 +904,12 @@ impl Participants {
         &mut self,
         decision: &Proposal,
         primary: usize,
+        params: UpdateParams,
         interruption: Interruption,
     ) -> Step<LogPosition> {
         let proposer = &mut self.members[primary].proposer;
-        match interruption {
-            // Learn the outcome without a backoff, while the history still covers it.
-            Interruption::Round(RoundError::Preempted(ballot)) => {
-                proposer.record_preemption(ballot)
-            }
-            interruption => proposer.recover(interruption).await.map_err(failed)?,
+        if !matches!(interruption, Interruption::Restart) {
+            proposer.recover(interruption).await.map_err(failed)?;
         }
         let ballot = decision.origin;
         let lock =
@@ -877,31 +919,38 @@ impl Participants {
                 self.may_be_applied = false;
                 Err(vec![(primary, Interruption::Restart)])
             }
-            Some(true) if self.params.consistency == Consistency::Quorum => {
-                let client_timestamp = self.params.client_timestamp;
-                self.paxos.wait_for_response_time(ballot.0, client_timestamp).await;
+            Some(true) if params.consistency == Consistency::Quorum => {
+                proposer.paxos.wait_for_response_time(ballot.0, params.client_timestamp).await;
                 Ok(LogPosition::START)
             }
-            Some(true) => self.commit_again(decision).await.map_err(failed),
-            None => Err(failed(Error::server("later transactions have replaced the Paxos state"))),
+            Some(true) => self.commit_again(decision, params.consistency).await.map_err(failed),
+            None => Err(history_too_short()),
         }
     }
 
     /// Brings a transaction that has been recovered at QUORUM to the requested level.
-    async fn commit_again(&self, decision: &Proposal) -> Result<LogPosition> {
+    async fn commit_again(
+        &self,
+        decision: &Proposal,
+        consistency: Consistency,
+    ) -> Result<LogPosition> {
         let mut mutations = vec![&decision.mutation];
         if let Role::Decision { secondaries } = &decision.role {
             mutations.extend(secondaries);
         }
-        self.commit_all(decision, &mutations).await
+        self.commit_all(decision, &mutations, consistency).await
     }
 
-    async fn commit_all(&self, decision: &Proposal, mutations: &[&Bytes]) -> Result<LogPosition> {
+    async fn commit_all(
+        &self,
+        decision: &Proposal,
+        mutations: &[&Bytes],
+        consistency: Consistency,
+    ) -> Result<LogPosition> {
         let mut newest = LogPosition::START;
         for chunk in mutations.chunks(CONCURRENT_ROUNDS_MAX) {
             let mut commits = Vec::with_capacity(chunk.len());
             for mutation in chunk {
-                let consistency = self.params.consistency;
                 commits.push(self.first().commit(decision.origin, decision, mutation, consistency));
             }
             for position in join_all(commits).await {
@@ -911,121 +960,80 @@ impl Participants {
         Ok(newest)
     }
 
-    /// Commits a chosen decision. The primary comes last: once it is committed, a successor may
-    /// replace the only record of the outcome.
-    async fn commit(&mut self, proposals: &[Proposal], primary: usize) -> Result<LogPosition> {
-        let decision = &proposals[primary];
+    /// Runs steps 4 and 5, and returns the commit log position that the response must wait for.
+    /// The primary comes last: once it is committed, a successor may replace the only record of
+    /// the outcome.
+    async fn commit(
+        &mut self,
+        decision: &Proposal,
+        primary: usize,
+        params: UpdateParams,
+    ) -> Result<LogPosition> {
+        let consistency = params.consistency;
         #[cfg(feature = "fault-injection")]
-        if InjectedFault::PrimaryCommittedFirst.is_active() {
-            self.commit_all(decision, &[&decision.mutation]).await?;
+        if InjectedFault::PrimaryCommittedFirst.is_active() && !self.access.is_conditional() {
+            Box::pin(self.commit_all(decision, &[&decision.mutation], consistency)).await?;
         }
         if let Role::Decision { secondaries } = &decision.role {
             let secondaries: Vec<&Bytes> = secondaries.iter().collect();
-            let position = self.commit_all(decision, &secondaries).await?;
-            self.paxos.coordinator.replica.wait_until_durable(position).await?;
+            let position = Box::pin(self.commit_all(decision, &secondaries, consistency)).await?;
+            self.coordinator().replica.wait_until_durable(position).await?;
         }
         for (index, member) in self.members.iter_mut().enumerate() {
             if index != primary {
-                member.proposer.turn.end();
+                member.end_turn();
             }
         }
-        self.members[primary].proposer.finish(decision.origin, decision, self.params).await
+        let member = &mut self.members[primary];
+        let commit =
+            member.proposer.commit(decision.origin, decision, &decision.mutation, consistency);
+        // The next prepare follows the commit on every connection.
+        member.end_turn();
+        let paxos = &member.proposer.paxos;
+        let position = commit.await.map_err(|error| match *error.kind {
+            ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
+            _ => {
+                let records = [&*decision.mutation];
+                let counts = paxos.coordinator.initial_response_counts(&records, consistency);
+                indeterminate_error(&error.message, WriteType::Simple, counts)
+            }
+        })?;
+        paxos.wait_for_response_time(decision.origin.0, params.client_timestamp).await;
+        Ok(position)
     }
 
     /// Prepares the next attempt, or returns the error that ends the transaction.
     async fn recover(&mut self, interruptions: Interruptions) -> Result<()> {
         let mut proposers: Vec<_> =
             self.members.iter_mut().map(|member| &mut member.proposer).collect();
-        Proposer::recover_all(&mut proposers, interruptions).await
+        Proposer::recover_all(&mut proposers, interruptions).await?;
+        if !self.access.is_conditional() {
+            self.first().paxos.metrics.transactions.retries.increment();
+            self.wait_for_leases().await;
+        }
+        Ok(())
     }
+}
 
-    /// Runs the transaction under this node's partition locks, and writes it as one commit log
-    /// record. Returns `None` if a partition needs Paxos.
-    async fn run_locally<U: Update>(&mut self, update: &mut U) -> Result<Option<Completion<U>>> {
-        let paxos = self.paxos.clone();
-        let coordinator = &paxos.coordinator;
-        let context = self.first().context.clone();
-        let partitions: Vec<Partition> =
-            self.members.iter().map(|member| member.partition().clone()).collect();
-        let keys = self.lock_keys();
-        let mut earliest = paxos.earliest_timestamp(self.params.client_timestamp);
-        let mut conflict_wait = Duration::ZERO;
-        loop {
-            context.trace_event(|| "Acquiring partition locks for the transaction".to_owned());
-            let timeout = self.first().time_remaining();
-            let locks = coordinator.runtime.timeout(timeout, coordinator.locks.lock(&keys)).await;
-            let locks = locks.ok_or_else(|| self.first().contention_timeout())?;
-            if !partitions.iter().all(|partition| paxos.can_skip_paxos(partition)) {
-                return Ok(None);
-            }
-            let state = coordinator.metadata.state();
-            self.check_tables(&state)?;
-            let mut rows = self.read_locally(earliest).await?;
-            // Plain writes take no locks, and resume as soon as the mode is off.
-            self.check_tables(&coordinator.metadata.state())?;
-            let mut timestamp = earliest;
-            if self.access != TransactionAccess::ReadOnly {
-                timestamp = paxos.sole_replica_timestamp(&partitions, earliest)?;
-            }
-            let (mutations, output) = update.apply(&rows, timestamp)?;
-            let writes = self.assign_writes(&state, &mutations)?;
-            let records = records(&writes);
-            if records.is_empty() {
-                let write = WriteStart::Local(rows.newest_position());
-                return Ok(Some(Completion { rows, output, write }));
-            }
-            let shadowed = self.find_shadowed(&writes, timestamp, &mut rows, None).await?;
-            let Some((index, conflict)) = shadowed else {
-                let options =
-                    WriteOptions::new(self.params.consistency, WriteType::Cas, records.len());
-                let write = coordinator.write_locked(
-                    &context,
-                    &records,
-                    state.epoch,
-                    options,
-                    Some(locks),
-                )?;
-                let write = paxos.delay_response(write, timestamp, self.params.client_timestamp);
-                return Ok(Some(Completion { rows, output, write }));
-            };
-            drop(locks);
-            let table = partitions[index].table;
-            let delay = paxos.conflict_delay(&context, table, conflict, conflict_wait)?;
-            coordinator.runtime.sleep(delay).await;
-            conflict_wait += delay;
-            earliest = conflict.saturating_add(1).min(coordinator.clock.wall_micros());
+/// Returns the role of the primary's value. Without secondaries, it is an ordinary one.
+#[inline]
+fn decision_role(writes: &Writes, primary: usize) -> Role {
+    let mut secondaries = Vec::new();
+    for (index, mutation) in writes.iter().enumerate() {
+        if index != primary && !mutation.is_empty() {
+            secondaries.push(mutation.clone());
         }
     }
-
-    async fn read_locally(&self, earliest: i64) -> Result<SelectedRows> {
-        let mut rows = SelectedRows::default();
-        let meter = self.new_meter();
-        for member in &self.members {
-            for (index, read) in member.reads.iter().enumerate() {
-                member.check_deadline(index)?;
-                let local = Read::local(read.partition.keyspace, read.command.clone());
-                let collector = read.collector(earliest, member.keeps_rows);
-                let mut result = member.proposer.collect(local, collector).await?;
-                result.move_memory_to(&meter)?;
-                rows.merge(result, read.query);
-            }
-        }
-        rows.retain_memory(&meter);
-        Ok(rows)
-    }
+    if secondaries.is_empty() { Role::Single } else { Role::Decision { secondaries } }
 }
 
 /// Checks that the table was neither truncated nor changed its mode between the start of an
 /// attempt, at `state`, and the planning of its rounds. Acceptors check the rest.
-fn check_fence(state: &ClusterState, member: &Participant, promise: &Promise) -> Step<()> {
+fn check_fence(state: &ClusterState, member: &Participant, promise: &Prepared) -> Step<()> {
     let table = member.partition().table;
     let planned = &promise.electorate.state;
     if planned.transaction_fence(table).max(planned.truncated_at(table)) > state.epoch {
         return Err(vec![(0, Interruption::Restart)]);
     }
     Ok(())
-}
-
-fn records(writes: &Writes) -> Vec<&[u8]> {
-    writes.iter().filter(|mutation| !mutation.is_empty()).map(|mutation| &**mutation).collect()
 }

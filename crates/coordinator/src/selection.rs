@@ -193,10 +193,13 @@ impl ReadSelection {
         Some((keyspace, rows.command(table, key, now_seconds, tombstones_max)))
     }
 
-    /// Returns the command that reads the first partition, which stays selected.
-    pub fn peek(&self, now_seconds: i64, tombstones_max: u64) -> Option<(KeyspaceId, ReadCommand)> {
+    /// Returns the read of the first partition, which stays selected.
+    #[inline]
+    pub fn peek(&self, now_seconds: i64, tombstones_max: u64) -> Option<PartitionRead> {
         let ((table, key), (keyspace, rows)) = self.partitions.first_key_value()?;
-        Some((*keyspace, rows.command(*table, key.clone(), now_seconds, tombstones_max)))
+        let partition = Partition { keyspace: *keyspace, table: *table, key: key.clone() };
+        let command = rows.command(*table, key.clone(), now_seconds, tombstones_max);
+        Some(PartitionRead { partition, command, query: None, bytes_max: None })
     }
 
     /// Returns the read of all that the `mutation` of a conditional update overwrites or deletes, or
@@ -253,7 +256,6 @@ pub struct SelectedRows {
     bytes: usize,
     newest_position: LogPosition,
     memory: Vec<MemoryPermit>,
-    has_overwritten_data: bool,
     /// The tombstones that a transaction's reads have scanned together.
     pub tombstones: u64,
     /// The most tombstones that one of those reads has scanned.
@@ -276,26 +278,49 @@ impl SelectedRows {
             && let Some(selected) = self.partitions.get_mut(&id)
         {
             selected.recent_writes = rows.recent_writes;
-            self.has_overwritten_data = true;
         } else {
             self.partitions.insert(id, rows);
         }
     }
 
-    /// Adds the partition in `other`, as the result of `query` if there is one.
+    /// Adds the `rows` of a finished `read` of one partition, as the result of `query` if there is
+    /// one.
+    pub fn insert_read(&mut self, read: Read, rows: PartitionRows, query: Option<usize>) {
+        let position = read.newest_position();
+        self.tombstones += read.scanned().tombstones;
+        self.tombstones_per_read_max = self.tombstones_per_read_max.max(read.tombstones());
+        let command = read.into_command();
+        match (query, command.partitions) {
+            (Some(index), _) => self.insert_query(index, rows, position),
+            (None, Partitions::Single(key)) => self.insert(command.table, key, rows, position),
+            (None, _) => debug_assert!(false, "an update reads single partitions"),
+        }
+    }
+
+    fn insert_query(&mut self, index: usize, rows: PartitionRows, position: LogPosition) {
+        self.bytes += rows.bytes();
+        self.newest_position = self.newest_position.max(position);
+        self.queries.insert(index, rows);
+    }
+
+    /// Adds the rows in `other`. With a `query`, they are those of one partition, and its result.
     pub fn merge(&mut self, other: SelectedRows, query: Option<usize>) {
+        if query.is_none() && self.partitions.is_empty() && self.queries.is_empty() {
+            *self = other;
+            return;
+        }
         self.memory.extend(other.memory);
         self.tombstones += other.tombstones;
         self.tombstones_per_read_max =
             self.tombstones_per_read_max.max(other.tombstones_per_read_max);
         for ((table, key), rows) in other.partitions {
-            let Some(index) = query else {
-                self.insert(table, key, rows, other.newest_position);
-                continue;
-            };
-            self.bytes += other.bytes;
-            self.newest_position = self.newest_position.max(other.newest_position);
-            self.queries.insert(index, rows);
+            match query {
+                Some(index) => self.insert_query(index, rows, other.newest_position),
+                None => self.insert(table, key, rows, other.newest_position),
+            }
+        }
+        for (index, rows) in other.queries {
+            self.insert_query(index, rows, other.newest_position);
         }
     }
 
@@ -347,12 +372,6 @@ impl SelectedRows {
             self.partitions.entry(id).or_default().apply(&update, now_seconds)?;
         }
         Ok(())
-    }
-
-    /// Returns whether the result of [`ReadSelection::overwritten`] has been inserted.
-    #[inline]
-    pub fn has_overwritten_data(&self) -> bool {
-        self.has_overwritten_data
     }
 
     /// Keeps the memory that `meter` reserved for reading these rows until they are dropped.
@@ -454,7 +473,8 @@ impl RowSelection {
         tombstones_max: u64,
     ) -> ReadCommand {
         let slices = self.rows.iter().map(|row| row_range(row)).collect();
-        let mut command = ReadCommand::of_slices(table, Partitions::Single(key), slices, now_seconds);
+        let mut command =
+            ReadCommand::of_slices(table, Partitions::Single(key), slices, now_seconds);
         command.tombstones_max = tombstones_max;
         if self.rows.is_empty() && self.first_row {
             // The row only shows that the partition exists. Deleted cells of the rows before it do

@@ -13,7 +13,7 @@ use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Schema;
 use helenus_storage::model::TableId;
-use helenus_storage::{Budget, Partitions, ReadCommand, ReadStatus};
+use helenus_storage::{Budget, ReadStatus};
 
 use crate::drain::WriteGuard;
 use crate::locks::{LockKey, PartitionGuard};
@@ -226,12 +226,7 @@ impl<U: Update> PendingUpdate<U> {
                 }
             }
             if let Some((read, rows)) = self.current_read.take() {
-                let position = read.newest_position();
-                if let ReadCommand { table, partitions: Partitions::Single(key), .. } =
-                    read.into_command()
-                {
-                    self.rows.insert(table, key, rows, position);
-                }
+                self.rows.insert_read(read, rows, None);
             }
             let next = self.selection.pop(now_seconds, tombstones_max);
             let Some((keyspace, command)) = next else { break };
