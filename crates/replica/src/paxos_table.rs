@@ -108,9 +108,8 @@ pub fn mutation(
     ballot: Ballot,
     value: &[u8],
 ) -> Result<Vec<u8>> {
-    let mut row = RowBuilder::with_capacity(value.len() + 32);
-    row.cell(Cell::live(column, ballot.0, value));
-    MutationBuilder::single_row(KEYSPACE, key, TABLE, &row_position(table), &row.finish()?)
+    let row = RowBuilder::single_cell(Cell::live(column, ballot.0, value));
+    MutationBuilder::single_row(KEYSPACE, key, TABLE, &row_position(table), &row)
 }
 
 /// Builds the mutation that records `committed`, the value accepted at `ballot`, as applied.

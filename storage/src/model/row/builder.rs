@@ -57,6 +57,13 @@ impl RowBuilder {
         RowBuilder { row: Vec::with_capacity(bytes), ..RowBuilder::default() }
     }
 
+    /// Returns the canonical row that consists of one live `cell`.
+    pub fn single_cell(cell: Cell<'_>) -> Vec<u8> {
+        let mut row = Vec::with_capacity(cell.value.len() + 32);
+        RowWriter::new(&mut row, None, Deletion::NONE, None).push(&Entry::Cell(cell));
+        row
+    }
+
     /// Sets the primary key liveness, unless the current one supersedes it.
     pub fn liveness(&mut self, liveness: Liveness) -> &mut RowBuilder {
         let is_superseded = |current: Liveness| current.reconcile(&liveness) == Ordering::Less;
