@@ -75,12 +75,12 @@ pub(super) fn check_tables(
         return Err(Error::invalid(if let Some(status) = state.describe_enabling(table.id) {
             format!(
                 "{status}. Retry later, and see \"Turn the mode on or off\" in \
-                     docs/transactions.md"
+                 docs/transactions.md"
             )
         } else {
             format!(
                 "Transactions are disabled on {name}. Enable them with ALTER TABLE {name} \
-                     WITH transactional_mode = 'full'"
+                 WITH transactional_mode = 'full'"
             )
         }));
     }

@@ -346,7 +346,7 @@ impl Proposer {
         mutation: &[u8],
     ) -> Attempt<()> {
         let quorum = write_quorum(self.consistency);
-        let commit = self.commit_in(self.recovery_space, ballot, proposal, mutation, quorum);
+        let commit = self.commit(self.recovery_space, ballot, proposal, mutation, quorum);
         let position = commit.await.map_err(|error| match *error.kind {
             ErrorKind::WriteFailure { .. } | ErrorKind::Server => {
                 Interruption::RecoveryRejected(error)
@@ -360,16 +360,6 @@ impl Proposer {
     /// Commits a `mutation` of `proposal`, and returns a future for its acknowledgement.
     /// It is sent at once, unless a view has been fenced since the value was first proposed.
     pub(super) fn commit(
-        &self,
-        ballot: Ballot,
-        proposal: &Proposal,
-        mutation: &[u8],
-        consistency: Consistency,
-    ) -> impl Future<Output = Result<LogPosition>> + use<> {
-        self.commit_in(WriteSpace::Free, ballot, proposal, mutation, consistency)
-    }
-
-    fn commit_in(
         &self,
         space: WriteSpace,
         ballot: Ballot,

@@ -34,6 +34,7 @@ use helenus_coordinator::{
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::meter::{Meter, WorkClass};
+use helenus_replica::WriteSpace;
 use helenus_replica::paxos_table::Ballot;
 use helenus_replica::read_message::PAGE_BYTES_MAX;
 use helenus_request::context::RequestContext;
@@ -923,22 +924,16 @@ impl Transaction {
                 proposer.paxos.wait_for_response_time(ballot.0, params.client_timestamp).await;
                 Ok(LogPosition::START)
             }
-            Some(true) => self.commit_again(decision, params.consistency).await.map_err(failed),
+            Some(true) => {
+                // It has been recovered at QUORUM, and must reach the requested level.
+                let mut mutations = vec![&decision.mutation];
+                if let Role::Decision { secondaries } = &decision.role {
+                    mutations.extend(secondaries);
+                }
+                self.commit_all(decision, &mutations, params.consistency).await.map_err(failed)
+            }
             None => Err(history_too_short()),
         }
-    }
-
-    /// Brings a transaction that has been recovered at QUORUM to the requested level.
-    async fn commit_again(
-        &self,
-        decision: &Proposal,
-        consistency: Consistency,
-    ) -> Result<LogPosition> {
-        let mut mutations = vec![&decision.mutation];
-        if let Role::Decision { secondaries } = &decision.role {
-            mutations.extend(secondaries);
-        }
-        self.commit_all(decision, &mutations, consistency).await
     }
 
     async fn commit_all(
@@ -947,11 +942,18 @@ impl Transaction {
         mutations: &[&Bytes],
         consistency: Consistency,
     ) -> Result<LogPosition> {
+        let ballot = decision.origin;
         let mut newest = LogPosition::START;
         for chunk in mutations.chunks(CONCURRENT_ROUNDS_MAX) {
             let mut commits = Vec::with_capacity(chunk.len());
             for mutation in chunk {
-                commits.push(self.first().commit(decision.origin, decision, mutation, consistency));
+                commits.push(self.first().commit(
+                    WriteSpace::Free,
+                    ballot,
+                    decision,
+                    mutation,
+                    consistency,
+                ));
             }
             for position in join_all(commits).await {
                 newest = newest.max(position?);
@@ -984,21 +986,21 @@ impl Transaction {
                 member.end_turn();
             }
         }
+        let Proposal { origin, mutation, .. } = decision;
         let member = &mut self.members[primary];
         let commit =
-            member.proposer.commit(decision.origin, decision, &decision.mutation, consistency);
+            member.proposer.commit(WriteSpace::Free, *origin, decision, mutation, consistency);
         // The next prepare follows the commit on every connection.
         member.end_turn();
         let paxos = &member.proposer.paxos;
         let position = commit.await.map_err(|error| match *error.kind {
             ErrorKind::WriteTimeout { .. } | ErrorKind::WriteFailure { .. } => error,
             _ => {
-                let records = [&*decision.mutation];
-                let counts = paxos.coordinator.initial_response_counts(&records, consistency);
+                let counts = paxos.coordinator.initial_response_counts(&[mutation], consistency);
                 indeterminate_error(&error.message, WriteType::Simple, counts)
             }
         })?;
-        paxos.wait_for_response_time(decision.origin.0, params.client_timestamp).await;
+        paxos.wait_for_response_time(origin.0, params.client_timestamp).await;
         Ok(position)
     }
 
