@@ -320,7 +320,7 @@ impl Paxos {
                 group.reply(completion.output, &completion.commit);
             }
             Err(mut failure) if failure.may_be_applied => {
-                // The type `SIMPLE` would claim that each member has written, whatever its condition.
+                // The type `SIMPLE` would claim that every member has written.
                 let kind = &mut *failure.error.kind;
                 if let ErrorKind::WriteTimeout { write_type, contentions, .. } = kind {
                     *write_type = WriteType::Cas;

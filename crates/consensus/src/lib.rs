@@ -11,8 +11,8 @@
 //!
 //! cas.rs               starts a conditional update
 //! serial_read.rs       starts a serial read
-//! transaction.rs       runs the attempts of both kinds of write, with a proposer for each partition
-//! sole_replica.rs      runs them without rounds on the only replica of their partitions
+//! transaction.rs       runs the attempts of a write, with a proposer for each partition
+//! sole_replica.rs      runs a write without rounds on the only replica of its partitions
 //! group.rs             combines the writes that queue for the same partitions
 //! checks.rs            rejects a write that could not be committed
 //! write_order.rs       orders conditional writes with plain ones
