@@ -11,7 +11,7 @@ use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served, VerbRegistry};
 use helenus_replica::paxos_table::Ballot;
-use helenus_replica::{ReplicaError, failure, request_context};
+use helenus_replica::{Outdated, ReplicaError, check_placement, failure, request_context};
 use helenus_request::context::RequestContext;
 use helenus_storage::model::{LogPosition, Slice};
 use helenus_storage::replica::{ReplicaCommand, ReplicaRead};
@@ -191,20 +191,15 @@ impl Paxos {
         let Request { placement_epoch, partition, .. } = request;
         let state = self.coordinator.metadata.borrow_state();
         let placement_epoch = *placement_epoch;
-        if placement_epoch < state.ring_epoch {
-            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ring_epoch });
-        }
-        let ring_epoch = state.transaction_fence(partition.table);
-        if placement_epoch < ring_epoch {
-            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch });
-        }
+        check_placement(placement_epoch, state.ring_epoch)?;
+        check_placement(placement_epoch, state.transaction_fence(partition.table))?;
         let placement = self.coordinator.locator.placement(&state, partition.keyspace).ok();
         let placement = placement.filter(|_| state.schema.table_by_id(partition.table).is_some());
         // A dropped table is reported like a truncated one: the coordinator must catch up.
         let Some(placement) =
             placement.filter(|_| placement_epoch >= state.truncated_at(partition.table))
         else {
-            return Err(ReplicaError::Truncated(placement_epoch));
+            return Err(Outdated::Truncated(placement_epoch).into());
         };
         let mut bounds = self.store.bounds(&state, partition.keyspace);
         let is_sole_replica = placement.has_or_had_one_replica();

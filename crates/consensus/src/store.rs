@@ -13,7 +13,7 @@ use helenus_coordinator::Partition;
 use helenus_platform::clock::Clock;
 use helenus_platform::codec::{Put, Reader};
 use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
-use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, WriteSpace, local_tables};
+use helenus_replica::{LocalReplica, ReplicaError, ReplicaWrite, WriteSpace, local_tables};
 use helenus_storage::model::{
     ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, MutationRef, PartitionBound,
     PartitionKey, PositionRange, RowRef, Slice, TableId, Token, position,
@@ -33,8 +33,6 @@ const CLOCK_SKEW_MAX_MICROS: i64 = 10_000_000;
 /// An accepted value that is further ahead of the clock is stored with the time of its acceptance.
 const UNRECORDED_LEAD_MAX_MICROS: i64 = 1_000_000;
 const LOCAL_TIMESTAMP_STRIPES: usize = 1024;
-/// The table is never truncated.
-const WRITE_EPOCH: u64 = u64::MAX;
 /// The bounds are stored like the state of a partition that no user table has.
 const BOUNDS_TABLE: TableId = TABLE;
 
@@ -368,7 +366,11 @@ impl PaxosStore {
         space: WriteSpace,
     ) -> Result<LogPosition> {
         let mutation = mutation.map_err(ReplicaError::Write)?;
-        self.replica.apply(&[&mutation], WRITE_EPOCH, WriteOrigin::Local { deferred: true, space })
+        self.replica.apply(&ReplicaWrite {
+            deferred: true,
+            space,
+            ..ReplicaWrite::local(&[&mutation])
+        })
     }
 
     /// Raises a bound of a Paxos repair, also on a full disk. The caller must submit the returned

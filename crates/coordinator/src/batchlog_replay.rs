@@ -6,13 +6,13 @@ use std::time::Duration;
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::state::ClusterState;
 use helenus_replica::batchlog::{Batch, decode, remove, stored_batches};
+use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
 use helenus_request::error::Result;
 use helenus_storage::Downtime;
 use helenus_storage::model::MutationRef;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
-use crate::drain::tables_of;
 use crate::hints::has_outlived_grace;
 use crate::requests::Coordinator;
 use crate::write::WriteOptions;

@@ -11,8 +11,8 @@ use arc_swap::ArcSwap;
 use cql_lite::wire::WriteType;
 use helenus_cluster::transactions::{TransactionPhase, TransactionState};
 use helenus_gossip::HostId;
-use helenus_replica::{ReplicaError, batchlog};
-use helenus_storage::model::{MutationRef, TableId};
+use helenus_replica::{Outdated, ReplicaError, batchlog, tables_of};
+use helenus_storage::model::TableId;
 use parking_lot::Mutex;
 
 use crate::requests::Coordinator;
@@ -155,17 +155,11 @@ impl Coordinator {
                 TransactionPhase::Draining if transactions.fence_epoch > drained_epoch => {
                     write_epoch = write_epoch.min(transactions.fence_epoch - 1);
                 }
-                _ => return Err(ReplicaError::Sealed),
+                _ => return Err(Outdated::Sealed.into()),
             }
         }
         Ok(write_epoch)
     }
-}
-
-/// Iterates over the tables that `records` update. Malformed parts are ignored.
-pub(crate) fn tables_of<'a>(records: &'a [&'a [u8]]) -> impl Iterator<Item = TableId> + 'a {
-    let mutations = records.iter().filter_map(|record| MutationRef::parse(record).ok());
-    mutations.flat_map(|mutation| mutation.tables().flatten().map(|update| update.table()))
 }
 
 #[cfg(test)]

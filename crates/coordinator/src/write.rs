@@ -20,7 +20,9 @@ use bytes::Bytes;
 use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType};
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::paxos_table::Ballot;
-use helenus_replica::{ReplicaError, WriteOrigin, WriteSpace, outbox, storage_error};
+use helenus_replica::{
+    Outdated, ReplicaError, ReplicaWrite, WriteOrigin, WriteSpace, outbox, storage_error,
+};
 use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
 use parking_lot::Mutex;
 
@@ -188,7 +190,9 @@ impl From<ReplicaError> for StartError {
     fn from(error: ReplicaError) -> StartError {
         match error {
             ReplicaError::MemtablesFull => StartError::MemtablesFull,
-            ReplicaError::Fenced { fence_epoch, .. } => StartError::NeedsPointers(fence_epoch),
+            ReplicaError::Outdated(Outdated::Pointers { fence_epoch, .. }) => {
+                StartError::NeedsPointers(fence_epoch)
+            }
             error => StartError::Other(error.into()),
         }
     }
@@ -809,13 +813,20 @@ impl Coordinator {
             format!("Appending to commitlog: {} mutations, {bytes} bytes", records.len())
         });
         let _span = context.span("storage.write");
-        let WriteOptions { deferred, pointer_epoch, space, .. } = options;
         let is_serial = options.write_type == WriteType::Cas;
-        let request_micros = context.timestamp_micros;
-        let origin =
-            WriteOrigin::Coordinator { deferred, pointer_epoch, is_serial, request_micros, space };
-        let position =
-            self.replica.apply_with_ballot(records, options.paxos_ballot, write_epoch, origin)?;
+        let position = self.replica.apply(&ReplicaWrite {
+            mutations: records,
+            origin: WriteOrigin::Coordinator {
+                is_serial,
+                request_micros: context.timestamp_micros,
+            },
+            write_epoch,
+            placement_epoch: options.pointer_epoch,
+            paxos_ballot: options.paxos_ballot,
+            sources: None,
+            space: options.space,
+            deferred: options.deferred,
+        })?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
         Ok(position)
     }

@@ -22,16 +22,15 @@ use helenus_storage::model::{
 use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, ReadStatus, Sink};
 
 use crate::error::ReplicaError;
-use crate::local::{LocalReplica, WriteOrigin, WriteSpace};
+use crate::local::LocalReplica;
 use crate::local_tables::{BATCHLOG, KEYSPACE};
+use crate::write::{ReplicaWrite, WriteSpace};
 
 /// Id of the batchlog table.
 pub const TABLE: TableId = BATCHLOG.id;
 const COLUMN: ColumnId = ColumnId(1);
 const VERSION: u8 = 2;
 const ID_BYTES: usize = 16;
-/// Write epoch of batchlog updates. The table is never truncated.
-const WRITE_EPOCH: u64 = u64::MAX;
 /// Maximum number of batches per scan.
 const SCAN_BATCHES_MAX: usize = 128;
 
@@ -133,8 +132,7 @@ pub fn store(replica: &LocalReplica, payload: &[u8]) -> Result<LogPosition, Repl
         mutation.finish()
     };
     let mutation = build().map_err(ReplicaError::Write)?;
-    let origin = WriteOrigin::Local { deferred: true, space: WriteSpace::Free };
-    replica.apply(&[&mutation], WRITE_EPOCH, origin)
+    replica.apply(&ReplicaWrite { deferred: true, ..ReplicaWrite::local(&[&mutation]) })
 }
 
 /// Returns the batch that a mutation of the batchlog table stores, or `None` if it removes one.
@@ -170,8 +168,7 @@ pub fn remove(
     let deletion = Deletion::new(i64::MAX - 1, now_micros.div_euclid(1_000_000).max(0));
     mutation.table(TABLE).partition_deletion(deletion);
     let mutation = mutation.finish().map_err(ReplicaError::Write)?;
-    let origin = WriteOrigin::Local { deferred: false, space: WriteSpace::Reserve };
-    replica.apply(&[&mutation], WRITE_EPOCH, origin)
+    replica.apply(&ReplicaWrite { space: WriteSpace::Reserve, ..ReplicaWrite::local(&[&mutation]) })
 }
 
 /// The id and encoded entry of a batch.

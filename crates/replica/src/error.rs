@@ -8,6 +8,7 @@ use helenus_request::error::Error;
 use helenus_storage::{ErrorKind, ErrorLocation};
 
 use crate::failure;
+use crate::fence::Outdated;
 
 /// The reason that the local replica did not complete a request.
 #[derive(Debug, thiserror::Error)]
@@ -32,30 +33,9 @@ pub enum ReplicaError {
         /// The decoder's error.
         reason: String,
     },
-    /// The sender planned the request on an outdated ring.
-    #[error(
-        "request was planned at epoch {placement_epoch}, but the ring changed at epoch {ring_epoch}"
-    )]
-    StaleRing {
-        /// The request's placement epoch.
-        placement_epoch: u64,
-        /// The epoch of the ring change.
-        ring_epoch: u64,
-    },
-    /// Nothing was applied, because the write's view pointers predate a fence.
-    #[error(
-        "write was planned at epoch {pointer_epoch}, but a materialized view was fenced by epoch {fence_epoch}"
-    )]
-    Fenced {
-        /// The epoch at which the pointers were planned.
-        pointer_epoch: u64,
-        /// An epoch that includes the fence.
-        fence_epoch: u64,
-    },
-    /// Nothing was applied, because the write predates the [seal](helenus_cluster::transactions) of
-    /// one of its tables.
-    #[error("the table became transactional during the write, and nothing was written: try again")]
-    Sealed,
+    /// The request predates a fence.
+    #[error(transparent)]
+    Outdated(#[from] Outdated),
     /// This node did not reach the request's epoch in time.
     #[error(
         "replica is at metadata epoch {current_epoch}, but the request requires epoch {required_epoch}"
@@ -66,9 +46,6 @@ pub enum ReplicaError {
         /// The request's placement epoch.
         required_epoch: u64,
     },
-    /// The table was truncated after the given epoch, at which the request was created.
-    #[error("table was truncated after epoch {0}")]
-    Truncated(u64),
     /// A read exceeded the tombstone limit.
     #[error("the read scanned {scanned} tombstones, exceeding the limit of {limit}")]
     TooManyTombstones {
@@ -109,16 +86,11 @@ impl ReplicaError {
                 )
             }
             Self::Pool(error) => *error == PoolError::Full,
-            Self::MemtablesFull
-            | Self::StaleRing { .. }
-            | Self::Fenced { .. }
-            | Self::EpochBehind { .. }
-            | Self::Truncated(_)
-            | Self::DeadlineExceeded => true,
+            Self::Outdated(outdated) => *outdated != Outdated::Sealed,
+            Self::MemtablesFull | Self::EpochBehind { .. } | Self::DeadlineExceeded => true,
             Self::CommitLog(_)
             | Self::Malformed { .. }
             | Self::TooManyTombstones { .. }
-            | Self::Sealed
             | Self::Leaving => false,
         }
     }
@@ -154,10 +126,8 @@ impl ReplicaError {
             Self::MemtablesFull | Self::Pool(PoolError::Full) => failure::OVERLOADED,
             Self::Leaving | Self::Pool(PoolError::Closed) => failure::STOPPING,
             Self::Malformed { .. } => failure::MALFORMED,
-            Self::StaleRing { .. } | Self::Fenced { .. } => failure::STALE_RING,
+            Self::Outdated(outdated) => outdated.code(),
             Self::EpochBehind { .. } => failure::EPOCH_BEHIND,
-            Self::Truncated(_) => failure::TRUNCATED,
-            Self::Sealed => failure::SEALED,
             Self::TooManyTombstones { .. } => failure::TOO_MANY_TOMBSTONES,
             Self::CommitLog(_) | Self::DeadlineExceeded | Self::Pool(PoolError::Panicked) => {
                 failure::ENGINE
@@ -195,7 +165,7 @@ impl From<ReplicaError> for Error {
     fn from(error: ReplicaError) -> Error {
         match error {
             ReplicaError::Write(error) | ReplicaError::Read(error) => storage_error(error),
-            ReplicaError::Sealed => Error::outdated_plan(error.to_string()),
+            ReplicaError::Outdated(Outdated::Sealed) => Error::outdated_plan(error.to_string()),
             _ if error.code() == failure::OVERLOADED => Error::overloaded(error.to_string()),
             _ => Error::server(error.to_string()),
         }

@@ -2,7 +2,7 @@
 //! it.
 //!
 //! All access to a node's data goes through [`LocalReplica`]. Every mutation goes through
-//! [`LocalReplica::apply`], whose [`WriteOrigin`] selects the checks. [`ReplicaVerbHandler`] serves
+//! [`LocalReplica::apply`], which rejects it if it is [`Outdated`]. [`ReplicaVerbHandler`] serves
 //! the requests of remote coordinators on top of it.
 
 mod backpressure;
@@ -10,6 +10,7 @@ pub mod batchlog;
 mod cluster_context;
 mod error;
 pub mod failure;
+mod fence;
 mod local;
 pub mod local_tables;
 pub mod mutation_message;
@@ -21,11 +22,14 @@ mod tests;
 mod trace;
 mod verb_handler;
 mod workers;
+mod write;
 
 pub use backpressure::WriteWaitQueue;
 pub use cluster_context::ClusterContext;
 pub use error::{ReplicaError, storage_error};
-pub use local::{LocalReplica, WriteOrigin, WriteSpace};
+pub use fence::{Outdated, check_placement, tables_of};
+pub use local::LocalReplica;
 pub use trace::trace_resume;
 pub use verb_handler::{ReplicaVerbHandler, request_context};
 pub use workers::Workers;
+pub use write::{ReplicaWrite, WriteOrigin, WriteSpace};

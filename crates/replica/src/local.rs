@@ -5,11 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_cluster::metadata::Metadata;
-use helenus_cluster::state::ClusterState;
 use helenus_internode::{CommitLog, Failure, Position};
 use helenus_platform::clock::Clock;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
-use helenus_storage::model::{LogPosition, MutationRef, RequestStamp};
+use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::replica::ReplicaRead;
 use helenus_storage::{
     BlockList, Budget, Cursor, Engine, ErrorKind, Ingest, ReadCommand, ReadStatus, RequestTime,
@@ -19,149 +18,11 @@ use smallvec::SmallVec;
 
 use crate::error::ReplicaError;
 use crate::failure;
+use crate::fence::check_placement;
 use crate::outbox::{self, Outbox};
 use crate::paxos_table::{self, Ballot};
 use crate::workers::Workers;
-
-/// The disk space that a write may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteSpace {
-    /// Only what is left within the limits. The write is rejected while the disk counts as full.
-    Free,
-    /// Also the reserve. For work that frees space, or without which an earlier request cannot be
-    /// finished. New data must never get here, since only the reserve's end limits these writes.
-    Reserve,
-}
-
-/// The source of a mutation, which determines how it is checked and submitted.
-///
-/// | Origin        | Outdated ring | Dropped table | Truncated table | Commit log write |
-/// |---------------|---------------|---------------|-----------------|------------------|
-/// | `Coordinator` | caller checks | error         | skipped         | as requested     |
-/// | `Peer`        | error         | skipped       | error           | deferred         |
-/// | `Hint`        | error         | skipped       | skipped         | deferred         |
-/// | `ReadRepair`  | ignored       | error         | skipped         | immediate        |
-/// | `Local`       | ignored       | n/a           | n/a             | as requested     |
-///
-/// The first three are also rejected if they predate a [fence](helenus_cluster::views) of one of
-/// their tables' views. A read repair is not, because another replica already has its data.
-/// The same holds for the [seal](helenus_cluster::transactions) of a transactional table.
-///
-/// All but the last are rejected if tombstones that followed their [`RequestStamp`] may be purged.
-///
-/// After a deferred write, the caller must pass its position to [`LocalReplica::submit`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WriteOrigin {
-    /// A write that this node coordinates: a client's mutation, a counter shard or a replayed
-    /// batch.
-    Coordinator {
-        /// Whether to defer the commit log write.
-        deferred: bool,
-        /// Metadata epoch at which the write's view pointers were planned.
-        pointer_epoch: u64,
-        /// Whether this node, as the sole replica, has ordered the write in place of Paxos.
-        is_serial: bool,
-        /// When this node received the request, in microseconds since the Unix epoch. It replaces
-        /// the [`RequestStamp`], which a node without peers omits.
-        request_micros: i64,
-        /// The space that it may use.
-        space: WriteSpace,
-    },
-    /// A write or read repair that a remote coordinator is waiting for.
-    Peer {
-        /// Metadata epoch whose ring selected this replica.
-        placement_epoch: u64,
-        /// The space that it may use.
-        space: WriteSpace,
-    },
-    /// A hint, delivered by a peer or redirected by this node.
-    Hint {
-        /// Metadata epoch whose ring selected this replica.
-        placement_epoch: u64,
-    },
-    /// A read repair for a read that this node coordinates.
-    ReadRepair,
-    /// An update of a table that is local to this node: the batchlog or the Paxos state.
-    Local {
-        /// Whether to defer the commit log write.
-        deferred: bool,
-        /// The space that it may use.
-        space: WriteSpace,
-    },
-}
-
-impl WriteOrigin {
-    /// Returns the epoch of the ring that selected this replica, if the replica must validate it.
-    fn placement_epoch(self) -> Option<u64> {
-        match self {
-            Self::Peer { placement_epoch, .. } | Self::Hint { placement_epoch } => {
-                Some(placement_epoch)
-            }
-            _ => None,
-        }
-    }
-
-    /// Returns the epoch up to which the write's view pointers follow all fences, if it needs any.
-    #[inline]
-    fn pointer_epoch(self) -> Option<u64> {
-        match self {
-            Self::Coordinator { pointer_epoch, .. } => Some(pointer_epoch),
-            _ => self.placement_epoch(),
-        }
-    }
-
-    /// Returns the time by which the engine decides whether a write has been delayed for too long.
-    #[inline]
-    fn request_time(self, mutations: &[&[u8]], is_read_repair: bool) -> RequestTime {
-        #[cfg(feature = "fault-injection")]
-        if helenus_fault_injection::InjectedFault::AcceptDelayedWrite.is_active() {
-            return RequestTime::EXEMPT;
-        }
-        // The mutations of one write share their stamp.
-        let stamp = mutations.first().and_then(|mutation| RequestStamp::split(mutation).0);
-        match (stamp, self) {
-            (Some(stamp), _) if is_read_repair => RequestTime::Read(stamp.micros),
-            (Some(stamp), _) => RequestTime::Written(stamp.micros),
-            (None, Self::Coordinator { request_micros, .. }) => {
-                RequestTime::Written(request_micros)
-            }
-            (None, _) => RequestTime::EXEMPT,
-        }
-    }
-
-    fn uses_reserve(self) -> bool {
-        #[cfg(feature = "fault-injection")]
-        if helenus_fault_injection::InjectedFault::FullDiskRejectsPaxosRecovery.is_active() {
-            return false;
-        }
-        match self {
-            Self::Coordinator { space, .. }
-            | Self::Peer { space, .. }
-            | Self::Local { space, .. } => space == WriteSpace::Reserve,
-            Self::Hint { .. } | Self::ReadRepair => false,
-        }
-    }
-
-    fn is_deferred(self) -> bool {
-        match self {
-            Self::Coordinator { deferred, .. } | Self::Local { deferred, .. } => deferred,
-            Self::Peer { .. } | Self::Hint { .. } => true,
-            Self::ReadRepair => false,
-        }
-    }
-
-    /// Returns whether updates to tables that this node has dropped are skipped, so that they do
-    /// not block the other updates of a mutation that was created under an older schema.
-    fn skips_dropped_tables(self) -> bool {
-        matches!(self, Self::Peer { .. } | Self::Hint { .. })
-    }
-
-    /// Returns whether a write that a truncation discarded fails instead of being acknowledged, so
-    /// that its coordinator can order it after the truncation.
-    fn reports_truncation(self) -> bool {
-        matches!(self, Self::Peer { .. })
-    }
-}
+use crate::write::ReplicaWrite;
 
 /// This node's copy of its token ranges. Clones share state.
 #[derive(Clone)]
@@ -210,12 +71,7 @@ impl LocalReplica {
     /// Fails if cleanup may have removed part of its range since.
     #[inline]
     pub fn check_cleanup(&self, placement_epoch: u64) -> Result<(), ReplicaError> {
-        match self.cleanup_epoch.load(Ordering::SeqCst) {
-            ring_epoch if placement_epoch < ring_epoch => {
-                Err(ReplicaError::StaleRing { placement_epoch, ring_epoch })
-            }
-            _ => Ok(()),
-        }
+        Ok(check_placement(placement_epoch, self.cleanup_epoch.load(Ordering::SeqCst))?)
     }
 
     /// Returns the storage engine, for its limits and status.
@@ -229,67 +85,49 @@ impl LocalReplica {
         &self.metadata
     }
 
-    /// Atomically applies mutations created at `write_epoch`, and returns the commit log position
-    /// that an acknowledgement must wait for. Never blocks.
+    /// Applies `write`, and returns the commit log position that an acknowledgement must wait for.
+    /// Never blocks.
     ///
-    /// Updates to tables truncated after `write_epoch` are discarded. Those to tables with a change
-    /// log are captured in the same commit log record.
-    ///
-    /// # Errors
-    ///
-    /// After [`ReplicaError::StaleRing`] and [`ReplicaError::Truncated`] the mutations may have
-    /// been applied. After [`ReplicaError::MemtablesFull`] they have not; see
-    /// [`LocalReplica::space_freed`].
-    #[inline]
-    pub fn apply(
-        &self,
-        mutations: &[&[u8]],
-        write_epoch: u64,
-        origin: WriteOrigin,
-    ) -> Result<LogPosition, ReplicaError> {
-        self.capture_and_write(mutations, None, write_epoch, origin, None)
-    }
-
-    /// Like [`LocalReplica::apply`], for data that a read found on the replicas with the host ids `sources`. It is
-    /// not a new change, so its capture is only provisional.
+    /// Updates to tables truncated after its write epoch are discarded. Those to tables with a
+    /// change log are captured in the same commit log record.
     ///
     /// # Errors
     ///
-    /// See [`LocalReplica::apply`].
-    pub fn apply_read_repair(
-        &self,
-        mutation: &[u8],
-        sources: &[[u8; 16]],
-        write_epoch: u64,
-        origin: WriteOrigin,
-    ) -> Result<LogPosition, ReplicaError> {
-        self.capture_and_write(&[mutation], None, write_epoch, origin, Some(sources))
+    /// An [`Outdated`](crate::Outdated) write may have been applied. After
+    /// [`ReplicaError::MemtablesFull`] it has not; see [`LocalReplica::space_freed`].
+    #[inline]
+    pub fn apply(&self, write: &ReplicaWrite<'_>) -> Result<LogPosition, ReplicaError> {
+        match write.paxos_ballot {
+            None => self.check_and_write(write),
+            Some(ballot) => self.apply_commit(write, ballot),
+        }
     }
 
-    #[inline]
-    fn capture_and_write(
+    fn apply_commit(
         &self,
-        mutations: &[&[u8]],
-        paxos_ballot: Option<Ballot>,
-        write_epoch: u64,
-        origin: WriteOrigin,
-        sources: Option<&[[u8; 16]]>,
+        write: &ReplicaWrite<'_>,
+        ballot: Ballot,
     ) -> Result<LogPosition, ReplicaError> {
-        if let Err(error) = self.engine.check_disk_space(sources.is_some())
-            && !origin.uses_reserve()
+        let ([mutation], None) = (write.mutations, write.sources) else {
+            return self.check_and_write(&ReplicaWrite { paxos_ballot: None, ..*write });
+        };
+        let marker = paxos_table::commit_marker(mutation, ballot).map_err(ReplicaError::Write)?;
+        // The marker comes last, so that a reader who sees it also sees the data.
+        self.check_and_write(&ReplicaWrite { mutations: &[mutation, &marker], ..*write })
+    }
+
+    fn check_and_write(&self, write: &ReplicaWrite<'_>) -> Result<LogPosition, ReplicaError> {
+        let mutations = write.mutations;
+        if let Err(error) = self.engine.check_disk_space(write.sources.is_some())
+            && !write.uses_reserve()
         {
             return Err(ReplicaError::Write(error));
         }
         // The permit is held until the mutations are readable.
         let permit = self.metadata.write_permit();
-        if permit.view_fence_epoch() > 0 && sources.is_none() {
-            check_fences(&permit, mutations, write_epoch, origin)?;
-        }
-        if write_epoch < permit.sealed_epoch() && sources.is_none() {
-            check_seals(&permit, mutations, paxos_ballot, write_epoch, origin)?;
-        }
-        let mut requested_at = origin.request_time(mutations, sources.is_some());
-        let purge_guard = match (paxos_ballot, mutations) {
+        write.check_fences(&permit)?;
+        let mut requested_at = write.request_time();
+        let purge_guard = match (write.paxos_ballot, mutations) {
             (Some(ballot), [mutation, ..]) => self.exempt_commit(mutation, ballot, requested_at),
             _ => None,
         };
@@ -299,78 +137,54 @@ impl LocalReplica {
         let may_capture = outbox::may_capture(&permit, mutations);
         #[cfg(feature = "fault-injection")]
         let may_capture = may_capture
-            && !(matches!(origin, WriteOrigin::Hint { .. })
+            && !(write.origin == crate::WriteOrigin::Hint
                 && helenus_fault_injection::InjectedFault::SkipCaptureOfHints.is_active());
         let Some(outbox) = self.outbox.as_ref().filter(|_| may_capture) else {
-            return self.write(mutations, write_epoch, requested_at, origin);
+            return self.write(write, requested_at);
         };
-        let capture =
-            outbox.capture(mutations, write_epoch, sources).map_err(ReplicaError::Write)?;
+        let capture = outbox.capture(mutations, write.write_epoch, write.sources);
+        let capture = capture.map_err(ReplicaError::Write)?;
         let entries = capture.records.iter().map(Vec::as_slice);
         let records: SmallVec<[&[u8]; 4]> = mutations.iter().copied().chain(entries).collect();
-        self.write(&records, write_epoch, requested_at, origin)
+        self.write(&ReplicaWrite { mutations: &records, ..*write }, requested_at)
     }
 
     #[inline]
     fn write(
         &self,
-        mutations: &[&[u8]],
-        write_epoch: u64,
+        write: &ReplicaWrite<'_>,
         requested_at: RequestTime,
-        origin: WriteOrigin,
     ) -> Result<LogPosition, ReplicaError> {
-        self.check_ring(origin)?;
-        let write = |mutations: &[&[u8]]| {
-            self.engine.write_as_of(mutations, write_epoch, requested_at, origin.is_deferred())
+        let mutations = write.mutations;
+        let append = |mutations: &[&[u8]]| {
+            self.engine.write_as_of(mutations, write.write_epoch, requested_at, write.deferred)
         };
-        let result = write(mutations).or_else(|error| {
+        let result = append(mutations).or_else(|error| {
             if error.kind() == ErrorKind::DiskFull
-                && origin.uses_reserve()
+                && write.uses_reserve()
                 && self.engine.request_small_segment(mutations)
             {
                 return Ok(WriteOutcome::Full);
             }
-            if error.kind() != ErrorKind::NotFound || !origin.skips_dropped_tables() {
+            if error.kind() != ErrorKind::NotFound || !write.origin.is_remote() {
                 return Err(error);
             }
+            // A dropped table must not block the other updates of a mutation from an older schema.
             match self.without_dropped_tables(mutations).as_slice() {
                 [] => Err(error),
-                remaining => write(&remaining.iter().map(Vec::as_slice).collect::<Vec<_>>()),
+                remaining => append(&remaining.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             }
         });
         let WriteOutcome::Done { position } = result.map_err(ReplicaError::Write)? else {
             return Err(ReplicaError::MemtablesFull);
         };
-        // If the ring changed during the write, this token may already have been streamed to a new
-        // replica.
-        self.check_ring(origin).inspect_err(|_| self.submit(position))?;
-        if origin.reports_truncation() && self.is_truncated(mutations, write_epoch) {
+        if write.origin.is_remote()
+            && let Err(outdated) = write.check_overtaken(&self.metadata.borrow_state())
+        {
             self.submit(position);
-            return Err(ReplicaError::Truncated(write_epoch));
+            return Err(outdated.into());
         }
         Ok(position)
-    }
-
-    /// Like [`LocalReplica::apply`]. With a `paxos_ballot`, the only mutation is the commit of the
-    /// proposal with that ballot, which is recorded atomically with it.
-    ///
-    /// # Errors
-    ///
-    /// See [`LocalReplica::apply`].
-    #[inline]
-    pub fn apply_with_ballot(
-        &self,
-        mutations: &[&[u8]],
-        paxos_ballot: Option<Ballot>,
-        write_epoch: u64,
-        origin: WriteOrigin,
-    ) -> Result<LogPosition, ReplicaError> {
-        let (Some(ballot), [mutation]) = (paxos_ballot, mutations) else {
-            return self.apply(mutations, write_epoch, origin);
-        };
-        let marker = paxos_table::commit_marker(mutation, ballot).map_err(ReplicaError::Write)?;
-        // The marker comes last, so that a reader who sees it also sees the data.
-        self.capture_and_write(&[mutation, &marker], paxos_ballot, write_epoch, origin, None)
     }
 
     /// Returns a guard that suspends purging if `mutation` is an old Paxos commit that must be
@@ -394,21 +208,6 @@ impl LocalReplica {
         (ballot.0 > repaired).then_some(purge_guard)
     }
 
-    /// Rejects a write planned on an outdated ring, whose sender may not know of a pending replica.
-    ///
-    /// This guarantees that a later stream from this node includes every write that was sent only
-    /// to the old replicas.
-    #[inline]
-    fn check_ring(&self, origin: WriteOrigin) -> Result<(), ReplicaError> {
-        let Some(placement_epoch) = origin.placement_epoch() else { return Ok(()) };
-        match self.metadata.ring_epoch() {
-            ring_epoch if placement_epoch < ring_epoch => {
-                Err(ReplicaError::StaleRing { placement_epoch, ring_epoch })
-            }
-            _ => Ok(()),
-        }
-    }
-
     #[cold]
     fn without_dropped_tables(&self, mutations: &[&[u8]]) -> Vec<Vec<u8>> {
         let known_tables = self.engine.tables();
@@ -416,12 +215,6 @@ impl LocalReplica {
         parsed
             .filter_map(|m| m.without_tables(|table| !known_tables.contains(&table)).ok()?)
             .collect()
-    }
-
-    /// Returns whether any of the mutations' tables was truncated after `write_epoch`.
-    fn is_truncated(&self, mutations: &[&[u8]], write_epoch: u64) -> bool {
-        write_epoch < self.metadata.epoch()
-            && is_truncated_in(&self.metadata.state(), mutations, write_epoch)
     }
 
     /// Returns whether a write failed with `error` because this node's disk is full, has failed or
@@ -492,12 +285,7 @@ impl LocalReplica {
         required_epoch: u64,
         timeout: Duration,
     ) -> Result<(), ReplicaError> {
-        match self.metadata.wait_for_epoch(required_epoch, timeout).await {
-            current_epoch if current_epoch < required_epoch => {
-                Err(ReplicaError::EpochBehind { current_epoch, required_epoch })
-            }
-            _ => Ok(()),
-        }
+        check_reached(self.metadata.wait_for_epoch(required_epoch, timeout).await, required_epoch)
     }
 
     /// Continues a read of live rows into `sink` until it completes, needs blocks or exhausts
@@ -574,55 +362,13 @@ impl LocalReplica {
     }
 }
 
-/// Rejects a write whose view pointers predate a fence, since they may be missing or swept.
-#[inline(never)]
-fn check_fences(
-    state: &ClusterState,
-    mutations: &[&[u8]],
-    write_epoch: u64,
-    origin: WriteOrigin,
-) -> Result<(), ReplicaError> {
-    let Some(pointer_epoch) = origin.pointer_epoch() else { return Ok(()) };
-    if !state.has_view_fence_after(pointer_epoch, mutations) {
-        return Ok(());
-    }
-    if origin.reports_truncation() && is_truncated_in(state, mutations, write_epoch) {
-        return Err(ReplicaError::Truncated(write_epoch));
-    }
-    Err(ReplicaError::Fenced { pointer_epoch, fence_epoch: state.view_fence_epoch() })
-}
-
-/// Rejects a write that predates the seal of one of its tables, unless Paxos still orders it.
-#[cold]
-fn check_seals(
-    state: &ClusterState,
-    mutations: &[&[u8]],
-    paxos_ballot: Option<Ballot>,
-    write_epoch: u64,
-    origin: WriteOrigin,
-) -> Result<(), ReplicaError> {
-    if matches!(origin, WriteOrigin::Coordinator { is_serial: true, .. }) {
-        return Ok(());
-    }
-    for mutation in mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok()) {
-        // A delayed commit at a repaired ballot is redundant, or is that of a `LOCAL_SERIAL` value
-        // which another data center's has superseded.
-        if paxos_ballot.is_some_and(|ballot| ballot.0 > state.paxos_repaired(mutation.keyspace())) {
-            continue;
-        }
-        let mut updates = mutation.tables().flatten();
-        if updates.any(|update| state.is_sealed_against(update.table(), write_epoch)) {
-            return Err(ReplicaError::Sealed);
-        }
+/// Checks that a node at `current_epoch` has the metadata under which a request was planned.
+#[inline]
+pub(crate) fn check_reached(current_epoch: u64, required_epoch: u64) -> Result<(), ReplicaError> {
+    if current_epoch < required_epoch {
+        return Err(ReplicaError::EpochBehind { current_epoch, required_epoch });
     }
     Ok(())
-}
-
-fn is_truncated_in(state: &ClusterState, mutations: &[&[u8]], write_epoch: u64) -> bool {
-    let mut parsed = mutations.iter().filter_map(|mutation| MutationRef::parse(mutation).ok());
-    parsed.any(|mutation| {
-        mutation.tables().flatten().any(|update| state.truncated_at(update.table()) > write_epoch)
-    })
 }
 
 impl CommitLog for LocalReplica {

@@ -18,8 +18,8 @@ use helenus_internode::{Ack, BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_storage::model::MutationRef;
 
-use crate::local::WriteSpace;
 use crate::paxos_table::Ballot;
+use crate::write::WriteSpace;
 
 const VERSION: u8 = 3;
 const VERSION_WITH_SOURCES: u8 = 4;

@@ -17,7 +17,7 @@ use helenus_storage::model::{
 };
 use helenus_storage::{Budget, Engine, JobKind, JobStep, Options, TableOptions};
 
-use crate::{LocalReplica, ReplicaError, WriteOrigin, WriteSpace, WriteWaitQueue, failure};
+use crate::{LocalReplica, ReplicaError, ReplicaWrite, WriteOrigin, WriteWaitQueue, failure};
 
 const KEYSPACE: KeyspaceId = KeyspaceId(3);
 const TABLE: TableId = TableId(4);
@@ -63,30 +63,21 @@ fn mutation(key: i64, tables: &[TableId]) -> Vec<u8> {
 fn origin_decides_ring_and_dropped_table_checks() {
     let replica = Fixture::with_table().replica;
     let epoch = replica.metadata().ring_epoch();
-    let apply = |tables: &[TableId], origin| {
-        replica.apply(&[&mutation(1, tables)], epoch, origin).err().map(|error| error.code())
+    let apply_at = |tables: &[TableId], origin, placement_epoch| {
+        let mutation = mutation(1, tables);
+        let mutations = [mutation.as_slice()];
+        let local = ReplicaWrite::local(&mutations);
+        let write = ReplicaWrite { origin, write_epoch: epoch, placement_epoch, ..local };
+        replica.apply(&write).err().map(|error| error.code())
     };
-    let remote_origins = |placement_epoch| {
-        [
-            WriteOrigin::Peer { placement_epoch, space: WriteSpace::Free },
-            WriteOrigin::Hint { placement_epoch },
-        ]
-    };
-    for origin in remote_origins(epoch - 1) {
-        assert_eq!(apply(&[TABLE], origin), Some(failure::STALE_RING));
-    }
-    for origin in remote_origins(epoch) {
+    let apply = |tables: &[TableId], origin| apply_at(tables, origin, epoch);
+    for origin in [WriteOrigin::Peer, WriteOrigin::Hint] {
+        assert_eq!(apply_at(&[TABLE], origin, epoch - 1), Some(failure::STALE_RING));
         assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), None);
         assert_eq!(apply(&[DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));
     }
-    let coordinator = WriteOrigin::Coordinator {
-        deferred: false,
-        pointer_epoch: epoch,
-        is_serial: false,
-        request_micros: 0,
-        space: WriteSpace::Free,
-    };
-    for origin in [coordinator, WriteOrigin::ReadRepair] {
+    let coordinator = WriteOrigin::Coordinator { is_serial: false, request_micros: 0 };
+    for origin in [coordinator, WriteOrigin::Local] {
         assert_eq!(apply(&[TABLE], origin), None);
         assert_eq!(apply(&[TABLE, DROPPED_TABLE], origin), Some(failure::UNKNOWN_TABLE));
     }
@@ -97,7 +88,7 @@ fn waiting_write_fails_at_deadline_and_resumes_when_flush_ends() {
     let Fixture { replica, clock } = Fixture::with_table();
     let runtime = SimRuntime::new(1, clock.clone());
     let write = |replica: &LocalReplica, key| {
-        replica.apply(&[&mutation(key, &[TABLE])], 1, WriteOrigin::ReadRepair)
+        replica.apply(&ReplicaWrite::local(&[&mutation(key, &[TABLE])]))
     };
     assert!((0..1000).any(|key| write(&replica, key).is_err()));
     assert!(replica.engine().is_memory_full());

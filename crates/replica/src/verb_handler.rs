@@ -24,10 +24,12 @@ use helenus_telemetry::Span;
 use crate::backpressure::WriteWaitQueue;
 use crate::batchlog::{BatchRemove, BatchStore};
 use crate::error::ReplicaError;
-use crate::local::{LocalReplica, WriteOrigin};
-use crate::mutation_message::{HintedMutation, Mutation, MutationMessage};
+use crate::fence::{Outdated, check_placement};
+use crate::local::{LocalReplica, check_reached};
+use crate::mutation_message::{HintedMutation, Mutation};
 use crate::read_message::{ReadKind, ReadRequest, ReadResponse, put_digest, put_page};
 use crate::workers::Workers;
+use crate::write::{ReplicaWrite, WriteOrigin};
 use crate::{batchlog, mutation_message};
 
 /// Work budget for an inline read: tens of microseconds.
@@ -190,32 +192,21 @@ impl ReplicaVerbHandler {
         }
         let decoded = mutation_message::decode(&message.payload)
             .map_err(|error| ReplicaError::malformed("mutation message", error))?;
-        let MutationMessage {
-            placement_epoch,
-            write_epoch,
-            paxos_ballot,
-            sources,
-            space,
-            mutation,
-        } = decoded;
-        let current_epoch = metadata.epoch();
-        if current_epoch < placement_epoch {
-            // The table may have been created in an epoch that this node has not applied yet.
-            return Err(ReplicaError::EpochBehind {
-                current_epoch,
-                required_epoch: placement_epoch,
-            });
-        }
-        let origin = match message.verb {
-            Verb::HintedMutation => WriteOrigin::Hint { placement_epoch },
-            _ => WriteOrigin::Peer { placement_epoch, space },
-        };
+        // The table may have been created in an epoch that this node has not applied yet.
+        check_reached(metadata.epoch(), decoded.placement_epoch)?;
+        let is_hint = message.verb == Verb::HintedMutation;
         context.trace_event(|| "Appending to commitlog".to_owned());
         let _span = context.span("storage.write");
-        let position = match sources {
-            [] => self.replica.apply_with_ballot(&[mutation], paxos_ballot, write_epoch, origin)?,
-            _ => self.replica.apply_read_repair(mutation, sources, write_epoch, origin)?,
-        };
+        let position = self.replica.apply(&ReplicaWrite {
+            mutations: &[decoded.mutation],
+            origin: if is_hint { WriteOrigin::Hint } else { WriteOrigin::Peer },
+            write_epoch: decoded.write_epoch,
+            placement_epoch: decoded.placement_epoch,
+            paxos_ballot: decoded.paxos_ballot,
+            sources: Some(decoded.sources).filter(|sources| !sources.is_empty()),
+            space: decoded.space,
+            deferred: true,
+        })?;
         context.trace_event(|| format!("Added to memtable at log position {}", position.0));
         Ok(position)
     }
@@ -292,20 +283,14 @@ impl ReplicaVerbHandler {
     fn validate(&self, request: &ReadRequest) -> Result<(), ReplicaError> {
         let state = self.replica.metadata().borrow_state();
         let placement_epoch = request.placement_epoch;
-        if placement_epoch > state.epoch {
-            Err(ReplicaError::EpochBehind {
-                current_epoch: state.epoch,
-                required_epoch: placement_epoch,
-            })
-        } else if request.is_initial && placement_epoch < state.ownership_epoch {
-            Err(ReplicaError::StaleRing { placement_epoch, ring_epoch: state.ownership_epoch })
-        } else if request.is_initial
-            && placement_epoch < state.truncated_at(request.command.read.table)
-        {
-            Err(ReplicaError::Truncated(placement_epoch))
-        } else {
-            self.replica.check_cleanup(placement_epoch)
+        check_reached(state.epoch, placement_epoch)?;
+        if request.is_initial {
+            check_placement(placement_epoch, state.ownership_epoch)?;
+            if placement_epoch < state.truncated_at(request.command.read.table) {
+                return Err(Outdated::Truncated(placement_epoch).into());
+            }
         }
+        self.replica.check_cleanup(placement_epoch)
     }
 
     async fn read_deferred(

@@ -12,7 +12,7 @@ use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
 use helenus_jobs::task::Task;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::QueueId;
-use helenus_replica::{ReplicaError, failure};
+use helenus_replica::{Outdated, ReplicaError, failure};
 use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
 use helenus_storage::{
     Engine, ErrorKind, ExportedFile, Ingest, IngestOutcome, SpanBound, TableSpan,
@@ -523,7 +523,9 @@ impl Fetch<'_> {
                 Ok(())
             }
             // The files may predate the truncation, so they are requested again.
-            Ok(IngestOutcome::Truncated) => Err(ReplicaError::Truncated(epoch).into()),
+            Ok(IngestOutcome::Truncated) => {
+                Err(ReplicaError::from(Outdated::Truncated(epoch)).into())
+            }
             Ok(IngestOutcome::CleanedUp) => Err(StreamError::CleanedUp),
             Err(error) => Err(error.into()),
         }

@@ -9,7 +9,7 @@ use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
-use helenus_replica::{ClusterContext, ReplicaError, failure};
+use helenus_replica::{ClusterContext, Outdated, ReplicaError, failure};
 use helenus_schema::TableSource;
 use helenus_storage::model::{SsTableId, TableId, Token};
 use helenus_storage::{ErrorKind, ExportMode, RangeExport, TableSpan};
@@ -206,7 +206,7 @@ impl StreamSender {
     fn check_ring_unchanged(&self, placement_epoch: u64) -> Result<(), ReplicaError> {
         let ring_epoch = self.context.metadata().ring_epoch();
         if ring_epoch != placement_epoch {
-            return Err(ReplicaError::StaleRing { placement_epoch, ring_epoch });
+            return Err(Outdated::Placement { placement_epoch, fence_epoch: ring_epoch }.into());
         }
         Ok(())
     }

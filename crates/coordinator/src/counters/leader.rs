@@ -23,7 +23,7 @@ use crate::update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateSt
 use helenus_cluster::metadata::Metadata;
 use helenus_config::Live;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
-use helenus_replica::{ReplicaError, request_context, storage_error};
+use helenus_replica::{Outdated, ReplicaError, request_context, storage_error};
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 

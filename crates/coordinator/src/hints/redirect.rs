@@ -17,7 +17,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::ReplicaNode;
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{RequestError, ResponseCallback};
-use helenus_replica::{LocalReplica, ReplicaError, WriteOrigin, failure};
+use helenus_replica::{LocalReplica, ReplicaError, ReplicaWrite, WriteOrigin, failure};
 
 /// Returns the hint's current replicas if `target` is no longer one of them. The list is empty if
 /// the keyspace was dropped.
@@ -140,17 +140,23 @@ fn apply_locally(
     hint: &Hint,
 ) -> Result<Option<LogPosition>, ReplicaError> {
     let filtered = without_dropped_tables(state, hint);
-    let origin = WriteOrigin::Hint { placement_epoch: state.required_epoch() };
-    match replica.apply(&[filtered.as_ref().unwrap_or(&hint.mutation)], hint.write_epoch, origin) {
+    let mutations = [filtered.as_ref().unwrap_or(&hint.mutation).as_slice()];
+    let write = ReplicaWrite {
+        origin: WriteOrigin::Hint,
+        write_epoch: hint.write_epoch,
+        placement_epoch: state.required_epoch(),
+        deferred: true,
+        ..ReplicaWrite::local(&mutations)
+    };
+    match replica.apply(&write) {
         Err(error)
             if matches!(
                 error.code(),
-                failure::UNKNOWN_TABLE | failure::MALFORMED | failure::DELAYED
+                failure::UNKNOWN_TABLE | failure::MALFORMED | failure::DELAYED | failure::SEALED
             ) =>
         {
             Ok(None)
         }
-        Err(ReplicaError::Sealed) => Ok(None),
         result => result.map(Some),
     }
 }

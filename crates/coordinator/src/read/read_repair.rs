@@ -13,7 +13,7 @@ use std::time::Duration;
 use helenus_internode::{Encoded, RequestError};
 use helenus_replica::failure::{STALE_RING, TRUNCATED};
 use helenus_replica::mutation_message::{self, Mutation, MutationMessage};
-use helenus_replica::{ReplicaError, WriteOrigin, WriteSpace};
+use helenus_replica::{ReplicaError, ReplicaWrite, WriteSpace};
 use helenus_storage::model::{MutationRef, PartitionKey, RequestStamp, TableId};
 use helenus_storage::replica::ReadRepair;
 use helenus_storage::{Partitions, ReadCommand};
@@ -400,10 +400,11 @@ impl Difference {
     }
 
     fn apply_locally(&self, context: &mut ReadContext) -> Result<(), ReplicaError> {
-        let replica = &context.services.replica;
-        let origin = WriteOrigin::ReadRepair;
-        let position =
-            replica.apply_read_repair(&self.mutation, &self.sources, self.write_epoch, origin)?;
+        let position = context.services.replica.apply(&ReplicaWrite {
+            write_epoch: self.write_epoch,
+            sources: Some(&self.sources),
+            ..ReplicaWrite::local(&[&self.mutation])
+        })?;
         context.caller.progress.observe(position);
         Ok(())
     }

@@ -12,9 +12,10 @@ use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::runtime::BoxFuture;
+use helenus_replica::tables_of;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{LogPosition, MutationRef, RequestStamp, TableId};
+use helenus_storage::model::{LogPosition, RequestStamp, TableId};
 use helenus_telemetry::{Counter, MetricKind, Registry};
 use smallvec::SmallVec;
 
@@ -370,9 +371,7 @@ impl<'a> PointerWriter<'a> {
 
 /// Returns the views of the tables that `records` update.
 fn views_of(state: &ClusterState, records: &[&[u8]]) -> Vec<TableId> {
-    let mutations = records.iter().filter_map(|record| MutationRef::parse(record).ok());
-    let updates = mutations.flat_map(|mutation| mutation.tables().flatten());
-    let mut tables: Vec<TableId> = updates.map(|update| update.table()).collect();
+    let mut tables: Vec<TableId> = tables_of(records).collect();
     tables.sort_unstable();
     tables.dedup();
     let mappings = tables.into_iter().flat_map(|table| state.schema.views_of(table));

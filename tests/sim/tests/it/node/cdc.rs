@@ -333,15 +333,15 @@ fn replication_repair_and_streaming_add_no_events() {
 fn copy_unpublished_write_and_crash(cluster: &SimCluster, copy: fn(&SimCluster)) {
     let node = cluster.node(0);
     let mutation = super::insert_mutation(&node, 7);
-    let origin = helenus_replica::WriteOrigin::Coordinator {
-        space: helenus_replica::WriteSpace::Free,
-        deferred: false,
-        pointer_epoch: 0,
-        is_serial: false,
-        request_micros: i64::MAX,
+    let mutations = [&mutation[..]];
+    let origin =
+        helenus_replica::WriteOrigin::Coordinator { is_serial: false, request_micros: i64::MAX };
+    let write = helenus_replica::ReplicaWrite {
+        origin,
+        ..helenus_replica::ReplicaWrite::local(&mutations)
     };
     InjectedFault::StallChangePublisher.scope(|| {
-        node.services().coordinator.replica.apply(&[&mutation], u64::MAX, origin).unwrap();
+        node.services().coordinator.replica.apply(&write).unwrap();
         drop(node);
         copy(cluster);
         cluster.crash(0);

@@ -12,7 +12,7 @@ use helenus_node::config::Config;
 use helenus_platform::clock::Clock;
 use helenus_platform::net::Latency;
 use helenus_replica::paxos_table::Ballot;
-use helenus_replica::{WriteOrigin, WriteSpace, failure};
+use helenus_replica::{ReplicaWrite, WriteOrigin, failure};
 use helenus_request::context::RequestContext;
 use helenus_sim::SimCluster;
 use helenus_storage::RequestTime;
@@ -187,13 +187,12 @@ fn delayed_read_repair_does_not_undo_an_old_delete() {
         let mut deletion = MutationBuilder::new(parsed.keyspace(), parsed.key());
         deletion.table(table).partition_deletion(Deletion::new(2, deleted_at));
         for (node, mutation) in [(0, row.clone()), (1, deletion.finish().unwrap())] {
-            let origin = WriteOrigin::Local { deferred: false, space: WriteSpace::Free };
             cluster
                 .node(node)
                 .services()
                 .coordinator
                 .replica
-                .apply(&[&mutation], u64::MAX, origin)
+                .apply(&ReplicaWrite::local(&[&mutation]))
                 .unwrap();
         }
         cluster.stop(1);
@@ -376,9 +375,15 @@ fn old_commit_is_applied_until_a_paxos_repair_covers_its_ballot() {
     assert!(repaired > micros);
     let mutation = RequestStamp { micros, epoch: state.epoch }.add_to(&insert_mutation(&node, 0));
     let commit = |ballot| {
-        let origin = WriteOrigin::Peer { placement_epoch: state.epoch, space: WriteSpace::Free };
         let replica = &node.services().coordinator.replica;
-        let result = replica.apply_with_ballot(&[&mutation], Some(ballot), state.epoch, origin);
+        let result = replica.apply(&ReplicaWrite {
+            origin: WriteOrigin::Peer,
+            write_epoch: state.epoch,
+            placement_epoch: state.epoch,
+            paxos_ballot: Some(ballot),
+            deferred: true,
+            ..ReplicaWrite::local(&[&mutation])
+        });
         result.map(|position| replica.submit(position)).map_err(|error| error.code())
     };
     assert_eq!(commit(Ballot(repaired)), Err(failure::DELAYED));

@@ -12,7 +12,7 @@ use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
 use helenus_node::config::Config;
 use helenus_platform::runtime::Runtime;
-use helenus_replica::{ReplicaError, WriteOrigin, failure};
+use helenus_replica::{Outdated, ReplicaError, ReplicaWrite, WriteOrigin, failure};
 use helenus_request::context::RequestContext;
 use helenus_sim::{Client, SimCluster};
 
@@ -132,12 +132,15 @@ fn earlier_writes_reach_every_replica_and_later_ones_are_rejected() {
     for mode in ["full", "off"] {
         set_mode(&cluster, "t", mode);
         let placement_epoch = node.metadata().epoch();
-        for origin in [
-            WriteOrigin::Peer { placement_epoch, space: helenus_replica::WriteSpace::Free },
-            WriteOrigin::Hint { placement_epoch },
-        ] {
-            let result = services.coordinator.replica.apply(&[&mutation], old_epoch, origin);
-            assert!(matches!(result, Err(ReplicaError::Sealed)), "{mode}: {result:?}");
+        for origin in [WriteOrigin::Peer, WriteOrigin::Hint] {
+            let result = services.coordinator.replica.apply(&ReplicaWrite {
+                origin,
+                write_epoch: old_epoch,
+                placement_epoch,
+                ..ReplicaWrite::local(&[&mutation])
+            });
+            let is_sealed = matches!(result, Err(ReplicaError::Outdated(Outdated::Sealed)));
+            assert!(is_sealed, "{mode}: {result:?}");
         }
     }
 }
