@@ -44,3 +44,4 @@ pub mod transactions;
 pub mod transport;
 pub mod view_build;
 pub mod views;
+pub mod write_barrier;

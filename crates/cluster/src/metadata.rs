@@ -29,7 +29,6 @@ mod rollback;
 mod shared;
 mod survey;
 mod transactions;
-mod write_gate;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -53,7 +52,6 @@ use self::apply::ApplyWorker;
 use self::propose::{AGREEMENT_TIMEOUT, Agreement, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::RaftDriver;
 use self::shared::{Inner, Input, Result};
-use self::write_gate::WriteGate;
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
 use super::feature_level::RequiredLevel;
@@ -64,12 +62,12 @@ use super::operation_plan::transition_member;
 use super::raft::{Entry, HardState, Message, Role, Snapshot, VoteFloor};
 use super::state::{ClusterState, schema_changes};
 use super::transport::{Request, RequestBody, Response};
+use super::write_barrier::{Generation, WriteBarrier};
 
 pub use self::finalize::Finalization;
 pub use self::join::{JoinResponse, join};
 pub use self::propose::ChangeOutcome;
 pub use self::shared::{Applier, MetadataContext, RaftStatus, UnappliedChanges};
-pub use self::write_gate::WritePermit;
 pub use super::transport::JoinRequest;
 
 const INBOX_CAPACITY: usize = 1024;
@@ -201,7 +199,7 @@ impl Metadata {
                 clock,
                 context: OnceLock::new(),
                 failure: OnceLock::new(),
-                write_gate: WriteGate::new(state.clone()),
+                local_writes: WriteBarrier::new(state.clone()),
                 state: ArcSwap::new(state),
                 raft_status: ArcSwap::from_pointee(raft_status),
                 changed: Signal::new(),
@@ -471,11 +469,16 @@ impl Metadata {
         self.inner.state.load()
     }
 
-    /// Returns the state against which a local write must check the view fences. No later fence is
-    /// published until the permit is dropped.
+    /// Returns the state against which a local write must be checked. It may be about to be
+    /// published.
+    ///
+    /// No later fence of a view or a transactional table is published until the permit is dropped,
+    /// so it must not be held across a wait.
     #[inline]
-    pub fn write_permit(&self) -> WritePermit {
-        self.inner.write_gate.enter()
+    pub fn write_permit(
+        &self,
+    ) -> impl std::ops::Deref<Target = Arc<Generation<Arc<ClusterState>>>> + use<> {
+        self.inner.local_writes.enter_briefly()
     }
 
     /// Returns the current roles.

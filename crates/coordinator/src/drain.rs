@@ -1,40 +1,39 @@
-//! Drains the plain writes of a table whose `transactional_mode` has been turned on.
+//! Waits for the writes that this node coordinates, before a table is sealed or the node leaves.
 //!
-//! Replicas reject those writes from the [seal](helenus_cluster::transactions) on. Before it, each
-//! node completes the ones that it holds: requests in flight, logged batches and hints. A client
-//! therefore sees no error, no batch stays partially applied, and a write at `ANY` reaches a
-//! replica.
+//! Once a table's `transactional_mode` has been turned on, replicas reject its plain writes from the
+//! [seal](helenus_cluster::transactions) on. Before it, each node completes the ones that it holds:
+//! requests in flight, logged batches and hints. A client therefore sees no error, no batch stays
+//! partially applied, and a write at `ANY` reaches a replica.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use arc_swap::ArcSwap;
 use cql_lite::wire::WriteType;
 use helenus_cluster::transactions::{TransactionPhase, TransactionState};
-use helenus_gossip::HostId;
+use helenus_cluster::write_barrier::{Generation, WriteBarrier};
 use helenus_replica::{Outdated, ReplicaError, batchlog, tables_of};
 use helenus_storage::model::TableId;
-use parking_lot::Mutex;
 
 use crate::requests::Coordinator;
 use crate::write::WriteOptions;
 
-/// The writes that started between two steps of a drain.
-#[derive(Default)]
-struct Generation {
+/// Delays a drain until a write has its outcome.
+pub type WriteGuard = Arc<Generation<DrainProgress>>;
+
+/// How far this node had drained its transactional tables when a write started.
+#[derive(Clone, Copy, Default)]
+pub struct DrainProgress {
     /// The highest fence whose drain has begun.
     fence_epoch: u64,
     /// Tables with a fence up to this epoch admit no more plain writes.
     drained_epoch: u64,
 }
 
-/// Delays a drain until a write has its outcome.
-pub struct WriteGuard(Arc<Generation>);
-
-impl WriteGuard {
+impl DrainProgress {
     /// Returns whether this node has drained any table.
     #[inline]
     pub(crate) fn is_after_drain(&self) -> bool {
-        self.0.drained_epoch > 0
+        self.drained_epoch > 0
     }
 
     /// Returns whether this write may put its decision in `table`. A batch that was under way when
@@ -43,67 +42,53 @@ impl WriteGuard {
         match table.phase {
             _ if table.is_closed => false,
             TransactionPhase::Off => false,
-            TransactionPhase::Disabling => self.0.drained_epoch < table.fence_epoch,
+            TransactionPhase::Disabling => self.drained_epoch < table.fence_epoch,
             _ => true,
         }
     }
 }
 
-/// Tracks the writes that this node coordinates, except those that complete without waiting.
-#[derive(Default)]
-pub struct InFlightWrites {
-    current: ArcSwap<Generation>,
-    earlier: Mutex<Vec<Weak<Generation>>>,
-}
-
-impl InFlightWrites {
-    /// Registers a write, until the guard is dropped.
-    #[inline]
-    pub fn enter(&self) -> WriteGuard {
-        WriteGuard(self.current.load_full())
+/// Waits for the writes that started before the first call for `epoch`, which may have several
+/// stages. Then stops admitting plain writes, and waits for those that it has admitted meanwhile.
+async fn drain(writes: &WriteBarrier<DrainProgress>, epoch: u64) {
+    if writes.enter().fence_epoch < epoch {
+        writes.advance(|old| DrainProgress { fence_epoch: old.fence_epoch.max(epoch), ..*old });
     }
-
-    /// Takes the steps of a drain that need no wait, and returns whether it is complete.
-    ///
-    /// It first waits for the writes that started before it, which may have several stages. It then
-    /// stops admitting plain writes, and waits for those that it has admitted meanwhile.
-    fn drain(&self, fence_epoch: u64) -> bool {
-        let mut earlier = self.earlier.lock();
-        loop {
-            earlier.retain(|generation| generation.strong_count() > 0);
-            let current = self.current.load_full();
-            let next = if current.fence_epoch < fence_epoch {
-                Generation { fence_epoch, drained_epoch: current.drained_epoch }
-            } else if !earlier.is_empty() {
-                return false;
-            } else if current.drained_epoch < fence_epoch {
-                Generation { fence_epoch: current.fence_epoch, drained_epoch: current.fence_epoch }
-            } else {
-                return true;
-            };
-            earlier.push(Arc::downgrade(&current));
-            self.current.store(Arc::new(next));
-        }
+    writes.wait_for_earlier().await;
+    if writes.enter().drained_epoch < epoch {
+        writes.advance(|old| DrainProgress { drained_epoch: old.drained_epoch.max(epoch), ..*old });
     }
-}
-
-/// Writes from before a fence that this node has yet to deliver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Undrained {
-    /// Logged batches that write the table.
-    Batches,
-    /// Hints for this member. They may be those of any table.
-    Hints(HostId),
+    writes.wait_for_earlier().await;
 }
 
 impl Coordinator {
-    /// Advances the drain of the requests that started before this node applied `fence_epoch`, and
-    /// returns whether it is complete. Call it until it is.
-    pub fn drain_requests(&self, fence_epoch: u64) -> bool {
-        self.in_flight_writes.drain(fence_epoch)
+    /// Drains the requests that started before this node applied `fence_epoch`. If the future is
+    /// dropped, the next call continues the drain.
+    pub async fn drain_requests(&self, fence_epoch: u64) {
+        drain(&self.in_flight_writes, fence_epoch).await;
     }
 
-    /// Looks for stored writes to `table` from before `fence_epoch`. Blocks on disk I/O.
+    /// Stops coordinating client writes, and waits until those in flight can store no more hints or
+    /// batches. That takes as long as their replicas take to respond or time out.
+    pub async fn close(&self) {
+        // A write checks this after it has entered a barrier.
+        self.is_closed.store(true, Ordering::SeqCst);
+        let drained = async {
+            self.in_flight_writes.advance(|progress| *progress);
+            self.in_flight_writes.wait_for_earlier().await;
+            self.unanswered_writes.advance(|()| ());
+            self.unanswered_writes.wait_for_earlier().await;
+        };
+        // A request that nobody polls, such as that of a stalled client, must not keep the node
+        // from leaving. A logged batch waits for the batchlog, for memtable space, and for its
+        // replicas.
+        let timeouts = self.longest_timeouts();
+        let duration_max = (timeouts.write * 3).max(timeouts.counter_write + timeouts.write);
+        self.runtime.timeout(duration_max, drained).await;
+    }
+
+    /// Looks for stored writes to `table` from before `fence_epoch`, and describes them for an
+    /// operator. Hints count whatever their table. Blocks on disk I/O.
     ///
     /// # Errors
     ///
@@ -112,16 +97,20 @@ impl Coordinator {
         &self,
         table: TableId,
         fence_epoch: u64,
-    ) -> Result<Option<Undrained>, ReplicaError> {
+    ) -> Result<Option<String>, ReplicaError> {
         let Some(peers) = self.peers() else { return Ok(None) };
         // The batches come first, because their replay may store hints.
         let batches = batchlog::select_batches(&self.replica, self.clock.wall_micros(), |batch| {
             batch.write_epoch < fence_epoch && tables_of(&batch.records).any(|id| id == table)
         })?;
         if !batches.is_empty() {
-            return Ok(Some(Undrained::Batches));
+            return Ok(Some("earlier logged batches await replay".to_owned()));
         }
-        Ok(peers.hints.target_with_hints_before(fence_epoch).map(Undrained::Hints))
+        let Some(host) = peers.hints.target_with_hints_before(fence_epoch) else { return Ok(None) };
+        let state = self.metadata.state();
+        let member = state.members.get(&host);
+        let target = member.map_or(host.to_string(), |m| m.internode_address.to_string());
+        Ok(Some(format!("earlier hints for {target} await delivery")))
     }
 
     /// Returns the write epoch of `records`. A plain write of a transactional table was routed
@@ -143,7 +132,7 @@ impl Coordinator {
         }
         let drained_epoch = match guard {
             // The drain waits for the batchlog separately.
-            Some(guard) if !options.is_replay => guard.0.drained_epoch,
+            Some(guard) if !options.is_replay => guard.drained_epoch,
             _ => 0,
         };
         // Loaded after the guard, so that it has every fence that was drained.
@@ -164,20 +153,23 @@ impl Coordinator {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
+
     use super::*;
 
     #[test]
     fn drain_waits_for_admitted_writes_only() {
-        let writes = InFlightWrites::default();
+        let writes = WriteBarrier::default();
+        let is_drained = || drain(&writes, 7).now_or_never().is_some();
         let before = writes.enter();
-        assert!(!writes.drain(7));
+        assert!(!is_drained());
         let admitted = writes.enter();
         assert!(!admitted.is_after_drain());
         drop(before);
-        assert!(!writes.drain(7));
+        assert!(!is_drained());
         let late = writes.enter();
         assert!(late.is_after_drain());
         drop(admitted);
-        assert!(writes.drain(7));
+        assert!(is_drained());
     }
 }

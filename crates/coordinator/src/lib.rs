@@ -28,7 +28,7 @@ mod write;
 pub use batchlog::Batchlog;
 pub use batchlog_replay::BatchlogReplayer;
 pub use counters::{CounterUpdate, CounterWriter, LocalCounterId, unassigned_counter_id};
-pub use drain::{InFlightWrites, Undrained, WriteGuard};
+pub use drain::{DrainProgress, WriteGuard};
 pub use error::CoordinatorError;
 pub use locks::{LockKey, PartitionGuard, PartitionLocks};
 pub use requests::{Coordinator, CoordinatorServices, Peers};

@@ -9,7 +9,7 @@ use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 
 use super::counters::LocalCounterId;
-use super::drain::InFlightWrites;
+use super::drain::DrainProgress;
 use super::error::CoordinatorError;
 use super::hints::Hints;
 use super::locks::PartitionLocks;
@@ -22,6 +22,7 @@ use crate::write::PointerMetrics;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::transport::Liveness;
+use helenus_cluster::write_barrier::WriteBarrier;
 use helenus_config::Live;
 use helenus_internode::Internode;
 use helenus_replica::{LocalReplica, Workers, WriteWaitQueue};
@@ -90,7 +91,10 @@ pub struct Coordinator {
     pub write_queue: WriteWaitQueue,
     /// Whether a replicated write has a local commit log record whose write-out is still deferred.
     pub(super) has_deferred_writes: AtomicBool,
-    pub in_flight_writes: InFlightWrites,
+    /// The writes that have no outcome yet, except those that complete without waiting.
+    pub in_flight_writes: WriteBarrier<DrainProgress>,
+    /// The writes that a peer has yet to answer. They may store hints even after their outcome.
+    pub(super) unanswered_writes: WriteBarrier<()>,
     pub pointer_metrics: PointerMetrics,
     /// Set when the node is leaving the cluster. Clients must send writes to another node.
     pub(super) is_closed: AtomicBool,
@@ -139,7 +143,8 @@ impl Coordinator {
             locator,
             write_queue: services.write_queue,
             has_deferred_writes: AtomicBool::new(false),
-            in_flight_writes: InFlightWrites::default(),
+            in_flight_writes: WriteBarrier::default(),
+            unanswered_writes: WriteBarrier::default(),
             pointer_metrics: PointerMetrics::default(),
             is_closed: AtomicBool::new(false),
             view_read_metrics: services.view_read_metrics,

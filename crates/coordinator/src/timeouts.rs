@@ -1,6 +1,6 @@
 //! Changes of the request timeouts on a running node.
 //!
-//! Cleanup, decommission and backups wait out the requests in flight. Those keep the timeout with
+//! Some waits are bounded by the timeouts of the requests in flight. Those keep the timeout with
 //! which they started, so a lower timeout shortens such waits only once they must have ended. A write
 //! with a longer `USING TIMEOUT` counts in the same way. A read with one does not: after a cleanup,
 //! its replicas reject it, and it is planned again.

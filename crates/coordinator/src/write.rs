@@ -425,15 +425,6 @@ impl Coordinator {
         }
     }
 
-    /// Stops coordinating client writes. The first call returns how long in-flight writes may still
-    /// take.
-    pub fn close(&self) -> Option<Duration> {
-        // A logged batch waits for the batchlog, for memtable space, and for its replicas.
-        let timeouts = self.longest_timeouts();
-        let drain_time = (timeouts.write * 3).max(timeouts.counter_write + timeouts.write);
-        (!self.is_closed.swap(true, Ordering::SeqCst)).then_some(drain_time)
-    }
-
     /// Returns whether this node has stopped coordinating client writes.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Relaxed)
@@ -774,6 +765,7 @@ impl Coordinator {
             hints: peers.hints.clone(),
             reads: peers.reads.clone(),
             state: Mutex::new(HandlerState { first_unsatisfied: 0, mutations, waker: None }),
+            _unanswered: self.unanswered_writes.enter(),
         });
         self.hint_down_replicas(&handler, &replica_sets);
         self.send(peers, &handler, options);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use helenus_platform::backoff::Backoff;
-use helenus_platform::runtime::Supervisor;
+use helenus_platform::runtime::{Supervisor, block_on};
 use helenus_platform::signal::wait_for;
 use helenus_request::error::Error as ClientError;
 
@@ -23,6 +23,17 @@ pub(super) fn check_decodable(message: &Message) -> Result<(), StateError> {
         decode_payload(&entry.payload)?;
     }
     Ok(())
+}
+
+/// Returns whether `new` may be published only after the local writes that were checked against
+/// `old` are readable. A read after a fence then sees every write that the fence did not reject.
+///
+/// While there are views, a change of the ring waits as well. A node that appends pointers together
+/// with their base rows can then rely on being their only replica.
+fn must_follow_writes(old: &ClusterState, new: &ClusterState) -> bool {
+    new.view_fence_epoch() > old.view_fence_epoch()
+        || new.has_transaction_changes_since(old)
+        || new.schema.has_views() && new.ring_epoch > old.ring_epoch
 }
 
 /// Like [`check_decodable`], for a snapshot whose chunks have all arrived.
@@ -196,7 +207,10 @@ impl ApplyWorker {
             self.inner.schema_changed_at.store(now, Ordering::Relaxed);
         }
         let new_state = Arc::new(new_state);
-        self.inner.write_gate.advance(new_state.clone());
+        self.inner.local_writes.advance(|_| new_state.clone());
+        if must_follow_writes(old_state, &new_state) {
+            block_on(self.inner.local_writes.wait_for_earlier());
+        }
         self.inner.state.store(new_state.clone());
         self.applier.on_published(old_state, &new_state);
     }

@@ -20,7 +20,6 @@ use helenus_platform::signal::Signal;
 use helenus_request::error::Error as ClientError;
 use parking_lot::Mutex;
 
-use super::write_gate::WriteGate;
 use crate::config::MetadataConfig;
 use crate::error::MetadataError;
 use crate::feature_level::RequiredLevel;
@@ -34,6 +33,7 @@ use crate::state::ClusterState;
 use crate::transport::{
     Liveness, MemberAddress, MetadataTransport, Proposal, Request, RequestBody, Response,
 };
+use crate::write_barrier::WriteBarrier;
 
 pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
 
@@ -188,7 +188,8 @@ pub(super) struct Inner {
     pub(super) failure: OnceLock<MetadataError>,
     // Internally synchronized.
     pub(super) state: ArcSwap<ClusterState>,
-    pub(super) write_gate: WriteGate,
+    /// The writes between their check of the fences and becoming readable.
+    pub(super) local_writes: WriteBarrier<Arc<ClusterState>>,
     /// Written by the Raft driver.
     pub(super) raft_status: ArcSwap<RaftStatus>,
     /// Notified when a state is published, the Raft status changes, a failure occurs or the node

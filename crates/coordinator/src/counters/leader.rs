@@ -77,7 +77,7 @@ async fn apply_message(
         Ok(true) => Ok(lead(&coordinator, context, request, time_remaining, tombstones_max).await),
         // The sender used an outdated ring, or the local disk is full or has lost data.
         // Another replica must lead.
-        Ok(false) => Err(ReplicaError::StaleRing { placement_epoch, ring_epoch }),
+        Ok(false) => Err(Outdated::Placement { placement_epoch, fence_epoch: ring_epoch }.into()),
         Err(error) => Ok(Err(error)),
     }
 }

@@ -99,6 +99,7 @@ impl CounterWriter<'_> {
 
     fn forward_to_counter_leaders(self, records: Vec<Vec<u8>>) -> Result<ReplicatedWrite> {
         let CounterWriter { context, params, .. } = self;
+        let unanswered = self.coordinator.unanswered_writes.enter();
         self.coordinator.check_open()?;
         let slices: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
         let counts = self.coordinator.check_replicas(
@@ -109,6 +110,7 @@ impl CounterWriter<'_> {
         let coordinator = self.coordinator.clone();
         let context = context.clone();
         Ok(ReplicatedWrite::from_future(async move {
+            let _unanswered = unanswered;
             let writer = CounterWriter { coordinator: &coordinator, context: &context, params };
             let results = records.iter().map(|record| writer.forward_counter_mutation(record));
             combine_results(join_all(results).await, counts)

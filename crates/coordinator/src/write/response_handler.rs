@@ -13,6 +13,7 @@ use crate::hints::{Hints, NewHint};
 use crate::read::ReadServices;
 use helenus_cluster::consistency_level::BlockFor;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
+use helenus_cluster::write_barrier::Generation;
 use helenus_internode::{Encoded, RequestError, ResponseCallback};
 use helenus_replica::failure::{self, ReplicaFailure};
 use helenus_replica::mutation_message;
@@ -88,6 +89,8 @@ pub(super) struct WriteResponseHandler {
     /// Used to mark replicas that miss a write as stale.
     pub(super) reads: Arc<ReadServices>,
     pub(super) state: Mutex<HandlerState>,
+    /// Each request to a replica keeps the handler, and so this, until it is answered or hinted.
+    pub(super) _unanswered: Arc<Generation<()>>,
 }
 
 pub(super) struct HandlerState {
