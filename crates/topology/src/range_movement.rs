@@ -602,11 +602,9 @@ pub(crate) async fn drain_writes(
     context: &ClusterContext,
     coordinator: &Coordinator,
 ) -> Result<()> {
-    let Some(drain_time) = coordinator.close() else { return Ok(()) };
-    tracing::info!(
-        seconds = drain_time.as_secs(),
-        "waiting for writes in flight, by the longest recent write timeout; a restart ends the wait"
-    );
-    context.tasks.sleep(drain_time).await?;
+    if !coordinator.is_closed() {
+        tracing::info!("waiting for writes in flight");
+    }
+    context.tasks.unless_stopped(coordinator.close()).await?;
     Ok(())
 }

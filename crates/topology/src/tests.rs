@@ -71,6 +71,20 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<ClusterContext>, Coordina
 }
 
 #[test]
+fn drain_ends_with_the_last_earlier_write() {
+    let (clock, runtime, context, coordinator) = single_node();
+    let (write, sleep) = (coordinator.in_flight_writes.enter(), runtime.sleep(SECOND));
+    let finish = async move {
+        sleep.await;
+        drop(write);
+    };
+    runtime.spawn("write", Box::pin(finish));
+    let drain = async move { drain_writes(&context, &coordinator).await };
+    runtime.block_on(1_000, drain).unwrap().unwrap();
+    assert_eq!(clock.monotonic().as_secs(), 1);
+}
+
+#[test]
 fn stop_interrupts_drain_at_any_point() {
     let (clock, runtime, context, coordinator) = single_node();
     let (stopper, sleep) = (context.clone(), runtime.sleep(SECOND));
@@ -79,6 +93,7 @@ fn stop_interrupts_drain_at_any_point() {
         stopper.tasks.stop();
     };
     runtime.spawn("stop", Box::pin(stop));
+    let _write = coordinator.in_flight_writes.enter();
     let drain = async move { drain_writes(&context, &coordinator).await };
     runtime.block_on(1_000, drain).unwrap().unwrap_err();
     assert_eq!(clock.monotonic().as_secs(), 1);

@@ -9,9 +9,7 @@ use futures_util::future::{Either, select};
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
-use helenus_coordinator::Undrained;
 use helenus_internode::{Failure, Rpc, Verb, VerbRegistry};
-use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_repair::{RepairScope, RepairService};
 use helenus_replica::failure;
@@ -23,7 +21,6 @@ use super::{Progress, TransactionModeService};
 
 /// The longest wait within one request, so that a slow table hardly delays the others.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-const DRAIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(20));
 const CONCURRENT_REPAIRS_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
@@ -101,37 +98,24 @@ impl TransactionModeService {
         let fence_epoch = state.transaction_fence(request.table);
         match request.step {
             ModeChangeStep::DrainRequests => self.drain_requests(fence_epoch).await,
-            ModeChangeStep::DrainStored => {
-                self.check_stored(&state, request.table, fence_epoch).await
-            }
+            ModeChangeStep::DrainStored => self.check_stored(request.table, fence_epoch).await,
             ModeChangeStep::Repair => self.poll_repair(&state, request.table).await,
         }
     }
 
     async fn drain_requests(&self, fence_epoch: u64) -> Progress {
-        let deadline = self.context.clock.monotonic() + WAIT_MAX;
-        let mut backoff = DRAIN_BACKOFF;
-        while !self.paxos_repair.coordinator.drain_requests(fence_epoch) {
-            if self.context.clock.monotonic() >= deadline {
-                return Err("earlier writes are still in flight".to_owned());
-            }
-            self.context.tasks.runtime().sleep(backoff.next_delay()).await;
-        }
-        Ok(())
+        let drained = self.paxos_repair.coordinator.drain_requests(fence_epoch);
+        let drained = self.context.tasks.runtime().timeout(WAIT_MAX, drained).await;
+        drained.ok_or_else(|| "earlier writes are still in flight".to_owned())
     }
 
-    async fn check_stored(&self, state: &ClusterState, table: TableId, epoch: u64) -> Progress {
+    async fn check_stored(&self, table: TableId, epoch: u64) -> Progress {
         let coordinator = self.paxos_repair.coordinator.clone();
         let find = move || coordinator.find_undrained(table, epoch);
         let found = self.paxos_repair.workers.disk().run(find).await;
         match found.map_err(|error| error.to_string())?.map_err(|error| error.to_string())? {
             None => Ok(()),
-            Some(Undrained::Batches) => Err("earlier logged batches await replay".to_owned()),
-            Some(Undrained::Hints(host)) => {
-                let member = state.members.get(&host);
-                let target = member.map_or(host.to_string(), |m| m.internode_address.to_string());
-                Err(format!("earlier hints for {target} await delivery"))
-            }
+            Some(undrained) => Err(undrained),
         }
     }
 

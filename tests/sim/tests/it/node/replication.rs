@@ -163,6 +163,7 @@ fn hint_window_can_be_changed() {
 fn decommission_rejects_new_writes_and_drains_in_flight_ones() {
     let cluster = two_dc_cluster(30, 3, [2, 1]);
     let node = cluster.node(0);
+    let earlier_write = node.services().coordinator.in_flight_writes.enter();
     let request = cluster.admin_request(0, Decommission { force: false }.into());
     cluster.spawn(async move { request.await.unwrap() });
     let rejection = |cluster: &SimCluster| {
@@ -178,6 +179,7 @@ fn decommission_rejects_new_writes_and_drains_in_flight_ones() {
     assert!(!node.metadata().has_left(), "decommission must wait for in-flight writes");
     store_hint(&cluster, cluster.node(3).identity().host_id, 2);
     assert!(has_hints(&cluster, 0));
+    drop(earlier_write);
     cluster.run_until("node has left", || node.metadata().has_left());
     assert!(!has_hints(&cluster, 0));
     assert_eq!(rows_on(&cluster, 3), 2);
