@@ -16,7 +16,7 @@ use helenus_coordinator::read::{
 };
 use helenus_coordinator::{
     CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows, PointerWriter,
-    SelectedRows, Update, WriteOptions, WriteStage,
+    SelectedRows, Update, WriteMode, WriteOptions, WriteStage,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -370,9 +370,8 @@ impl Proposer {
         self.context.trace_event(|| format!("Paxos commit of ballot {}", ballot.0));
         let options = WriteOptions::new(consistency, WriteType::Simple, 1);
         let options = WriteOptions {
-            paxos_ballot: Some(ballot),
             // Every commit of a value has the same time, which follows that of the values it read.
-            request_micros: Some(proposal.origin.0),
+            mode: WriteMode::Commit { ballot, request_micros: proposal.origin.0 },
             skips_previous_replicas: self.kind == TransactionKind::Repair,
             pointer_epoch: proposal.write_epoch,
             space,

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use helenus_coordinator::{ReplicatedWrite, WriteStart};
+use helenus_coordinator::WriteStart;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::TableId;
@@ -122,7 +122,7 @@ impl Paxos {
             return write;
         }
         let paxos = self.clone();
-        WriteStart::Pending(ReplicatedWrite::from_future(async move {
+        WriteStart::from_future(async move {
             let position = write.outcome().await?;
             // The sync often takes long enough, and then no timer is needed. If it fails, so does
             // the caller's wait for the same position.
@@ -133,7 +133,7 @@ impl Paxos {
             }
             paxos.wait_for_response_time(timestamp, client_timestamp).await;
             Ok(position)
-        }))
+        })
     }
 
     fn time_until(&self, wall_micros: i64) -> Duration {

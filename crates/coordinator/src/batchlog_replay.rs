@@ -15,7 +15,7 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::hints::has_outlived_grace;
 use crate::requests::Coordinator;
-use crate::write::WriteOptions;
+use crate::write::{WriteMode, WriteOptions};
 
 /// A batch is replayed once it is older than this many write timeouts.
 const REPLAY_AGE_IN_TIMEOUTS: u32 = 2;
@@ -167,7 +167,7 @@ async fn replay_mutations(
         created_micros: Some(batch.created_micros),
         pointer_epoch: batch.write_epoch,
         pointer_quorum: Some(Consistency::Quorum),
-        is_replay: true,
+        mode: WriteMode::Replay,
         space: coordinator.space_for_backlog(),
         ..options
     };

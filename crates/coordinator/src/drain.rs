@@ -15,7 +15,7 @@ use helenus_replica::{Outdated, ReplicaError, batchlog, tables_of};
 use helenus_storage::model::TableId;
 
 use crate::requests::Coordinator;
-use crate::write::WriteOptions;
+use crate::write::{WriteAttempt, WriteMode};
 
 /// Delays a drain until a write has its outcome.
 pub type WriteGuard = Arc<Generation<DrainProgress>>;
@@ -112,31 +112,28 @@ impl Coordinator {
         let target = member.map_or(host.to_string(), |m| m.internode_address.to_string());
         Ok(Some(format!("earlier hints for {target} await delivery")))
     }
+}
 
-    /// Returns the write epoch of `records`. A plain write of a transactional table was routed
-    /// under an earlier schema, so it is dated before the fence.
+impl WriteAttempt<'_> {
+    /// Returns the write epoch to use. A plain write of a transactional table was routed under an
+    /// earlier schema, so it is dated before the fence.
     ///
     /// # Errors
     ///
     /// Fails if it is too late for such a write.
     #[inline(never)]
-    pub(crate) fn admit(
-        &self,
-        records: &[&[u8]],
-        mut write_epoch: u64,
-        options: WriteOptions,
-        guard: Option<&WriteGuard>,
-    ) -> Result<u64, ReplicaError> {
-        if options.paxos_ballot.is_some() || options.write_type == WriteType::Cas {
+    pub(crate) fn admit(&self, guard: Option<&WriteGuard>) -> Result<u64, ReplicaError> {
+        let WriteAttempt { coordinator, records, mut write_epoch, options, .. } = *self;
+        if options.mode.paxos_ballot().is_some() || options.write_type == WriteType::Cas {
             return Ok(write_epoch);
         }
         let drained_epoch = match guard {
             // The drain waits for the batchlog separately.
-            Some(guard) if !options.is_replay => guard.drained_epoch,
+            Some(guard) if options.mode != WriteMode::Replay => guard.drained_epoch,
             _ => 0,
         };
         // Loaded after the guard, so that it has every fence that was drained.
-        let state = self.metadata.borrow_state();
+        let state = coordinator.metadata.borrow_state();
         for table in tables_of(records) {
             let Some(transactions) = state.transaction_state(table) else { continue };
             match transactions.phase {

@@ -16,7 +16,7 @@
 
 use helenus_internode::{Ack, BASE_LEVEL, Encoded, Rpc, Verb};
 use helenus_platform::codec::{CodecError, Put, Reader};
-use helenus_storage::model::MutationRef;
+use helenus_storage::model::{MutationRef, Token};
 
 use crate::paxos_table::Ballot;
 use crate::write::WriteSpace;
@@ -65,8 +65,14 @@ pub struct MutationMessage<'a> {
 /// Encodes a write or a read repair.
 #[inline]
 pub fn encode(message: &MutationMessage<'_>) -> Encoded<Mutation> {
-    let token = MutationRef::parse(message.mutation).map_or(0, |mutation| mutation.key().token.0);
-    Encoded::from_bytes(encode_payload(message)).with_token(token)
+    let token = MutationRef::parse(message.mutation).map_or(Token(0), |parsed| parsed.key().token);
+    encode_with_token(message, token)
+}
+
+/// Like [`encode`], for a caller that knows the mutation's `token`, which selects the connection.
+#[inline]
+pub fn encode_with_token(message: &MutationMessage<'_>, token: Token) -> Encoded<Mutation> {
+    Encoded::from_bytes(encode_payload(message)).with_token(token.0)
 }
 
 /// Encodes the delivery of a hint.

@@ -28,9 +28,7 @@ pub use message::{CounterMutation, LeaderResponse, unassigned_counter_id};
 use self::candidates::LeaderCandidates;
 use super::requests::Coordinator;
 use super::update::{PendingUpdate, UpdateParams, UpdateStart};
-use super::write::{
-    CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, ReplicatedWrite, WriteStart, indeterminate_error,
-};
+use super::write::{CATCH_UP_TIMEOUT, REPLAN_ATTEMPTS_MAX, WriteStart, indeterminate_error};
 use helenus_cluster::placement::ReplicaNode;
 use helenus_internode::RequestError;
 use helenus_replica::failure;
@@ -87,8 +85,7 @@ impl CounterWriter<'_> {
         for record in &records {
             let mutation = MutationRef::parse(record).map_err(storage_error)?;
             if !self.coordinator.is_counter_leader(&mutation)? {
-                let write = self.forward_to_counter_leaders(records)?;
-                return Ok(UpdateStart::Ready(WriteStart::Pending(write)));
+                return self.forward_to_counter_leaders(records).map(UpdateStart::Ready);
             }
         }
         Ok(match self.start_as_leader(records, budget)? {
@@ -97,7 +94,7 @@ impl CounterWriter<'_> {
         })
     }
 
-    fn forward_to_counter_leaders(self, records: Vec<Vec<u8>>) -> Result<ReplicatedWrite> {
+    fn forward_to_counter_leaders(self, records: Vec<Vec<u8>>) -> Result<WriteStart> {
         let CounterWriter { context, params, .. } = self;
         let unanswered = self.coordinator.unanswered_writes.enter();
         self.coordinator.check_open()?;
@@ -109,7 +106,7 @@ impl CounterWriter<'_> {
         )?;
         let coordinator = self.coordinator.clone();
         let context = context.clone();
-        Ok(ReplicatedWrite::from_future(async move {
+        Ok(WriteStart::from_future(async move {
             let _unanswered = unanswered;
             let writer = CounterWriter { coordinator: &coordinator, context: &context, params };
             let results = records.iter().map(|record| writer.forward_counter_mutation(record));

@@ -14,6 +14,9 @@ use helenus_cluster::placement::{NodeIndexes, Placement, Replicas};
 use helenus_cluster::state::ClusterState;
 use helenus_request::error::{Error, Result};
 
+/// A partition's token, with the placement of its keyspace.
+pub(super) type Location = (Arc<Placement>, Token);
+
 /// A mutation's replicas and the responses that it requires.
 pub(super) struct WritePlan {
     pub(super) placement: Arc<Placement>,
@@ -36,7 +39,7 @@ pub struct WriteRoute {
 
 /// Returns whether this node is the only replica of `token` and satisfies `consistency` alone.
 #[inline]
-pub(super) fn is_local(placement: &Placement, token: Token, consistency: Consistency) -> bool {
+fn is_local(placement: &Placement, token: Token, consistency: Consistency) -> bool {
     placement.is_sole_replica(token) && placement.block_for(consistency).total() <= 1
 }
 
@@ -59,28 +62,36 @@ impl WritePlan {
 }
 
 impl Coordinator {
-    /// Selects the replicas of `record`. With `skips_previous_replicas`, which Paxos repair sets,
-    /// it plans as if the current ownership transition had ended.
-    pub(super) fn plan_write(
-        &self,
-        state: &Arc<ClusterState>,
-        record: &[u8],
-        consistency: Consistency,
-        skips_previous_replicas: bool,
-    ) -> Result<WritePlan> {
+    /// Returns the location of the partition that `record` writes.
+    #[inline]
+    pub(super) fn locate(&self, state: &Arc<ClusterState>, record: &[u8]) -> Result<Location> {
         let mutation = MutationRef::parse(record).map_err(storage_error)?;
-        let mut placement = self.locator.placement(state, mutation.keyspace())?;
-        if skips_previous_replicas {
-            placement = placement.after_transition().clone();
-        }
-        Ok(self.plan_token_write(placement, mutation.key().token, consistency))
+        Ok((self.locator.placement(state, mutation.keyspace())?, mutation.key().token))
     }
 
+    /// Returns the index and location of the first of `records` that this node cannot write alone,
+    /// because it is not the only replica or does not satisfy `consistency`.
     #[inline]
-    fn plan_token_write(
+    pub(super) fn find_replicated(
         &self,
-        placement: Arc<Placement>,
-        token: Token,
+        state: &Arc<ClusterState>,
+        records: &[&[u8]],
+        consistency: Consistency,
+    ) -> Result<Option<(usize, Location)>> {
+        for (index, record) in records.iter().enumerate() {
+            let (placement, token) = self.locate(state, record)?;
+            if !is_local(&placement, token, consistency) {
+                return Ok(Some((index, (placement, token))));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Selects the replicas of a partition.
+    #[inline]
+    pub(super) fn plan_write(
+        &self,
+        (placement, token): Location,
         consistency: Consistency,
     ) -> WritePlan {
         let replicas = placement.replicas(token.0).clone();
@@ -100,7 +111,7 @@ impl Coordinator {
         consistency: Consistency,
     ) -> Result<WriteRoute> {
         let placement = self.locator.placement(&self.metadata.state(), keyspace)?;
-        let plan = self.plan_token_write(placement, token, consistency);
+        let plan = self.plan_write((placement, token), consistency);
         Ok(WriteRoute {
             is_local: is_local(&plan.placement, token, consistency),
             unavailable: plan.ensure_available(consistency).err(),
@@ -118,7 +129,7 @@ impl Coordinator {
     ) -> Result<ResponseCounts> {
         let mut block_for = 0;
         for record in records {
-            let plan = self.plan_write(state, record, consistency, false)?;
+            let plan = self.plan_write(self.locate(state, record)?, consistency);
             plan.ensure_available(consistency)?;
             block_for = block_for.max(to_i32(plan.block_for.total()));
         }
@@ -132,7 +143,7 @@ impl Coordinator {
         consistency: Consistency,
     ) -> Result<bool> {
         let WritePlan { placement, alive, block_for, .. } =
-            self.plan_write(&self.metadata.state(), record, consistency, false)?;
+            self.plan_write(self.locate(&self.metadata.state(), record)?, consistency);
         let reads = &self.require_peers()?.reads;
         let now = self.clock.monotonic();
         for index in &alive {
@@ -168,9 +179,8 @@ impl Coordinator {
         consistency: Consistency,
     ) -> ResponseCounts {
         let state = self.metadata.state();
-        let plans = records
-            .iter()
-            .filter_map(|record| self.plan_write(&state, record, consistency, false).ok());
+        let locations = records.iter().filter_map(|record| self.locate(&state, record).ok());
+        let plans = locations.map(|location| self.plan_write(location, consistency));
         let block_for = plans.map(|plan| to_i32(plan.block_for.total())).max().unwrap_or(1);
         ResponseCounts { consistency, received: 0, block_for }
     }

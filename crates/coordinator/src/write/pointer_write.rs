@@ -20,7 +20,9 @@ use helenus_telemetry::{Counter, MetricKind, Registry};
 use smallvec::SmallVec;
 
 use super::response_handler::{MUTATIONS_MAX, PerMutation};
-use super::{CATCH_UP_TIMEOUT, ReplicatedWrite, StartError, StartResult, WriteOptions, WriteStart};
+use super::{
+    CATCH_UP_TIMEOUT, StartError, StartResult, WriteAttempt, WriteMode, WriteOptions, WriteStart,
+};
 use crate::locks::PartitionGuard;
 use crate::requests::Coordinator;
 use crate::views::pointers::{PointerLimits, PointerSource, Pointers, WriteStage};
@@ -59,79 +61,53 @@ impl PointerMetrics {
     }
 }
 
-/// Writes the view pointers of one request.
-#[derive(Clone, Copy)]
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct PointerWriter<'a> {
-    pub coordinator: &'a Arc<Coordinator>,
-    pub context: &'a RequestContext,
-}
-
-impl<'a> PointerWriter<'a> {
+impl WriteAttempt<'_> {
     /// Starts a write for which [`WriteOptions::pointer_epoch`] precedes a fence in `state`.
     #[inline(never)]
     pub(super) fn write_with_pointers(
-        self,
+        &mut self,
         state: &Arc<ClusterState>,
-        records: &[&[u8]],
-        write_epoch: u64,
-        options: WriteOptions,
         locks: &mut Option<PartitionGuard>,
     ) -> StartResult {
-        if options.pointer_epoch > 0 {
+        if self.options.pointer_epoch > 0 {
             return Err(StartError::NeedsPointers(state.epoch));
         }
-        let source = self.pointer_source(state, records, WriteStage::New);
-        let pointers = source.pointers(0, self.coordinator.clock.wall_micros())?;
-        let options = WriteOptions { pointer_epoch: state.epoch, ..options };
+        self.options.pointer_epoch = state.epoch;
+        let WriteAttempt { coordinator, context, records, write_epoch, mut options } = *self;
+        let writer = PointerWriter { coordinator, context };
+        let source = writer.pointer_source(state, records, WriteStage::New);
+        let pointers = source.pointers(0, coordinator.clock.wall_micros())?;
         if pointers.mutations.is_empty() {
-            return self.coordinator.route_write(
-                self.context,
-                state,
-                records,
-                write_epoch,
-                options,
-                locks,
-            );
+            return self.route(state, locks);
         }
         let unless_dropping = |error| match error {
-            StartError::Other(_) if self.is_dropping_view(state, records) => {
+            StartError::Other(_) if writer.is_dropping_view(state, records) => {
                 StartError::NeedsPointers(state.epoch + 1)
             }
             error => error,
         };
-        let appended = self.append_together(state, records, &pointers, write_epoch, options);
-        if let Some(position) = appended.map_err(unless_dropping)? {
+        if let Some(position) = self.append_together(state, &pointers).map_err(unless_dropping)? {
             return Ok(WriteStart::Local(position));
         }
-        self.coordinator.check_replicas(state, records, options.consistency)?;
+        coordinator.check_replicas(state, records, options.consistency)?;
         #[cfg(feature = "fault-injection")]
         if InjectedFault::BaseRowBeforePointer.is_active() {
-            let base = self.coordinator.route_write(
-                self.context,
-                state,
-                records,
-                write_epoch,
-                options,
-                locks,
-            )?;
-            return Ok(self.write_pointers_last(records, options, base));
+            let base = self.route(state, locks)?;
+            return Ok(writer.write_pointers_last(records, options, base));
         }
         let (consistency, _) = pointer_levels(state, options);
-        let pointer_write = self.start_pointers(state, &pointers, consistency, options);
+        let pointer_write = writer.start_pointers(state, &pointers, consistency, options);
         let pointer_write = pointer_write.map_err(unless_dropping)?;
 
         // The base rows get a new stamp when they are sent.
         let unstamped = records.iter().map(|record| RequestStamp::split(record).1);
         let records: PerMutation<Bytes> = unstamped.map(Bytes::copy_from_slice).collect();
-        let coordinator = self.coordinator.clone();
-        let context = self.context.clone();
+        let (coordinator, context) = (coordinator.clone(), context.clone());
         let state = state.clone();
         let locks = locks.take();
-        Ok(WriteStart::Pending(ReplicatedWrite::from_future(async move {
+        Ok(WriteStart::from_future(async move {
             let writer = PointerWriter { coordinator: &coordinator, context: &context };
             let records: PerMutation<&[u8]> = records.iter().map(|record| &**record).collect();
-            let mut options = options;
             if let Err(error) = writer.await_pointers(pointer_write, consistency).await {
                 if !Box::pin(writer.has_dropped_view(&state, &records, &error)).await {
                     // A timeout of type BATCH would tell the client that the batch will be replayed.
@@ -144,31 +120,29 @@ impl<'a> PointerWriter<'a> {
             let write =
                 coordinator.write_locked(&context, &records, write_epoch, options, locks)?;
             write.outcome().await
-        })))
+        }))
     }
 
     /// Appends pointers and base rows as one commit log record, if this node is the only replica of
     /// all of them. Otherwise writes nothing and returns `None`.
     fn append_together(
-        self,
+        &self,
         state: &Arc<ClusterState>,
-        records: &[&[u8]],
         pointers: &Pointers,
-        write_epoch: u64,
-        options: WriteOptions,
     ) -> std::result::Result<Option<LogPosition>, StartError> {
+        let WriteAttempt { coordinator, records, .. } = *self;
         let stamped: PerMutation<Vec<u8>>;
         let mut combined: SmallVec<[&[u8]; 4]> = SmallVec::new();
         combined.extend(pointers.mutations.iter().map(Vec::as_slice));
         combined.extend_from_slice(records);
-        if !self.coordinator.is_local_write(state, &combined, options.consistency)? {
+        if coordinator.find_replicated(state, &combined, self.options.consistency)?.is_some() {
             return Ok(None);
         }
         // The rest of a commit log record is left for stamps and captured changes.
         let bytes: usize = combined.iter().map(|record| record.len()).sum();
-        let is_small = bytes <= self.coordinator.write_bytes_max() / 4;
+        let is_small = bytes <= coordinator.write_bytes_max() / 4;
         // After a truncation of the view, `write_epoch` would discard the pointers.
-        if !is_small || state.has_view_fence_after(write_epoch, records) {
+        if !is_small || state.has_view_fence_after(self.write_epoch, records) {
             return Ok(None);
         }
         if let Some(stamp) = records.first().and_then(|record| RequestStamp::split(record).0) {
@@ -178,17 +152,27 @@ impl<'a> PointerWriter<'a> {
             }
         }
         // The permit delays a change of the ring, so that a new replica's stream has the pointers.
-        let permit = self.coordinator.metadata.write_permit();
+        let permit = coordinator.metadata.write_permit();
         if permit.ring_epoch > state.epoch {
             return Ok(None);
         }
         self.context.trace_event(|| format!("Appending {} view pointers", pointers.count));
-        let position = self.coordinator.append(self.context, &combined, write_epoch, options)?;
+        let position = self.append(&combined)?;
         drop(permit);
-        self.coordinator.pointer_metrics.pointers.add(pointers.count as u64);
+        coordinator.pointer_metrics.pointers.add(pointers.count as u64);
         Ok(Some(position))
     }
+}
 
+/// Writes the view pointers of one request.
+#[derive(Clone, Copy)]
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct PointerWriter<'a> {
+    pub coordinator: &'a Arc<Coordinator>,
+    pub context: &'a RequestContext,
+}
+
+impl<'a> PointerWriter<'a> {
     #[cfg(feature = "fault-injection")]
     fn write_pointers_last(
         self,
@@ -199,13 +183,13 @@ impl<'a> PointerWriter<'a> {
         let records: Vec<Vec<u8>> = records.iter().map(|record| record.to_vec()).collect();
         let coordinator = self.coordinator.clone();
         let context = self.context.clone();
-        WriteStart::Pending(ReplicatedWrite::from_future(async move {
+        WriteStart::from_future(async move {
             let position = base.outcome().await?;
             let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
             let writer = PointerWriter { coordinator: &coordinator, context: &context };
             writer.write_pointers(&records, WriteStage::New, options).await?;
             Ok(position)
-        }))
+        })
     }
 
     /// Waits for `epoch`, and writes the pointers of a started write again. Returns its new
@@ -303,8 +287,11 @@ impl<'a> PointerWriter<'a> {
             .trace_event(|| format!("Writing {} view pointers at {consistency}", pointers.count));
         let records: PerMutation<&[u8]> = pointers.mutations.iter().map(Vec::as_slice).collect();
         let options = WriteOptions {
-            deferred: base_options.deferred,
-            is_blind: true,
+            mode: if base_options.mode.is_deferred() {
+                WriteMode::Deferred
+            } else {
+                WriteMode::Blind
+            },
             space: base_options.space,
             skips_previous_replicas: base_options.skips_previous_replicas,
             // Hints and batches of writes at a lower level need a quorum, which may not exist.
@@ -313,9 +300,11 @@ impl<'a> PointerWriter<'a> {
             pointer_epoch: u64::MAX,
             ..WriteOptions::new(consistency, WriteType::UnloggedBatch, records.len())
         };
-        let write =
-            self.coordinator.try_write(self.context, &records, state.epoch, options, &mut None)?;
-        self.coordinator.pointer_metrics.pointers.add(pointers.count as u64);
+        let PointerWriter { coordinator, context } = self;
+        let (records, write_epoch) = (records.as_slice(), state.epoch);
+        let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
+        let write = attempt.try_start(&mut None)?;
+        coordinator.pointer_metrics.pointers.add(pointers.count as u64);
         Ok(write)
     }
 

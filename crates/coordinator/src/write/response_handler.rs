@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use crate::hints::{Hints, NewHint};
 use crate::read::ReadServices;
 use helenus_cluster::consistency_level::BlockFor;
-use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement};
+use helenus_cluster::placement::{NodeIndex, NodeIndexes, Placement, Replicas};
 use helenus_cluster::write_barrier::Generation;
 use helenus_internode::{Encoded, RequestError, ResponseCallback};
 use helenus_replica::failure::{self, ReplicaFailure};
@@ -188,7 +188,20 @@ impl WriteResponseHandler {
         Error::new(ErrorKind::WriteFailure { counts, failures, write_type }, message)
     }
 
-    pub(super) fn store_hint(&self, mutation: &mut MutationState, node_index: NodeIndex) {
+    /// Stores hints for replicas that are not contacted.
+    pub(super) fn hint_down_replicas(&self, replica_sets: &[Arc<Replicas>]) {
+        let mut state = self.lock();
+        for (mutation, replicas) in state.mutations.iter_mut().zip(replica_sets) {
+            for node_index in replicas.natural.iter().chain(&replicas.pending) {
+                if !mutation.waiting.contains(node_index) && !mutation.acked.contains(node_index) {
+                    self.store_hint(mutation, *node_index);
+                }
+            }
+            mutation.update_status();
+        }
+    }
+
+    fn store_hint(&self, mutation: &mut MutationState, node_index: NodeIndex) {
         let Some(node) = mutation.placement.node(node_index) else {
             debug_assert!(false, "a replica is in its placement");
             return;

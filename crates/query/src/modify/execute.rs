@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cql_lite::wire::{BatchKind, Consistency, ResponseWriter, WriteType};
 use helenus_coordinator::{
-    CounterWriter, ReadSelection, UpdateOutcome, UpdateParams, UpdateStart, WriteOptions,
+    CounterWriter, ReadSelection, UpdateOutcome, UpdateParams, UpdateStart, WriteMode, WriteOptions,
 };
 use helenus_request::error::{Error, Result};
 use helenus_storage::Budget;
@@ -152,7 +152,7 @@ impl WriteRequest<'_> {
         let Request { services, context, options, .. } = *self.request;
         let options = WriteOptions::new(options.consistency, self.write_type(), records.len());
         let created_micros = Some(context.timestamp_micros);
-        let options = WriteOptions { deferred: true, created_micros, ..options };
+        let options = WriteOptions { mode: WriteMode::Deferred, created_micros, ..options };
         let write = services.coordinator.write(context, records, epoch, options)?;
         Ok(Execution::from_write(write, None))
     }
