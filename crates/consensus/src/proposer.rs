@@ -15,8 +15,8 @@ use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
 };
 use helenus_coordinator::{
-    CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows, PointerWriter,
-    SelectedRows, Update, WriteMode, WriteOptions, WriteStage,
+    CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows,
+    SelectedRows, Update, WriteMode, WriteOptions,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
@@ -333,9 +333,7 @@ impl Proposer {
             pointer_quorum: Some(write_quorum(self.consistency)),
             ..WriteOptions::new(consistency, WriteType::Cas, 1)
         };
-        let writer = PointerWriter { coordinator: &self.paxos.coordinator, context: &self.context };
-        writer.write_pointers(records, WriteStage::New, options).await?;
-        Ok(())
+        self.paxos.coordinator.write_pointers(&self.context, records, options).await
     }
 
     /// Makes a `mutation` of an earlier proposer's value durable on a quorum.

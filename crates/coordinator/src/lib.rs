@@ -38,10 +38,9 @@ pub use selection::{
 pub use timestamps::TimestampGenerator;
 pub use truncate::Truncation;
 pub use update::{PendingUpdate, Update, UpdateOutcome, UpdateParams, UpdateStart, lock_timeout};
-pub use views::pointers::WriteStage;
 pub use write::{
-    CATCH_UP_TIMEOUT, PointerMetrics, PointerWriter, ReplicatedWrite, WriteMode, WriteOptions,
-    WriteRoute, WriteStart, indeterminate_error,
+    CATCH_UP_TIMEOUT, PointerMetrics, ReplicatedWrite, WriteMode, WriteOptions, WriteRoute,
+    WriteStart, indeterminate_error,
 };
 
 /// The codecs of this crate's private messages and records, for their pinned examples.

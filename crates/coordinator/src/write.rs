@@ -37,7 +37,7 @@ use super::requests::{Coordinator, Peers};
 
 pub(crate) use attempt::WriteAttempt;
 pub use plan::WriteRoute;
-pub use pointer_write::{PointerMetrics, PointerWriter};
+pub use pointer_write::PointerMetrics;
 use response_handler::{ReplicationOutcome, WriteResponseHandler};
 
 /// Maximum wait for this node to observe a ring change.
@@ -227,7 +227,7 @@ impl From<StartError> for Error {
     }
 }
 
-type StartResult = std::result::Result<WriteStart, StartError>;
+type StartResult<T = WriteStart> = std::result::Result<T, StartError>;
 
 /// A write that is waiting for its replicas.
 pub struct ReplicatedWrite {
@@ -258,9 +258,10 @@ struct InFlightWrite {
     fences: u32,
 }
 
-impl std::fmt::Debug for ReplicatedWrite {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("ReplicatedWrite").finish_non_exhaustive()
+impl From<Box<InFlightWrite>> for WriteStart {
+    #[inline]
+    fn from(write: Box<InFlightWrite>) -> WriteStart {
+        WriteStart::Pending(ReplicatedWrite { pending: PendingWrite::Replicas(write), guard: None })
     }
 }
 
@@ -295,13 +296,7 @@ impl InFlightWrite {
                     self.handler.hints.wait_for_flush().await?;
                     return Ok(self.position);
                 }
-                ReplicationOutcome::StalePlan => match Box::pin(self.replan()).await? {
-                    WriteStart::Local(position) => return Ok(Some(position)),
-                    WriteStart::Pending(write) => match write.pending {
-                        PendingWrite::Replicas(retry) => self = retry,
-                        PendingWrite::Delegated(outcome) => return outcome.await,
-                    },
-                },
+                ReplicationOutcome::StalePlan => self = Box::pin(self.replan()).await?,
             }
         }
     }
@@ -320,7 +315,7 @@ impl InFlightWrite {
     }
 
     /// Sends the write again using the current ring.
-    async fn replan(&self) -> Result<WriteStart> {
+    async fn replan(&self) -> Result<Box<InFlightWrite>> {
         let metadata = &self.coordinator.metadata;
         let is_newer = |state: &ClusterState| state.required_epoch() > self.placement_epoch;
         self.coordinator.catch_up_until(&is_newer).await;
@@ -363,14 +358,10 @@ impl InFlightWrite {
         let attempt =
             WriteAttempt { coordinator, context, records: &records, write_epoch, options };
         let result = attempt.retry(None, |attempt| attempt.replicate()).await;
-        let mut result = result.map_err(|error| to_indeterminate(error, kind, counts))?;
-        if let WriteStart::Pending(write) = &mut result
-            && let PendingWrite::Replicas(retry) = &mut write.pending
-        {
-            retry.attempts_remaining = self.attempts_remaining - u32::from(!is_fenced);
-            retry.fences = self.fences + u32::from(is_fenced);
-        }
-        Ok(result)
+        let mut retry = result.map_err(|error| to_indeterminate(error, kind, counts))?;
+        retry.attempts_remaining = self.attempts_remaining - u32::from(!is_fenced);
+        retry.fences = self.fences + u32::from(is_fenced);
+        Ok(retry)
     }
 }
 

@@ -68,12 +68,6 @@ pub struct ReplicaVerbHandler {
     write_queue: WriteWaitQueue,
 }
 
-impl std::fmt::Debug for ReplicaVerbHandler {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("ReplicaVerbHandler")
-    }
-}
-
 impl ReplicaVerbHandler {
     /// Creates a handler that offloads long reads to `workers`.
     pub fn new(

@@ -19,7 +19,7 @@ use super::service::Hints;
 use super::store::Hint;
 use super::transfer;
 use crate::requests::Coordinator;
-use crate::write::{PointerWriter, WriteOptions};
+use crate::write::{WriteAttempt, WriteOptions};
 
 const POSTPONE_DELAY: Duration = Duration::from_millis(500);
 
@@ -84,9 +84,9 @@ async fn write_pointers_of(
     else {
         return Ok(());
     };
-    let context = RequestContext::new(hint.created_micros);
+    let context = &RequestContext::new(hint.created_micros);
     let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
-    let records = [mutation.as_slice()];
-    let writer = PointerWriter { coordinator, context: &context };
-    writer.renew_pointers(&records, options, state.epoch).await.map(drop)
+    let (records, write_epoch) = (&[mutation.as_slice()], hint.write_epoch);
+    let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
+    attempt.renew_pointers(state.epoch).await.map(drop)
 }

@@ -77,7 +77,7 @@ fn partition_key(key: &RowKey) -> PartitionKeyRef<'_> {
 
 /// Whether a write can still be rejected for its pointers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum WriteStage {
+pub(crate) enum WriteStage {
     /// No replica has it. It is rejected if a key is too long or its pointers exceed the limits.
     New,
     /// It may predate the view and must be completed. Rows whose key is too long are not in the

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cql_lite::wire::{ErrorKind, ResponseCounts, WriteType};
@@ -23,9 +24,8 @@ use super::response_handler::{
     encode_tag,
 };
 use super::{
-    FENCED_REPEATEDLY, FENCES_MAX, InFlightWrite, PendingWrite, PointerWriter, REPLAN_ATTEMPTS_MAX,
-    ReplicatedWrite, StartError, StartResult, WriteMode, WriteOptions, WriteStart,
-    indeterminate_error, to_indeterminate,
+    FENCED_REPEATEDLY, FENCES_MAX, InFlightWrite, REPLAN_ATTEMPTS_MAX, StartError, StartResult,
+    WriteMode, WriteOptions, WriteStart, indeterminate_error, to_indeterminate,
 };
 use crate::drain::WriteGuard;
 use crate::locks::PartitionGuard;
@@ -177,7 +177,7 @@ impl WriteAttempt<'_> {
         if is_logged {
             return Ok(WriteStart::from_future(self.write_logged(locks.take())));
         }
-        self.replicate_in(state, Some(replicated))
+        Ok(self.replicate_in(state, Some(replicated))?.into())
     }
 
     /// Replicates a write that this node appended as its only replica while the ring changed. A new
@@ -193,7 +193,8 @@ impl WriteAttempt<'_> {
         let records: PerMutation<&[u8]> = stamped.iter().map(Vec::as_slice).collect();
         let attempt = WriteAttempt { records: &records, ..*self };
         if !is_logged {
-            return attempt.replicate().map_err(|error| error.into_indeterminate(kind, counts));
+            let write = attempt.replicate();
+            return Ok(write.map_err(|error| error.into_indeterminate(kind, counts))?.into());
         }
         let write = attempt.write_logged(locks.take());
         Ok(WriteStart::from_future(async move {
@@ -240,12 +241,18 @@ impl WriteAttempt<'_> {
         self.coordinator.metadata.ring_epoch() <= state.epoch
     }
 
+    /// Returns the deadline of a wait that starts now, for a write of this `kind`.
+    pub(super) fn deadline(&self, kind: WriteType) -> Duration {
+        let timeout = self.coordinator.write_timeout(self.context, kind);
+        self.context.deadline.min(self.coordinator.clock.monotonic() + timeout)
+    }
+
     fn initial_counts(&self) -> ResponseCounts {
         self.coordinator.initial_response_counts(self.records, self.options.consistency)
     }
 
     /// Sends the write to its replicas in the current ring.
-    pub(super) fn replicate(&self) -> StartResult {
+    pub(super) fn replicate(&self) -> StartResult<Box<InFlightWrite>> {
         self.replicate_in(&self.coordinator.metadata.borrow_state(), None)
     }
 
@@ -254,7 +261,7 @@ impl WriteAttempt<'_> {
         &self,
         state: &Arc<ClusterState>,
         mut known: Option<(usize, Location)>,
-    ) -> StartResult {
+    ) -> StartResult<Box<InFlightWrite>> {
         let WriteAttempt { coordinator, context, records, write_epoch, ref options } = *self;
         // Replicas take the placement epoch as proof that the pointers follow every fence up to it.
         if state.has_view_fence_after(options.pointer_epoch, records) {
@@ -338,7 +345,7 @@ impl WriteAttempt<'_> {
         });
         handler.hint_down_replicas(&replica_sets);
         self.send(&peers.internode, &handler);
-        let in_flight = InFlightWrite {
+        Ok(Box::new(InFlightWrite {
             handler,
             position,
             coordinator: coordinator.clone(),
@@ -347,9 +354,7 @@ impl WriteAttempt<'_> {
             write_epoch,
             attempts_remaining: REPLAN_ATTEMPTS_MAX,
             fences: 0,
-        };
-        let pending = PendingWrite::Replicas(Box::new(in_flight));
-        Ok(WriteStart::Pending(ReplicatedWrite { pending, guard: None }))
+        }))
     }
 
     /// Applies `records`, this node's part of `mutations`. Returns `None` if there are none, or if
@@ -490,23 +495,21 @@ impl WriteAttempt<'_> {
 
     /// Retries `start` until memtable space is available or the write timeout expires, and writes
     /// the view pointers whenever it needs them. With a `fence_epoch`, it needs them first.
-    pub(super) async fn retry(
+    pub(super) async fn retry<T>(
         mut self,
         mut fence_epoch: Option<u64>,
-        mut start: impl FnMut(&WriteAttempt<'_>) -> StartResult,
-    ) -> Result<WriteStart> {
-        let WriteAttempt { coordinator, context, records, .. } = self;
+        mut start: impl FnMut(&WriteAttempt<'_>) -> StartResult<T>,
+    ) -> Result<T> {
+        let WriteAttempt { coordinator, records, .. } = self;
         let bytes = records.iter().map(|record| record.len()).sum();
         let kind = self.options.write_type;
         for _ in 0..FENCES_MAX {
             if let Some(epoch) = fence_epoch {
-                let writer = PointerWriter { coordinator, context };
-                let renewed = writer.renew_pointers(records, self.options, epoch).await;
+                let renewed = self.renew_pointers(epoch).await;
                 self.options.pointer_epoch = renewed
                     .map_err(|error| to_indeterminate(error, kind, self.initial_counts()))?;
             }
-            let timeout = coordinator.write_timeout(context, kind);
-            let deadline = context.deadline.min(coordinator.clock.monotonic() + timeout);
+            let deadline = self.deadline(kind);
             let is_full = StartError::is_memtable_full;
             match coordinator.write_queue.retry(bytes, deadline, is_full, || start(&self)).await {
                 Err(StartError::NeedsPointers(epoch)) => fence_epoch = Some(epoch),

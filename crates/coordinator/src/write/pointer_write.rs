@@ -61,6 +61,24 @@ impl PointerMetrics {
     }
 }
 
+impl Coordinator {
+    /// Writes the view pointers of `records`, which are to be written later with `options`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like a write of the pointers, unless their view has been dropped.
+    pub async fn write_pointers(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        records: &[&[u8]],
+        options: WriteOptions,
+    ) -> Result<()> {
+        let write_epoch = self.metadata.epoch();
+        let attempt = WriteAttempt { coordinator: self, context, records, write_epoch, options };
+        attempt.write_pointers(WriteStage::New).await.map(drop)
+    }
+}
+
 impl WriteAttempt<'_> {
     /// Starts a write for which [`WriteOptions::pointer_epoch`] precedes a fence in `state`.
     #[inline(never)]
@@ -74,14 +92,12 @@ impl WriteAttempt<'_> {
         }
         self.options.pointer_epoch = state.epoch;
         let WriteAttempt { coordinator, context, records, write_epoch, mut options } = *self;
-        let writer = PointerWriter { coordinator, context };
-        let source = writer.pointer_source(state, records, WriteStage::New);
-        let pointers = source.pointers(0, coordinator.clock.wall_micros())?;
+        let pointers = self.pointers(state, WriteStage::New, 0)?;
         if pointers.mutations.is_empty() {
             return self.route(state, locks);
         }
         let unless_dropping = |error| match error {
-            StartError::Other(_) if writer.is_dropping_view(state, records) => {
+            StartError::Other(_) if self.is_dropping_view(state) => {
                 StartError::NeedsPointers(state.epoch + 1)
             }
             error => error,
@@ -93,10 +109,10 @@ impl WriteAttempt<'_> {
         #[cfg(feature = "fault-injection")]
         if InjectedFault::BaseRowBeforePointer.is_active() {
             let base = self.route(state, locks)?;
-            return Ok(writer.write_pointers_last(records, options, base));
+            return Ok(self.write_pointers_last(base));
         }
         let (consistency, _) = pointer_levels(state, options);
-        let pointer_write = writer.start_pointers(state, &pointers, consistency, options);
+        let pointer_write = self.start_pointers(state, &pointers, consistency);
         let pointer_write = pointer_write.map_err(unless_dropping)?;
 
         // The base rows get a new stamp when they are sent.
@@ -106,10 +122,11 @@ impl WriteAttempt<'_> {
         let state = state.clone();
         let locks = locks.take();
         Ok(WriteStart::from_future(async move {
-            let writer = PointerWriter { coordinator: &coordinator, context: &context };
-            let records: PerMutation<&[u8]> = records.iter().map(|record| &**record).collect();
-            if let Err(error) = writer.await_pointers(pointer_write, consistency).await {
-                if !Box::pin(writer.has_dropped_view(&state, &records, &error)).await {
+            let (coordinator, context) = (&coordinator, &context);
+            let records: &PerMutation<&[u8]> = &records.iter().map(|record| &**record).collect();
+            let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
+            if let Err(error) = attempt.await_pointers(pointer_write, consistency).await {
+                if !Box::pin(attempt.has_dropped_view(&state, &error)).await {
                     // A timeout of type BATCH would tell the client that the batch will be replayed.
                     let is_logged = options.write_type == WriteType::Batch;
                     let kind = if is_logged { WriteType::BatchLog } else { options.write_type };
@@ -117,8 +134,7 @@ impl WriteAttempt<'_> {
                 }
                 options.pointer_epoch = 0;
             }
-            let write =
-                coordinator.write_locked(&context, &records, write_epoch, options, locks)?;
+            let write = coordinator.write_locked(context, records, write_epoch, options, locks)?;
             write.outcome().await
         }))
     }
@@ -162,95 +178,57 @@ impl WriteAttempt<'_> {
         coordinator.pointer_metrics.pointers.add(pointers.count as u64);
         Ok(Some(position))
     }
-}
 
-/// Writes the view pointers of one request.
-#[derive(Clone, Copy)]
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct PointerWriter<'a> {
-    pub coordinator: &'a Arc<Coordinator>,
-    pub context: &'a RequestContext,
-}
-
-impl<'a> PointerWriter<'a> {
     #[cfg(feature = "fault-injection")]
-    fn write_pointers_last(
-        self,
-        records: &[&[u8]],
-        options: WriteOptions,
-        base: WriteStart,
-    ) -> WriteStart {
-        let records: Vec<Vec<u8>> = records.iter().map(|record| record.to_vec()).collect();
-        let coordinator = self.coordinator.clone();
-        let context = self.context.clone();
+    fn write_pointers_last(&self, base: WriteStart) -> WriteStart {
+        let records: Vec<Vec<u8>> = self.records.iter().map(|record| record.to_vec()).collect();
+        let (coordinator, context) = (self.coordinator.clone(), self.context.clone());
+        let options = self.options;
         WriteStart::from_future(async move {
             let position = base.outcome().await?;
             let records: Vec<&[u8]> = records.iter().map(Vec::as_slice).collect();
-            let writer = PointerWriter { coordinator: &coordinator, context: &context };
-            writer.write_pointers(&records, WriteStage::New, options).await?;
+            coordinator.write_pointers(&context, &records, options).await?;
             Ok(position)
         })
     }
 
     /// Waits for `epoch`, and writes the pointers of a started write again. Returns its new
     /// [`WriteOptions::pointer_epoch`].
-    pub(crate) fn renew_pointers(
-        self,
-        records: &'a [&'a [u8]],
-        options: WriteOptions,
-        epoch: u64,
-    ) -> BoxFuture<'a, Result<u64>> {
+    pub(crate) fn renew_pointers(&self, epoch: u64) -> BoxFuture<'_, Result<u64>> {
         Box::pin(async move {
-            self.context
-                .trace_event(|| "A materialized view was fenced during the write".to_owned());
-            self.coordinator.pointer_metrics.renewals.increment();
-            self.coordinator.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
-            self.write_pointers(records, WriteStage::Started, options).await
+            let WriteAttempt { coordinator, context, .. } = *self;
+            context.trace_event(|| "A materialized view was fenced during the write".to_owned());
+            coordinator.pointer_metrics.renewals.increment();
+            coordinator.metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
+            self.write_pointers(WriteStage::Started).await
         })
     }
 
-    /// Writes the pointers of `records`, and returns the epoch at which they were planned.
-    ///
-    /// # Errors
-    ///
-    /// Fails like a write of the pointers, unless their view has been dropped.
-    pub async fn write_pointers(
-        self,
-        records: &[&[u8]],
-        stage: WriteStage,
-        options: WriteOptions,
-    ) -> Result<u64> {
+    /// Writes the pointers, and returns the epoch at which they were planned.
+    async fn write_pointers(&self, stage: WriteStage) -> Result<u64> {
         loop {
             let state = self.coordinator.metadata.state();
-            let source = self.pointer_source(&state, records, stage);
-            let Err(error) = self.write_all_pointers(&source, options).await else {
+            let Err(error) = self.write_pointers_in(&state, stage).await else {
                 return Ok(state.epoch);
             };
-            if !self.has_dropped_view(&state, records, &error).await {
-                return Err(pointer_error(error, options.write_type));
+            if !self.has_dropped_view(&state, &error).await {
+                return Err(pointer_error(error, self.options.write_type));
             }
         }
     }
 
-    async fn write_all_pointers(
-        self,
-        source: &PointerSource<'_>,
-        options: WriteOptions,
-    ) -> Result<()> {
-        let state = source.state;
-        let (first_level, second_level) = pointer_levels(state, options);
+    async fn write_pointers_in(&self, state: &ClusterState, stage: WriteStage) -> Result<()> {
+        let (first_level, second_level) = pointer_levels(state, self.options);
         let mut next = Some(0);
         while let Some(start) = next {
-            let pointers = source.pointers(start, self.coordinator.clock.wall_micros())?;
+            let pointers = self.pointers(state, stage, start)?;
             if pointers.mutations.is_empty() {
                 break;
             }
             let bytes = pointers.mutations.iter().map(Vec::len).sum();
             for consistency in [Some(first_level), second_level].into_iter().flatten() {
-                let timeout = self.context.timeout_or(self.coordinator.timeouts.write);
-                let deadline =
-                    self.context.deadline.min(self.coordinator.clock.monotonic() + timeout);
-                let write = || self.start_pointers(state, &pointers, consistency, options);
+                let deadline = self.deadline(WriteType::Simple);
+                let write = || self.start_pointers(state, &pointers, consistency);
                 let is_full = StartError::is_memtable_full;
                 let write =
                     self.coordinator.write_queue.retry(bytes, deadline, is_full, write).await?;
@@ -261,56 +239,46 @@ impl<'a> PointerWriter<'a> {
         Ok(())
     }
 
-    fn pointer_source<'s>(
-        self,
-        state: &'s ClusterState,
-        records: &'s [&'s [u8]],
-        stage: WriteStage,
-    ) -> PointerSource<'s> {
-        let limits = PointerLimits {
-            count_max: MUTATIONS_MAX,
-            bytes_max: self.coordinator.write_bytes_max(),
-        };
-        PointerSource { state, records, stage, limits }
+    /// Returns as many pointers from `start` on as one write can hold.
+    fn pointers(&self, state: &ClusterState, stage: WriteStage, start: usize) -> Result<Pointers> {
+        let WriteAttempt { coordinator, records, .. } = *self;
+        let limits =
+            PointerLimits { count_max: MUTATIONS_MAX, bytes_max: coordinator.write_bytes_max() };
+        let source = PointerSource { state, records, stage, limits };
+        source.pointers(start, coordinator.clock.wall_micros())
     }
 
-    /// Sends `pointers` for a write with `base_options`. A node that is leaving still does, because
-    /// its hints may need them.
+    /// Sends `pointers`. A node that is leaving still does, because its hints may need them.
     fn start_pointers(
-        self,
+        &self,
         state: &ClusterState,
         pointers: &Pointers,
         consistency: Consistency,
-        base_options: WriteOptions,
     ) -> StartResult {
         self.context
             .trace_event(|| format!("Writing {} view pointers at {consistency}", pointers.count));
         let records: PerMutation<&[u8]> = pointers.mutations.iter().map(Vec::as_slice).collect();
+        let WriteOptions { mode, space, skips_previous_replicas, .. } = self.options;
         let options = WriteOptions {
-            mode: if base_options.mode.is_deferred() {
-                WriteMode::Deferred
-            } else {
-                WriteMode::Blind
-            },
-            space: base_options.space,
-            skips_previous_replicas: base_options.skips_previous_replicas,
+            mode: if mode.is_deferred() { mode } else { WriteMode::Blind },
+            space,
+            skips_previous_replicas,
             // Hints and batches of writes at a lower level need a quorum, which may not exist.
             is_capped_to_replicas: consistency == Consistency::Quorum,
             // A view has no views.
             pointer_epoch: u64::MAX,
             ..WriteOptions::new(consistency, WriteType::UnloggedBatch, records.len())
         };
-        let PointerWriter { coordinator, context } = self;
-        let (records, write_epoch) = (records.as_slice(), state.epoch);
-        let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
+        let attempt =
+            WriteAttempt { records: &records, write_epoch: state.epoch, options, ..*self };
         let write = attempt.try_start(&mut None)?;
-        coordinator.pointer_metrics.pointers.add(pointers.count as u64);
+        self.coordinator.pointer_metrics.pointers.add(pointers.count as u64);
         Ok(write)
     }
 
     /// Waits until pointers have reached `consistency`. This node counts as one of their replicas,
     /// so its commit log must have them before any other node can have the base rows.
-    async fn await_pointers(self, write: WriteStart, consistency: Consistency) -> Result<()> {
+    async fn await_pointers(&self, write: WriteStart, consistency: Consistency) -> Result<()> {
         let Some(position) = write.outcome().await? else { return Ok(()) };
         if self.coordinator.replica.engine().acknowledged_position() >= position {
             return Ok(());
@@ -326,22 +294,17 @@ impl<'a> PointerWriter<'a> {
         Ok(result?)
     }
 
-    /// Returns whether the engine has dropped a view of `records` that `state` still has.
+    /// Returns whether the engine has dropped a view of the records that `state` still has.
     #[cold]
-    fn is_dropping_view(self, state: &ClusterState, records: &[&[u8]]) -> bool {
+    fn is_dropping_view(&self, state: &ClusterState) -> bool {
         let engine = self.coordinator.replica.engine();
-        views_of(state, records).into_iter().any(|view| engine.table_stats(view).is_none())
+        views_of(state, self.records).into_iter().any(|view| engine.table_stats(view).is_none())
     }
 
-    /// Returns whether a view of `records` has been dropped since `state`. Catches up first if
+    /// Returns whether a view of the records has been dropped since `state`. Catches up first if
     /// `error` shows that a replica is ahead.
-    async fn has_dropped_view(
-        self,
-        state: &ClusterState,
-        records: &[&[u8]],
-        error: &Error,
-    ) -> bool {
-        let views = views_of(state, records);
+    async fn has_dropped_view(&self, state: &ClusterState, error: &Error) -> bool {
+        let views = views_of(state, self.records);
         let is_dropped =
             |state: &ClusterState| views.iter().any(|view| state.view_state(*view).is_none());
         let is_unknown_to_replica = match &*error.kind {
@@ -351,7 +314,7 @@ impl<'a> PointerWriter<'a> {
             }
             _ => false,
         };
-        if is_unknown_to_replica || self.is_dropping_view(state, records) {
+        if is_unknown_to_replica || self.is_dropping_view(state) {
             self.coordinator.catch_up_until(&is_dropped).await;
         }
         is_dropped(&self.coordinator.metadata.state())
