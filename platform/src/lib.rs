@@ -1,6 +1,7 @@
 //! Platform abstractions: traits for clock, randomness, tasks, disk and network, each with a real
 //! and a simulated implementation. Also the primitives that all layers share: channels, signals,
-//! memory permits, work budgets, bounds-checked byte codecs, histograms and encryption at rest.
+//! memory permits, work budgets, the budget for background I/O, bounds-checked byte codecs,
+//! histograms and encryption at rest.
 //!
 //! The simulated runtime, the simulated network and the faulty disk require the `simulation`
 //! feature. The in-memory disk and network are always available.
@@ -22,6 +23,7 @@ pub mod encryption;
 pub mod fork_join;
 pub mod held_responses;
 pub mod histogram;
+pub mod io_budget;
 pub mod memory;
 pub mod memory_limit;
 pub mod meter;
@@ -30,6 +32,7 @@ pub mod net;
 pub mod open_files;
 pub mod pool;
 pub mod random;
+pub mod rate_limiter;
 pub mod runtime;
 pub mod signal;
 pub mod stop;

@@ -13,11 +13,13 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
+use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::File;
+use helenus_platform::io_budget::Work;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::Token;
-use helenus_storage::sstable::{BlockCache, SsTable, salvage};
+use helenus_storage::sstable::{BlockCache, SsTable, Verification, salvage};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -33,7 +35,8 @@ use crate::store::{self, Store};
 
 /// Number of snapshots attempted while the schema or the ring changes.
 const ATTEMPTS_MAX: usize = 5;
-const CHUNK_BYTES: u64 = 1 << 20;
+/// Small, because requests wait for the CPU and the disk while a chunk is read or written.
+const CHUNK_BYTES: u64 = 256 << 10;
 const DOWNLOAD_CHUNK_BYTES: u64 = 8 << 20;
 /// Number of corrupt files that a node names in its result. It logs all of them.
 const CORRUPT_FILES_MAX: usize = 20;
@@ -320,7 +323,6 @@ pub(crate) async fn flush(
 /// this node's data in them: the lost blocks may have held tombstones.
 pub(crate) async fn upload(
     context: &BackupContext,
-    throttle: &UploadThrottle,
     url: &str,
     epoch: u64,
     task: &Task,
@@ -334,7 +336,8 @@ pub(crate) async fn upload(
     task.set_total(files.iter().map(|file| file.bytes).sum(), "bytes");
     let prefix = format!("{SSTABLES}/{}", node.host_id);
     let existing = store.list(&prefix).await?;
-    let uploader = Uploader { context, throttle, store: &*store, prefix, existing, task };
+    let resumed_at = Mutex::new(context.clock.monotonic());
+    let uploader = Uploader { context, resumed_at, store: &*store, prefix, existing, task };
     let mut entries = BTreeMap::<u32, Vec<FileEntry>>::new();
     let mut file_errors = Vec::new();
     let mut completed_bytes = 0;
@@ -422,31 +425,10 @@ async fn await_links(
     Ok(files?)
 }
 
-/// Limits the combined rate of a node's uploads. Holds the monotonic time at which the bytes
-/// admitted so far are within the limit.
-#[derive(Default)]
-pub(crate) struct UploadThrottle(Mutex<Duration>);
-
-impl UploadThrottle {
-    async fn admit(&self, context: &BackupContext, bytes: u64, task: &Task) -> Result<()> {
-        let rate = context.config.throughput;
-        if rate == 0 {
-            return check_cancelled(task);
-        }
-        let delay = {
-            let mut free_at = self.0.lock();
-            let now = context.clock.monotonic();
-            let start = now.max(*free_at);
-            *free_at = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
-            start - now
-        };
-        context.sleep(delay, task).await
-    }
-}
-
 struct Uploader<'a> {
     context: &'a BackupContext,
-    throttle: &'a UploadThrottle,
+    /// The end of the last pause, on the monotonic clock.
+    resumed_at: Mutex<Duration>,
     store: &'a dyn Store,
     prefix: String,
     /// This node's objects in the repository, with their sizes.
@@ -455,6 +437,26 @@ struct Uploader<'a> {
 }
 
 impl Uploader<'_> {
+    /// Charges the work since the last pause to the I/O budget, and pauses.
+    async fn pace(&self, bytes: u64) -> Result<()> {
+        let started_at = *self.resumed_at.lock();
+        self.context.pace(Work::Backup, started_at, bytes, self.task).await?;
+        *self.resumed_at.lock() = self.context.clock.monotonic();
+        Ok(())
+    }
+
+    /// Waits until the budget and the cap allow `bytes` to be transferred to or from the repository.
+    async fn admit(&self, bytes: u64) -> Result<()> {
+        self.pace(bytes).await?;
+        let budget = self.context.engine.io_budget();
+        let wait = budget.wait_for_cap(&**self.context.tasks.runtime(), Work::Backup);
+        self.task.unless_cancelled(wait).await.ok_or(BackupError::Cancelled)?;
+        let now = self.context.clock.monotonic();
+        budget.cap(Work::Backup).consume(bytes, now);
+        *self.resumed_at.lock() = now;
+        Ok(())
+    }
+
     /// Uploads the readable blocks of `file`, adds them to `entries` and returns the lost ranges.
     async fn upload_readable_part(
         &self,
@@ -497,7 +499,7 @@ impl Uploader<'_> {
         let mut crc = Crc32::new();
         for offset in (0..bytes).step_by(DOWNLOAD_CHUNK_BYTES as usize) {
             let length = DOWNLOAD_CHUNK_BYTES.min(bytes - offset);
-            self.throttle.admit(self.context, length, self.task).await?;
+            self.admit(length).await?;
             crc.update(&self.store.get(key, offset..offset + length).await?);
             self.task.advance(length);
         }
@@ -533,11 +535,14 @@ impl Uploader<'_> {
             }
         }
         // The checksum would otherwise vouch for a file that is already corrupt.
-        sstable.verify()?;
+        let mut verification = Verification::default();
+        while sstable.verify_step(&mut verification)? {
+            self.pace(0).await?;
+        }
         let offsets = (0..file_bytes).step_by(CHUNK_BYTES as usize);
         let mut crc = Crc32::new();
         for offset in offsets.clone() {
-            check_cancelled(task)?;
+            self.pace(0).await?;
             crc.update(&read_chunk(&*source, sstable, offset)?);
         }
         let crc = crc.finish();
@@ -546,7 +551,7 @@ impl Uploader<'_> {
         let chunks = futures_util::stream::iter(offsets).then(|offset| async move {
             let chunk = read_chunk(source, sstable, offset)?;
             let bytes = chunk.len() as u64;
-            self.throttle.admit(context, bytes, task).await?;
+            self.admit(bytes).await?;
             task.advance(bytes);
             task.add_bytes(bytes);
             Ok(chunk)
@@ -557,6 +562,7 @@ impl Uploader<'_> {
 }
 
 fn read_chunk(source: &dyn File, sstable: &SsTable, offset: u64) -> Result<Bytes> {
+    yield_cpu();
     let path = sstable.path();
     let mut chunk = vec![0; (sstable.file_bytes() - offset).min(CHUNK_BYTES) as usize];
     source.read_exact_at(offset, &mut chunk).map_err(|error| {

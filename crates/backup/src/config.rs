@@ -26,8 +26,8 @@ config_section! {
         /// Flushed commit log that a node keeps while it cannot upload it, within half of the free disk
         /// space. Beyond that, the node discards it and its archive has a gap.
         archive_backlog: u64 = 4 * GIB => key("backup.archive_backlog", Size(MIB, TIB)),
-        /// Limit on the rate at which this node uploads backups; 0 means unlimited.
-        throughput: u64 = 64 * MIB => key("backup.throughput", Rate(0, TIB)),
+        /// Cap on the rate at which this node uploads backups; 0 means none.
+        throughput: u64 = 0 => key("backup.throughput", Rate(0, TIB)),
         /// Reads each file that a backup reuses, within backup.throughput, and replaces a corrupt one.
         verify_reused: bool = true => key("backup.verify_reused", Switch),
     }

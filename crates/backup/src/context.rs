@@ -13,6 +13,7 @@ use helenus_internode::Internode;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
+use helenus_platform::io_budget::Work;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_storage::Engine;
@@ -87,6 +88,19 @@ impl BackupContext {
         task.unless_cancelled(self.tasks.runtime().sleep(duration))
             .await
             .ok_or(BackupError::Cancelled)
+    }
+
+    /// Charges a step to the I/O budget and pauses. Fails as soon as `task` is cancelled.
+    pub(crate) async fn pace(
+        &self,
+        work: Work,
+        started_at: Duration,
+        bytes: u64,
+        task: &Task,
+    ) -> Result<()> {
+        check_cancelled(task)?;
+        let pause = self.engine.io_budget().pace(&**self.tasks.runtime(), work, started_at, bytes);
+        task.unless_cancelled(pause).await.ok_or(BackupError::Cancelled)
     }
 
     /// Awaits `work`, which should clean up and fail when `task` is cancelled. It is dropped if it

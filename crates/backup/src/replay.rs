@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use helenus_jobs::task::Task;
+use helenus_platform::io_budget::Work;
 use helenus_schema::Table;
 use helenus_storage::Ingest;
 use helenus_storage::memtable::Memtable;
@@ -19,7 +20,7 @@ use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
 use crate::archive::object;
 use crate::archive::proposal::ArchivedProposal;
 use crate::archive::timeline::Chunk;
-use crate::context::check_cancelled;
+use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
 use crate::restore_plan::TableMapping;
 use crate::source::{ArchivedLog, RestoreSource};
@@ -67,6 +68,7 @@ impl ArchivedLog {
 
 /// Stages the archived mutations of `tables` in their ingests, and returns the bytes staged.
 pub(crate) async fn stage(
+    context: &BackupContext,
     source: &RestoreSource,
     tables: &mut [TableLoad<'_>],
     task: &Task,
@@ -90,6 +92,7 @@ pub(crate) async fn stage(
             task.advance(chunk.bytes);
             continue;
         }
+        let started_at = context.clock.monotonic();
         read_chunk(source, chunk, task, |record, stamp, bytes| {
             let is_replayed = match chunk.kind {
                 ChunkKind::Mutations => !unfinished.omits(stamp, bytes)?,
@@ -118,6 +121,7 @@ pub(crate) async fn stage(
         {
             staged_bytes += flush(largest, tables)?;
         }
+        context.pace(Work::Restore, started_at, chunk.bytes, task).await?;
     }
     for buffer in buffers.values_mut() {
         if !buffer.memtable.is_empty() {

@@ -14,6 +14,7 @@ use helenus_cluster::placement::Placement;
 use helenus_cluster::provenance::TableCopy;
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
+use helenus_platform::io_budget::Work;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{TableId, TokenRanges};
 use helenus_storage::{Ingest, IngestOutcome};
@@ -586,7 +587,7 @@ pub(crate) async fn load(
         context.host.renew_counter_id().map_err(BackupError::Rejected)?;
     }
     let dir = context.temporary_dir()?;
-    let mut bytes = replay::stage(&source, &mut loads, task).await?;
+    let mut bytes = replay::stage(context, &source, &mut loads, task).await?;
     for (load, files) in loads.into_iter().zip(files) {
         let TableLoad { mapping, original, target, mut ingest, .. } = load;
         task.set_activity(format!("{}.{}", target.keyspace, target.name));
@@ -661,6 +662,7 @@ impl Importer<'_> {
         let spans = ranges.spans();
         let columns = self.mapping.column_ids();
         let dropped = self.original.engine_options().dropped_columns;
+        let mut started_at = self.context.clock.monotonic();
         let bytes = if let Some(path) = self.source.store.local_path(&file.path) {
             ingest.import(&path, &spans, &columns, &dropped)?
         } else {
@@ -669,12 +671,14 @@ impl Importer<'_> {
             let failed = |error| BackupError::store("write", path.display(), error);
             let copy = disk.create(&path).map_err(failed)?;
             let write = |offset, chunk: &[u8]| copy.write_all_at(offset, chunk).map_err(failed);
-            self.source.read(file, self.task, write).await?;
+            self.source.read(self.context, Work::Restore, file, self.task, write).await?;
+            started_at = self.context.clock.monotonic();
             let bytes = ingest.import(&path, &spans, &columns, &dropped)?;
             disk.remove(&path).map_err(failed)?;
             bytes
         };
         self.task.advance(file.bytes);
+        self.context.pace(Work::Restore, started_at, bytes, self.task).await?;
         Ok(bytes)
     }
 }

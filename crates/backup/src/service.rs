@@ -9,7 +9,7 @@ use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::Registry;
 
 use crate::archive::Archiver;
-use crate::backup::{self, BackupSummary, UploadThrottle};
+use crate::backup::{self, BackupSummary};
 use crate::bulk_load::BulkLoads;
 use crate::context::BackupContext;
 use crate::error::Result;
@@ -47,11 +47,7 @@ impl BackupService {
     pub fn new(context: BackupContext, registry: &Registry) -> Arc<BackupService> {
         let archiver = Arc::new(Archiver::new(&context, registry));
         let loads = Arc::<BulkLoads>::default();
-        let executor = LocalExecutor {
-            throttle: UploadThrottle::default(),
-            archiver: archiver.clone(),
-            loads: loads.clone(),
-        };
+        let executor = LocalExecutor { archiver: archiver.clone(), loads: loads.clone() };
         let runner = Arc::new(StepRunner::new(context, Box::new(executor)));
         Arc::new(BackupService {
             runner,
@@ -229,7 +225,6 @@ impl BackupService {
 struct LocalExecutor {
     archiver: Arc<Archiver>,
     loads: Arc<BulkLoads>,
-    throttle: UploadThrottle,
 }
 
 impl StepExecutor for LocalExecutor {
@@ -246,7 +241,7 @@ impl StepExecutor for LocalExecutor {
                     StepOutput::Flushed
                 }
                 BackupStep::Upload { url, epoch } => {
-                    backup::upload(context, &self.throttle, &url, epoch, task).await?
+                    backup::upload(context, &url, epoch, task).await?
                 }
                 BackupStep::Verify(step) => verify::verify(context, &step, task).await?,
                 BackupStep::Archive(until_micros) => {

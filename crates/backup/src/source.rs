@@ -7,6 +7,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::disk::Disk;
+use helenus_platform::io_budget::Work;
 
 use crate::archive::timeline::Chunk;
 use crate::config::BackupUrl;
@@ -107,6 +108,8 @@ impl RestoreSource {
     /// Passes each chunk of `file` to `consume`, then checks the file's checksum.
     pub(crate) async fn read(
         &self,
+        context: &BackupContext,
+        work: Work,
         file: &FileEntry,
         task: &Task,
         mut consume: impl FnMut(u64, &[u8]) -> Result<()>,
@@ -114,11 +117,13 @@ impl RestoreSource {
         let mut crc = Crc32::new();
         for offset in (0..file.bytes).step_by(CHUNK_BYTES as usize) {
             check_cancelled(task)?;
+            let started_at = context.clock.monotonic();
             let end = file.bytes.min(offset.saturating_add(CHUNK_BYTES));
             let chunk = self.store.get(&file.path, offset..end).await?;
             crc.update(&chunk);
             consume(offset, &chunk)?;
             task.add_bytes(end - offset);
+            context.pace(work, started_at, end - offset, task).await?;
         }
         if file.crc32.is_some_and(|expected| expected != crc.finish()) {
             let detail = "checksum mismatch";
@@ -147,7 +152,7 @@ impl RestoreSource {
                     0 => keys::check_readable(&*context.disk, chunk, &location),
                     _ => Ok(()),
                 };
-                self.read(file, task, check_key).await
+                self.read(context, Work::Backup, file, task, check_key).await
             }
         }
     }

@@ -406,6 +406,8 @@ impl StorageMaintenance {
     async fn renew_timestamp_ceiling(&self) {
         let mut is_failing = false;
         while !self.tasks.is_stopping() {
+            // The budget has no timer of its own, so that it does not wake an idle node.
+            self.engine().io_budget().sample();
             let result = self.store.renew_timestamp_ceiling();
             if let Err(error) = &result
                 && !is_failing

@@ -51,6 +51,11 @@ pub trait MessageHandler: Send + Sync {
     /// Returns the commit log's permanent failure, if any. It replaces every response still held.
     fn failure(&self) -> Option<Failure>;
 
+    /// Returns whether a read or write serves no client, so that its latency is not measured.
+    fn is_background(&self, _verb: Verb, _payload: &[u8]) -> bool {
+        false
+    }
+
     /// Returns the tracer that continues the traces of peers.
     fn tracer(&self) -> Option<&Tracer> {
         None

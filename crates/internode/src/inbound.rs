@@ -60,13 +60,10 @@ struct LatencySampler {
 }
 
 impl LatencySampler {
-    fn start(&mut self, verb: Verb, id: Option<u64>, received_at: Duration) {
-        if self.request_id.is_none()
+    fn is_due(&self, verb: Verb, received_at: Duration) -> bool {
+        self.request_id.is_none()
             && matches!(verb, Verb::Mutation | Verb::Read | Verb::Paxos)
             && received_at >= self.received_at + LATENCY_SAMPLE_INTERVAL
-        {
-            *self = LatencySampler { request_id: id, received_at };
-        }
     }
 
     fn finish(&mut self, id: Option<u64>, shared: &Shared) {
@@ -307,7 +304,9 @@ impl InboundConnection {
         if !header.forward_to.is_empty() {
             self.forward_request(verb, header, &payload, deadline, span.as_ref());
         }
-        self.latency.start(verb, header.id, received_at);
+        if self.latency.is_due(verb, received_at) && !self.handler.is_background(verb, &payload) {
+            self.latency = LatencySampler { request_id: header.id, received_at };
+        }
         let payload_bytes = payload.len();
         let trace = span.clone();
         let is_request = header.id.is_some();

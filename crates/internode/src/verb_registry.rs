@@ -37,6 +37,8 @@ pub trait CommitLog: Send + Sync {
     fn failure(&self) -> Option<Failure>;
 }
 
+type BackgroundFilter = Box<dyn Fn(Verb, &[u8]) -> bool + Send + Sync>;
+
 /// A [`MessageHandler`] that dispatches each message to the handler registered for its verb.
 ///
 /// A node listens before most of its services exist, so each service registers its verbs when it
@@ -48,6 +50,7 @@ pub struct VerbRegistry {
     handlers: [OnceLock<VerbHandler>; HANDLER_SLOTS],
     is_complete: AtomicBool,
     tracer: OnceLock<Arc<Tracer>>,
+    background_filter: OnceLock<BackgroundFilter>,
     commit_log: OnceLock<Box<dyn CommitLog>>,
     /// Used until the commit log is set. No response is held before then, so no waiter ever
     /// switches from this signal to the log's.
@@ -60,6 +63,7 @@ impl Default for VerbRegistry {
             handlers: [const { OnceLock::new() }; HANDLER_SLOTS],
             is_complete: AtomicBool::new(false),
             tracer: OnceLock::new(),
+            background_filter: OnceLock::new(),
             commit_log: OnceLock::new(),
             placeholder_signal: Signal::default(),
         }
@@ -117,6 +121,14 @@ impl VerbRegistry {
     /// Sets the tracer, unless it is set. Until then, requests are served without spans.
     pub fn set_tracer(&self, tracer: Arc<Tracer>) {
         self.tracer.get_or_init(|| tracer);
+    }
+
+    /// Sets the implementation of [`MessageHandler::is_background`], unless it is set.
+    pub fn set_background_filter(
+        &self,
+        filter: impl Fn(Verb, &[u8]) -> bool + Send + Sync + 'static,
+    ) {
+        self.background_filter.get_or_init(|| Box::new(filter));
     }
 
     /// Declares that every service has registered its verbs.
@@ -179,6 +191,10 @@ impl MessageHandler for VerbRegistry {
 
     fn failure(&self) -> Option<Failure> {
         self.commit_log.get()?.failure()
+    }
+
+    fn is_background(&self, verb: Verb, payload: &[u8]) -> bool {
+        self.background_filter.get().is_some_and(|filter| filter(verb, payload))
     }
 
     fn tracer(&self) -> Option<&Tracer> {

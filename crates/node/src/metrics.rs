@@ -17,6 +17,7 @@ use helenus_cluster::raft::Role;
 use helenus_coordinator::hints::{HintBacklog, HintStats};
 use helenus_gossip::HostId;
 use helenus_internode::{Channel, ConnectionInfo, Direction};
+use helenus_platform::io_budget::Work;
 use helenus_repair::RepairAge;
 use helenus_telemetry::{Labels, MetricKind, Registry};
 use helenus_topology::StreamingStats;
@@ -36,6 +37,7 @@ pub(crate) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
     tables::register(registry, managed);
     let metrics = NodeMetrics { registry, managed };
     metrics.register_engine();
+    metrics.register_io_budget();
     metrics.register_tasks();
     metrics.register_members();
     metrics.register_metadata();
@@ -126,6 +128,19 @@ impl NodeMetrics<'_> {
                 unlabeled(value as f64)
             });
         }
+    }
+
+    fn register_io_budget(&self) {
+        let help =
+            "Seconds of background work allowed per second; 0 while the node is idle and has no limit.";
+        self.add("helenus_io_budget_share", help, MetricKind::Gauge, |managed| {
+            unlabeled(managed.store.engine.io_budget().share().unwrap_or(0.0))
+        });
+        let help = "Time that background work has been charged for, by kind.";
+        self.add("helenus_io_budget_spent_seconds_total", help, MetricKind::Counter, |managed| {
+            let spent = |work| managed.store.engine.io_budget().spent(work).as_secs_f64();
+            Work::ALL.map(|(work, name)| (vec![("kind", name.to_owned())], spent(work))).into()
+        });
     }
 
     fn register_members(&self) {

@@ -925,11 +925,11 @@ impl NodeBuilder {
         let NodeBuilder {
             platform, config, registry, tasks, maintenance, membership, store, ..
         } = self;
-        let NodeBuilder { replication, requests, .. } = self;
+        let NodeBuilder { requests, .. } = self;
         let server_metrics = Arc::new(ServerMetrics::new(registry, requests.latencies.clone()));
-        if let Some(replication) = replication {
-            replication.streams.protect_latency(server_metrics.latency_histograms());
-        }
+        let client_metrics = server_metrics.clone();
+        let cores = tasks.runtime().parallelism();
+        store.engine.io_budget().follow(cores, move || client_metrics.latency_histograms());
         let views = crate::views::service(&query, config, store, maintenance, registry);
         let backups = self.backups();
         let encryption = Arc::new(EncryptionService {

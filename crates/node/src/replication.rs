@@ -96,7 +96,9 @@ impl Replication {
         // A standalone node writes without votes, and runs no Paxos repair that would end a hold.
         paxos.store.hold_tombstones_of_earlier_votes();
         let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
-        streams.protect_latency(vec![internode.metrics().replica_latency.clone()]);
+        let replica_latency = internode.metrics().replica_latency.clone();
+        let cores = tasks.runtime().parallelism();
+        store.engine.io_budget().follow(cores, move || vec![replica_latency.snapshot()]);
         record_crash_losses(store, &hints);
         let rollback = rollback_recovery(config, store, messaging, tasks, &locator, &paxos, &hints);
         let repair_paxos = paxos.clone();

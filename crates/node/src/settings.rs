@@ -7,6 +7,7 @@ use helenus_auth::audit::AuditSwitch;
 use helenus_config::{Live, ReloadReport, Settings};
 use helenus_coordinator::Coordinator;
 use helenus_coordinator::hints::Hints;
+use helenus_platform::io_budget::Work;
 use helenus_platform::net::Network;
 use helenus_query::Guardrails;
 use helenus_storage::Engine;
@@ -78,6 +79,8 @@ impl SettingTargets {
 
     fn apply(&self, config: &Config) {
         self.engine.set_compaction_rate(config.compaction.throughput);
+        self.engine.io_budget().set_cap(Work::Repair, config.repair.throughput);
+        self.engine.io_budget().set_cap(Work::Backup, config.backup.throughput);
         self.tracer.set_probability(config.tracing.probability);
         self.coordinator.set_timeouts(config.timeouts);
         self.client_limits.read_timeout.set(config.timeouts.read.max(CLIENT_TIMEOUT_MIN));

@@ -21,6 +21,7 @@ use std::time::Duration;
 use futures_util::future::{join, try_join_all};
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
+use helenus_platform::io_budget::Work;
 use helenus_schema::Table;
 use helenus_storage::model::TokenRanges;
 use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
@@ -43,6 +44,8 @@ const BATCH_BYTES: u64 = 16 << 20;
 const BATCH_SPANS: usize = 2048;
 /// A throttled comparison pauses about this many times per second.
 const THROTTLE_STEPS_PER_SECOND: u64 = 4;
+/// A scan yields the CPU often, so it may be longer than other steps.
+const BUDGET_STEPS_PER_SCAN: u64 = 4;
 
 /// What a comparison does with the differences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +117,7 @@ pub(super) struct Comparison<'a> {
     pub(super) options: ScanOptions,
     /// The comparison fails if the ring changes from this epoch.
     pub(super) ring_epoch: Option<u64>,
-    /// The limit in bytes per second.
+    /// The cap on repair in bytes per second, if it applies to this comparison.
     pub(super) throughput: Option<u64>,
     pub(super) summary: &'a Mutex<RepairSummary>,
 }
@@ -316,6 +319,8 @@ impl Comparison<'_> {
             return Ok(ScannedNodes::default());
         }
         let mut limits = ScanLimits::SPLIT;
+        let step_bytes = self.service.engine().io_budget().step_bytes();
+        limits.bytes = limits.bytes.min(step_bytes.saturating_mul(BUDGET_STEPS_PER_SCAN));
         if let Some(throughput) = self.throughput {
             limits.bytes = limits.bytes.min(throughput / THROTTLE_STEPS_PER_SECOND);
         }
@@ -331,7 +336,7 @@ impl Comparison<'_> {
         let table = self.table.id;
         let options = self.options;
         let mode = self.mode;
-        let scan = self.service.run_blocking(move |service| {
+        let scan = self.service.run_scan(move |service| {
             let nodes = service.scan(table, options, &spans, node_bytes, limits)?;
             // A pull is how an incomplete range is restored.
             if mode != Mode::Pull {
@@ -415,10 +420,13 @@ impl Comparison<'_> {
 
     /// Waits until `bytes` of work since `start` are within the throughput limit.
     async fn throttle(&self, start: Duration, bytes: u64) -> Result<()> {
-        let Some(throughput) = self.throughput else { return Ok(()) };
-        let end = start + Duration::from_secs_f64(bytes as f64 / throughput.max(1) as f64);
-        let delay = end.saturating_sub(self.service.clock().monotonic());
-        self.guard(async { Ok(self.service.supervisor.sleep(delay).await?) }).await
+        if self.throughput.is_none() {
+            return Ok(());
+        }
+        let budget = self.service.engine().io_budget();
+        budget.cap(Work::Repair).consume(bytes, start);
+        let wait = budget.wait_for_cap(&**self.service.supervisor.runtime(), Work::Repair);
+        self.guard(async { Ok(self.service.supervisor.unless_stopped(wait).await?) }).await
     }
 
     /// Awaits `step`, unless the repair is cancelled or the ring has changed.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use helenus_config::config_section;
 use helenus_config::format::{Rate, Switch, Time};
 use helenus_config::key;
-use helenus_config::units::{DAY, MIB, SECOND, TIB};
+use helenus_config::units::{DAY, SECOND, TIB};
 
 config_section! {
     /// Anti-entropy repair settings.
@@ -21,9 +21,9 @@ config_section! {
         /// arrived since the last repair; 0 makes every repair a full repair.
         full_interval: Duration = 14 * DAY
             => key("repair.full_interval", Time(Duration::ZERO, 365 * DAY)),
-        /// Maximum rate at which this node's scheduled repairs compare and transfer data. Does not
-        /// limit `helenus repair`.
-        throughput: u64 = 16 * MIB => key("repair.throughput", Rate(MIB, TIB)),
+        /// Cap on the rate at which this node's scheduled repairs compare and transfer data; 0 means
+        /// none. Does not limit `helenus repair`.
+        throughput: u64 = 0 => key("repair.throughput", Rate(0, TIB)),
         /// Starts a node whose data directory predates its last recorded repair, such as one
         /// restored from a disk image. Deleted data may reappear. Prefer replacing the node.
         allow_stale_directory: bool = false => key("repair.allow_stale_directory", Switch),

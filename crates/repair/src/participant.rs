@@ -9,6 +9,7 @@ use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Failure, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_platform::cpu::yield_cpu;
+use helenus_platform::io_budget::Work;
 use helenus_replica::failure;
 use helenus_storage::model::{Deletion, PartitionHeader, TableId, Token, TokenRanges};
 use helenus_storage::{Budget, Digest, ErrorKind, ScanOptions, SpanSink, TableSpan};
@@ -111,10 +112,10 @@ impl RepairService {
                 self.run_blocking(move |service| service.prepare(&request)).await
             }
             Request::Locate { table, options, spans } => {
-                self.run_blocking(move |service| service.locate(table, options, &spans)).await
+                self.run_scan(move |service| service.locate(table, options, &spans)).await
             }
             Request::Digest { table, options, spans } => {
-                self.run_blocking(move |service| service.digest(table, options, &spans)).await
+                self.run_scan(move |service| service.digest(table, options, &spans)).await
             }
             Request::Fetch { table, will_record, spans } => {
                 let bytes =
@@ -137,6 +138,20 @@ impl RepairService {
             work(&service)
         };
         self.pool.run(work).await?
+    }
+
+    /// Like [`RepairService::run_blocking`], and then pauses as the I/O budget requires. Each
+    /// replica thus slows a repair down for its own clients.
+    pub(super) async fn run_scan<T: Send + 'static>(
+        self: &Arc<Self>,
+        scan: impl FnOnce(&RepairService) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let started_at = self.clock().monotonic();
+        let output = self.run_blocking(scan).await?;
+        let runtime = &**self.supervisor.runtime();
+        let pause = self.engine().io_budget().pace(runtime, Work::Repair, started_at, 0);
+        self.supervisor.unless_stopped(pause).await?;
+        Ok(output)
     }
 
     fn prepare(&self, request: &Prepare) -> Result<Response> {

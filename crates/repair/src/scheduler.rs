@@ -40,6 +40,8 @@ const PERIOD_WITHOUT_GRACE: Duration = Duration::from_secs(60);
 const REPAIRS_PER_GRACE_PERIOD: u32 = 3;
 /// A table is idle for this multiple of the time that it takes to repair.
 const IDLE_FACTOR: u32 = 3;
+/// The bytes per second from which the time to repair a table is estimated, without a cap.
+const ASSUMED_THROUGHPUT: u64 = 16 << 20;
 /// Short, because the delay restarts with the node.
 const FIRST_REPAIR_DELAY: Duration = Duration::from_secs(600);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
@@ -233,7 +235,8 @@ impl<'a> Scheduler<'a> {
     /// Returns the time between repairs of a table.
     fn period(&self, table: &Table) -> Duration {
         let config = &self.service.config;
-        let scan_seconds = self.service.table_bytes(table.id) / config.throughput.max(1);
+        let rate = if config.throughput == 0 { ASSUMED_THROUGHPUT } else { config.throughput };
+        let scan_seconds = self.service.table_bytes(table.id) / rate;
         let grace = u64::try_from(i64::from(table.options.gc_grace_seconds)).unwrap_or(0);
         period(config.interval, Duration::from_secs(grace), Duration::from_secs(scan_seconds))
     }
@@ -298,7 +301,7 @@ impl<'a> Scheduler<'a> {
         }
         let noun = if tables.len() == 1 { "table" } else { "tables" };
         let task = service.tasks.start("scheduled repair", format!("{} {noun}", tables.len()));
-        let throughput = Some(service.config.throughput);
+        let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
         let mut session = RepairSession::new(
             service,
             state.clone(),

@@ -30,6 +30,9 @@ pub const READ_MESSAGE_VERSION: u8 = 1;
 /// Maximum size of an internode page in bytes. Part of the protocol.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
+/// Follows the version, the epoch and the kind.
+const CLIENT_BYTES: std::ops::Range<usize> = 10..18;
+
 const PAGE: u8 = 1;
 const DIGEST: u8 = 2;
 const CONTINUATION: u8 = 16;
@@ -90,6 +93,11 @@ impl ReadRequest {
         command.encode(&mut out);
         let token = command.read.partitions.keys().first().map_or(0, |key| key.token.0);
         Encoded::from_bytes(out).with_token(token)
+    }
+
+    /// Returns whether an encoded request serves no client, without decoding its command.
+    pub(crate) fn is_background(payload: &[u8]) -> bool {
+        payload.get(CLIENT_BYTES) == Some(&ClientId::BACKGROUND.0.to_le_bytes())
     }
 
     /// Decodes a request and clamps its page size to the protocol limit.
@@ -198,6 +206,11 @@ mod tests {
             assert_eq!((request.placement_epoch, request.kind), (9, ReadKind::Digest));
             assert!(request.is_initial);
             assert_eq!(request.client, ClientId(4));
+            for (client, is_background) in [(ClientId(4), false), (ClientId::BACKGROUND, true)] {
+                let payload =
+                    ReadRequest::encode(u64::MAX, true, request.kind, client, &request.command);
+                assert_eq!(ReadRequest::is_background(&payload), is_background);
+            }
             let expected = ReplicaCommand { bytes_max: clamped, ..command.clone() };
             assert_eq!(format!("{:?}", request.command), format!("{expected:?}"));
             assert!((0..payload.len()).all(|end| ReadRequest::decode(&payload[..end]).is_err()));

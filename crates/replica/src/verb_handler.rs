@@ -16,7 +16,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::codec::Put;
 use helenus_platform::runtime::Runtime;
 use helenus_request::context::RequestContext;
-use helenus_storage::model::LogPosition;
+use helenus_storage::model::{LogPosition, MutationRef};
 use helenus_storage::replica::{ReplicaRead, digest};
 use helenus_storage::{Budget, ReadStatus};
 use helenus_telemetry::Span;
@@ -83,6 +83,12 @@ impl ReplicaVerbHandler {
     /// Registers the commit log and the mutation, read and batchlog verbs.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
         verbs.set_commit_log(self.replica.clone());
+        let handler = self.clone();
+        verbs.set_background_filter(move |verb, payload| match verb {
+            Verb::Read => ReadRequest::is_background(payload),
+            Verb::Mutation => handler.writes_view(payload) == Some(true),
+            _ => false,
+        });
         self.serve_writes::<Mutation>(verbs);
         self.serve_writes::<HintedMutation>(verbs);
         self.serve_writes::<BatchStore>(verbs);
@@ -101,6 +107,14 @@ impl ReplicaVerbHandler {
             }
             responder.no_response()
         });
+    }
+
+    /// Returns whether a mutation message writes a view, as builds and sweeps do, or `None` if it
+    /// is malformed. A client that causes such a write also writes the base table.
+    fn writes_view(&self, payload: &[u8]) -> Option<bool> {
+        let message = mutation_message::decode(payload).ok()?;
+        let update = MutationRef::parse(message.mutation).ok()?.tables().next()?.ok()?;
+        Some(self.replica.metadata().state().schema.view_mapping(update.table()).is_some())
     }
 
     fn serve_writes<R: Rpc<Response = Ack>>(self: &Arc<Self>, verbs: &VerbRegistry) {

@@ -18,29 +18,24 @@
 pub mod config;
 mod ingest_guard;
 mod message;
-mod pacer;
 mod receiver;
 mod sender;
 
 use std::sync::Arc;
 
-use futures_util::future::join;
 use helenus_gossip::HostId;
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
-use helenus_platform::signal::Signal;
 use helenus_replica::ClusterContext;
 use helenus_storage::TableSpan;
-use helenus_storage::compaction::RateLimiter;
 use helenus_storage::model::TableId;
-use helenus_telemetry::{Counter, LatencyHistogram, Registry};
+use helenus_telemetry::{Counter, Registry};
 
 use crate::config::StreamConfig;
 use message::{EstimateRequest, Purpose};
 pub use message::{StreamChunk, StreamRequest};
-use pacer::Pacer;
 pub use receiver::StreamError;
 use sender::StreamSender;
 
@@ -60,11 +55,7 @@ pub struct StreamService {
     context: Arc<ClusterContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
-    pacer: Arc<Pacer>,
     sender: Arc<StreamSender>,
-    /// The operator's limit.
-    rate_limiter: RateLimiter,
-    rate_changed: Signal,
     bytes_received: Arc<Counter>,
     whole_file_bytes_received: Arc<Counter>,
 }
@@ -92,23 +83,13 @@ impl StreamService {
         );
         let workers = Arc::new(workers);
         let context = Arc::new(context);
-        let pacer = Arc::new(Pacer::new(context.clone()));
-        let sender = StreamSender::new(
-            context.clone(),
-            runtime.clone(),
-            workers.clone(),
-            pacer.clone(),
-            registry,
-        );
+        let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
         let counter = |name, help| registry.counter(name, help, Vec::new());
         let service = StreamService {
             context,
             runtime,
             workers,
-            pacer,
             sender: Arc::new(sender),
-            rate_limiter: RateLimiter::default(),
-            rate_changed: Signal::new(),
             bytes_received: counter(
                 "helenus_stream_sessions_received_bytes_total",
                 "Bytes received by streaming.",
@@ -134,14 +115,9 @@ impl StreamService {
         });
     }
 
-    /// Slows streaming down whenever it raises the combined 99th percentile of `histograms`.
-    pub fn protect_latency(&self, histograms: Vec<Arc<LatencyHistogram>>) {
-        self.pacer.watch(histograms);
-    }
-
-    /// Ends idle outbound sessions and samples foreground latency, until stopped.
+    /// Ends idle outbound sessions until stopped.
     pub async fn run(self: Arc<Self>) {
-        join(self.sender.expire_idle_sessions(), self.pacer.sample_baseline()).await;
+        self.sender.expire_idle_sessions().await;
     }
 
     /// Lets the worker threads exit. Call it once the supervisor is stopping.

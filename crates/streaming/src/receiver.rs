@@ -10,7 +10,7 @@ use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_internode::{Call, Encoded, Internode, RequestError, Target};
 use helenus_jobs::task::Task;
-use helenus_platform::signal::any_notified;
+use helenus_platform::io_budget::Work;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{Outdated, ReplicaError, failure};
 use helenus_storage::model::{KeyspaceId, SsTableId, TableId, Token};
@@ -197,13 +197,12 @@ impl Drop for Session<'_> {
 impl StreamService {
     /// Fixes the combined rate of all fetches, including running ones. Zero makes it adaptive.
     pub fn set_throughput(&self, bytes_per_second: u64) {
-        self.rate_limiter.set_rate(bytes_per_second);
-        self.rate_changed.notify_all();
+        self.engine().io_budget().set_cap(Work::Streaming, bytes_per_second);
     }
 
     /// Returns the limit set by [`StreamService::set_throughput`].
     pub fn throughput(&self) -> u64 {
-        self.rate_limiter.rate()
+        self.engine().io_budget().cap(Work::Streaming).rate()
     }
 
     pub(super) async fn fetch_with_purpose(
@@ -251,10 +250,11 @@ impl StreamService {
     }
 
     fn chunk_bytes(&self) -> usize {
-        match self.throughput() {
-            0 => self.pacer.chunk_bytes(),
-            rate => rate.div_ceil(CHUNKS_PER_SECOND_MIN).min(CHUNK_BYTES_MAX as u64) as usize,
-        }
+        let bytes = match self.throughput() {
+            0 => self.engine().io_budget().step_bytes(),
+            rate => rate.div_ceil(CHUNKS_PER_SECOND_MIN),
+        };
+        bytes.min(CHUNK_BYTES_MAX as u64) as usize
     }
 
     fn resolve(&self, source: HostId) -> Result<(&Internode, Target)> {
@@ -270,18 +270,16 @@ impl StreamService {
         self.context.replica.engine()
     }
 
-    /// Charges `bytes` against the fixed or the adaptive rate, and waits until they are within it.
-    async fn throttle(&self, bytes: u64) {
+    /// Charges a chunk that arrived at `received_at`, and waits until it is within the fixed rate or,
+    /// without one, the budget.
+    async fn throttle(&self, received_at: Duration, bytes: u64) {
+        let budget = self.engine().io_budget();
         if self.throughput() == 0 {
-            return self.pacer.pace(bytes).await;
+            return budget.pace(&*self.runtime, Work::Streaming, received_at, bytes).await;
         }
-        self.pacer.record_exempt();
-        let rate_changed = any_notified([&self.rate_changed]);
-        let now = self.context.clock.monotonic();
-        self.rate_limiter.consume(bytes, now);
-        if let Some(resume_at) = self.rate_limiter.wait_until(now) {
-            self.runtime.timeout(resume_at - now, rate_changed).await;
-        }
+        budget.charge(Work::Streaming, received_at, bytes);
+        budget.cap(Work::Streaming).consume(bytes, self.context.clock.monotonic());
+        budget.wait_for_cap(&*self.runtime, Work::Streaming).await;
     }
 
     async fn on_worker<T: Send + 'static>(
@@ -409,6 +407,7 @@ impl Fetch<'_> {
         {
             let response =
                 response.await.map_err(|source| StreamError::Request { peer, source })?;
+            let received_at = receiver.context.clock.monotonic();
             let chunk: StreamChunk<'_> =
                 encoding::decode(&response).map_err(|error| invalid(error.to_string()))?;
             if requested == 0 {
@@ -443,7 +442,7 @@ impl Fetch<'_> {
                 }
                 file_bytes = 0;
             }
-            receiver.throttle(chunk_bytes).await;
+            receiver.throttle(received_at, chunk_bytes).await;
         }
         let end = match (status, spans.first(), spans.last()) {
             (SessionStatus::Complete, _, Some(last)) => last.end.clone(),

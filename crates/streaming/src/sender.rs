@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use helenus_gossip::HostId;
 use helenus_internode::{Caller, Encoded, Failure, Responder, Served};
+use helenus_platform::io_budget::Work;
 use helenus_platform::pool::BlockingPool;
 use helenus_platform::runtime::Runtime;
 use helenus_platform::signal::{Signal, any_notified, wait_for};
@@ -20,7 +21,6 @@ use super::message::{
     ChunkBuilder, EstimateRequest, Estimates, Purpose, RequestKind, SessionOptions, SessionStatus,
     StreamChunk, StreamRequest, WINDOW,
 };
-use super::pacer::Pacer;
 
 /// Each session holds its memtables, a block of each overlapping SSTable and a window of chunks.
 const SESSIONS_MAX: usize = 32;
@@ -40,7 +40,6 @@ pub(super) struct StreamSender {
     context: Arc<ClusterContext>,
     runtime: Arc<dyn Runtime>,
     workers: Arc<BlockingPool>,
-    pacer: Arc<Pacer>,
     sessions: Mutex<BTreeMap<SessionId, SessionSlot>>,
     /// Notified when a session starts, ends or becomes ready for its next chunk.
     sessions_changed: Signal,
@@ -98,7 +97,6 @@ impl StreamSender {
         context: Arc<ClusterContext>,
         runtime: Arc<dyn Runtime>,
         workers: Arc<BlockingPool>,
-        pacer: Arc<Pacer>,
         registry: &Registry,
     ) -> StreamSender {
         let bytes_sent = registry.counter(
@@ -112,7 +110,6 @@ impl StreamSender {
             context,
             runtime,
             workers,
-            pacer,
             sessions,
             sessions_changed,
             bytes_sent,
@@ -339,9 +336,11 @@ impl StreamSender {
         turn: Turn,
         mut session: Box<Session>,
     ) -> Result<EncodedChunk, Failure> {
+        let budget = self.context.replica.engine().io_budget();
+        let started_at = self.now();
         let mut bytes_max = session.options.chunk_bytes;
         if !session.options.has_fixed_rate {
-            bytes_max = bytes_max.min(self.pacer.chunk_bytes());
+            bytes_max = budget.step_bytes().min(bytes_max as u64) as usize;
         }
         let (session, response, bytes) = self
             .run(move || {
@@ -353,9 +352,9 @@ impl StreamSender {
             .await?;
         self.record_sent(turn.id.0, bytes);
         if session.options.has_fixed_rate {
-            self.pacer.record_exempt();
+            budget.charge(Work::Streaming, started_at, bytes);
         } else {
-            self.pacer.pace(bytes).await;
+            budget.pace(&*self.runtime, Work::Streaming, started_at, bytes).await;
         }
         if !session.export.is_finished() {
             turn.pass(session);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cql_lite::wire::Opcode;
 
 use helenus_platform::histogram::BucketCounts;
+use helenus_platform::histogram::BucketCounts;
 use helenus_telemetry::{Counter, Gauge, LatencyHistogram, OperationType, Registry};
 use helenus_workload_stats::{RequestObservation, RequestTables, TableLatencies};
 
@@ -102,9 +103,9 @@ pub struct RequestStats {
 }
 
 impl ServerMetrics {
-    /// Returns the latency histograms of all kinds of requests.
-    pub fn latency_histograms(&self) -> Vec<Arc<LatencyHistogram>> {
-        self.latency.as_flattened().to_vec()
+    /// Returns the latencies of each kind of request since startup, in nanoseconds.
+    pub fn latencies(&self) -> Vec<BucketCounts> {
+        self.latency.iter().flatten().map(|histogram| histogram.snapshot()).collect()
     }
 
     /// Registers the metrics. Per-table latencies are recorded in `tables`.

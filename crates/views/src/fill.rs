@@ -18,6 +18,8 @@ use crate::step::{StepOutcome, ViewScanStep};
 
 /// The base rows of one step.
 const PAGE_ROWS_MAX: u64 = 1024;
+/// Filling a row costs about as much as transferring this many bytes.
+const ROW_COST_BYTES: u64 = 512;
 /// The size of the pointers' keys at which a step ends.
 const PAGE_BYTES_MAX: usize = 256 << 10;
 
@@ -60,19 +62,21 @@ impl ViewScanStep<'_> {
         let base = &self.mapping.base;
         let mut command = ReadCommand::new(base.id, partitions, self.ttl_now());
         command.columns = ColumnSet::new(self.mapping.key_column().map(|column| column.id));
+        let step_bytes = context.replica.engine().io_budget().step_bytes();
+        let rows_max = PAGE_ROWS_MAX.min(step_bytes / ROW_COST_BYTES);
         let params = ReadParams {
             consistency: self.consistency,
             speculative_retry: &base.options.speculative_retry,
             read_repair: ReadRepair::Blocking,
             resume_point: from.map(ViewPosition::resume_point),
-            rows_hint: PAGE_ROWS_MAX,
+            rows_hint: rows_max,
             yield_per_page: false,
             deferred: false,
         };
         let read =
             coordinator.read_existing_replicas(&self.request, self.keyspace, command, params)?;
         let pause_at = coordinator.clock.monotonic() + read.timeout(coordinator) / 2;
-        let page = BasePage::new(self.mapping.clone());
+        let page = BasePage::new(self.mapping.clone(), rows_max);
         let request = &self.request;
         let read = read.run(coordinator, request, Poll::Pending, page, move |read, page, turn| {
             if turn.coordinator.clock.monotonic() >= pause_at {
@@ -100,6 +104,7 @@ struct BasePage {
     keys: Vec<RowKey>,
     key_bytes: usize,
     rows: u64,
+    rows_max: u64,
     /// The rows that were written before the view existed, and whose view key is too long.
     invalid_rows: u64,
     partition: Option<PartitionKey>,
@@ -109,12 +114,13 @@ struct BasePage {
 }
 
 impl BasePage {
-    fn new(mapping: Arc<ViewMapping>) -> BasePage {
+    fn new(mapping: Arc<ViewMapping>, rows_max: u64) -> BasePage {
         BasePage {
             mapping,
             keys: Vec::new(),
             key_bytes: 0,
             rows: 0,
+            rows_max,
             invalid_rows: 0,
             partition: None,
             full_at: None,
@@ -145,7 +151,7 @@ impl BasePage {
             Err(error) => return Err(error),
         }
         self.rows += 1;
-        if self.rows < PAGE_ROWS_MAX && self.key_bytes < PAGE_BYTES_MAX {
+        if self.rows < self.rows_max && self.key_bytes < PAGE_BYTES_MAX {
             return Ok(Flow::Continue);
         }
         let position = Some(Slice::copy(position));

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cql_lite::wire::{Consistency, WriteType};
 use helenus_cluster::placement::Placement;
@@ -12,6 +11,7 @@ use helenus_coordinator::WriteOptions;
 use helenus_coordinator::views::ViewPosition;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::io_budget::Work;
 use helenus_request::context::RequestContext;
 use helenus_schema::ViewMapping;
 use helenus_storage::model::{KeyspaceId, LogPosition, TableId};
@@ -22,8 +22,6 @@ use crate::service::ViewService;
 
 /// A scan pauses only after this many steps, so that a small view is built at once.
 const UNPACED_STEPS: u64 = 32;
-/// A step that took longer has waited for something other than the CPU.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The outcome of a step.
 pub(crate) struct StepOutcome {
@@ -108,8 +106,8 @@ impl ViewService {
     /// Runs the step of `partitions` that follows `from`, and then pauses. `steps_done` counts the
     /// earlier steps of the caller.
     ///
-    /// A node runs one step of a build and one of any other scan at a time. The pause is proportional
-    /// to the step's duration, so the scans slow down when the replicas are busy.
+    /// A node runs one step of a build and one of any other scan at a time. The I/O budget
+    /// chooses the pause, which a sweep omits while it falls behind the writes.
     pub(crate) async fn run_step(
         &self,
         view: TableId,
@@ -129,11 +127,10 @@ impl ViewService {
             ScanKind::Fill => step.fill(partitions, from).await?,
             ScanKind::Sweep => step.sweep(partitions, from).await?,
         };
-        if steps_done >= UNPACED_STEPS {
-            let elapsed = context.clock.monotonic().saturating_sub(started_at);
-            let is_behind = kind == ScanKind::Sweep && self.schedule.lock().is_behind(view);
-            let pause = if is_build || is_behind { elapsed / 4 } else { elapsed };
-            context.runtime.sleep(pause.min(PAUSE_MAX)).await;
+        let pause = context.replica.engine().io_budget().charge(Work::Views, started_at, 0);
+        let is_behind = kind == ScanKind::Sweep && self.schedule.lock().is_behind(view);
+        if steps_done >= UNPACED_STEPS && !is_behind {
+            context.runtime.sleep(pause).await;
         }
         Ok(outcome)
     }

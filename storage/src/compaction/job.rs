@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use helenus_platform::io_budget::Work;
+
 use super::expiry::shadowed_timestamp_max;
 use super::output::ShardedWriter;
 use super::planner::{CompactionPlanner, PlannedCompaction};
@@ -45,8 +47,14 @@ pub(crate) struct CompactionJob {
     output: Option<UnindexedOutput>,
     /// Value of [`Table::cleanup_count`] when the rewrite started.
     cleanup_count: u64,
-    /// Bytes already charged to the rate limiter.
+    /// Bytes already charged to the I/O budget.
     charged_bytes: u64,
+    /// The end of the pause that the I/O budget asked for after the last step.
+    resume_at: Duration,
+    /// The engine's number of flushes when the job was planned.
+    flushes_before: u64,
+    /// Whether the job has stopped pausing, so that compaction keeps up with writes.
+    is_behind: bool,
 }
 
 impl CompactionJob {
@@ -70,6 +78,7 @@ impl CompactionJob {
         let rewriter = None;
         let cleanup_count = 0;
         let charged_bytes = 0;
+        let flushes_before = shared.metrics.flushes.get();
         Some(CompactionJob {
             shared,
             table,
@@ -82,6 +91,9 @@ impl CompactionJob {
             output: None,
             cleanup_count,
             charged_bytes,
+            resume_at: Duration::ZERO,
+            flushes_before,
+            is_behind: false,
         })
     }
 
@@ -132,9 +144,8 @@ impl CompactionJob {
         if self.plan.reason.drops_inputs() {
             return self.drop_inputs(shared).map(|()| JobStep::Done);
         }
-        if let Some(resume_at) =
-            shared.compactions.rate_limiter.wait_until(shared.clock.monotonic())
-        {
+        let started_at = shared.clock.monotonic();
+        if let Some(resume_at) = self.paused_until(shared, started_at) {
             return Ok(JobStep::WaitUntil(resume_at));
         }
         let rewriter = match self.rewriter.take() {
@@ -157,10 +168,11 @@ impl CompactionJob {
             self.progress.advance_to(token);
         }
         let bytes_written = rewriter.output.bytes_written();
-        shared
-            .compactions
-            .rate_limiter
-            .consume(bytes_written.saturating_sub(self.charged_bytes), shared.clock.monotonic());
+        let bytes = bytes_written.saturating_sub(self.charged_bytes);
+        let io_budget = &shared.compactions.io_budget;
+        let now = shared.clock.monotonic();
+        io_budget.cap(Work::Compaction).consume(bytes, now);
+        self.resume_at = now + io_budget.charge(Work::Compaction, started_at, bytes);
         self.charged_bytes = bytes_written;
         if !is_finished {
             return Ok(JobStep::Again);
@@ -169,6 +181,21 @@ impl CompactionJob {
         drop(blocks);
         self.output = Some(UnindexedOutput::new(shared, files));
         self.index_output(shared, budget)
+    }
+
+    /// Returns the time until which the cap or the I/O budget holds back the rewrite, if any.
+    ///
+    /// A job that the next flush overtakes, or that finds a backlog, obeys only the cap. The budget
+    /// thus spends only the time in which compaction would have been idle.
+    fn paused_until(&mut self, shared: &EngineInner, now: Duration) -> Option<Duration> {
+        if now < self.resume_at && !self.is_behind {
+            self.is_behind = shared.metrics.flushes.get() > self.flushes_before
+                || shared.has_compaction_backlog();
+            if !self.is_behind {
+                return Some(self.resume_at);
+            }
+        }
+        shared.compactions.io_budget.cap(Work::Compaction).wait_until(now)
     }
 
     fn start_rewrite(&mut self, shared: &EngineInner) -> Result<Rewriter> {

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use helenus_platform::clock::Clock;
+use helenus_platform::io_budget::IoBudget;
 use parking_lot::Mutex;
 
 use super::registry::TableRegistry;
 use super::table::{CompactionState, Table};
-use crate::compaction::{CompactionRequest, CompactionScope, RateLimiter, RingBoundaries};
+use crate::compaction::{CompactionRequest, CompactionScope, RingBoundaries};
 use crate::model::TableId;
 use crate::worklist::Worklists;
 
@@ -23,7 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(60);
 pub(crate) struct CompactionScheduler {
     clock: Arc<dyn Clock>,
     worklists: Arc<Worklists>,
-    pub(crate) rate_limiter: RateLimiter,
+    pub(crate) io_budget: IoBudget,
     pub(crate) ring: ArcSwapOption<RingBoundaries>,
     /// No other lock is acquired while this one is held.
     state: Mutex<State>,
@@ -38,9 +39,9 @@ struct State {
 
 impl CompactionScheduler {
     pub(super) fn new(clock: Arc<dyn Clock>, worklists: Arc<Worklists>) -> CompactionScheduler {
-        let rate_limiter = RateLimiter::default();
+        let io_budget = IoBudget::new(clock.clone());
         let ring = ArcSwapOption::empty();
-        CompactionScheduler { clock, worklists, rate_limiter, ring, state: Mutex::default() }
+        CompactionScheduler { clock, worklists, io_budget, ring, state: Mutex::default() }
     }
 
     /// Schedules the table for re-evaluation after its SSTables or options have changed.

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Engine;
+use helenus_platform::io_budget::{IoBudget, Work};
+
+use super::{Engine, EngineInner};
 use crate::compaction::{
     Candidate, CompactionPlanner, CompactionProgress, CompactionScope, Reason, RingBoundaries,
     candidate,
@@ -75,6 +77,28 @@ impl RunningCompaction {
     }
 }
 
+impl EngineInner {
+    pub(crate) fn has_compaction_backlog(&self) -> bool {
+        let now = self.purge_clock.now().seconds;
+        for (table, entry) in self.tables.listed(&self.worklists.backlog) {
+            if self.compactions.is_postponed(table.id) {
+                continue;
+            }
+            if table.compacts_automatically() {
+                let view = table.view.load();
+                let files: Vec<Candidate> =
+                    view.sstables().iter().map(|file| candidate(file)).collect();
+                let planner = CompactionPlanner::new(self, &table);
+                if planner.strategy().pending_compactions(&files, now) > BACKLOG_THRESHOLD {
+                    return true;
+                }
+            }
+            entry.remove();
+        }
+        false
+    }
+}
+
 impl Engine {
     /// Requests a major compaction of a table into one sorted run. Background jobs process it one
     /// token range at a time.
@@ -125,23 +149,7 @@ impl Engine {
     /// Returns whether compaction is falling behind writes, that is, whether any table has more
     /// than two pending compactions.
     pub fn has_compaction_backlog(&self) -> bool {
-        let now = self.inner.purge_clock.now().seconds;
-        for (table, entry) in self.inner.tables.listed(&self.inner.worklists.backlog) {
-            if self.inner.compactions.is_postponed(table.id) {
-                continue;
-            }
-            if table.compacts_automatically() {
-                let view = table.view.load();
-                let files: Vec<Candidate> =
-                    view.sstables().iter().map(|file| candidate(file)).collect();
-                let planner = CompactionPlanner::new(&self.inner, &table);
-                if planner.strategy().pending_compactions(&files, now) > BACKLOG_THRESHOLD {
-                    return true;
-                }
-            }
-            entry.remove();
-        }
-        false
+        self.inner.has_compaction_backlog()
     }
 
     /// Returns all running compactions, oldest first.
@@ -209,13 +217,18 @@ impl Engine {
 
     /// Limits the combined write rate of all compactions. Zero means unlimited.
     pub fn set_compaction_rate(&self, bytes_per_second: u64) {
-        self.inner.compactions.rate_limiter.set_rate(bytes_per_second);
+        self.io_budget().set_cap(Work::Compaction, bytes_per_second);
         self.inner.worklists.compaction_signal.notify_all();
     }
 
     /// Returns the limit set by [`Engine::set_compaction_rate`].
     pub fn compaction_rate(&self) -> u64 {
-        self.inner.compactions.rate_limiter.rate()
+        self.io_budget().cap(Work::Compaction).rate()
+    }
+
+    /// Returns the budget that paces compactions. Other background work on the same disk shares it.
+    pub fn io_budget(&self) -> &IoBudget {
+        &self.inner.compactions.io_budget
     }
 
     fn request_compaction(&self, table: TableId, scope: CompactionScope) -> Result<()> {

@@ -51,8 +51,8 @@ pub use options::{BLOCK_BYTES, BLOOM_FP_CHANCE, WriterOptions};
 pub(crate) use salvage::{SalvageReader, Salvaged};
 pub use salvage::{SalvagedCopy, salvage};
 pub use table::{SsTable, file_name};
-pub use verify::verify;
-pub(crate) use verify::{Verification, missing_file};
+pub(crate) use verify::missing_file;
+pub use verify::{Verification, verify};
 pub use writer::{ROW_BYTES_MAX, SsTableWriter, UNFINISHED_SUFFIX};
 
 pub(crate) use table::{adopt, parse_file_name};

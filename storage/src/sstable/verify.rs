@@ -35,8 +35,11 @@ pub(crate) fn missing_file(path: &Path) -> Error {
     Error::corrupt("missing file").at_file(path, None)
 }
 
+/// Data blocks that are verified between CPU yields.
+const BLOCKS_PER_YIELD: u64 = 8;
+
 /// Running state of the block scan.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct ScanState {
     /// Expected offset of the next block.
     offset: u64,
@@ -50,8 +53,8 @@ struct ScanState {
 }
 
 /// Progress of an incremental verification.
-#[derive(Default)]
-pub(crate) struct Verification {
+#[derive(Debug, Default)]
+pub struct Verification {
     /// `None` until the metadata sections have been verified.
     scan: Option<ScanState>,
     /// The next index block.
@@ -117,7 +120,11 @@ impl SsTable {
 
     /// Verifies the next index block and its data blocks, about a megabyte. Returns whether more
     /// work remains.
-    pub(crate) fn verify_step(&self, progress: &mut Verification) -> Result<bool> {
+    ///
+    /// # Errors
+    ///
+    /// Like [`SsTable::verify`].
+    pub fn verify_step(&self, progress: &mut Verification) -> Result<bool> {
         let Some(scan) = &mut progress.scan else {
             self.verify_sections()?;
             progress.scan =
@@ -204,6 +211,9 @@ impl SsTable {
             let data_ref = self.block_ref(data.offset, data.stored_len);
             let block = self.read_block(data_ref)?;
             self.verify_data(&block, data_ref, &separator, data, scan)?;
+            if scan.data_blocks.is_multiple_of(BLOCKS_PER_YIELD) {
+                yield_cpu();
+            }
         }
         if top_entry.offset != scan.offset {
             let error =

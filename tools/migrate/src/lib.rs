@@ -27,8 +27,8 @@ use clap::Args;
 use cql_lite::wire::Consistency;
 use helenus_config::Secret;
 use helenus_platform::clock::{Clock, RealClock};
+use helenus_platform::rate_limiter::RateLimiter;
 use helenus_platform::runtime::{Runtime, TokioRuntime};
-use helenus_storage::compaction::RateLimiter;
 use helenus_terminal::{ConnectionArgs, Host, Progress, parse_consistency};
 use parking_lot::Mutex;
 

@@ -2,9 +2,9 @@
 //!
 //! The caller reports liveness and delivery results and polls [`HintDispatch::next_batches`] for
 //! work. For each returned batch it reads up to about `bytes_max` of the target's hints
-//! ([`super::HintStore::read`]), sends them, calls [`HintDispatch::on_sent`], and then calls
-//! [`HintDispatch::on_delivered`] or [`HintDispatch::on_failed`]. Each target has at most one batch
-//! in flight, so hints arrive in order and acknowledgements have no gaps.
+//! ([`super::HintStore::read`]), sends them, and then calls [`HintDispatch::on_delivered`] or
+//! [`HintDispatch::on_failed`]. If there are none, it calls [`HintDispatch::on_drained`]. Each target
+//! has at most one batch in flight, so hints arrive in order and acknowledgements have no gaps.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -20,23 +20,10 @@ const BATCH_HALVINGS_MAX: u32 = 7;
 /// it recovers.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// Throttling options for hint delivery.
-#[derive(Clone, Copy, Debug)]
-pub struct DispatchOptions {
-    /// Total throughput, shared equally among targets that have hints.
-    pub bytes_per_second: u64,
-    /// Approximate batch size in bytes.
-    pub batch_bytes: u64,
-    /// Maximum number of batches in flight across all targets.
-    pub in_flight_max: usize,
-}
-
-impl Default for DispatchOptions {
-    /// Uses Cassandra's default throttle of 1 MiB/s.
-    fn default() -> DispatchOptions {
-        DispatchOptions { bytes_per_second: 1 << 20, batch_bytes: 128 << 10, in_flight_max: 8 }
-    }
-}
+/// Approximate batch size in bytes.
+const BATCH_BYTES: u64 = 128 << 10;
+/// Maximum number of batches in flight across all targets.
+const IN_FLIGHT_MAX: usize = 8;
 
 /// A batch of hints to read and send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,9 +35,8 @@ pub struct ScheduledBatch {
 }
 
 /// Schedules hint delivery. All times come from one monotonic clock.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct HintDispatch {
-    options: DispatchOptions,
     targets: BTreeMap<HostId, TargetState>,
     /// The last target served, for round-robin ordering.
     last_served: Option<HostId>,
@@ -70,11 +56,6 @@ struct TargetState {
 }
 
 impl HintDispatch {
-    /// Creates a scheduler with no targets.
-    pub fn new(options: DispatchOptions) -> HintDispatch {
-        HintDispatch { options, targets: BTreeMap::new(), last_served: None }
-    }
-
     /// Records that hints for `target` were found at startup or flushed.
     pub fn mark_has_hints(&mut self, target: HostId) {
         self.targets.entry(target).or_default().has_hints = true;
@@ -108,7 +89,7 @@ impl HintDispatch {
     /// of each.
     pub fn next_batches(&mut self, now: Duration) -> Vec<ScheduledBatch> {
         let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
-        let free_slots = self.options.in_flight_max.saturating_sub(in_flight);
+        let free_slots = IN_FLIGHT_MAX.saturating_sub(in_flight);
         let last_served = self.last_served;
         let later_targets = self
             .targets
@@ -134,9 +115,8 @@ impl HintDispatch {
             target.is_in_flight = true;
             // Shrink the batch: the target may accept a smaller one, and a failed probe should be
             // cheap.
-            let bytes_max =
-                self.options.batch_bytes >> target.backoff.failures().min(BATCH_HALVINGS_MAX);
-            batches.push(ScheduledBatch { target: id, bytes_max: bytes_max.max(1) });
+            let bytes_max = BATCH_BYTES >> target.backoff.failures().min(BATCH_HALVINGS_MAX);
+            batches.push(ScheduledBatch { target: id, bytes_max });
         }
         batches
     }
@@ -145,27 +125,24 @@ impl HintDispatch {
     /// will.
     pub fn wake_at(&self) -> Option<Duration> {
         let in_flight = self.targets.values().filter(|target| target.is_in_flight).count();
-        if in_flight >= self.options.in_flight_max {
+        if in_flight >= IN_FLIGHT_MAX {
             return None;
         }
         let ready = self.targets.values().filter(|target| target.is_ready());
         ready.map(|target| target.not_before).min()
     }
 
-    /// Records that `bytes` were sent to `target`. Zero means that no hints remain and completes
-    /// the batch.
-    pub fn on_sent(&mut self, target: HostId, bytes: u64, now: Duration) {
-        let throttle_delay = self.throttle_delay(bytes);
-        let Some(state) = self.targets.get_mut(&target) else { return };
-        if bytes == 0 {
+    /// Records that no hints remain for `target`, which completes the batch.
+    pub fn on_drained(&mut self, target: HostId) {
+        if let Some(state) = self.targets.get_mut(&target) {
             (state.has_hints, state.is_in_flight) = (false, false);
         }
-        state.not_before = state.not_before.max(now).saturating_add(throttle_delay);
     }
 
-    /// Records that `target` acknowledged its batch.
-    pub fn on_delivered(&mut self, target: HostId) {
+    /// Records that `target` acknowledged its batch. The next one is due at `resume_at`.
+    pub fn on_delivered(&mut self, target: HostId, resume_at: Duration) {
         if let Some(state) = self.targets.get_mut(&target) {
+            state.not_before = resume_at;
             state.is_in_flight = false;
             state.backoff.reset();
         }
@@ -181,14 +158,6 @@ impl HintDispatch {
             (state.is_in_flight, state.has_hints) = (false, true);
             state.not_before = state.not_before.max(now.saturating_add(delay));
         }
-    }
-
-    /// Returns the time needed to send `bytes` at one target's share of the throughput.
-    fn throttle_delay(&self, bytes: u64) -> Duration {
-        let active_targets =
-            self.targets.values().filter(|target| target.is_up && target.has_hints).count();
-        let rate = self.options.bytes_per_second.max(1) as f64 / active_targets.max(1) as f64;
-        Duration::try_from_secs_f64(bytes as f64 / rate).unwrap_or(Duration::MAX)
     }
 }
 
@@ -224,9 +193,7 @@ mod tests {
     }
 
     fn dispatch() -> HintDispatch {
-        let options =
-            DispatchOptions { bytes_per_second: 1000, batch_bytes: 100, in_flight_max: 2 };
-        let mut dispatch = HintDispatch::new(options);
+        let mut dispatch = HintDispatch::default();
         for target in [A, B, C] {
             dispatch.mark_has_hints(target);
         }
@@ -239,42 +206,39 @@ mod tests {
 
     #[test]
     fn sends_round_robin_to_live_targets_within_in_flight_limit() {
-        let mut dispatch = dispatch();
+        let hosts: Vec<HostId> = (0..=IN_FLIGHT_MAX as u8).map(|id| HostId([id; 16])).collect();
+        let mut dispatch = HintDispatch::default();
+        for host in &hosts {
+            dispatch.mark_has_hints(*host);
+        }
         assert_eq!(dispatch.next_batches(millis(0)), []);
         assert_eq!(dispatch.wake_at(), None);
-        for target in [A, B, C] {
-            dispatch.mark_up(target, millis(5));
+        for host in &hosts {
+            dispatch.mark_up(*host, millis(5));
         }
         assert_eq!(dispatch.wake_at(), Some(millis(5)));
-        assert_eq!(targets(&dispatch.next_batches(millis(5))), [A, B]);
+        let (last, others) = hosts.split_last().unwrap();
+        assert_eq!(targets(&dispatch.next_batches(millis(5))), others);
         assert_eq!(dispatch.next_batches(millis(5)), []);
-        dispatch.on_sent(A, 100, millis(5));
-        dispatch.on_delivered(A);
-        assert_eq!(targets(&dispatch.next_batches(millis(10_000))), [C]);
+        dispatch.on_delivered(A, millis(5));
+        assert_eq!(targets(&dispatch.next_batches(millis(10_000))), [*last]);
         dispatch.mark_down(A);
-        dispatch.on_sent(B, 0, millis(10_000));
+        dispatch.on_drained(B);
         assert_eq!(dispatch.next_batches(millis(20_000)), []);
     }
 
     #[test]
-    fn targets_share_throughput() {
+    fn target_pauses_after_a_delivery() {
         let mut dispatch = dispatch();
         dispatch.mark_up(A, millis(0));
         dispatch.mark_up(B, millis(0));
-        let mut bytes_sent = BTreeMap::<HostId, u64>::new();
-        for ms in 0..20_000 {
-            for ScheduledBatch { target, bytes_max } in dispatch.next_batches(millis(ms)) {
-                *bytes_sent.entry(target).or_default() += bytes_max;
-                dispatch.on_sent(target, bytes_max, millis(ms));
-                dispatch.on_delivered(target);
-            }
-        }
-        let total_bytes: u64 = bytes_sent.values().sum();
-        assert!(
-            (19_000..=20_400).contains(&total_bytes),
-            "sent {total_bytes} bytes in 20 s at 1000 bytes/s"
-        );
-        assert!(bytes_sent[&A].abs_diff(bytes_sent[&B]) <= 100, "{bytes_sent:?}");
+        assert_eq!(targets(&dispatch.next_batches(millis(0))), [A, B]);
+        dispatch.on_delivered(A, millis(100));
+        dispatch.on_delivered(B, millis(200));
+        assert_eq!(dispatch.wake_at(), Some(millis(100)));
+        assert_eq!(dispatch.next_batches(millis(99)), []);
+        assert_eq!(targets(&dispatch.next_batches(millis(100))), [A]);
+        assert_eq!(targets(&dispatch.next_batches(millis(200))), [B]);
     }
 
     #[test]
@@ -294,12 +258,12 @@ mod tests {
             now = next;
         }
         assert_eq!(waits, [1, 2, 4, 8, 10, 10, 10, 10]);
-        assert_eq!(sizes, [100, 50, 25, 12, 6, 3, 1, 1]);
+        assert_eq!(sizes, [128, 64, 32, 16, 8, 4, 2, 1].map(|kib| kib << 10));
         // A target that comes back up is retried immediately.
         dispatch.mark_down(A);
         dispatch.mark_up(A, now);
         assert_eq!(targets(&dispatch.next_batches(now)), [A]);
-        dispatch.on_sent(A, 0, now);
+        dispatch.on_drained(A);
         assert_eq!(dispatch.wake_at(), None);
     }
 
@@ -310,7 +274,7 @@ mod tests {
         let mut routes = vec![dispatch.uses_alternate_route(A)];
         for is_delivered in [false, true, true, false, false] {
             if is_delivered {
-                dispatch.on_delivered(A)
+                dispatch.on_delivered(A, millis(0))
             } else {
                 dispatch.on_failed(A, millis(0))
             }

@@ -22,7 +22,7 @@ mod store;
 mod tests;
 pub(crate) mod transfer;
 
-pub use dispatch::{DispatchOptions, HintDispatch, ScheduledBatch};
+pub use dispatch::{HintDispatch, ScheduledBatch};
 pub use format::{HintFileError, is_unencrypted};
 pub use hint_window::{DowntimeTracker, describe_downtime_marker};
 pub use inspect::inspect;

@@ -9,12 +9,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_gossip::HostId;
 use helenus_platform::clock::Clock;
+use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};
 use helenus_storage::model::MutationRef;
 use parking_lot::Mutex;
 
-use super::dispatch::{DispatchOptions, HintDispatch};
+use super::dispatch::HintDispatch;
 use super::flush_tracker::FlushTracker;
 use super::format::HintFileError;
 use super::hint_window::DowntimeTracker;
@@ -104,6 +105,7 @@ pub(super) struct InFlightBatch {
     pub(super) target: HostId,
     cursor: HintCursor,
     count: u64,
+    sent_at: Duration,
     /// The hints among `count` that were not sent.
     withheld: AtomicU64,
     remaining: AtomicU64,
@@ -377,7 +379,7 @@ impl Hints {
     /// Runs the worker until it is stopped. Blocks on disk I/O. `coordinator` writes the view
     /// pointers that hints need.
     pub async fn run(self: Arc<Self>, coordinator: Arc<Coordinator>) {
-        let mut dispatch = HintDispatch::new(DispatchOptions::default());
+        let mut dispatch = HintDispatch::default();
         for target in self.store.backlog().keys() {
             dispatch.mark_has_hints(*target);
         }
@@ -452,7 +454,7 @@ impl Hints {
         let completed: Vec<_> =
             self.sent_batches.lock().extract_if(.., |batch| batch.is_complete()).collect();
         for batch in completed {
-            let InFlightBatch { target, cursor, count, .. } = *batch;
+            let InFlightBatch { target, cursor, count, sent_at, .. } = *batch;
             if batch.failed.load(Ordering::SeqCst) {
                 self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);
                 self.store.rewind(target);
@@ -464,7 +466,10 @@ impl Hints {
             if let Err(error) = self.store.acknowledge(target, cursor) {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
-            dispatch.on_delivered(target);
+            let pause = self.context.replica.engine().io_budget().charge(Work::Hints, sent_at, 0);
+            // A node cannot leave before its hints are delivered.
+            let is_leaving = transfer::is_leaving(&self.context.metadata.state(), &self.local_host);
+            dispatch.on_delivered(target, if is_leaving { now } else { now + pause });
         }
     }
 
@@ -502,7 +507,7 @@ impl Hints {
             if let Err(error) = self.store.acknowledge(target, batch.cursor) {
                 tracing::warn!(%error, "cannot remove expired or delivered hints");
             }
-            return dispatch.on_sent(target, 0, now);
+            return dispatch.on_drained(target);
         }
         let is_leaving = transfer::is_leaving(&state, &self.local_host);
         // A live target may still reject hints, for example on a full disk.
@@ -517,15 +522,13 @@ impl Hints {
             self.store.rewind(target);
             return dispatch.on_failed(target, now);
         };
-        // A leaving node effectively bypasses the throttle.
-        let throttle_cost = |hint: &Hint| if is_leaving { 1 } else { hint.mutation.len() as u64 };
-        let bytes = batch.hints.iter().map(throttle_cost).sum();
         let count = batch.hints.len() as u64;
         let in_flight_batch = Arc::new(InFlightBatch {
             hints: Arc::downgrade(self),
             target,
             cursor: batch.cursor,
             count,
+            sent_at: self.now(),
             withheld: AtomicU64::new(0),
             // The extra count keeps the batch open until every hint is sent.
             remaining: AtomicU64::new(count + 1),
@@ -533,7 +536,6 @@ impl Hints {
         });
         self.sent_batches.lock().push(in_flight_batch.clone());
         let address = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        dispatch.on_sent(target, bytes, now);
         if is_transfer || !batch.hints.iter().any(|hint| fenced::is_fenced(&state, hint)) {
             return self.send_hints(batch.hints, &in_flight_batch, address, is_transfer, state);
         }

@@ -1,4 +1,4 @@
-//! Throughput limit shared by all compactions, or by all streams.
+//! A fixed rate, such as an operator's cap on one kind of background work.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
