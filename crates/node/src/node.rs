@@ -845,7 +845,6 @@ impl NodeBuilder {
             guardrails: guardrails.clone(),
             client_limits: self.client_limits.clone(),
             slow_query_threshold: self.slow_query_threshold.clone(),
-            streams: replication.as_ref().map(|replication| replication.streams.clone()),
             hints: replication.as_ref().map(|replication| replication.hints.clone()),
             counter_tombstones_max: replication
                 .as_ref()

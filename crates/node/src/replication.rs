@@ -95,7 +95,7 @@ impl Replication {
         let paxos = Arc::new(Paxos::open(coordinator.clone(), registry));
         // A standalone node writes without votes, and runs no Paxos repair that would end a hold.
         paxos.store.hold_tombstones_of_earlier_votes();
-        let streams = StreamService::new(topology.clone(), &config.cluster.stream, registry);
+        let streams = StreamService::new(topology.clone(), registry);
         let replica_latency = internode.metrics().replica_latency.clone();
         let cores = tasks.runtime().parallelism();
         store.engine.io_budget().follow(cores, move || vec![replica_latency.snapshot()]);

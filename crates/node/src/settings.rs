@@ -11,7 +11,6 @@ use helenus_platform::io_budget::Work;
 use helenus_platform::net::Network;
 use helenus_query::Guardrails;
 use helenus_storage::Engine;
-use helenus_streaming::StreamService;
 use helenus_telemetry::Tracer;
 use helenus_transport::Limits;
 
@@ -52,7 +51,6 @@ pub(crate) struct SettingTargets {
     pub(crate) client_limits: Arc<Limits>,
     pub(crate) slow_query_threshold: Live<Duration>,
     /// This and the following are `None` on a standalone node.
-    pub(crate) streams: Option<Arc<StreamService>>,
     pub(crate) hints: Option<Arc<Hints>>,
     pub(crate) counter_tombstones_max: Option<Live<u64>>,
 }
@@ -81,15 +79,13 @@ impl SettingTargets {
         self.engine.set_compaction_rate(config.compaction.throughput);
         self.engine.io_budget().set_cap(Work::Repair, config.repair.throughput);
         self.engine.io_budget().set_cap(Work::Backup, config.backup.throughput);
+        self.engine.io_budget().set_cap(Work::Streaming, config.cluster.stream.throughput);
         self.tracer.set_probability(config.tracing.probability);
         self.coordinator.set_timeouts(config.timeouts);
         self.client_limits.read_timeout.set(config.timeouts.read.max(CLIENT_TIMEOUT_MIN));
         self.client_limits.write_timeout.set(config.timeouts.write.max(CLIENT_TIMEOUT_MIN));
         self.guardrails.set(Guardrails::new(config.guardrails.clone()));
         self.slow_query_threshold.set(config.log.slow_query_log_timeout);
-        if let Some(streams) = &self.streams {
-            streams.set_throughput(config.cluster.stream.throughput);
-        }
         if let Some(hints) = &self.hints {
             hints.set_window(config.cluster.hints.window);
         }

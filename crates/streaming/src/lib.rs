@@ -33,7 +33,6 @@ use helenus_storage::TableSpan;
 use helenus_storage::model::TableId;
 use helenus_telemetry::{Counter, Registry};
 
-use crate::config::StreamConfig;
 use message::{EstimateRequest, Purpose};
 pub use message::{StreamChunk, StreamRequest};
 pub use receiver::StreamError;
@@ -68,11 +67,7 @@ impl std::fmt::Debug for StreamService {
 
 impl StreamService {
     /// Creates the service.
-    pub fn new(
-        context: ClusterContext,
-        config: &StreamConfig,
-        registry: &Registry,
-    ) -> Arc<StreamService> {
+    pub fn new(context: ClusterContext, registry: &Registry) -> Arc<StreamService> {
         let runtime = context.tasks.runtime().clone();
         let workers = BlockingPool::new(
             &*runtime,
@@ -85,7 +80,7 @@ impl StreamService {
         let context = Arc::new(context);
         let sender = StreamSender::new(context.clone(), runtime.clone(), workers.clone(), registry);
         let counter = |name, help| registry.counter(name, help, Vec::new());
-        let service = StreamService {
+        Arc::new(StreamService {
             context,
             runtime,
             workers,
@@ -98,9 +93,7 @@ impl StreamService {
                 "helenus_stream_whole_file_bytes_received_total",
                 "Bytes received as whole SSTables and index files.",
             ),
-        };
-        service.set_throughput(config.throughput);
-        Arc::new(service)
+        })
     }
 
     /// Starts serving [`StreamRequest`]s.

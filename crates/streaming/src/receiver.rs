@@ -195,12 +195,7 @@ impl Drop for Session<'_> {
 }
 
 impl StreamService {
-    /// Fixes the combined rate of all fetches, including running ones. Zero makes it adaptive.
-    pub fn set_throughput(&self, bytes_per_second: u64) {
-        self.engine().io_budget().set_cap(Work::Streaming, bytes_per_second);
-    }
-
-    /// Returns the limit set by [`StreamService::set_throughput`].
+    /// Returns the fixed combined rate of all fetches, or zero if the rate is adaptive.
     pub fn throughput(&self) -> u64 {
         self.engine().io_budget().cap(Work::Streaming).rate()
     }

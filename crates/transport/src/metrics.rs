@@ -6,7 +6,6 @@ use std::time::Duration;
 use cql_lite::wire::Opcode;
 
 use helenus_platform::histogram::BucketCounts;
-use helenus_platform::histogram::BucketCounts;
 use helenus_telemetry::{Counter, Gauge, LatencyHistogram, OperationType, Registry};
 use helenus_workload_stats::{RequestObservation, RequestTables, TableLatencies};
 
@@ -104,7 +103,7 @@ pub struct RequestStats {
 
 impl ServerMetrics {
     /// Returns the latencies of each kind of request since startup, in nanoseconds.
-    pub fn latencies(&self) -> Vec<BucketCounts> {
+    pub fn latency_histograms(&self) -> Vec<BucketCounts> {
         self.latency.iter().flatten().map(|histogram| histogram.snapshot()).collect()
     }
 
