@@ -96,9 +96,7 @@ impl Replication {
         // A standalone node writes without votes, and runs no Paxos repair that would end a hold.
         paxos.store.hold_tombstones_of_earlier_votes();
         let streams = StreamService::new(topology.clone(), registry);
-        let replica_latency = internode.metrics().replica_latency.clone();
-        let cores = tasks.runtime().parallelism();
-        store.engine.io_budget().follow(cores, move || vec![replica_latency.snapshot()]);
+        protect_replica_requests(store, messaging, tasks);
         record_crash_losses(store, &hints);
         let rollback = rollback_recovery(config, store, messaging, tasks, &locator, &paxos, &hints);
         let repair_paxos = paxos.clone();
@@ -277,6 +275,13 @@ fn open_hints(
     };
     let host_id = store.metadata.host_id();
     Ok(Arc::new(Hints::new(hint_store, downtime, host_id, hints_context)))
+}
+
+/// Makes background work yield to the clients of other nodes, which this node serves as a replica.
+fn protect_replica_requests(store: &LocalStore, messaging: &Messaging, tasks: &Supervisor) {
+    let latency = messaging.internode.metrics().replica_latency.clone();
+    let cores = tasks.runtime().parallelism();
+    store.engine.io_budget().follow(cores, move || vec![latency.snapshot()]);
 }
 
 /// Records the nodes that may lack writes because this node crashed.
