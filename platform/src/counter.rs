@@ -3,6 +3,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
+use crate::memory::CachePadded;
+
 const STRIPES: usize = 16;
 
 static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
@@ -11,15 +13,11 @@ thread_local! {
     static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
 }
 
-#[derive(Debug, Default)]
-#[repr(align(64))]
-struct Stripe(AtomicU64);
-
 /// A wrapping sum. It allocates 1 KiB of stripes when two threads first collide on it.
 #[derive(Debug, Default)]
 pub struct Counter {
     base: AtomicU64,
-    stripes: OnceLock<Box<[Stripe; STRIPES]>>,
+    stripes: OnceLock<Box<[CachePadded<AtomicU64>; STRIPES]>>,
 }
 
 impl Counter {

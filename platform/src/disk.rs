@@ -101,6 +101,29 @@ pub trait Disk: Send + Sync {
     fn keyring(&self) -> Option<&Keyring> {
         None
     }
+
+    /// Reads a file, or its first `bytes_max` bytes if it is longer.
+    fn read_file(&self, path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+        let file = self.open(path)?;
+        let length = usize::try_from(file.len()?.min(bytes_max)).map_err(io::Error::other)?;
+        let mut bytes = vec![0; length];
+        file.read_exact_at(0, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Creates or replaces a file atomically and durably, by way of `path` with `.tmp` appended.
+    fn replace_file(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let temporary = path.with_added_extension("tmp");
+        if self.exists(&temporary)? {
+            self.remove(&temporary)?;
+        }
+        let file = self.create(&temporary)?;
+        file.write_all_at(0, bytes)?;
+        file.sync_data()?;
+        self.rename(&temporary, path)?;
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+        self.sync_dir(dir.unwrap_or(Path::new(".")))
+    }
 }
 
 /// An open file. Usable from several threads at once; there is no file position.

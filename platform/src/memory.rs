@@ -8,7 +8,7 @@ use crate::signal::Signal;
 /// Aligns a value to its own cache line.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-struct CachePadded<T>(T);
+pub(crate) struct CachePadded<T>(pub(crate) T);
 
 /// A byte limit shared by [`MemoryPermit`]s.
 ///

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::clock::Clock;
 use crate::runtime::Runtime;
@@ -137,16 +137,12 @@ struct Shared {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock()
-    }
-
     async fn run_worker(&self) {
         let mut last_job = None;
         loop {
             let version = self.not_empty.version();
             let (job, closed) = {
-                let mut queue = self.lock();
+                let mut queue = self.queue.lock();
                 if let Some((client, run_time)) = last_job.take() {
                     queue.charge(client, run_time);
                 }
@@ -287,7 +283,7 @@ impl BlockingPool {
         // The job owns everything it touches, so a panic cannot leave shared state inconsistent.
         let boxed: Job = Box::new(move || drop(catch_unwind(AssertUnwindSafe(job))));
         {
-            let mut queue = self.shared.lock();
+            let mut queue = self.shared.queue.lock();
             if queue.closed {
                 return Err(PoolError::Closed);
             }
@@ -304,7 +300,7 @@ impl BlockingPool {
 
     /// Stops accepting jobs. Queued jobs still run.
     pub fn close(&self) {
-        self.shared.lock().closed = true;
+        self.shared.queue.lock().closed = true;
         self.shared.not_empty.notify_all();
     }
 }

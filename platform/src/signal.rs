@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Counts events and wakes the tasks waiting for the next one.
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl Signal {
             return;
         }
         let wakers = {
-            let mut waiters = self.lock();
+            let mut waiters = self.waiters.lock();
             waiters.generation += 1;
             waiters.free_indexes.clear();
             self.waiter_count.store(0, Ordering::SeqCst);
@@ -72,7 +72,7 @@ impl Signal {
     /// Registers `waker` in `slot` for the next notification. Recheck the guarded state after this
     /// call.
     pub fn register(&self, slot: &mut WaiterSlot, waker: &Waker) {
-        let mut waiters = self.lock();
+        let mut waiters = self.waiters.lock();
         if let Some((generation, index)) = slot.0
             && generation == waiters.generation
             && let Some(Some(registered)) = waiters.slots.get_mut(index)
@@ -101,7 +101,7 @@ impl Signal {
         let Some((generation, index)) = slot.0.take() else {
             return;
         };
-        let mut waiters = self.lock();
+        let mut waiters = self.waiters.lock();
         if generation == waiters.generation
             && waiters.slots.get_mut(index).and_then(Option::take).is_some()
         {
@@ -124,10 +124,6 @@ impl Signal {
     /// Waits until `condition` holds. It is checked at once and after every notification.
     pub async fn wait_until(&self, mut condition: impl FnMut() -> bool) {
         wait_for([self], || condition().then_some(())).await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiters> {
-        self.waiters.lock()
     }
 }
 
@@ -229,7 +225,7 @@ mod tests {
             assert!(wait.as_mut().poll(&mut context).is_pending());
         }
         assert_eq!(signal.waiter_count.load(Ordering::SeqCst), 0);
-        assert_eq!(signal.lock().slots.len(), 1);
+        assert_eq!(signal.waiters.lock().slots.len(), 1);
         signal.notify_all();
         assert_eq!(count.0.load(Ordering::SeqCst), 0);
     }

@@ -392,13 +392,10 @@ impl Manifest {
     ///
     /// As for [`Manifest::load_snapshot`].
     pub fn load(disk: &dyn Disk, path: &Path) -> Result<Manifest> {
-        let read = || {
-            let file = disk.open(path)?;
-            let mut bytes = vec![0; file.len()?.min(BYTES_MAX) as usize];
-            file.read_exact_at(0, &mut bytes).map(|()| bytes)
-        };
         let location = path.display().to_string();
-        let bytes = read().map_err(|error| BackupError::store("read", &location, error))?;
+        let bytes = disk
+            .read_file(path, BYTES_MAX)
+            .map_err(|error| BackupError::store("read", &location, error))?;
         Manifest::decode(&bytes, &location)
     }
 }

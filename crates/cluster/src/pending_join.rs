@@ -73,15 +73,7 @@ pub fn store(disk: &dyn Disk, dir: &Path, host_id: HostId) -> io::Result<()> {
     bytes.put_bytes(&host_id.0);
     let checksum = crc32(&bytes);
     bytes.put_u32_le(checksum);
-    let temporary = dir.join(TEMP_FILE_NAME);
-    if disk.exists(&temporary)? {
-        disk.remove(&temporary)?;
-    }
-    let file = disk.create(&temporary)?;
-    file.write_all_at(0, &bytes)?;
-    file.sync_data()?;
-    disk.rename(&temporary, &dir.join(FILE_NAME))?;
-    disk.sync_dir(dir)
+    disk.replace_file(&dir.join(FILE_NAME), &bytes)
 }
 
 /// Removes the file. Call this once the directory has its identity.

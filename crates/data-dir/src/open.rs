@@ -170,35 +170,17 @@ pub fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Er
     move |source| OpenError::Io { operation, path, source }
 }
 
-/// Atomically and durably replaces the file `name` in `dir`.
-pub fn replace_file(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
-    let temporary = dir.join(format!("{name}.tmp"));
-    if disk.exists(&temporary)? {
-        disk.remove(&temporary)?;
-    }
-    let file = disk.create(&temporary)?;
-    file.write_all_at(0, bytes)?;
-    file.sync_data()?;
-    disk.rename(&temporary, &dir.join(name))?;
-    disk.sync_dir(dir)
-}
-
 /// Reads up to `bytes_max` bytes of a file, if it exists.
 pub fn read_file(disk: &dyn Disk, path: &Path, bytes_max: u64) -> std::io::Result<Option<Vec<u8>>> {
     if !disk.exists(path)? {
         return Ok(None);
     }
-    let file = disk.open(path)?;
-    let mut bytes = vec![0; file.len()?.min(bytes_max) as usize];
-    file.read_exact_at(0, &mut bytes)?;
-    Ok(Some(bytes))
+    disk.read_file(path, bytes_max).map(Some)
 }
 
 /// Reads a file that holds one line of text, such as a password.
 pub fn read_password(disk: &dyn Disk, path: &Path) -> std::io::Result<String> {
-    let file = disk.open(path)?;
-    let mut bytes = vec![0; file.len()?.min(PASSWORD_FILE_BYTES_MAX) as usize];
-    file.read_exact_at(0, &mut bytes)?;
+    let bytes = disk.read_file(path, PASSWORD_FILE_BYTES_MAX)?;
     let text = helenus_config::text::decode(&bytes).map_err(std::io::Error::other)?;
     let password = text.trim_end_matches(['\r', '\n']);
     if password.is_empty() || password.contains(['\n', '\0']) {

@@ -24,7 +24,7 @@ use helenus_storage::Engine;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
-use crate::open::{OpenError, io_error, read_file, replace_file};
+use crate::open::{OpenError, io_error, read_file};
 
 /// Why a node in [`RollbackPhase::CatchingUp`] does not serve.
 pub const CATCHING_UP: &str = "The node's data directory was restored from an old copy: it \
@@ -278,7 +278,7 @@ impl RunHistory {
         let mut stored = self.stored.lock();
         let state = self.state.lock().clone();
         if state != *stored {
-            replace_file(self.disk.as_ref(), &self.dir, FILE_NAME, &state.encode())?;
+            self.disk.replace_file(&self.dir.join(FILE_NAME), &state.encode())?;
             *stored = state;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Reading and replacing small files.
+//! Reading small files.
 
 use std::io;
 use std::path::Path;
@@ -25,18 +25,4 @@ pub(crate) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; length as usize];
     file.read_exact_at(0, &mut bytes)?;
     Ok(bytes)
-}
-
-/// Creates or replaces the file `name` in `dir`, durably and atomically.
-pub(crate) fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let path = dir.join(name);
-    let temp_path = path.with_added_extension("tmp");
-    if disk.exists(&temp_path)? {
-        disk.remove(&temp_path)?;
-    }
-    let file = disk.create(&temp_path)?;
-    file.write_all_at(0, bytes)?;
-    file.sync_data()?;
-    disk.rename(&temp_path, &path)?;
-    disk.sync_dir(dir)
 }

@@ -181,7 +181,7 @@ impl Staging {
             match sstable::convert(input, table, &destination, task) {
                 Ok(converted) => {
                     let list = serde_json::to_vec(&converted).map_err(|e| failed(e.into()))?;
-                    files::replace(&*self.disk, &dir, FILE_LIST_NAME, &list).map_err(&failed)?;
+                    self.disk.replace_file(&dir.join(FILE_LIST_NAME), &list).map_err(&failed)?;
                     self.disk.sync_dir(&self.converted_dir()).map_err(&failed)?;
                     conversion.files = Some(converted);
                 }
@@ -215,7 +215,7 @@ impl Staging {
         let mut manifest = self.manifest.clone();
         manifest.nodes.push(node);
         let result =
-            files::replace(&*self.disk, &self.dir, SNAPSHOT_FILE_NAME, &manifest.encode()?);
+            self.disk.replace_file(&self.dir.join(SNAPSHOT_FILE_NAME), &manifest.encode()?);
         result.map_err(ImportError::io("write the manifest in", &self.dir))
     }
 

@@ -17,7 +17,7 @@ use helenus_cluster::fence::Fence;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::state::ClusterState;
 use helenus_data_dir::open::{
-    ABANDONED_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata, replace_file,
+    ABANDONED_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata,
 };
 use helenus_gossip::{ClusterId, GossipView};
 use helenus_internode::{Internode, RejectReason, Rejection};
@@ -212,7 +212,7 @@ fn move_entries(
 }
 
 fn write_marker(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
-    replace_file(disk, dir, name, format!("{text}\n").as_bytes())
+    disk.replace_file(&dir.join(name), format!("{text}\n").as_bytes())
 }
 
 fn read_marker(disk: &dyn Disk, dir: &Path, name: &str) -> Result<Option<String>, OpenError> {

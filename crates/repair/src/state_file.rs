@@ -71,26 +71,12 @@ impl RepairStateFile {
         change(&mut state);
         if state != *self.state.lock() {
             let path = self.dir.join(FILE_NAME);
-            self.write(&path, &encode(&state)).map_err(|source| RepairError::StateFile {
-                operation: "write",
-                path,
-                source,
-            })?;
+            self.disk
+                .replace_file(&path, &encode(&state))
+                .map_err(|source| RepairError::StateFile { operation: "write", path, source })?;
             self.state.lock().clone_from(&state);
         }
         Ok(state)
-    }
-
-    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let temporary = path.with_extension("tmp");
-        if self.disk.exists(&temporary)? {
-            self.disk.remove(&temporary)?;
-        }
-        let file = self.disk.create(&temporary)?;
-        file.write_all_at(0, bytes)?;
-        file.sync_data()?;
-        self.disk.rename(&temporary, path)?;
-        self.disk.sync_dir(&self.dir)
     }
 }
 
@@ -98,9 +84,7 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<LocalRepairState> {
     if !disk.exists(path)? {
         return Ok(LocalRepairState::default());
     }
-    let file = disk.open(path)?;
-    let mut bytes = vec![0; file.len()?.min(FILE_BYTES_MAX) as usize];
-    file.read_exact_at(0, &mut bytes)?;
+    let bytes = disk.read_file(path, FILE_BYTES_MAX)?;
     decode(&bytes).map_err(|error| {
         let message = format!(
             "the file is corrupt (invalid {}): replace this node, or delete the file and start \

@@ -22,17 +22,13 @@ mod control;
 mod inode;
 mod namespace;
 
-use control::{Faults, InjectedError, IoHook};
+use control::{Faults, IoHook};
 pub use control::{IoOpKind, PowerLossOptions};
 use inode::Inode;
 use namespace::Namespace;
 use parking_lot::{Mutex, MutexGuard};
 
 type Shared<T> = Arc<Mutex<T>>;
-
-fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock()
-}
 
 struct State {
     namespace: Namespace<Shared<Inode>>,
@@ -48,7 +44,7 @@ impl State {
         let mut bytes = 0;
         for (_, file) in self.namespace.cached.files() {
             if seen.insert(Arc::as_ptr(file)) {
-                bytes += locked(file).used_bytes();
+                bytes += file.lock().used_bytes();
             }
         }
         bytes
@@ -107,8 +103,8 @@ impl FaultyDisk {
     #[must_use]
     pub fn deep_copy(&self, seed: u64) -> Self {
         let mut copies: HashMap<*const Mutex<Inode>, Shared<Inode>> = HashMap::new();
-        let namespace = locked(&self.state).namespace.map(|file| {
-            let copy = || Arc::new(Mutex::new(locked(file).clone()));
+        let namespace = self.state.lock().namespace.map(|file| {
+            let copy = || Arc::new(Mutex::new(file.lock().clone()));
             copies.entry(Arc::as_ptr(file)).or_insert_with(copy).clone()
         });
         FaultyDisk::from_namespace(namespace, seed)
@@ -117,15 +113,15 @@ impl FaultyDisk {
     /// Replaces the contents with a copy of `image`, and invalidates open files, locks and process
     /// handles.
     pub fn overwrite_with(&self, image: &FaultyDisk) {
-        let namespace = std::mem::take(&mut locked(&image.deep_copy(0).state).namespace);
-        locked(&self.state).namespace = namespace;
+        let namespace = std::mem::take(&mut image.deep_copy(0).state.lock().namespace);
+        self.state.lock().namespace = namespace;
         self.crash_process();
     }
 
     /// Returns a handle that stops working at the next crash.
     #[must_use]
     pub fn for_process(&self) -> Self {
-        let generation = locked(&self.state).faults.generation;
+        let generation = self.state.lock().faults.generation;
         FaultyDisk { generation: Some(generation), ..self.clone() }
     }
 
@@ -139,14 +135,14 @@ impl FaultyDisk {
     /// Simulates a power cycle. Invalidates open files, locks and process handles, and clears
     /// scheduled faults. `options` determine which unsynced changes may survive.
     pub fn power_loss(&self, options: PowerLossOptions) {
-        let state = &mut *locked(&self.state);
+        let state = &mut *self.state.lock();
         state.namespace.power_loss(options, &state.random);
         // Process hard-linked files only once.
         let mut seen: Vec<*const Mutex<Inode>> = Vec::new();
         for (_, file) in state.namespace.durable.files() {
             if !seen.contains(&Arc::as_ptr(file)) {
                 seen.push(Arc::as_ptr(file));
-                locked(file).power_loss(options, &state.random);
+                file.lock().power_loss(options, &state.random);
             }
         }
         state.locks.clear();
@@ -157,15 +153,15 @@ impl FaultyDisk {
     /// Simulates `kill -9`: written data stays, and open handles are invalidated. Scheduled faults
     /// remain, and power is restored if a scheduled power loss had occurred.
     pub fn crash_process(&self) {
-        let state = &mut *locked(&self.state);
+        let state = &mut *self.state.lock();
         state.locks.clear();
         state.faults.next_generation();
     }
 
     /// Flips one bit of a file. Bit 0 is the least significant bit of the first byte.
     pub fn flip_bit(&self, path: &Path, bit: u64) -> io::Result<()> {
-        let file = locked(&self.state).namespace.cached.file(path)?;
-        locked(&file).flip_bit(bit)
+        let file = self.state.lock().namespace.cached.file(path)?;
+        file.lock().flip_bit(bit)
     }
 
     /// Counts an I/O operation and determines whether a fault is due.
@@ -175,11 +171,11 @@ impl FaultyDisk {
         {
             hook(op_kind);
         }
-        let delay_hook = locked(&self.state).faults.delay_hook.clone();
+        let delay_hook = self.state.lock().faults.delay_hook.clone();
         if let Some(delay_hook) = delay_hook {
             delay_hook(op_kind);
         }
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         let injected = state.faults.begin_op(op_kind, self.generation)?;
         Ok(ActiveOp { state, injected })
     }
@@ -188,7 +184,7 @@ impl FaultyDisk {
     fn begin_atomic_op(&self, op_kind: IoOpKind) -> io::Result<MutexGuard<'_, State>> {
         let active_op = self.begin_op(op_kind)?;
         match active_op.injected {
-            Some(InjectedError(kind)) => Err(injected_error(kind)),
+            Some(kind) => Err(injected_error(kind)),
             None => Ok(active_op.state),
         }
     }
@@ -225,7 +221,7 @@ impl FaultyDisk {
 struct ActiveOp<'a> {
     state: MutexGuard<'a, State>,
     /// The error to fail the operation with.
-    injected: Option<InjectedError>,
+    injected: Option<io::ErrorKind>,
 }
 
 fn injected_error(kind: io::ErrorKind) -> io::Error {
@@ -277,7 +273,7 @@ impl Disk for FaultyDisk {
         self.begin_opening_op(IoOpKind::Lookup)?
             .namespace
             .cached
-            .list(dir, |file| locked(file).len())
+            .list(dir, |file| file.lock().len())
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -368,7 +364,7 @@ impl DiskLock for FaultyLock {
 
 impl Drop for FaultyLock {
     fn drop(&mut self) {
-        let mut state = locked(&self.disk.state);
+        let mut state = self.disk.state.lock();
         if state.faults.generation == self.generation {
             state.locks.remove(&self.path);
         }
@@ -396,7 +392,7 @@ impl FaultyFile {
         let written = state.random.below(max_len.saturating_add(1)) as usize;
         let prefix = bytes.get(..written).unwrap_or(bytes);
         // An invalid range is reported by the caller.
-        let _ = locked(&self.inode).write_at(offset, prefix);
+        let _ = self.inode.lock().write_at(offset, prefix);
     }
 }
 
@@ -404,7 +400,7 @@ impl File for FaultyFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
         let state = self.disk.begin_atomic_op(IoOpKind::Read)?;
         let buffer = state.shorten_read(out);
-        locked(&self.inode).read_at(offset, buffer)
+        self.inode.lock().read_at(offset, buffer)
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
@@ -414,33 +410,33 @@ impl File for FaultyFile {
             return Ok(None);
         }
         let buffer = state.shorten_read(out);
-        locked(&self.inode).read_at(offset, buffer).map(Some)
+        self.inode.lock().read_at(offset, buffer).map(Some)
     }
 
     fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let ActiveOp { state, injected } = self.begin_write()?;
-        if let Some(InjectedError(kind)) = injected {
+        if let Some(kind) = injected {
             self.write_partial(&state, offset, bytes, bytes.len() as u64);
             return Err(injected_error(kind));
         }
         let end = offset.checked_add(bytes.len() as u64).ok_or(io::ErrorKind::InvalidInput)?;
-        let used = locked(&self.inode).used_bytes();
+        let used = self.inode.lock().used_bytes();
         if let Err(error) = state.check_space(end.saturating_sub(used)) {
             self.write_partial(&state, offset, bytes, used.saturating_sub(offset));
             return Err(error);
         }
-        locked(&self.inode).write_at(offset, bytes)
+        self.inode.lock().write_at(offset, bytes)
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let ActiveOp { state, injected } = self.disk.begin_op(IoOpKind::Sync)?;
         match injected {
-            Some(InjectedError(kind)) => {
-                locked(&self.inode).fail_sync(&state.random);
+            Some(kind) => {
+                self.inode.lock().fail_sync(&state.random);
                 Err(injected_error(kind))
             }
             None => {
-                locked(&self.inode).sync();
+                self.inode.lock().sync();
                 Ok(())
             }
         }
@@ -448,25 +444,25 @@ impl File for FaultyFile {
 
     fn len(&self) -> io::Result<u64> {
         let _state = self.disk.begin_atomic_op(IoOpKind::Lookup)?;
-        Ok(locked(&self.inode).len())
+        Ok(self.inode.lock().len())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let active_op = self.begin_write()?;
         match active_op.injected {
-            Some(InjectedError(kind)) => Err(injected_error(kind)),
-            None => locked(&self.inode).set_len(len),
+            Some(kind) => Err(injected_error(kind)),
+            None => self.inode.lock().set_len(len),
         }
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         let ActiveOp { state, injected } = self.begin_write()?;
-        if let Some(InjectedError(kind)) = injected {
+        if let Some(kind) = injected {
             return Err(injected_error(kind));
         }
-        let used = locked(&self.inode).used_bytes();
+        let used = self.inode.lock().used_bytes();
         state.check_space(len.saturating_sub(used))?;
-        locked(&self.inode).allocate(len)
+        self.inode.lock().allocate(len)
     }
 
     fn drop_cache(&self, _offset: u64, _len: u64) {}

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 
 use super::tree::{Node, Tree};
 use super::{Disk, DiskLock, Entry, File, LockError};
@@ -74,19 +74,15 @@ impl MemoryDisk {
         MemoryDisk::default()
     }
 
-    fn namespace(&self) -> MutexGuard<'_, Namespace> {
-        self.namespace.lock()
-    }
-
     fn open_as(&self, path: &Path, writable: bool) -> io::Result<Arc<dyn File>> {
-        let bytes = self.namespace().tree.file(path)?;
+        let bytes = self.namespace.lock().tree.file(path)?;
         Ok(Arc::new(MemoryFile { content: bytes, writable }))
     }
 }
 
 impl Disk for MemoryDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        let tree = &mut self.namespace().tree;
+        let tree = &mut self.namespace.lock().tree;
         tree.check_absent(path)?;
         let bytes = SharedContent::default();
         tree.set(path, Some(Node::File(bytes.clone())));
@@ -102,7 +98,7 @@ impl Disk for MemoryDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let tree = &mut self.namespace().tree;
+        let tree = &mut self.namespace.lock().tree;
         let bytes = tree.file(from)?;
         tree.check_file_target(to)?;
         tree.set(from, None);
@@ -111,22 +107,22 @@ impl Disk for MemoryDisk {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let tree = &mut self.namespace().tree;
+        let tree = &mut self.namespace.lock().tree;
         tree.file(path)?;
         tree.set(path, None);
         Ok(())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
-        Ok(self.namespace().tree.exists(path))
+        Ok(self.namespace.lock().tree.exists(path))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>> {
-        self.namespace().tree.list(dir, |bytes| read(bytes).len() as u64)
+        self.namespace.lock().tree.list(dir, |bytes| bytes.read().len() as u64)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let tree = &mut self.namespace().tree;
+        let tree = &mut self.namespace.lock().tree;
         for missing in tree.missing_dirs(dir)? {
             tree.set(&missing, Some(Node::Dir));
         }
@@ -134,7 +130,7 @@ impl Disk for MemoryDisk {
     }
 
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
-        let tree = &mut self.namespace().tree;
+        let tree = &mut self.namespace.lock().tree;
         tree.check_dir(dir)?;
         let descendants: Vec<PathBuf> =
             tree.descendants(dir).map(|(path, _)| path.clone()).collect();
@@ -146,7 +142,7 @@ impl Disk for MemoryDisk {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let tree = &mut self.namespace().tree;
+        let tree = &mut self.namespace.lock().tree;
         let bytes = tree.file(from)?;
         tree.check_absent(to)?;
         tree.set(to, Some(Node::File(bytes)));
@@ -154,12 +150,12 @@ impl Disk for MemoryDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.namespace().tree.check_dir(dir)
+        self.namespace.lock().tree.check_dir(dir)
     }
 
     fn lock(&self, path: &Path, owner: &str) -> Result<Box<dyn DiskLock>, LockError> {
         let lock_error = |held_by, source| LockError { path: path.to_path_buf(), held_by, source };
-        let mut namespace = self.namespace();
+        let mut namespace = self.namespace.lock();
         if let Some(holder) = namespace.locks.get(path) {
             return Err(lock_error(Some(holder.clone()), None));
         }
@@ -189,17 +185,13 @@ impl DiskLock for MemoryLock {
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
-        self.disk.namespace().locks.remove(&self.path);
+        self.disk.namespace.lock().locks.remove(&self.path);
     }
 }
 
 struct MemoryFile {
     content: SharedContent,
     writable: bool,
-}
-
-fn read(bytes: &SharedContent) -> parking_lot::RwLockReadGuard<'_, Content> {
-    bytes.read()
 }
 
 impl MemoryFile {
@@ -212,13 +204,13 @@ impl MemoryFile {
     }
 }
 
-fn to_index(n: u64) -> io::Result<usize> {
+pub(super) fn to_index(n: u64) -> io::Result<usize> {
     usize::try_from(n).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
 impl File for MemoryFile {
     fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-        Ok(read(&self.content).read_at(to_index(offset)?, out))
+        Ok(self.content.read().read_at(to_index(offset)?, out))
     }
 
     fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
@@ -236,7 +228,7 @@ impl File for MemoryFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(read(&self.content).len() as u64)
+        Ok(self.content.read().len() as u64)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {

@@ -97,7 +97,7 @@ impl TokioRuntime {
     /// Joins all workers. Signal them to stop first.
     pub fn join_workers(&self) {
         loop {
-            let worker = self.lock_workers().pop();
+            let worker = self.workers.lock().pop();
             let Some(worker) = worker else { return };
             // The panic hook has already reported any panic.
             let _ = worker.join();
@@ -108,11 +108,7 @@ impl TokioRuntime {
     #[must_use]
     pub fn is_worker(&self) -> bool {
         let current = thread::current().id();
-        self.lock_workers().iter().any(|worker| worker.thread().id() == current)
-    }
-
-    fn lock_workers(&self) -> parking_lot::MutexGuard<'_, Vec<JoinHandle<()>>> {
-        self.workers.lock()
+        self.workers.lock().iter().any(|worker| worker.thread().id() == current)
     }
 }
 
@@ -205,7 +201,7 @@ impl TokioRuntime {
     ) {
         let handle = self.handle.clone();
         // Hold the lock until the thread is listed, so that `is_worker` is accurate from its start.
-        let mut workers = self.lock_workers();
+        let mut workers = self.workers.lock();
         let spawn_result = thread::Builder::new().name(name.to_owned()).spawn(move || {
             on_start();
             let _context = handle.enter();

@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 
 pub use self::group::SimGroup;
-use self::group::{Group, ROOT};
+use self::group::{GroupState, ROOT};
 use super::{BoxFuture, Runtime};
 use crate::clock::{Clock, ManualClock};
 use crate::fork_join::{ForkJoin, SteppedJob, run_interleaved};
@@ -75,7 +75,7 @@ struct Task {
 struct State {
     tasks: BTreeMap<u64, Task>,
     /// All groups except [`ROOT`].
-    groups: BTreeMap<u64, Group>,
+    groups: BTreeMap<u64, GroupState>,
     timers: BTreeMap<(Duration, u64), Waker>,
     last_id: u64,
     /// The group of the task being polled.

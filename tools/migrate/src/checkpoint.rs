@@ -61,10 +61,7 @@ fn read_entries(disk: &RealDisk, path: &Path) -> io::Result<BTreeMap<String, Ent
     if !disk.exists(path)? {
         return Ok(BTreeMap::new());
     }
-    let file = disk.open(path)?;
-    let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
-    file.read_exact_at(0, &mut bytes)?;
-    Ok(serde_json::from_slice(&bytes)?)
+    Ok(serde_json::from_slice(&disk.read_file(path, u64::MAX)?)?)
 }
 
 impl Checkpoint {
@@ -160,17 +157,8 @@ impl Checkpoint {
 
     fn replace_file(&self) -> io::Result<()> {
         let bytes = serde_json::to_vec(&*self.entries.lock())?;
-        let temporary = with_suffix(&self.path, ".tmp");
-        if self.disk.exists(&temporary)? {
-            self.disk.remove(&temporary)?;
-        }
-        // Paging states contain primary keys.
-        let file = self.disk.create(&temporary)?;
-        file.write_all_at(0, &bytes)?;
-        file.sync_data()?;
-        self.disk.rename(&temporary, &self.path)?;
-        let dir = self.path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        self.disk.sync_dir(dir.unwrap_or(Path::new(".")))
+        // Paging states contain primary keys, so the disk must keep the file private.
+        self.disk.replace_file(&self.path, &bytes)
     }
 }
 

@@ -591,14 +591,8 @@ fn data_directory(context: &BackupContext) -> Box<dyn Store> {
 fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>> {
     let path = data_dir.join(FILE_NAME);
     let location = path.display().to_string();
-    let read = || -> io::Result<Bytes> {
-        let file = disk.open(&path)?;
-        let mut bytes = vec![0_u8; file.len()?.min(FILE_BYTES_MAX) as usize];
-        file.read_exact_at(0, &mut bytes)?;
-        Ok(Bytes::from(bytes))
-    };
-    let bytes = match read() {
-        Ok(bytes) => bytes,
+    let bytes = match disk.read_file(&path, FILE_BYTES_MAX) {
+        Ok(bytes) => Bytes::from(bytes),
         Err(error) if is_descriptor_shortage(&error) => return Ok(None),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             return Err(BackupError::Missing(location));

@@ -57,9 +57,7 @@ fn unless_removed<T: Default>(result: io::Result<T>) -> io::Result<T> {
 }
 
 fn is_unencrypted(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
-    let file = disk.open(path)?;
-    let mut start = vec![0; file.len()?.min(FILE_START_BYTES) as usize];
-    file.read_exact_at(0, &mut start)?;
+    let start = disk.read_file(path, FILE_START_BYTES)?;
     Ok(helenus_storage::sstable::Header::is_unencrypted(&start)
         || helenus_storage::log::is_unencrypted(&start)
         || helenus_coordinator::hints::is_unencrypted(&start))

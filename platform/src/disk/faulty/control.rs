@@ -1,10 +1,9 @@
 //! Fault scheduling for [`FaultyDisk`].
 
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-use super::{FaultyDisk, locked};
+use super::FaultyDisk;
 
 /// The kind of a disk I/O operation, for fault injection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,10 +42,6 @@ impl PowerLossOptions {
     ];
 }
 
-/// The error kind to fail a call with.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct InjectedError(pub(super) io::ErrorKind);
-
 pub(super) type IoHook = Arc<dyn Fn(IoOpKind) + Send + Sync>;
 
 #[derive(Debug, Clone, Copy)]
@@ -83,23 +78,13 @@ pub(super) struct Faults {
     pub(super) delay_hook: Option<IoHook>,
 }
 
-impl fmt::Debug for Faults {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "Faults {{ generation: {}, io_ops: {}, syncs: {} }}",
-            self.generation, self.io_ops, self.syncs
-        )
-    }
-}
-
 impl Faults {
     /// Counts an I/O operation. `Err` means it has no effect; `Ok(Some)` means it fails midway.
     pub(super) fn begin_op(
         &mut self,
         op_kind: IoOpKind,
         generation: Option<u64>,
-    ) -> Result<Option<InjectedError>, io::Error> {
+    ) -> Result<Option<io::ErrorKind>, io::Error> {
         if generation.is_some_and(|generation| generation != self.generation) {
             return Err(io::Error::other("stale handle from a crashed process"));
         }
@@ -119,10 +104,10 @@ impl Faults {
             && (self.io_ops == scheduled.at_io_op
                 || scheduled.persistent && self.io_ops > scheduled.at_io_op)
         {
-            return Ok(Some(InjectedError(scheduled.kind)));
+            return Ok(Some(scheduled.kind));
         }
         if is_sync && self.fail_sync {
-            return Ok(Some(InjectedError(io::ErrorKind::Other)));
+            return Ok(Some(io::ErrorKind::Other));
         }
         Ok(None)
     }
@@ -162,32 +147,32 @@ impl FaultyDisk {
     /// Returns the number of file and directory syncs attempted so far.
     #[must_use]
     pub fn syncs(&self) -> u64 {
-        locked(&self.state).faults.syncs
+        self.state.lock().faults.syncs
     }
 
     /// Returns the number of I/O operations of any kind so far.
     #[must_use]
     pub fn io_ops(&self) -> u64 {
-        locked(&self.state).faults.io_ops
+        self.state.lock().faults.io_ops
     }
 
     /// Simulates a power loss in place of the `n`th sync (1-based, as counted by
     /// [`FaultyDisk::syncs`]). Every operation then fails until [`FaultyDisk::power_loss`]
     /// determines which data survived.
     pub fn crash_at_sync(&self, n: u64) {
-        locked(&self.state).faults.crash_at_sync = Some(n);
+        self.state.lock().faults.crash_at_sync = Some(n);
     }
 
     /// Simulates a power loss in place of the `n`th I/O operation (1-based, as counted by
     /// [`FaultyDisk::io_ops`]).
     pub fn crash_at_io_op(&self, n: u64) {
-        locked(&self.state).faults.crash_at_io_op = Some(n);
+        self.state.lock().faults.crash_at_io_op = Some(n);
     }
 
     /// Returns whether a scheduled power loss has occurred and the power is still off.
     #[must_use]
     pub fn is_powered_off(&self) -> bool {
-        locked(&self.state).faults.powered_off
+        self.state.lock().faults.powered_off
     }
 
     /// Lets `n` more operations succeed, then fails all operations with `kind` until
@@ -202,7 +187,7 @@ impl FaultyDisk {
     }
 
     fn schedule_fault(&self, n: u64, kind: io::ErrorKind, persistent: bool) {
-        let faults = &mut locked(&self.state).faults;
+        let faults = &mut self.state.lock().faults;
         faults.scheduled =
             Some(ScheduledFault { at_io_op: faults.io_ops + n + 1, kind, persistent });
     }
@@ -210,7 +195,7 @@ impl FaultyDisk {
     /// Makes every sync fail while set. Data covered by a failed sync may be lost even if a later
     /// sync succeeds.
     pub fn fail_sync(&self, fail: bool) {
-        locked(&self.state).faults.fail_sync = fail;
+        self.state.lock().faults.fail_sync = fail;
     }
 
     /// Simulates another process that takes all free space, or returns it. Writes then succeed only
@@ -219,65 +204,59 @@ impl FaultyDisk {
         if full {
             self.fill_except(0);
         } else {
-            locked(&self.state).faults.capacity = None;
+            self.state.lock().faults.capacity = None;
         }
     }
 
     /// Like [`FaultyDisk::set_full`], but leaves `free_bytes` for further writes.
     pub fn fill_except(&self, free_bytes: u64) {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         state.faults.capacity = Some(state.used_bytes() + free_bytes);
     }
 
     /// Sets the free space reported while the disk is not filled (default 1 TiB). Writes do not
     /// reduce it.
     pub fn set_free_bytes(&self, bytes: u64) {
-        locked(&self.state).faults.free_bytes = Some(bytes);
+        self.state.lock().faults.free_bytes = Some(bytes);
     }
 
     /// While set, every call that needs a new file descriptor fails with `EMFILE`: creating, opening
     /// or locking a file, and listing, syncing or removing a directory. Open files keep working. A
     /// crash ends the shortage.
     pub fn set_descriptors_exhausted(&self, exhausted: bool) {
-        locked(&self.state).faults.opens_left = exhausted.then_some(0);
+        self.state.lock().faults.opens_left = exhausted.then_some(0);
     }
 
     /// Like [`FaultyDisk::set_descriptors_exhausted`], but lets `n` more such calls succeed.
     pub fn exhaust_descriptors_after(&self, n: u64) {
-        locked(&self.state).faults.opens_left = Some(n);
-    }
-
-    /// Returns whether the next call that needs a file descriptor fails.
-    #[must_use]
-    pub fn are_descriptors_exhausted(&self) -> bool {
-        locked(&self.state).faults.opens_left == Some(0)
+        self.state.lock().faults.opens_left = Some(n);
     }
 
     /// Rejects all modifications while set, like a file system mounted read-only or remounted after
     /// a device error.
     pub fn set_read_only(&self, read_only: bool) {
-        locked(&self.state).faults.read_only = read_only;
+        self.state.lock().faults.read_only = read_only;
     }
 
     /// Sets the probability that `try_read_at` reports that it would block.
     pub fn set_cache_miss_probability(&self, probability: f64) {
-        locked(&self.state).faults.cache_miss_probability = probability;
+        self.state.lock().faults.cache_miss_probability = probability;
     }
 
     /// Sets the probability that a read returns only some of the available bytes (at least one).
     pub fn set_short_reads(&self, probability: f64) {
-        locked(&self.state).faults.short_read_probability = probability;
+        self.state.lock().faults.short_read_probability = probability;
     }
 
     /// Sets a hook that runs before every I/O operation, outside all locks. It may sleep or advance
     /// a test clock.
     pub fn set_delay_hook(&self, hook: Option<Arc<dyn Fn(IoOpKind) + Send + Sync>>) {
-        locked(&self.state).faults.delay_hook = hook;
+        self.state.lock().faults.delay_hook = hook;
     }
 
     /// Clears scheduled I/O failures, sync failures, and shortages of space and descriptors.
     pub fn heal(&self) {
-        let faults = &mut locked(&self.state).faults;
+        let faults = &mut self.state.lock().faults;
         faults.scheduled = None;
         faults.fail_sync = false;
         faults.capacity = None;

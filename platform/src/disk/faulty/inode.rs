@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 
 use super::PowerLossOptions;
-use crate::disk::memory::Content;
+use crate::disk::memory::{Content, to_index};
 use crate::random::Random;
 
 /// The unit that the device writes atomically.
@@ -36,10 +36,6 @@ pub(super) struct Inode {
     pending: Vec<Change>,
     /// Bytes allocated on the device.
     allocated_bytes: u64,
-}
-
-fn to_index(n: u64) -> io::Result<usize> {
-    usize::try_from(n).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
 fn write(to: &mut Content, offset: u64, bytes: &[u8]) {

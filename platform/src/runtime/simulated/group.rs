@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{BoxFuture, FORK_JOIN_PARALLELISM, Inner, Runtime, SimRuntime};
 use crate::clock::{Clock, ManualClock};
@@ -16,7 +16,7 @@ pub(super) const ROOT: u64 = 0;
 
 /// The runtime's state for one group.
 #[derive(Default)]
-pub(super) struct Group {
+pub(super) struct GroupState {
     pub(super) name: String,
     /// Incremented on every kill. Handles from earlier generations can no longer spawn tasks.
     generation: u64,
@@ -61,7 +61,7 @@ impl SimRuntime {
             let mut state = self.inner.lock();
             state.last_id += 1;
             let id = state.last_id;
-            state.groups.insert(id, Group { name: name.to_owned(), ..Group::default() });
+            state.groups.insert(id, GroupState { name: name.to_owned(), ..GroupState::default() });
             id
         };
         let skew = Mutex::new(Skew::default());
@@ -187,14 +187,10 @@ struct SkewedClock {
 }
 
 impl SkewedClock {
-    fn lock(&self) -> MutexGuard<'_, Skew> {
-        self.skew.lock()
-    }
-
     /// Applies `update` after folding the accumulated drift into the offset.
     fn update(&self, update: impl FnOnce(&mut Skew)) {
         let now = self.base.monotonic();
-        let mut skew = self.lock();
+        let mut skew = self.skew.lock();
         *skew = Skew { offset_micros: skew.offset_at(now), since: now, ..*skew };
         update(&mut skew);
     }
@@ -202,7 +198,7 @@ impl SkewedClock {
 
 impl Clock for SkewedClock {
     fn wall_micros(&self) -> i64 {
-        let offset = self.lock().offset_at(self.base.monotonic());
+        let offset = self.skew.lock().offset_at(self.base.monotonic());
         self.base.wall_micros().saturating_add(offset)
     }
 
