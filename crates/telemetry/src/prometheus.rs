@@ -12,7 +12,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet, 
 use prometheus_client::metrics::MetricType;
 
 use crate::metric::LatencyHistogram;
-use crate::registry::{MetricKind, Registry, Source};
+use crate::registry::{MetricKind, MetricSource, Registry};
 
 impl Registry {
     /// Returns all metrics in the Prometheus text format.
@@ -47,17 +47,19 @@ impl Collector for Registry {
 fn encode_source(
     encoder: &mut MetricEncoder<'_>,
     kind: MetricKind,
-    source: &Source,
+    source: &MetricSource,
 ) -> fmt::Result {
     match source {
-        Source::Counter(labels, counter) => encoder
+        MetricSource::Counter(labels, counter) => encoder
             .encode_family(labels)?
             .encode_counter::<NoLabelSet, _, u64>(&counter.get(), None),
-        Source::Gauge(labels, gauge) => encoder.encode_family(labels)?.encode_gauge(&gauge.get()),
-        Source::Histogram(labels, histogram) => {
+        MetricSource::Gauge(labels, gauge) => {
+            encoder.encode_family(labels)?.encode_gauge(&gauge.get())
+        }
+        MetricSource::Histogram(labels, histogram) => {
             encode_histogram(encoder.encode_family(labels)?, histogram)
         }
-        Source::Callback(collect) => collect().iter().try_for_each(|(labels, value)| {
+        MetricSource::Callback(collect) => collect().iter().try_for_each(|(labels, value)| {
             let mut encoder = encoder.encode_family(labels)?;
             // Whole numbers are written without a decimal point.
             match (kind, value.fract() == 0.0) {

@@ -24,7 +24,7 @@ pub enum MetricKind {
     Histogram,
 }
 
-pub(crate) enum Source {
+pub(crate) enum MetricSource {
     Counter(Labels, Arc<Counter>),
     Gauge(Labels, Arc<Gauge>),
     Histogram(Labels, Arc<LatencyHistogram>),
@@ -34,7 +34,7 @@ pub(crate) enum Source {
 pub(crate) struct Family {
     pub(crate) help: &'static str,
     pub(crate) kind: MetricKind,
-    pub(crate) sources: Vec<Source>,
+    pub(crate) sources: Vec<MetricSource>,
 }
 
 /// The metric families of a node, by name.
@@ -58,14 +58,14 @@ impl Registry {
     /// Registers and returns a counter.
     pub fn counter(&self, name: &'static str, help: &'static str, labels: Labels) -> Arc<Counter> {
         let counter = Arc::new(Counter::default());
-        self.add(name, help, MetricKind::Counter, Source::Counter(labels, counter.clone()));
+        self.add(name, help, MetricKind::Counter, MetricSource::Counter(labels, counter.clone()));
         counter
     }
 
     /// Registers and returns a gauge.
     pub fn gauge(&self, name: &'static str, help: &'static str, labels: Labels) -> Arc<Gauge> {
         let gauge = Arc::new(Gauge::default());
-        self.add(name, help, MetricKind::Gauge, Source::Gauge(labels, gauge.clone()));
+        self.add(name, help, MetricKind::Gauge, MetricSource::Gauge(labels, gauge.clone()));
         gauge
     }
 
@@ -77,7 +77,12 @@ impl Registry {
         labels: Labels,
     ) -> Arc<LatencyHistogram> {
         let histogram = Arc::new(LatencyHistogram::default());
-        self.add(name, help, MetricKind::Histogram, Source::Histogram(labels, histogram.clone()));
+        self.add(
+            name,
+            help,
+            MetricKind::Histogram,
+            MetricSource::Histogram(labels, histogram.clone()),
+        );
         histogram
     }
 
@@ -90,10 +95,10 @@ impl Registry {
         collect: impl Fn() -> Vec<(Labels, f64)> + Send + Sync + 'static,
     ) {
         debug_assert_ne!(kind, MetricKind::Histogram);
-        self.add(name, help, kind, Source::Callback(Box::new(collect)));
+        self.add(name, help, kind, MetricSource::Callback(Box::new(collect)));
     }
 
-    fn add(&self, name: &'static str, help: &'static str, kind: MetricKind, source: Source) {
+    fn add(&self, name: &'static str, help: &'static str, kind: MetricKind, source: MetricSource) {
         debug_assert!(
             kind != MetricKind::Counter || name.ends_with("_total"),
             "{name} lacks `_total`"

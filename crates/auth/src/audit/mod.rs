@@ -40,7 +40,7 @@ const SOURCES_MAX: usize = 256;
 
 /// The events that share a rate limit.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Source {
+struct RateLimitKey {
     category: Category,
     outcome: Outcome,
     role: Option<String>,
@@ -51,7 +51,7 @@ struct Source {
 struct State {
     buffers: [Vec<u8>; Series::ALL.len()],
     /// The number of rate-limited events in the current window.
-    counts: BTreeMap<Source, u64>,
+    counts: BTreeMap<RateLimitKey, u64>,
     is_closed: bool,
 }
 
@@ -139,7 +139,7 @@ impl AuditLog {
     }
 
     fn admit(&self, event: &AuditEvent) -> bool {
-        let mut source = Source {
+        let mut source = RateLimitKey {
             category: event.category,
             outcome: event.outcome,
             role: event.role.clone(),
@@ -157,7 +157,7 @@ impl AuditLog {
     /// Starts a new window, and records a summary for each source that exceeded its limit.
     fn summarize_window(&self) {
         let counts = std::mem::take(&mut self.state.lock().counts);
-        for (Source { category, outcome, role, address }, count) in counts {
+        for (RateLimitKey { category, outcome, role, address }, count) in counts {
             if count > RECORDS_PER_WINDOW {
                 let address = address.map(|address| (address, 0).into());
                 let event = AuditEvent { role, address, ..AuditEvent::new(category, "", outcome) };
