@@ -13,6 +13,7 @@
 //! (reading for the archive), `inspect` (text dump).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -45,14 +46,14 @@ pub use options::{
     Durability, GROUP_INTERVAL_DEFAULT, GROUP_INTERVAL_MAX, LogOptions, PERIODIC_SYNC_DEFAULT,
     PERIODIC_WRITE_INTERVAL_DEFAULT, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN,
 };
-pub use replay::{LogRecord, RecordView, Records, Replay, ReplaySegment};
+pub use replay::{LogRecord, Records, Replay, ReplaySegment};
 pub use worker::SyncStep;
 
 use format::RecordPrefix;
 use retention::{SealedSegment, SealedSegments};
 use segment::SegmentStore;
-use tail::{AppendRejection, LogState, RecordExtent, Tail};
-use worker::{SyncState, Worker, log_failed};
+use tail::{AppendRejection, LogState, Tail};
+use worker::{Worker, log_failed};
 
 /// A commit log that is open for writing.
 pub struct CommitLog {
@@ -66,6 +67,9 @@ pub struct CommitLog {
     pub(crate) recovered_data_end: LogPosition,
     /// The position of this run's first group.
     pub(crate) run_start: LogPosition,
+    /// See [`InjectedFault::SkipLogSync`](crate::options::InjectedFault::SkipLogSync).
+    #[cfg(any(test, feature = "fault-injection"))]
+    pub(crate) skips_syncs: bool,
 
     // Internally synchronized.
     written: AtomicU64,
@@ -77,13 +81,16 @@ pub struct CommitLog {
     watermark_signal: Signal,
     work_signal: Signal,
     failure: OnceLock<Arc<Error>>,
-    counters: Counters,
+    write_count: AtomicU64,
+    written_bytes: AtomicU64,
+    sync_count: AtomicU64,
     sealed_segments: Arc<SealedSegments>,
 
-    // Lock order: recycle_lock, worker, sync_state, tail, sealed_segments.
+    // Lock order: recycle_lock, worker, has_sync_failed, tail, sealed_segments.
     recycle_lock: Mutex<()>,
     worker: Mutex<Worker>,
-    sync_state: Mutex<SyncState>,
+    /// Its lock serializes syncs.
+    has_sync_failed: Mutex<bool>,
     tail: Mutex<Tail>,
 }
 
@@ -123,24 +130,6 @@ pub struct LogStats {
     pub segments: u64,
 }
 
-#[derive(Default)]
-struct Counters {
-    writes: AtomicU64,
-    bytes: AtomicU64,
-    syncs: AtomicU64,
-}
-
-impl Counters {
-    fn record_write(&self, bytes: usize) {
-        self.writes.fetch_add(1, Ordering::Relaxed);
-        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
-    fn record_sync(&self) {
-        self.syncs.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
 impl CommitLog {
     /// Opens or creates the log in `dir`, which must exist.
     ///
@@ -171,6 +160,8 @@ impl CommitLog {
             recovered_end: LogPosition(recovered.end),
             recovered_data_end: LogPosition(recovered.data_end),
             run_start: LogPosition(position),
+            #[cfg(any(test, feature = "fault-injection"))]
+            skips_syncs: false,
             written: AtomicU64::new(position),
             durable: AtomicU64::new(position),
             sync_requested: AtomicU64::new(0),
@@ -179,11 +170,13 @@ impl CommitLog {
             watermark_signal: Signal::new(),
             work_signal: Signal::new(),
             failure: OnceLock::new(),
-            counters: Counters::default(),
+            write_count: AtomicU64::new(0),
+            written_bytes: AtomicU64::new(0),
+            sync_count: AtomicU64::new(0),
             sealed_segments,
             recycle_lock: Mutex::new(()),
             worker: Mutex::new(Worker::new(position)),
-            sync_state: Mutex::new(SyncState::default()),
+            has_sync_failed: Mutex::new(false),
             tail: Mutex::new(tail),
         };
         Ok((log, replay))
@@ -199,7 +192,7 @@ impl CommitLog {
         tables: &[TableId],
         on_append: impl FnOnce(LogPosition) -> T,
     ) -> Result<AppendOutcome<T>> {
-        self.append_inner(mutations, tables, || true, on_append, true)
+        self.append_if(mutations, tables, || true, on_append, true)
     }
 
     /// Like [`CommitLog::append`], but does not wake the worker. The caller must call
@@ -210,23 +203,12 @@ impl CommitLog {
         tables: &[TableId],
         on_append: impl FnOnce(LogPosition) -> T,
     ) -> Result<AppendOutcome<T>> {
-        self.append_inner(mutations, tables, || true, on_append, false)
+        self.append_if(mutations, tables, || true, on_append, false)
     }
 
     /// Appends only if `precondition`, evaluated under the append lock, holds. The append is
     /// deferred unless `wake_worker` is set.
     pub(crate) fn append_if<T>(
-        &self,
-        mutations: &[&[u8]],
-        tables: &[TableId],
-        precondition: impl FnOnce() -> bool,
-        on_append: impl FnOnce(LogPosition) -> T,
-        wake_worker: bool,
-    ) -> Result<AppendOutcome<T>> {
-        self.append_inner(mutations, tables, precondition, on_append, wake_worker)
-    }
-
-    fn append_inner<T>(
         &self,
         mutations: &[&[u8]],
         tables: &[TableId],
@@ -246,7 +228,7 @@ impl CommitLog {
         if !precondition() {
             return Ok(AppendOutcome::PreconditionFailed);
         }
-        let RecordExtent { start, end } =
+        let Range { start, end } =
             match tail.append(&prefix, mutations, tables, &self.sealed_segments) {
                 Ok(extent) => extent,
                 Err(rejection) => return map_rejection(rejection),
@@ -434,9 +416,9 @@ impl CommitLog {
     #[must_use]
     pub fn stats(&self) -> LogStats {
         LogStats {
-            writes: self.counters.writes.load(Ordering::Relaxed),
-            bytes: self.counters.bytes.load(Ordering::Relaxed),
-            syncs: self.counters.syncs.load(Ordering::Relaxed),
+            writes: self.write_count.load(Ordering::Relaxed),
+            bytes: self.written_bytes.load(Ordering::Relaxed),
+            syncs: self.sync_count.load(Ordering::Relaxed),
             segments: self.sealed_segments.len() as u64 + 1,
         }
     }

@@ -12,8 +12,8 @@ use crate::model::{
     Slice, SsTableId, Token, TokenRanges, UnfilteredRef, is_permanently_live, memory,
 };
 use crate::read::{
-    BlockList, Budget, MergeSource, MergeStep, PartitionScanner, RowMerger, ScanStatus,
-    SourceAccess, SourceItem,
+    BlockList, Budget, MergeSource, PartitionScanner, RowMerger, SeekStatus, SourceAccess,
+    SourceItem,
 };
 use crate::sstable::{BlockAccess, SsTable};
 
@@ -158,12 +158,12 @@ impl Rewriter {
                 continue;
             }
             match self.scanner.open_next(&self.bound, &PartitionBound::Max, &mut access)? {
-                ScanStatus::Found
+                SeekStatus::Found
                     if !self.cleanup_ranges.is_empty() && self.skip_cleaned_up(&access)? => {}
-                ScanStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
-                ScanStatus::Found => self.start_partition(purger, budget)?,
-                ScanStatus::End => return Ok(true),
-                ScanStatus::NeedsBlocks => return Err(block_missing()),
+                SeekStatus::Found if self.try_copy_single_row(&mut access, budget)? => {}
+                SeekStatus::Found => self.start_partition(purger, budget)?,
+                SeekStatus::Absent => return Ok(true),
+                SeekStatus::NeedsBlocks => return Err(block_missing()),
             }
         }
         Ok(false)
@@ -188,7 +188,7 @@ impl Rewriter {
         let key = self.scanner.header()?.key.clone();
         let is_excluded = |source| in_cleanup_range(&self.cleanup_ranges, source, key.token);
         let has_data =
-            matches!(self.scanner.exclude_sources(is_excluded, access)?, ScanStatus::Found);
+            matches!(self.scanner.exclude_sources(is_excluded, access)?, SeekStatus::Found);
         if !has_data {
             self.bound = PartitionBound::AfterKey(key);
         }
@@ -265,16 +265,16 @@ impl Rewriter {
 
     fn handle_step(
         &mut self,
-        step: MergeStep,
+        step: SeekStatus,
         access: &SourceAccess<'_>,
         purger: &mut Purger<'_>,
         budget: &mut Budget,
     ) -> Result<()> {
         let Some(current) = &mut self.current else { return Ok(()) };
         let item = match step {
-            MergeStep::Item => self.merger.item(&self.scanner.sources),
-            MergeStep::End => None,
-            MergeStep::NeedsBlocks => return Err(block_missing()),
+            SeekStatus::Found => self.merger.item(&self.scanner.sources),
+            SeekStatus::Absent => None,
+            SeekStatus::NeedsBlocks => return Err(block_missing()),
         };
         match item {
             Some(UnfilteredRef::Row { position, row: encoded }) => {

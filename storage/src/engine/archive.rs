@@ -6,7 +6,7 @@
 
 use super::{Engine, EngineInner};
 use crate::error::Result;
-use crate::log::RecordView;
+use crate::log::LogRecord;
 use crate::model::LogPosition;
 
 impl EngineInner {
@@ -58,7 +58,7 @@ impl Engine {
         &self,
         start: LogPosition,
         end: LogPosition,
-        visit: &mut dyn FnMut(RecordView<'_>),
+        visit: &mut dyn FnMut(LogRecord<&[u8]>),
     ) -> Result<LogPosition> {
         self.inner.log.read(start, end, visit)
     }

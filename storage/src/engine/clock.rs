@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::manifest::{ClockDoubt, ManifestState};
 use crate::options::{Options, PurgeDelay};
@@ -210,7 +210,7 @@ impl TrustedClock {
 
     /// Returns the current time for purge decisions.
     pub(crate) fn now(&self) -> PurgeTime {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let now = ClockReading::now(self.clock.as_ref());
         let seconds = self.observe(&mut state, now);
         let probation_start = now.monotonic - PROBATION_SECONDS;
@@ -234,7 +234,7 @@ impl TrustedClock {
 
     /// See [`Engine::guarded_micros`](super::Engine::guarded_micros).
     pub(crate) fn guarded_micros(&self, downtime: Downtime) -> i64 {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // Read first, so that `now` includes any jump that this includes.
         let wall_micros = self.clock.wall_micros();
         let now = ClockReading::now(self.clock.as_ref());
@@ -251,7 +251,7 @@ impl TrustedClock {
 
     /// Returns the doubt that the next run must take over. It omits what the expiry margin covers.
     pub(crate) fn doubt(&self) -> ClockDoubt {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let now = ClockReading::now(self.clock.as_ref());
         let seconds = self.observe(&mut state, now);
         let mut confirmed = seconds - state.jumped_since(now.monotonic - PROBATION_SECONDS);
@@ -281,7 +281,7 @@ impl TrustedClock {
 
     /// Returns the time of the last backward step, in corrected seconds since the Unix epoch.
     pub(crate) fn corrected_at(&self) -> Option<i64> {
-        self.lock().correction.map(|correction| correction.at)
+        self.state.lock().correction.map(|correction| correction.at)
     }
 
     fn detect_correction(&self, state: &mut ClockState, now: ClockReading) {
@@ -343,7 +343,7 @@ impl TrustedClock {
 
     /// Accepts the current wall clock time.
     pub(crate) fn trust(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.trust(ClockReading::now(self.clock.as_ref()));
         state.jump_observed_at = None;
     }
@@ -351,22 +351,18 @@ impl TrustedClock {
     /// Suspends purging whatever the clock shows, or ends that. It also reads the clock, so that an
     /// idle engine notices a jump that is corrected later.
     pub(crate) fn suspend(&self, is_suspended: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.observe(&mut state, ClockReading::now(self.clock.as_ref()));
         state.is_suspended_by_owner = is_suspended;
     }
 
     pub(crate) fn set_delay(&self, delay: PurgeDelay) {
-        self.lock().delay = delay;
+        self.state.lock().delay = delay;
     }
 
     /// Returns the number of jumps detected.
     pub(crate) fn jumps(&self) -> u64 {
-        self.lock().jumps
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ClockState> {
-        self.state.lock()
+        self.state.lock().jumps
     }
 }
 

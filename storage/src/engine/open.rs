@@ -288,17 +288,17 @@ fn open_log(
         gaps: Some(state.log_gaps.clone()),
         ..LogOptions::default()
     };
-    let disk = fault_injection::log_disk(options, disk);
-    let log_and_replay = CommitLog::open(disk, &path, &log_options, random, clock)?;
+    let (mut log, replay) = CommitLog::open(disk, &path, &log_options, random, clock)?;
+    fault_injection::inject_into_log(options, &mut log);
     if !state.has_log {
         manifest.commit(&[Edit::LogCreated])?;
     }
-    let positions = log_and_replay.0.gaps();
+    let positions = log.gaps();
     if !positions.is_subset(&state.log_gaps) {
         // Record skipped segments as gaps, so that they are not reported again.
         manifest.commit(&[Edit::LogGaps { positions }])?;
     }
-    Ok(log_and_replay)
+    Ok((log, replay))
 }
 
 /// Lists the commit log's segment files, excluding spares.

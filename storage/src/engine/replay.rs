@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_platform::fork_join::SteppedJob;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::flush::FlushJob;
 use super::registry::Tables;
 use super::{EngineInner, JobStep};
 use crate::error::{Error, Result};
-use crate::log::{RecordView, Records, Replay, ReplaySegment};
+use crate::log::{LogRecord, Records, Replay, ReplaySegment};
 use crate::manifest::{IntervalSet, ManifestState};
 use crate::memtable::UpdateSummary;
 use crate::model::{LogPosition, MutationRef};
@@ -33,25 +33,19 @@ const BATCH_BYTES: u64 = 16 << 10;
 /// Limit on the segment bytes buffered by all workers. At least one worker always runs.
 const BUFFERED_BYTES_MAX: u64 = 256 << 20;
 
-struct PendingSegment {
+/// A segment that is either waiting (`ReplaySegment`) or being read (`Records`).
+struct NumberedSegment<S> {
     /// Index in log order.
     index: usize,
     /// The log interval attributed to this segment, which extends to the start of the next.
     start: LogPosition,
     end: LogPosition,
-    segment: ReplaySegment,
-}
-
-struct ActiveSegment {
-    index: usize,
-    start: LogPosition,
-    end: LogPosition,
-    records: Records,
+    segment: S,
 }
 
 #[derive(Default)]
 struct ReplayWorker {
-    current: Option<ActiveSegment>,
+    current: Option<NumberedSegment<Records>>,
     /// Reused for the next segment.
     buffer: Vec<u8>,
 }
@@ -64,7 +58,7 @@ struct Replayer<'a> {
     /// Set when the memtables are full. All workers pause until a flush.
     is_full: AtomicBool,
     /// Segments not yet started, oldest first.
-    pending: Mutex<VecDeque<PendingSegment>>,
+    pending: Mutex<VecDeque<NumberedSegment<ReplaySegment>>>,
     progress: Mutex<ReplayProgress>,
 }
 
@@ -114,7 +108,7 @@ pub(super) fn replay(
         }
         replayer.flush()?;
     }
-    let mut progress = replayer.progress();
+    let mut progress = replayer.progress.lock();
     if let Some((_, error)) = progress.failure.take() {
         return Err(error);
     }
@@ -125,11 +119,11 @@ pub(super) fn replay(
 
 /// Numbers the segments and assigns each the log interval that extends to the start of the next
 /// segment.
-fn pending_segments(segments: Vec<ReplaySegment>) -> VecDeque<PendingSegment> {
+fn pending_segments(segments: Vec<ReplaySegment>) -> VecDeque<NumberedSegment<ReplaySegment>> {
     let bases: Vec<LogPosition> = segments.iter().map(ReplaySegment::base).collect();
     let to_pending = |(index, segment): (usize, ReplaySegment)| {
         let end = LogPosition(segment.base().0 + segment.bytes());
-        PendingSegment {
+        NumberedSegment {
             index,
             start: if index == 0 { LogPosition::START } else { segment.base() },
             end: bases.get(index + 1).copied().unwrap_or(end),
@@ -140,10 +134,6 @@ fn pending_segments(segments: Vec<ReplaySegment>) -> VecDeque<PendingSegment> {
 }
 
 impl Replayer<'_> {
-    fn progress(&self) -> MutexGuard<'_, ReplayProgress> {
-        self.progress.lock()
-    }
-
     /// Replays one batch of records. Returns `false` when no segments are left or the memtables are
     /// full.
     fn step(&self, worker: &mut ReplayWorker) -> bool {
@@ -153,12 +143,12 @@ impl Replayer<'_> {
             return false;
         }
         let Some(mut current) = worker.current.take() else { return true };
-        if self.progress().failure.as_ref().is_some_and(|(index, _)| *index < current.index) {
+        if self.progress.lock().failure.as_ref().is_some_and(|(index, _)| *index < current.index) {
             return true;
         }
         match self.replay_batch(&mut current) {
             Ok(true) => worker.current = Some(current),
-            Ok(false) => worker.buffer = current.records.into_buffer(),
+            Ok(false) => worker.buffer = current.segment.into_buffer(),
             Err(error) => self.fail(current.index, error),
         }
         true
@@ -168,30 +158,30 @@ impl Replayer<'_> {
     fn start_next_segment(&self, worker: &mut ReplayWorker) -> bool {
         let next = {
             let mut pending = self.pending.lock();
-            if self.progress().failure.is_some() { None } else { pending.pop_front() }
+            if self.progress.lock().failure.is_some() { None } else { pending.pop_front() }
         };
-        let Some(PendingSegment { index, start, end, segment }) = next else { return false };
+        let Some(NumberedSegment { index, start, end, segment }) = next else { return false };
         match segment.read(std::mem::take(&mut worker.buffer)) {
-            Ok(records) => worker.current = Some(ActiveSegment { index, start, end, records }),
+            Ok(segment) => worker.current = Some(NumberedSegment { index, start, end, segment }),
             Err(error) => self.fail(index, error),
         }
         true
     }
 
     fn fail(&self, index: usize, error: Error) {
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.failure.as_ref().is_none_or(|(failed_index, _)| index < *failed_index) {
             progress.failure = Some((index, error));
         }
     }
 
     /// Applies about [`BATCH_BYTES`] of records and returns whether the segment has more.
-    fn replay_batch(&self, current: &mut ActiveSegment) -> Result<bool> {
-        let batch_start = current.records.position();
+    fn replay_batch(&self, current: &mut NumberedSegment<Records>) -> Result<bool> {
+        let batch_start = current.segment.position();
         let mut applied_records = 0;
         let mut skipped_records = 0;
         let has_more = loop {
-            let Some(record) = current.records.next_with(|record| self.apply(&record)) else {
+            let Some(record) = current.segment.next_with(|record| self.apply(&record)) else {
                 break false;
             };
             if record? {
@@ -199,18 +189,18 @@ impl Replayer<'_> {
             } else {
                 skipped_records += 1;
             }
-            if current.records.position().0 - batch_start.0 >= BATCH_BYTES {
+            if current.segment.position().0 - batch_start.0 >= BATCH_BYTES {
                 break true;
             }
         };
         self.inner.metrics.replayed_records.add(applied_records);
         self.inner.metrics.replay_skipped.add(skipped_records);
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if has_more {
-            progress.applied.insert(current.start, current.records.position());
+            progress.applied.insert(current.start, current.segment.position());
         } else {
             progress.applied.insert(current.start, current.end);
-            let skipped = current.records.take_skipped();
+            let skipped = current.segment.take_skipped();
             progress.skipped_errors.extend(skipped.into_iter().map(|error| (current.index, error)));
         }
         drop(progress);
@@ -222,7 +212,7 @@ impl Replayer<'_> {
 
     /// Applies the updates of a record that have not been flushed or removed, and returns whether
     /// there were any.
-    fn apply(&self, record: &RecordView<'_>) -> Result<bool> {
+    fn apply(&self, record: &LogRecord<&[u8]>) -> Result<bool> {
         let mut is_applied = false;
         for bytes in &record.mutations {
             let mutation = MutationRef::parse(bytes)?;
@@ -248,7 +238,7 @@ impl Replayer<'_> {
 
     /// Flushes everything applied so far.
     fn flush(&self) -> Result<()> {
-        let applied_intervals: Vec<_> = self.progress().applied.iter().collect();
+        let applied_intervals: Vec<_> = self.progress.lock().applied.iter().collect();
         // All records that remain to be applied lie after the first gap.
         let start = applied_intervals.first().filter(|(start, _)| *start == LogPosition::START);
         let start = start.map_or(LogPosition::START, |(_, end)| *end);

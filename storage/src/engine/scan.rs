@@ -20,7 +20,7 @@ use crate::model::{
     TableSpan, TokenRanges, UnfilteredRef, canonical_row, is_permanently_live,
 };
 use crate::read::{
-    BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, ScanStatus,
+    BlockList, Budget, PartitionScanner, Partitions, ReadCommand, RowMerger, SeekStatus,
     SourceAccess, SourceItem,
 };
 use crate::sstable::{BlockingAccess, SsTable};
@@ -307,15 +307,15 @@ impl SpanScanner {
                 self.open_sources()?;
             }
             match self.partitions.open_next(&self.start, &self.end, &mut access)? {
-                ScanStatus::Found => {
+                SeekStatus::Found => {
                     let key = self.partitions.header()?.key.as_ref();
                     let unscanned = self.spans.iter().skip(self.index);
                     self.index +=
                         unscanned.take_while(|span| span.end.cmp_key(key).is_lt()).count();
                     self.begin_slice(sink, budget)?;
                 }
-                ScanStatus::End => self.index = self.run_end,
-                ScanStatus::NeedsBlocks => return Err(block_missing()),
+                SeekStatus::Absent => self.index = self.run_end,
+                SeekStatus::NeedsBlocks => return Err(block_missing()),
             }
         }
         Ok(false)

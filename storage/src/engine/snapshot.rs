@@ -55,11 +55,7 @@ pub(super) struct PendingTableSnapshot {
     result: Mutex<Option<Result<Vec<SnapshotFile>>>>,
 }
 
-impl PendingTableSnapshot {
-    fn result(&self) -> MutexGuard<'_, Option<Result<Vec<SnapshotFile>>>> {
-        self.result.lock()
-    }
-}
+impl PendingTableSnapshot {}
 
 impl Engine {
     /// Records an error in reading a snapshot's file as if a read of its table had found it, and
@@ -155,7 +151,7 @@ impl Snapshot {
         for (index, (table, table_snapshot)) in
             self.table_snapshots.iter().enumerate().skip(linked_count)
         {
-            match &*table_snapshot.result() {
+            match &*table_snapshot.result.lock() {
                 Some(Ok(_)) => self.linked_count.store(index + 1, Ordering::Relaxed),
                 Some(Err(error)) => {
                     return Some(Err(
@@ -175,7 +171,7 @@ impl Snapshot {
         }
         let mut files = Vec::new();
         for (_, table_snapshot) in &self.table_snapshots {
-            if let Some(Ok(linked_files)) = &*table_snapshot.result() {
+            if let Some(Ok(linked_files)) = &*table_snapshot.result.lock() {
                 files.extend_from_slice(linked_files);
             }
         }
@@ -203,7 +199,7 @@ impl Table {
             let is_pending =
                 view.flushing.iter().any(|handle| handle.start < table_snapshot.position);
             if !is_pending {
-                *table_snapshot.result() =
+                *table_snapshot.result.lock() =
                     Some(link_sstables(disk, self, &table_snapshot.dir, &view));
             }
             is_pending
@@ -214,7 +210,7 @@ impl Table {
     pub(super) fn fail_pending_snapshots(&self) {
         for table_snapshot in self.pending_snapshots().drain(..) {
             let message = "the table was truncated or dropped during the snapshot";
-            *table_snapshot.result() = Some(Err(Error::invalid(message)));
+            *table_snapshot.result.lock() = Some(Err(Error::invalid(message)));
         }
     }
 }

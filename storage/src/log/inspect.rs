@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use helenus_platform::codec::hex;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{FileCipher, existing_cipher};
 
@@ -18,10 +19,7 @@ const PREVIEW_BYTES: usize = 32;
 /// dump resumes at the next intact group.
 pub fn inspect(disk: &dyn Disk, path: &Path, print_line: &mut dyn FnMut(&str)) -> Result<()> {
     let io_error = |error| Error::io("reading a commit log segment", path, error);
-    let file = disk.open(path).map_err(io_error)?;
-    let length = file.len().map_err(io_error)?.min(SEGMENT_BYTES_MAX);
-    let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
-    file.read_exact_at(0, &mut bytes).map_err(io_error)?;
+    let mut bytes = disk.read_file(path, SEGMENT_BYTES_MAX).map_err(io_error)?;
     let header = parse_header(&bytes).map_err(|error| error.at_file(path, Some(0)))?;
     let salt = header.salt();
     print_line(&format!(
@@ -121,8 +119,4 @@ fn print_records(
         }
         offset += record.size;
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 use super::chain::open_segment;
 use super::format::{GROUP_HEADER_BYTES, GroupHeader, RecordRef, decrypt_group};
-use super::replay::RecordView;
+use super::replay::LogRecord;
 use super::retention::SealedSegment;
 use super::segment::Segment;
 use super::{AppendOutcome, CommitLog};
@@ -40,7 +40,7 @@ impl CommitLog {
         &self,
         start: LogPosition,
         end: LogPosition,
-        visit: &mut dyn FnMut(RecordView<'_>),
+        visit: &mut dyn FnMut(LogRecord<&[u8]>),
     ) -> Result<LogPosition> {
         let (segment, start) = self.open_at(start.0)?;
         let header = read_range(&segment, start, GROUP_HEADER_LEN)?;
@@ -140,7 +140,7 @@ fn visit_records(
     segment: &Segment,
     mut bytes: &[u8],
     mut position: u64,
-    visit: &mut dyn FnMut(RecordView<'_>),
+    visit: &mut dyn FnMut(LogRecord<&[u8]>),
 ) -> Result<()> {
     while !bytes.is_empty() {
         let record = RecordRef::decode(bytes, segment.salt, position)
@@ -149,7 +149,7 @@ fn visit_records(
         let start = LogPosition(position);
         position += size as u64;
         bytes = bytes.get(size..).unwrap_or_default();
-        visit(RecordView { start, end: LogPosition(position), tables, mutations });
+        visit(LogRecord { start, end: LogPosition(position), tables, mutations });
     }
     Ok(())
 }

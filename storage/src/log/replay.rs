@@ -14,9 +14,9 @@ use super::segment::Segment;
 use crate::error::{Error, ErrorLocation, Result};
 use crate::model::{LogPosition, Slice, TableId};
 
-/// An owned commit log record.
+/// A commit log record, whose mutations are either owned or borrowed from the segment buffer.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogRecord {
+pub struct LogRecord<M = Slice> {
     /// Log position of the record's first byte.
     pub start: LogPosition,
     /// Log position just past the record.
@@ -24,20 +24,7 @@ pub struct LogRecord {
     /// The tables it touches.
     pub tables: Vec<TableId>,
     /// Its mutations.
-    pub mutations: Vec<Slice>,
-}
-
-/// A commit log record borrowed from its segment buffer.
-#[derive(Debug)]
-pub struct RecordView<'a> {
-    /// Log position of the record's first byte.
-    pub start: LogPosition,
-    /// Log position just past the record.
-    pub end: LogPosition,
-    /// The tables it touches.
-    pub tables: Vec<TableId>,
-    /// Its mutations.
-    pub mutations: Vec<&'a [u8]>,
+    pub mutations: Vec<M>,
 }
 
 /// The segments left in the log by earlier runs.
@@ -144,10 +131,7 @@ impl ReplaySegment {
         read_segment(&self.segment, &mut contents)?;
         let offset = self.segment.header.size();
         Ok(Records {
-            segment: self.segment,
-            end: self.end,
-            skip_corrupt: self.skip_corrupt,
-            sealed_segments: self.sealed_segments,
+            source: self,
             contents,
             offset,
             group_end: offset,
@@ -164,10 +148,7 @@ impl ReplaySegment {
 /// Iteration ends after the first error, unless the log was opened to skip corruption. In that case
 /// errors are collected in [`Records::skipped`] instead.
 pub struct Records {
-    segment: Arc<Segment>,
-    end: u64,
-    skip_corrupt: bool,
-    sealed_segments: Arc<SealedSegments>,
+    source: ReplaySegment,
     contents: Vec<u8>,
     /// Offset of the next record or group header.
     offset: usize,
@@ -203,7 +184,7 @@ impl Records {
     /// record's location is added.
     pub(crate) fn next_with<T>(
         &mut self,
-        mut visit: impl FnMut(RecordView<'_>) -> Result<T>,
+        mut visit: impl FnMut(LogRecord<&[u8]>) -> Result<T>,
     ) -> Option<Result<T>> {
         while !self.is_done {
             let result = if self.offset < self.group_end {
@@ -224,26 +205,36 @@ impl Records {
     }
 
     fn log_position(&self, offset: usize) -> u64 {
-        self.segment.base() + offset as u64
+        self.source.segment.base() + offset as u64
     }
 
     /// Marks the segment as fully replayed, which makes it eligible for recycling.
     fn finish(&mut self) {
         self.is_done = true;
         let dirty = std::mem::take(&mut self.dirty);
-        self.sealed_segments.mark_replayed(self.segment.base(), dirty, !self.skipped.is_empty());
+        self.source.sealed_segments.mark_replayed(
+            self.source.segment.base(),
+            dirty,
+            !self.skipped.is_empty(),
+        );
     }
 
     /// Advances to the next group, or finishes.
     fn next_group(&mut self) -> Result<()> {
-        if self.log_position(self.offset) >= self.end {
+        if self.log_position(self.offset) >= self.source.end {
             self.finish();
             return Ok(());
         }
-        match read_entry(&self.segment.header, self.segment.salt, &self.contents, self.offset) {
+        match read_entry(
+            &self.source.segment.header,
+            self.source.segment.salt,
+            &self.contents,
+            self.offset,
+        ) {
             ChainEntry::Group { header, end } => {
                 let group = self.contents.get_mut(self.offset..end).unwrap_or_default();
-                match decrypt_group(self.segment.cipher.as_ref(), self.offset as u64, group) {
+                match decrypt_group(self.source.segment.cipher.as_ref(), self.offset as u64, group)
+                {
                     Ok(records_start) => {
                         self.offset += records_start;
                         self.group_remaining = header.records;
@@ -258,8 +249,8 @@ impl Records {
             ChainEntry::Seal { .. } => self.finish(),
             ChainEntry::Invalid(reason) => {
                 self.handle_corruption(reason)?;
-                let header = &self.segment.header;
-                let salt = self.segment.salt;
+                let header = &self.source.segment.header;
+                let salt = self.source.segment.salt;
                 match find_header(header, salt, &self.contents, self.offset + 1) {
                     Some((group_offset, _)) => {
                         self.offset = group_offset;
@@ -274,8 +265,8 @@ impl Records {
 
     /// Records corruption at the current offset if skipping is enabled, and fails otherwise.
     fn handle_corruption(&mut self, reason: &'static str) -> Result<()> {
-        let error = self.segment.corruption_error(reason, self.log_position(self.offset));
-        if self.skip_corrupt {
+        let error = self.source.segment.corruption_error(reason, self.log_position(self.offset));
+        if self.source.skip_corrupt {
             self.skipped.push(error);
             return Ok(());
         }
@@ -285,11 +276,11 @@ impl Records {
 
     fn next_record<T>(
         &mut self,
-        visit: &mut impl FnMut(RecordView<'_>) -> Result<T>,
+        visit: &mut impl FnMut(LogRecord<&[u8]>) -> Result<T>,
     ) -> Result<Option<T>> {
         let start = self.log_position(self.offset);
         let group = self.contents.get(self.offset..self.group_end).unwrap_or_default();
-        let decoded = match RecordRef::decode(group, self.segment.salt, start) {
+        let decoded = match RecordRef::decode(group, self.source.segment.salt, start) {
             Ok(_) if self.group_remaining == 0 => Err(RECORD_COUNT_MISMATCH),
             decoded => decoded,
         };
@@ -308,10 +299,10 @@ impl Records {
         mark_dirty(&mut self.dirty, &tables, start, end);
         let start = LogPosition(start);
         let end = LogPosition(end);
-        let result = visit(RecordView { start, end, tables, mutations });
+        let result = visit(LogRecord { start, end, tables, mutations });
         let result = result.map_err(|error| match error.location() {
             ErrorLocation::File { .. } => error,
-            _ => error.at_file(&self.segment.path, Some(self.offset as u64)),
+            _ => error.at_file(&self.source.segment.path, Some(self.offset as u64)),
         });
         self.offset += size;
         self.group_remaining -= 1;
@@ -323,7 +314,7 @@ impl Iterator for Records {
     type Item = Result<LogRecord>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.next_with(|RecordView { start, end, tables, mutations }| {
+        self.next_with(|LogRecord { start, end, tables, mutations }| {
             let mutations = mutations.into_iter().map(Slice::copy).collect();
             Ok(LogRecord { start, end, tables, mutations })
         })

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::model::{LogPosition, TableId};
 
@@ -40,24 +40,20 @@ pub(crate) struct SealedSegment {
 pub(crate) struct SealedSegments(Mutex<Vec<SealedSegment>>);
 
 impl SealedSegments {
-    fn lock(&self) -> MutexGuard<'_, Vec<SealedSegment>> {
-        self.0.lock()
-    }
-
     pub(crate) fn push(&self, sealed: SealedSegment) {
-        self.lock().push(sealed);
+        self.0.lock().push(sealed);
     }
 
     /// Records the result of replaying a segment from an earlier run.
     pub(crate) fn mark_replayed(&self, base: u64, dirty: DirtyIntervals, is_corrupt: bool) {
-        if let Some(sealed) = self.lock().iter_mut().find(|sealed| sealed.base == base) {
+        if let Some(sealed) = self.0.lock().iter_mut().find(|sealed| sealed.base == base) {
             sealed.dirty = Some(dirty);
             sealed.is_corrupt |= is_corrupt;
         }
     }
 
     pub(crate) fn remove(&self, base: u64) {
-        self.lock().retain(|sealed| sealed.base != base);
+        self.0.lock().retain(|sealed| sealed.base != base);
     }
 
     /// Returns the fully durable segments whose dirty intervals have all been flushed.
@@ -76,12 +72,12 @@ impl SealedSegments {
                 && is_flushed(table, LogPosition(start), LogPosition(end))
             {
                 if let Some(dirty) =
-                    self.lock().get_mut(index).and_then(|sealed| sealed.dirty.as_mut())
+                    self.0.lock().get_mut(index).and_then(|sealed| sealed.dirty.as_mut())
                 {
                     dirty.remove(&table);
                 }
             }
-            if let Some(sealed) = self.lock().get(index)
+            if let Some(sealed) = self.0.lock().get(index)
                 && sealed.end <= durable
                 && sealed.dirty.as_ref().is_some_and(BTreeMap::is_empty)
             {
@@ -92,7 +88,7 @@ impl SealedSegments {
     }
 
     fn first_dirty(&self, index: usize, durable: u64) -> Option<(TableId, (u64, u64))> {
-        let segments = self.lock();
+        let segments = self.0.lock();
         let sealed = segments.get(index).filter(|sealed| sealed.end <= durable)?;
         let (table, interval) = sealed.dirty.as_ref()?.first_key_value()?;
         Some((*table, *interval))
@@ -100,21 +96,21 @@ impl SealedSegments {
 
     /// Returns the base of each segment and of its predecessor.
     pub(crate) fn predecessor_links(&self) -> Vec<(u64, Option<u64>)> {
-        self.lock().iter().map(|sealed| (sealed.base, sealed.previous)).collect()
+        self.0.lock().iter().map(|sealed| (sealed.base, sealed.previous)).collect()
     }
 
     /// Returns the end of the segment that starts at `base`, if it is sealed.
     pub(crate) fn end_of(&self, base: u64) -> Option<u64> {
-        self.lock().iter().find(|sealed| sealed.base == base).map(|sealed| sealed.end)
+        self.0.lock().iter().find(|sealed| sealed.base == base).map(|sealed| sealed.end)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.lock().len()
+        self.0.lock().len()
     }
 
     /// Returns the base and the first dirty tables of the oldest dirty segment.
     pub(crate) fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
-        self.lock().iter().find_map(|sealed| {
+        self.0.lock().iter().find_map(|sealed| {
             let dirty = sealed.dirty.as_ref().filter(|dirty| !dirty.is_empty())?;
             let tables = dirty.keys().copied().take(REPORTED_TABLES_MAX);
             Some((LogPosition(sealed.base), tables.collect()))

@@ -20,7 +20,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::encryption::{FileCipher, KeyId, active_key, new_cipher};
 use helenus_platform::random::Random;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::format::{SEGMENT_HEADER_BYTES_MAX, SegmentHeader};
 use crate::error::{Error, Result};
@@ -124,10 +124,6 @@ impl SegmentStore {
         SegmentStore { disk, dir, random, clock, spares_max, spares, unsynced_retirements }
     }
 
-    fn spares(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.spares.lock()
-    }
-
     fn io_error(&self, message: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Error {
         let path = path.to_path_buf();
         move |error| Error::io(message, &path, error)
@@ -143,9 +139,9 @@ impl SegmentStore {
             if let Some(base) = parse_segment_name(&entry.name) {
                 bases.push(base);
             } else if entry.name.starts_with(SPARE_PREFIX) && entry.name.ends_with(SUFFIX) {
-                let spare_count = self.spares().len();
+                let spare_count = self.spares.lock().len();
                 if spare_count < self.spares_max {
-                    self.spares().insert(entry.name);
+                    self.spares.lock().insert(entry.name);
                 } else {
                     let path = self.dir.join(&entry.name);
                     let io_error = self.io_error("removing a spare commit log file", &path);
@@ -153,7 +149,7 @@ impl SegmentStore {
                 }
             }
         }
-        if !self.spares().is_empty() {
+        if !self.spares.lock().is_empty() {
             // A killed process may have renamed spares without syncing the directory. A power loss
             // would then restore the old names over newly written data.
             let io_error = self.io_error("syncing the commit log's directory", &self.dir);
@@ -186,7 +182,7 @@ impl SegmentStore {
             // next start.
             let exists = self.disk.exists(&self.dir.join(&name)).unwrap_or(true);
             if exists {
-                self.spares().insert(name);
+                self.spares.lock().insert(name);
             }
         }
         result
@@ -195,7 +191,7 @@ impl SegmentStore {
     /// Takes a spare that may be reused, and deletes the others that it meets.
     fn take_spare(&self) -> Result<Option<String>> {
         loop {
-            let Some(name) = self.spares().pop_first() else { return Ok(None) };
+            let Some(name) = self.spares.lock().pop_first() else { return Ok(None) };
             let path = self.dir.join(&name);
             if self.is_reusable(&path) {
                 return Ok(Some(name));
@@ -212,7 +208,7 @@ impl SegmentStore {
         while let Some(name) = self.take_spare()? {
             reusable.push(name);
         }
-        self.spares().extend(reusable);
+        self.spares.lock().extend(reusable);
         Ok(())
     }
 
@@ -267,13 +263,13 @@ impl SegmentStore {
             return Err(Error::io("recycling a commit log segment", path, error));
         }
         // The spare may be reused only after the rename is durable.
-        self.spares().extend(spare);
+        self.spares.lock().extend(spare);
         Ok(())
     }
 
     /// Returns the segment's new name if it has become a spare.
     fn rename_or_remove(&self, path: &Path, base: u64, preserve: bool) -> Result<Option<String>> {
-        let spare_count = self.spares().len();
+        let spare_count = self.spares.lock().len();
         let is_recycled = !preserve && spare_count < self.spares_max && self.is_reusable(path);
         let spare = is_recycled.then(|| spare_name(base));
         let result = match &spare {

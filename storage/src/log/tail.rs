@@ -1,5 +1,6 @@
 //! The append buffer at the tail of the log. Nothing here blocks.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::format::{
@@ -100,12 +101,6 @@ pub(crate) enum AppendRejection {
     Failed(Arc<Error>),
 }
 
-/// The log positions of an appended record.
-pub(crate) struct RecordExtent {
-    pub(crate) start: u64,
-    pub(crate) end: u64,
-}
-
 /// A snapshot of the tail for the worker's scheduling decisions.
 pub(crate) struct TailStatus {
     pub(crate) is_open: bool,
@@ -196,7 +191,7 @@ impl Tail {
         mutations: &[&[u8]],
         tables: &[TableId],
         sealed_segments: &SealedSegments,
-    ) -> Result<RecordExtent, AppendRejection> {
+    ) -> Result<Range<u64>, AppendRejection> {
         match &self.state {
             LogState::Open => {}
             LogState::Closed => return Err(AppendRejection::Closed),
@@ -225,7 +220,7 @@ impl Tail {
         self.open_group.records += 1;
         mark_dirty(&mut self.dirty, tables, start, self.position);
         self.waiting_records += 1;
-        Ok(RecordExtent { start, end: self.position })
+        Ok(start..self.position)
     }
 
     /// Returns whether to wake the worker: once after each `take_groups`, and once when the

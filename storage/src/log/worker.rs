@@ -123,12 +123,6 @@ struct UnsyncedSegments {
     end: u64,
 }
 
-/// State guarded by the lock that serializes syncs.
-#[derive(Default)]
-pub(crate) struct SyncState {
-    failed: bool,
-}
-
 impl CommitLog {
     /// Runs the writes and syncs that are due.
     ///
@@ -139,7 +133,7 @@ impl CommitLog {
             // Take the sync lock before releasing the worker lock, so that syncs complete in write
             // order.
             WorkerAction::Sync(unsynced) => {
-                let sync_guard = self.sync_state.lock();
+                let sync_guard = self.has_sync_failed.lock();
                 // The sync may be slow, so hand any newly appended records to the other worker.
                 self.unlock_and_wake_worker(worker);
                 self.sync_segments(sync_guard, &unsynced, || ())?;
@@ -343,7 +337,8 @@ impl CommitLog {
         worker.buffer.clear();
         worker.buffer.shrink_to(RETAINED_BUFFER_BYTES_MAX);
         self.tail.lock().mark_written(bytes);
-        self.counters.record_write(bytes);
+        self.write_count.fetch_add(1, Ordering::Relaxed);
+        self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         self.publish_written(worker.written);
         Ok(())
     }
@@ -375,7 +370,7 @@ impl CommitLog {
                 worker.in_flight = self.tail.lock().on_records_durable(worker.in_flight);
             }
         };
-        self.sync_segments(self.sync_state.lock(), &unsynced, update_in_flight)?;
+        self.sync_segments(self.has_sync_failed.lock(), &unsynced, update_in_flight)?;
         worker.idle_since = self.clock.monotonic();
         Ok(())
     }
@@ -383,20 +378,24 @@ impl CommitLog {
     /// Syncs the segments, then calls `before_publish` before advancing the durable watermark.
     fn sync_segments(
         &self,
-        mut sync_guard: MutexGuard<'_, SyncState>,
+        mut has_failed: MutexGuard<'_, bool>,
         unsynced: &UnsyncedSegments,
         before_publish: impl FnOnce(),
     ) -> Result<()> {
-        if sync_guard.failed {
+        if *has_failed {
             // The failed sync may have lost data that precedes this one.
             return Err(Error::new(ErrorKind::Closed, "an earlier commit log sync failed"));
         }
         // Sync in order: data is durable only once everything before it is.
         for segment in &unsynced.segments {
+            #[cfg(any(test, feature = "fault-injection"))]
+            if self.skips_syncs {
+                continue;
+            }
             let result = segment.file.sync_data();
-            sync_guard.failed |= result.is_err();
+            *has_failed |= result.is_err();
             result.map_err(|error| Error::io("syncing the commit log", &segment.path, error))?;
-            self.counters.record_sync();
+            self.sync_count.fetch_add(1, Ordering::Relaxed);
         }
         before_publish();
         self.publish_durable(unsynced.end);

@@ -64,27 +64,32 @@ impl RangeTombstones {
             return;
         }
         let overlapping = self.overlapping(range);
-        let mut fragments = CoalescedFragments::default();
+        let mut fragments = Vec::new();
         // Everything before `covered_to` is already in `fragments`.
         let mut covered_to = range.start.clone();
         for fragment in &overlapping {
             let start = &fragment.start;
             let end = &fragment.end;
-            fragments.push(start, end.min(&range.start), fragment.deletion);
+            push_coalesced(&mut fragments, start, end.min(&range.start), fragment.deletion);
             let gap_end = start.min(&range.end);
             if covered_to < *gap_end {
-                fragments.push(&covered_to, gap_end, deletion);
+                push_coalesced(&mut fragments, &covered_to, gap_end, deletion);
                 covered_to = gap_end.clone();
             }
             let overlap_end = end.min(&range.end);
             if covered_to < *overlap_end {
-                fragments.push(&covered_to, overlap_end, fragment.deletion.newer(deletion));
+                push_coalesced(
+                    &mut fragments,
+                    &covered_to,
+                    overlap_end,
+                    fragment.deletion.newer(deletion),
+                );
                 covered_to = overlap_end.clone();
             }
-            fragments.push(start.max(&range.end), end, fragment.deletion);
+            push_coalesced(&mut fragments, start.max(&range.end), end, fragment.deletion);
         }
-        fragments.push(&covered_to, &range.end, deletion);
-        self.replace(&overlapping, fragments.0);
+        push_coalesced(&mut fragments, &covered_to, &range.end, deletion);
+        self.replace(&overlapping, fragments);
     }
 
     /// Returns the fragments that overlap or adjoin `range`.
@@ -135,24 +140,19 @@ impl RangeTombstones {
     }
 }
 
-/// Sorted fragments, coalescing neighbors with equal deletions.
-#[derive(Default)]
-struct CoalescedFragments(Vec<Fragment>);
-
-impl CoalescedFragments {
-    fn push(&mut self, start: &Slice, end: &Slice, deletion: Deletion) {
-        if start >= end {
-            return;
-        }
-        if let Some(last) = self.0.last_mut()
-            && last.end == *start
-            && last.deletion == deletion
-        {
-            last.end = end.clone();
-            return;
-        }
-        self.0.push(Fragment { start: start.clone(), end: end.clone(), deletion });
+/// Appends a fragment to sorted `fragments`, coalescing neighbors with equal deletions.
+fn push_coalesced(fragments: &mut Vec<Fragment>, start: &Slice, end: &Slice, deletion: Deletion) {
+    if start >= end {
+        return;
     }
+    if let Some(last) = fragments.last_mut()
+        && last.end == *start
+        && last.deletion == deletion
+    {
+        last.end = end.clone();
+        return;
+    }
+    fragments.push(Fragment { start: start.clone(), end: end.clone(), deletion });
 }
 
 /// Iterates over markers; see [`RangeTombstones::markers`].

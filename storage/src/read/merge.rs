@@ -18,22 +18,11 @@ use std::cmp::Ordering;
 use helenus_platform::runtime::block_in_place;
 use smallvec::SmallVec;
 
-use super::source::{FillStatus, MergeSource, PartitionRows, SourceAccess, SourceItem};
+use super::source::{MergeSource, PartitionRows, SeekStatus, SourceAccess, SourceItem};
 use crate::error::Result;
 use crate::model::{
     Deletion, LARGE_ROW_BYTES, PositionRange, RowRef, Slice, UnfilteredRef, memory, merge_rows,
 };
-
-/// The result of a merge step.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MergeStep {
-    /// A row or marker; see [`RowMerger::item`].
-    Item,
-    /// The range is exhausted.
-    End,
-    /// Blocks are missing and were added to the access's block list.
-    NeedsBlocks,
-}
 
 /// Merges several sources within one partition and slice.
 #[derive(Default)]
@@ -148,9 +137,9 @@ impl RowMerger {
         access: &mut SourceAccess<'_>,
     ) -> Result<SourceItem<'a>> {
         Ok(match self.step(sources, access)? {
-            MergeStep::Item => self.item(sources).map_or(SourceItem::End, SourceItem::Item),
-            MergeStep::End => SourceItem::End,
-            MergeStep::NeedsBlocks => SourceItem::NeedsBlocks,
+            SeekStatus::Found => self.item(sources).map_or(SourceItem::End, SourceItem::Item),
+            SeekStatus::Absent => SourceItem::End,
+            SeekStatus::NeedsBlocks => SourceItem::NeedsBlocks,
         })
     }
 
@@ -160,16 +149,16 @@ impl RowMerger {
         &mut self,
         sources: &mut [MergeSource],
         access: &mut SourceAccess<'_>,
-    ) -> Result<MergeStep> {
+    ) -> Result<SeekStatus> {
         if let [source] = *self.unfilled {
             match sources[source].fill(access)? {
-                FillStatus::NeedsBlocks => return Ok(MergeStep::NeedsBlocks),
-                FillStatus::Loaded if self.has_next_row(sources, source) => {
+                SeekStatus::NeedsBlocks => return Ok(SeekStatus::NeedsBlocks),
+                SeekStatus::Found if self.has_next_row(sources, source) => {
                     (self.current, self.is_merged) = (source, false);
-                    return Ok(MergeStep::Item);
+                    return Ok(SeekStatus::Found);
                 }
-                FillStatus::Loaded => self.insert(sources, source),
-                FillStatus::End => {}
+                SeekStatus::Found => self.insert(sources, source),
+                SeekStatus::Absent => {}
             }
             self.unfilled.clear();
         }
@@ -192,13 +181,13 @@ impl RowMerger {
         &mut self,
         sources: &mut [MergeSource],
         access: &mut SourceAccess<'_>,
-    ) -> Result<MergeStep> {
+    ) -> Result<SeekStatus> {
         loop {
             if !self.fill(sources, access)? {
-                return Ok(MergeStep::NeedsBlocks);
+                return Ok(SeekStatus::NeedsBlocks);
             }
             let Some(first_source) = self.sorted_sources.pop() else {
-                return Ok(MergeStep::End);
+                return Ok(SeekStatus::Absent);
             };
             let Some(head) = sources[first_source].head() else { continue };
             self.current = first_source;
@@ -223,11 +212,11 @@ impl RowMerger {
                 UnfilteredRef::Row { .. } => self.merge_row_versions(sources, access)?,
             };
             if is_visible {
-                return Ok(MergeStep::Item);
+                return Ok(SeekStatus::Found);
             }
             if self.yields_shadowed_items {
                 self.is_merged = false;
-                return Ok(MergeStep::Item);
+                return Ok(SeekStatus::Found);
             }
         }
     }
@@ -270,11 +259,11 @@ impl RowMerger {
         while index < self.unfilled.len() {
             let source = self.unfilled[index];
             match sources[source].fill(access)? {
-                FillStatus::NeedsBlocks => index += 1,
-                FillStatus::End => {
+                SeekStatus::NeedsBlocks => index += 1,
+                SeekStatus::Absent => {
                     self.unfilled.swap_remove(index);
                 }
-                FillStatus::Loaded => {
+                SeekStatus::Found => {
                     self.unfilled.swap_remove(index);
                     self.insert(sources, source);
                     if sources[source].large_block_bytes() > 0 {

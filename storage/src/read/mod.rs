@@ -39,9 +39,9 @@ pub use recent_writes::RecentWrites;
 pub use selection::{ReadExplanation, SourceDecision};
 
 pub(crate) use live::{LiveRowState, LiveRows};
-pub(crate) use merge::{MergeStep, RowMerger};
-pub(crate) use partitions::{PartitionScanner, ScanStatus};
+pub(crate) use merge::RowMerger;
+pub(crate) use partitions::PartitionScanner;
 pub(crate) use recent_writes::newest_timestamp;
-pub(crate) use source::{MergeSource, SourceAccess, SourceItem};
+pub(crate) use source::{MergeSource, SeekStatus, SourceAccess, SourceItem};
 pub(crate) use tombstones::{Marker, TombstoneCount, uses_index};
 pub(crate) use unfiltered::{Consumer, ReadContext, UnfilteredIterator, UnfilteredRow};

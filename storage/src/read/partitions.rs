@@ -43,15 +43,6 @@ pub(crate) struct PartitionScanner {
     pub(crate) newest_log_position: LogPosition,
 }
 
-/// The result of seeking to a partition.
-pub(crate) enum ScanStatus {
-    /// Positioned on a partition; see [`PartitionScanner::header`].
-    Found,
-    /// No more partitions.
-    End,
-    NeedsBlocks,
-}
-
 impl PartitionScanner {
     /// Starts a lookup of one partition in `sources`, which must have been selected for its key.
     pub(crate) fn begin_lookup(&mut self) {
@@ -85,7 +76,7 @@ impl PartitionScanner {
         slices: &[PositionRange],
         access: &mut SourceAccess<'_>,
         metrics: &Metrics,
-    ) -> Result<ScanStatus> {
+    ) -> Result<SeekStatus> {
         let mut deletion = self.newest_deletion();
         let mut queue_index = 0;
         while let Some(&index) = self.to_seek.get(queue_index) {
@@ -94,7 +85,7 @@ impl PartitionScanner {
             if !is_skipped && let Some(slice) = table.and_then(|t| overwritable_slice(t, slices)) {
                 // Wait for the newer sources, which may make this disk read unnecessary.
                 if queue_index > 0 || !self.read_overwrites(slice, access)? {
-                    return Ok(ScanStatus::NeedsBlocks);
+                    return Ok(SeekStatus::NeedsBlocks);
                 }
                 is_skipped = self.is_overwritten(index);
             }
@@ -123,7 +114,7 @@ impl PartitionScanner {
             self.to_seek.remove(queue_index);
         }
         if !self.to_seek.is_empty() {
-            return Ok(ScanStatus::NeedsBlocks);
+            return Ok(SeekStatus::NeedsBlocks);
         }
         self.finish_positioning(access)
     }
@@ -219,10 +210,10 @@ impl PartitionScanner {
         start: &PartitionBound,
         end: &PartitionBound,
         access: &mut SourceAccess<'_>,
-    ) -> Result<ScanStatus> {
+    ) -> Result<SeekStatus> {
         loop {
             if !self.seek_pending(start, access)? {
-                return Ok(ScanStatus::NeedsBlocks);
+                return Ok(SeekStatus::NeedsBlocks);
             }
             let next_key = self.sorted_sources.last().and_then(|next| self.sources[*next].key());
             // Open an SSTable only when the scan reaches its first key.
@@ -242,7 +233,7 @@ impl PartitionScanner {
                 return Err(file.error());
             }
             if next_key.is_none_or(|next_key| !end.cmp_key(next_key.as_ref()).is_gt()) {
-                return Ok(ScanStatus::End);
+                return Ok(SeekStatus::Absent);
             }
             self.select_next_partition();
             if self.has_large_rows && self.reload_participants() {
@@ -323,7 +314,7 @@ impl PartitionScanner {
         &mut self,
         is_excluded: impl Fn(usize) -> bool,
         access: &SourceAccess<'_>,
-    ) -> Result<ScanStatus> {
+    ) -> Result<SeekStatus> {
         let (excluded, remaining) =
             self.participants.iter().partition(|index| is_excluded(**index));
         self.participants = remaining;
@@ -376,11 +367,11 @@ impl PartitionScanner {
 
     /// Merges the participants' partition headers if there are several, and returns the status.
     #[inline(always)]
-    fn finish_positioning(&mut self, access: &SourceAccess<'_>) -> Result<ScanStatus> {
+    fn finish_positioning(&mut self, access: &SourceAccess<'_>) -> Result<SeekStatus> {
         if self.participants.len() > 1 {
             self.merge_participant_headers(access)?;
         }
-        Ok(if self.participants.is_empty() { ScanStatus::End } else { ScanStatus::Found })
+        Ok(if self.participants.is_empty() { SeekStatus::Absent } else { SeekStatus::Found })
     }
 
     fn merge_participant_headers(&mut self, access: &SourceAccess<'_>) -> Result<()> {

@@ -21,14 +21,6 @@ pub(crate) struct SourceAccess<'a> {
     pub(crate) missing: &'a mut BlockList,
 }
 
-/// The result of loading a source's next row or marker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FillStatus {
-    Loaded,
-    End,
-    NeedsBlocks,
-}
-
 /// The next item of a source.
 pub(crate) enum SourceItem<'a> {
     Item(UnfilteredRef<'a>),
@@ -38,11 +30,14 @@ pub(crate) enum SourceItem<'a> {
     NeedsBlocks,
 }
 
-/// The result of seeking to a partition.
+/// The result of moving a source, a merge or a scan to a partition, row or marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SeekStatus {
+    /// It is positioned on the item.
     Found,
+    /// There is no such item, or no further one.
     Absent,
+    /// Blocks are missing and were added to the access's block list.
     NeedsBlocks,
 }
 
@@ -299,7 +294,7 @@ impl MergeSource {
 
     /// Advances to the next row or marker, which becomes the [`MergeSource::head`].
     #[inline(always)]
-    pub(super) fn fill(&mut self, access: &mut SourceAccess<'_>) -> Result<FillStatus> {
+    pub(super) fn fill(&mut self, access: &mut SourceAccess<'_>) -> Result<SeekStatus> {
         match &mut self.cursor {
             SourceCursor::Memtable(source) => {
                 let reserve = |bytes| access.blocks.reserve(bytes);
@@ -309,11 +304,11 @@ impl MergeSource {
             SourceCursor::SsTable(cursor) => {
                 let result = cursor.advance(access.blocks);
                 if access.unwrap_or_record_miss(cursor, result)?.is_none() {
-                    return Ok(FillStatus::NeedsBlocks);
+                    return Ok(SeekStatus::NeedsBlocks);
                 }
             }
         }
-        Ok(if self.head().is_some() { FillStatus::Loaded } else { FillStatus::End })
+        Ok(if self.head().is_some() { SeekStatus::Found } else { SeekStatus::Absent })
     }
 
     /// Borrows the item that [`MergeSource::fill`] loaded.

@@ -20,7 +20,7 @@ use super::command::{Budget, Flow, PartitionProgress, Partitions, ReadCommand, R
 use super::filter::RowSelection;
 use super::merge::RowMerger;
 use super::nearest::NearestSearch;
-use super::partitions::{PartitionScanner, ScanStatus};
+use super::partitions::PartitionScanner;
 use super::selection::sources_for_key;
 use super::source::{MergeSource, PartitionRows, SeekStatus, SourceAccess, SourceItem};
 use super::tombstones::{Marker, TombstoneCount};
@@ -583,13 +583,13 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     continue;
                 }
                 ScanStage::Seeking => match self.seek(scan)? {
-                    ScanStatus::NeedsBlocks => return Ok(self.needs_blocks()),
-                    ScanStatus::Found => {
+                    SeekStatus::NeedsBlocks => return Ok(self.needs_blocks()),
+                    SeekStatus::Found => {
                         self.progress.enter_partition(&scan.partitions.header()?.key);
                         scan.stage = ScanStage::Reading(SliceCursor::default());
                         continue;
                     }
-                    ScanStatus::End => {
+                    SeekStatus::Absent => {
                         self.progress.consumed = Some(PartitionProgress::Complete);
                         if self.is_range_scan() {
                             return Ok(ReadStatus::Done);
@@ -633,7 +633,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
         matches!(self.command.partitions, Partitions::Range { .. }) && self.candidates.is_none()
     }
 
-    fn seek(&mut self, scan: &mut Scan) -> Result<ScanStatus> {
+    fn seek(&mut self, scan: &mut Scan) -> Result<SeekStatus> {
         self.budget.spend_row(0);
         match &self.command.partitions {
             Partitions::Range { end, .. } if self.is_range_scan() => {
@@ -646,7 +646,7 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     &mut self.access,
                     self.metrics,
                 ),
-                None => Ok(ScanStatus::End),
+                None => Ok(SeekStatus::Absent),
             },
         }
     }

@@ -30,8 +30,6 @@ pub(super) struct CurrentBlock {
     entry: usize,
     pub block_ref: BlockRef,
     pub data: Arc<Block>,
-    /// Clustered rows in all preceding blocks.
-    pub rows_before: u64,
 }
 
 /// A position in an SSTable's sequence of data blocks.
@@ -118,8 +116,7 @@ impl BlockCursor {
         let leaf =
             previous_leaf.filter(|leaf| leaf.leaf_index == leaf_index).or_else(|| self.leaf.take());
         let leaf = leaf.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
-        self.current =
-            Some(CurrentBlock { leaf, entry, block_ref, data, rows_before: location.rows_before });
+        self.current = Some(CurrentBlock { leaf, entry, block_ref, data });
         Ok(())
     }
 

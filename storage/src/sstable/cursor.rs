@@ -378,10 +378,4 @@ impl SsTableCursor {
         let blocks = self.block_cursor.readahead(missing, !reversed, count);
         if blocks.is_empty() { vec![missing] } else { blocks }
     }
-
-    /// Returns the number of clustered rows in the SSTable before the current block, or `None`
-    /// before the first seek.
-    pub fn rows_before_block(&self) -> Option<u64> {
-        self.block_cursor.current.as_ref().map(|current| current.rows_before)
-    }
 }

@@ -75,7 +75,7 @@ pub fn inspect(
 
 fn hex(bytes: &[u8]) -> String {
     let prefix = bytes.get(..PRINTED_BYTES_MAX).unwrap_or(bytes);
-    let mut text: String = prefix.iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut text = helenus_platform::codec::hex(prefix);
     if prefix.len() < bytes.len() {
         text += &format!("… ({} bytes)", bytes.len());
     }
