@@ -275,31 +275,6 @@ impl Format<Option<Duration>> for AutoTime {
     }
 }
 
-/// A comma-separated list, possibly empty.
-pub struct List<T> {
-    /// Describes the items, in the plural.
-    pub items: &'static str,
-    /// Parses the whole list. Returns `None` if it is invalid.
-    pub parse: fn(&str) -> Option<Vec<T>>,
-    /// Formats the whole list.
-    pub show: fn(&[T]) -> String,
-}
-
-impl<T> Format<Vec<T>> for List<T> {
-    fn valid_values(&self) -> String {
-        format!("a comma-separated list of {}, or empty", self.items)
-    }
-
-    fn set(&self, value: &mut Vec<T>, text: &str) -> Option<()> {
-        *value = (self.parse)(text)?;
-        Some(())
-    }
-
-    fn show(&self, value: &Vec<T>) -> String {
-        (self.show)(value)
-    }
-}
-
 /// Splits a comma-separated list, skipping empty items.
 pub fn list_items(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|item| !item.is_empty())

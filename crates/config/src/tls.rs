@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::config_section;
-use crate::format::{Choice, List, OPTIONAL_PATH, Switch, Time, list_items};
+use crate::format::{Choice, Custom, OPTIONAL_PATH, Switch, Time, list_items};
 use crate::key;
 use crate::units::{DAY, MINUTE};
 
@@ -82,8 +82,8 @@ impl TlsConfig {
 /// The subject alternative name that `helenus cert node` puts in node certificates.
 pub const NODE_IDENTITY: &str = "urn:helenus:node";
 
-const IDENTITIES: List<String> = List {
-    items: "URIs or DNS names",
+const IDENTITIES: Custom<Vec<String>> = Custom {
+    valid_values: "a comma-separated list of URIs or DNS names, or empty",
     parse: |text| Some(list_items(text).map(str::to_owned).collect()),
     show: |names| names.join(","),
 };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use helenus_cluster::config::{MetadataConfig, TokenConfig};
 use helenus_config::config_section;
 use helenus_config::format::{
-    Auto, Choice, Custom, List, Number, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
+    Auto, Choice, Custom, Number, OPTIONAL_PATH, SECRET, Size, Switch, Time, format_optional,
     list_items, parse_optional,
 };
 use helenus_config::units::{HOUR, SECOND, TIB};
@@ -139,14 +139,15 @@ impl ClusterSecretConfig {
     }
 }
 
-const SEEDS: List<String> = List {
-    items: "up to 64 IP addresses or host names, each with an optional :port",
+const SEEDS: Custom<Vec<String>> = Custom {
+    valid_values: "a comma-separated list of up to 64 IP addresses or host names, each with an \
+                   optional :port, or empty",
     parse: parse_seeds,
     show: |seeds| seeds.join(", "),
 };
 
-const NETWORKS: List<IpNet> = List {
-    items: "CIDR ranges such as 10.1.0.0/16",
+const NETWORKS: Custom<Vec<IpNet>> = Custom {
+    valid_values: "a comma-separated list of CIDR ranges such as 10.1.0.0/16, or empty",
     parse: |text| list_items(text).map(|range| range.parse().ok()).collect(),
     show: |ranges| ranges.iter().map(IpNet::to_string).collect::<Vec<_>>().join(", "),
 };

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use helenus_config::config_section;
 use helenus_config::format::{
-    ADDRESS, Custom, List, Number, Switch, format_optional, list_items, parse_optional,
+    ADDRESS, Custom, Number, Switch, format_optional, list_items, parse_optional,
 };
 use helenus_config::key;
 
@@ -70,8 +70,8 @@ const HTTP_ADDRESS: Custom<Option<IpAddr>> = Custom {
     show: format_optional,
 };
 
-const HOST_PATTERNS: List<String> = List {
-    items: "host names",
+const HOST_PATTERNS: Custom<Vec<String>> = Custom {
+    valid_values: "a comma-separated list of host names, or empty",
     parse: |text| list_items(text).map(parse_host_pattern).collect(),
     show: |names| names.join(","),
 };

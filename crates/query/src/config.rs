@@ -5,7 +5,7 @@ mod threshold;
 
 use cql_lite::wire::{Consistency, RESPONSE_BYTES_MAX};
 use helenus_config::config_section;
-use helenus_config::format::{List, Number, OrDisabled, Size, Switch};
+use helenus_config::format::{Custom, Number, OrDisabled, Size, Switch};
 use helenus_config::key;
 use helenus_config::units::{KIB, MIB, TIB};
 
@@ -268,14 +268,17 @@ impl GuardrailConfig {
     }
 }
 
-const LEVELS: List<Consistency> = List {
-    items: "consistency levels",
+const LEVELS: Custom<Vec<Consistency>> = Custom {
+    valid_values: "a comma-separated list of consistency levels, or empty",
     parse: |text| split(text).map(|name| Consistency::from_name(&name.to_uppercase())).collect(),
     show: |levels| levels.iter().map(|level| level.name()).collect::<Vec<_>>().join(", "),
 };
 
-const PROPERTIES: List<String> =
-    List { items: "table properties", parse: parse_names, show: |names| names.join(", ") };
+const PROPERTIES: Custom<Vec<String>> = Custom {
+    valid_values: "a comma-separated list of table properties, or empty",
+    parse: parse_names,
+    show: |names| names.join(", "),
+};
 
 fn parse_names(text: &str) -> Option<Vec<String>> {
     let is_name = |name: &str| {
