@@ -1,6 +1,6 @@
 //! Roles, users, identities and permissions.
 
-use super::{Identifier, PropertyMap, QualifiedName, RoleName, TypeName};
+use super::{Identifier, Literal, MapLiteral, QualifiedName, RoleName, TypeName};
 
 /// `CREATE ROLE …`
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,15 +24,6 @@ pub struct AlterRole {
     pub options: Vec<RoleOption>,
 }
 
-/// `DROP ROLE …`, `DROP USER …`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DropRole {
-    /// `IF EXISTS`
-    pub if_exists: bool,
-    /// The role.
-    pub name: RoleName,
-}
-
 /// A role option. Each may appear at most once, except the `ACCESS` options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RoleOption {
@@ -41,7 +32,7 @@ pub enum RoleOption {
     /// `HASHED PASSWORD = '…'`; mutually exclusive with `PASSWORD`.
     HashedPassword(String),
     /// `OPTIONS = {…}`
-    Options(PropertyMap),
+    Options(MapLiteral<Literal>),
     /// `SUPERUSER = true`
     Superuser(bool),
     /// `LOGIN = true`
@@ -100,15 +91,6 @@ pub struct AddIdentity {
     pub identity: RoleName,
     /// The role. Case is preserved even if it is unquoted.
     pub role: RoleName,
-}
-
-/// `DROP IDENTITY '…'`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DropIdentity {
-    /// `IF EXISTS`
-    pub if_exists: bool,
-    /// The identity. Case is preserved even if it is unquoted.
-    pub identity: RoleName,
 }
 
 /// `GRANT role TO role`, `REVOKE role FROM role`

@@ -245,8 +245,8 @@ impl<'a> MarkerCollector<'a> {
             Term::Map(map) => self.terms(map.entries.iter().flat_map(|(key, value)| [key, value])),
             Term::Udt(udt) => self.terms(udt.fields.iter().map(|(_, value)| value)),
             Term::Function(call) => self.terms(&call.arguments),
-            Term::TypeHint(hint) => self.term(&hint.term),
-            Term::Cast(cast) => self.term(&cast.term),
+            Term::TypeHint(hint) => self.term(&hint.operand),
+            Term::Cast(cast) => self.term(&cast.operand),
             Term::Arithmetic(arithmetic) => {
                 self.term(&arithmetic.first);
                 self.terms(arithmetic.rest.iter().map(|step| &step.operand));
@@ -267,9 +267,9 @@ impl<'a> MarkerCollector<'a> {
             Selector::Column(_) | Selector::CountRows(_) => {}
             Selector::Term(term) => self.term(term),
             Selector::CellInfo(info) => self.path(&info.path),
-            Selector::Cast(cast) => self.selector(&cast.selector),
+            Selector::Cast(cast) => self.selector(&cast.operand),
             Selector::Function(call) => self.selectors(&call.arguments),
-            Selector::TypeHint(hint) => self.selector(&hint.selector),
+            Selector::TypeHint(hint) => self.selector(&hint.operand),
             Selector::Parenthesized(sequence)
             | Selector::List(sequence)
             | Selector::Set(sequence) => self.selectors(&sequence.elements),

@@ -58,7 +58,7 @@ pub enum Statement {
     /// `ALTER KEYSPACE`
     AlterKeyspace(AlterKeyspace),
     /// `DROP KEYSPACE`
-    DropKeyspace(DropKeyspace),
+    DropKeyspace(Drop<Identifier>),
     /// `CREATE TABLE`
     CreateTable(Box<CreateTable>),
     /// `CREATE TABLE … LIKE`
@@ -102,17 +102,19 @@ pub enum Statement {
     /// `ALTER ROLE`
     AlterRole(AlterRole),
     /// `DROP ROLE`
-    DropRole(DropRole),
+    DropRole(Drop<RoleName>),
     /// `CREATE USER`
     CreateUser(CreateUser),
     /// `ALTER USER`
     AlterUser(AlterUser),
     /// `DROP USER`
-    DropUser(DropRole),
+    DropUser(Drop<RoleName>),
     /// `ADD IDENTITY`
     AddIdentity(AddIdentity),
     /// `DROP IDENTITY`
-    DropIdentity(DropIdentity),
+    ///
+    /// The case of the identity is preserved even if it is unquoted.
+    DropIdentity(Drop<RoleName>),
     /// `GRANT role TO role`
     GrantRole(RoleGrant),
     /// `REVOKE role FROM role`

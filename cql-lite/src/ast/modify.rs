@@ -1,6 +1,7 @@
 //! INSERT, UPDATE, DELETE, BATCH and TRUNCATE.
 
 use super::{BindMarker, Identifier, IfClause, Literal, QualifiedName, Relation, Term};
+use crate::wire::BatchKind;
 
 /// `USING TIMESTAMP … AND TTL …`
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -198,18 +199,6 @@ pub struct Batch {
     pub attributes: Attributes,
     /// The statements; may be empty.
     pub statements: Vec<Modification>,
-}
-
-/// The type of a batch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum BatchKind {
-    /// `BEGIN BATCH`
-    #[default]
-    Logged,
-    /// `BEGIN UNLOGGED BATCH`
-    Unlogged,
-    /// `BEGIN COUNTER BATCH`
-    Counter,
 }
 
 /// A statement that is allowed in a batch or a transaction.

@@ -24,22 +24,13 @@ pub struct AlterKeyspace {
     pub properties: Vec<Property>,
 }
 
-/// `DROP KEYSPACE …`
+/// `DROP … [IF EXISTS] name`, for any object that a name alone identifies.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DropKeyspace {
-    /// `IF EXISTS`
-    pub if_exists: bool,
-    /// The keyspace.
-    pub keyspace: Identifier,
-}
-
-/// `DROP TABLE`, `DROP TYPE`, `DROP INDEX`, `DROP MATERIALIZED VIEW`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Drop {
+pub struct Drop<N = QualifiedName> {
     /// `IF EXISTS`
     pub if_exists: bool,
     /// The object to drop.
-    pub name: QualifiedName,
+    pub name: N,
 }
 
 /// `CREATE TYPE …`

@@ -1,7 +1,8 @@
 //! SELECT statements and selectors.
 
 use super::{
-    Arithmetic, Identifier, NativeType, Negate, Position, QualifiedName, Relation, Term, TypeName,
+    Arithmetic, Cast, FunctionCall, Identifier, MapLiteral, Negate, Position, QualifiedName,
+    Relation, Sequence, Term, TypeHint,
 };
 
 /// `SELECT … FROM …`
@@ -87,19 +88,19 @@ pub enum Selector {
     /// `writetime(c)`, `maxwritetime(c)`, `ttl(c)`
     CellInfo(Box<CellInfo>),
     /// `CAST(x AS type)`
-    Cast(Box<SelectorCast>),
+    Cast(Box<Cast<Selector>>),
     /// `f(x, …)`
-    Function(Box<SelectorCall>),
+    Function(Box<FunctionCall<Selector>>),
     /// `(type)x`
-    TypeHint(Box<SelectorTypeHint>),
+    TypeHint(Box<TypeHint<Selector>>),
     /// `(x, …)`: a tuple. With one element, the parentheses may only group an expression.
-    Parenthesized(SelectorSequence),
+    Parenthesized(Sequence<Selector>),
     /// `[x, …]`: a list or a vector.
-    List(SelectorSequence),
+    List(Sequence<Selector>),
     /// `{x, …}`, including `{}`.
-    Set(SelectorSequence),
+    Set(Sequence<Selector>),
     /// `{x: y, …}`: a map, or a UDT literal if all keys are identifiers.
-    MapOrUdt(SelectorMap),
+    MapOrUdt(MapLiteral<Selector>),
     /// A chain of `x.field`, `x[key]` and `x[from..to]` accesses.
     Path(SelectorPath),
     /// `x + y …` or `x * y …`
@@ -163,55 +164,6 @@ impl CellInfoKind {
             CellInfoKind::Ttl => "ttl",
         }
     }
-}
-
-/// `CAST(x AS type)`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SelectorCast {
-    /// The expression to convert.
-    pub selector: Selector,
-    /// The target type.
-    pub target: NativeType,
-    /// The position of `CAST`.
-    pub position: Position,
-}
-
-/// `f(x, …)`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SelectorCall {
-    /// The function.
-    pub name: QualifiedName,
-    /// The arguments.
-    pub arguments: Vec<Selector>,
-}
-
-/// `(type)x`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SelectorTypeHint {
-    /// The type.
-    pub type_name: TypeName,
-    /// The annotated expression.
-    pub selector: Selector,
-    /// The position of the opening parenthesis.
-    pub position: Position,
-}
-
-/// Expressions in brackets, braces or parentheses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SelectorSequence {
-    /// The elements in source order.
-    pub elements: Vec<Selector>,
-    /// The position of the opening bracket.
-    pub position: Position,
-}
-
-/// `{x: y, …}`
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SelectorMap {
-    /// The entries in source order.
-    pub entries: Vec<(Selector, Selector)>,
-    /// The position of the opening brace.
-    pub position: Position,
 }
 
 /// A chain of field, element and slice accesses, stored as a flat list.

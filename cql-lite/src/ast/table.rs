@@ -1,8 +1,8 @@
 //! Tables and materialized views: CREATE, ALTER, and their properties.
 
 use super::{
-    CompareOperator, Direction, Identifier, Literal, Position, QualifiedName, Relation, Selection,
-    Term, TypeName,
+    CompareOperator, Direction, Identifier, Literal, MapLiteral, Position, QualifiedName, Relation,
+    Selection, Term, TypeName,
 };
 
 /// A `name = value` pair in a WITH clause.
@@ -21,17 +21,8 @@ pub enum PropertyValue {
     Literal(Literal),
     /// A bare unreserved keyword, in lower case.
     Keyword(Identifier),
-    /// `{'key': value, …}`
-    Map(PropertyMap),
-}
-
-/// `{'key': value, …}` with constant values and unique keys.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PropertyMap {
-    /// The entries in source order.
-    pub entries: Vec<(Literal, Literal)>,
-    /// The position of the opening brace.
-    pub position: Position,
+    /// `{'key': value, …}` with constant values and unique keys.
+    Map(MapLiteral<Literal>),
 }
 
 /// `CREATE TABLE …`

@@ -113,20 +113,20 @@ pub struct BindMarker {
     pub position: Position,
 }
 
-/// Terms in brackets, braces or parentheses.
+/// Terms or selectors in brackets, braces or parentheses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sequence {
+pub struct Sequence<T = Term> {
     /// The elements in source order.
-    pub elements: Vec<Term>,
+    pub elements: Vec<T>,
     /// The position of the opening bracket.
     pub position: Position,
 }
 
-/// `{k: v, …}` with terms as keys.
+/// `{k: v, …}` with terms or selectors as keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MapLiteral {
+pub struct MapLiteral<T = Term> {
     /// The entries in source order.
-    pub entries: Vec<(Term, Term)>,
+    pub entries: Vec<(T, T)>,
     /// The position of the opening brace.
     pub position: Position,
 }
@@ -142,29 +142,29 @@ pub struct UdtLiteral {
 
 /// A function call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FunctionCall {
+pub struct FunctionCall<T = Term> {
     /// The function.
     pub name: QualifiedName,
     /// The arguments.
-    pub arguments: Vec<Term>,
+    pub arguments: Vec<T>,
 }
 
-/// `(type)term`: annotates the term's type without converting it.
+/// `(type)x`: annotates the type of a term or selector without converting it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TypeHint {
+pub struct TypeHint<T = Term> {
     /// The type.
     pub type_name: TypeName,
-    /// The term.
-    pub term: Term,
+    /// The annotated expression.
+    pub operand: T,
     /// The position of the opening parenthesis.
     pub position: Position,
 }
 
-/// `CAST(term AS type)`
+/// `CAST(x AS type)`
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cast {
-    /// The term to convert.
-    pub term: Term,
+pub struct Cast<T = Term> {
+    /// The expression to convert.
+    pub operand: T,
     /// The target type.
     pub target: NativeType,
     /// The position of `CAST`.
@@ -218,11 +218,6 @@ impl ArithmeticOperator {
             ArithmeticOperator::Divide => "/",
             ArithmeticOperator::Modulo => "%",
         }
-    }
-
-    /// Returns whether the operator has the precedence of `+`, which is lower than that of `*`.
-    pub fn is_additive(self) -> bool {
-        matches!(self, ArithmeticOperator::Add | ArithmeticOperator::Subtract)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Type expressions as written. User-defined type names are resolved later, against the schema.
 
 use super::{Identifier, Position};
+use crate::types::CqlType;
 
 /// A type as written in a statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub enum TypeKind {
 }
 
 macro_rules! native_types {
-    ($($variant:ident $name:literal),* $(,)?) => {
+    ($($variant:ident $name:literal => $ty:ident),* $(,)?) => {
         /// The built-in scalar types.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum NativeType {
@@ -55,14 +56,25 @@ macro_rules! native_types {
             pub fn name(self) -> &'static str {
                 match self { $(NativeType::$variant => $name,)* }
             }
+
+            /// Returns the type that the name stands for.
+            pub fn cql_type(self) -> CqlType {
+                match self { $(NativeType::$variant => CqlType::$ty,)* }
+            }
         }
     };
 }
 
 native_types! {
-    Ascii "ascii", Bigint "bigint", Blob "blob", Boolean "boolean", Counter "counter",
-    Date "date", Decimal "decimal", Double "double", Duration "duration", Float "float",
-    Inet "inet", Int "int", Smallint "smallint", Text "text", Time "time",
-    Timestamp "timestamp", Timeuuid "timeuuid", Tinyint "tinyint", Uuid "uuid",
-    Varchar "varchar", Varint "varint",
+    Ascii "ascii" => Ascii, Bigint "bigint" => Bigint,
+    Blob "blob" => Blob, Boolean "boolean" => Boolean,
+    Counter "counter" => Counter, Date "date" => Date,
+    Decimal "decimal" => Decimal, Double "double" => Double,
+    Duration "duration" => Duration, Float "float" => Float,
+    Inet "inet" => Inet, Int "int" => Int,
+    Smallint "smallint" => Smallint, Text "text" => Text,
+    Time "time" => Time, Timestamp "timestamp" => Timestamp,
+    Timeuuid "timeuuid" => Timeuuid, Tinyint "tinyint" => Tinyint,
+    Uuid "uuid" => Uuid, Varchar "varchar" => Text,
+    Varint "varint" => Varint,
 }

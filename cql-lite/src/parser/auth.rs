@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
-    ListPermissions, ListRoles, Permission, PermissionGrant, Permissions, Resource, RoleGrant,
-    RoleName, RoleOption, Statement, UserPassword,
+    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, Drop, ListPermissions, ListRoles,
+    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleName, RoleOption, Statement,
+    UserPassword,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -29,9 +29,9 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of `DROP ROLE`.
-    pub(super) fn drop_role(&mut self) -> ParseResult<DropRole> {
+    pub(super) fn drop_role(&mut self) -> ParseResult<Drop<RoleName>> {
         let if_exists = self.if_exists()?;
-        Ok(DropRole { if_exists, name: self.role_name()? })
+        Ok(Drop { if_exists, name: self.role_name()? })
     }
 
     fn role_options(&mut self) -> ParseResult<Vec<RoleOption>> {
@@ -149,9 +149,9 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of `DROP USER`.
-    pub(super) fn drop_user(&mut self) -> ParseResult<DropRole> {
+    pub(super) fn drop_user(&mut self) -> ParseResult<Drop<RoleName>> {
         let if_exists = self.if_exists()?;
-        Ok(DropRole { if_exists, name: self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)? })
+        Ok(Drop { if_exists, name: self.user_name(QUOTED_USER_NAME_ERROR_SUBJECT)? })
     }
 
     fn user_password(&mut self) -> ParseResult<Option<UserPassword>> {
@@ -183,9 +183,9 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of `DROP IDENTITY`.
-    pub(super) fn drop_identity(&mut self) -> ParseResult<DropIdentity> {
+    pub(super) fn drop_identity(&mut self) -> ParseResult<Drop<RoleName>> {
         let if_exists = self.if_exists()?;
-        Ok(DropIdentity { if_exists, identity: self.user_name("identity")? })
+        Ok(Drop { if_exists, name: self.user_name("identity")? })
     }
 
     /// Parses `GRANT …` or `REVOKE …`, starting at the keyword.

@@ -1,9 +1,8 @@
 //! The parser's public error type.
 
-use std::fmt;
-
 /// A syntax error with Cassandra's wording.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct SyntaxError {
     /// The 1-based line of the error.
     pub line: u32,
@@ -16,11 +15,3 @@ pub struct SyntaxError {
     /// Cassandra's message.
     pub message: String,
 }
-
-impl fmt::Display for SyntaxError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for SyntaxError {}

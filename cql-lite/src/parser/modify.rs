@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind,
-    Delete, DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal,
-    LiteralKind, Modification, Term, Truncate, Update,
+    ArithmeticOperator, Assignment, AssignmentOperation, Attribute, Attributes, Batch, Delete,
+    DeleteTarget, Identifier, Insert, InsertSource, JsonDefault, JsonValue, Literal, LiteralKind,
+    Modification, Term, Truncate, Update,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
+use crate::wire::BatchKind;
 
 impl Parser<'_> {
     /// Parses `INSERT INTO …`, starting at the keyword.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
-    CopiedPart, Direction, Literal, Position, Property, PropertyMap, PropertyValue, TableOption,
+    CopiedPart, Direction, Literal, MapLiteral, Position, Property, PropertyValue, TableOption,
     Term,
 };
 use crate::lexer::{Keyword, Symbol};
@@ -53,7 +53,7 @@ impl Parser<'_> {
     }
 
     /// `{'key': value, …}`
-    pub(super) fn property_map(&mut self) -> ParseResult<PropertyMap> {
+    pub(super) fn property_map(&mut self) -> ParseResult<MapLiteral<Literal>> {
         let position = self.expect(Symbol::OpenBrace)?.position;
         let mut entries = Vec::new();
         if !self.eat(Symbol::CloseBrace) {
@@ -69,7 +69,7 @@ impl Parser<'_> {
                 entries.push(entry);
             }
         }
-        Ok(PropertyMap { entries, position })
+        Ok(MapLiteral { entries, position })
     }
 
     fn property_entry(&mut self, key: Term, value: Term) -> ParseResult<(Literal, Literal)> {

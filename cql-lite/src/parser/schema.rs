@@ -3,8 +3,8 @@
 use super::cursor::{ParseResult, Parser};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
-    CreateTrigger, CreateType, Drop, DropFunction, DropKeyspace, DropTrigger, Identifier,
-    IndexTarget, IndexTargetKind, QualifiedName, TypeAlteration, TypeName,
+    CreateTrigger, CreateType, Drop, DropFunction, DropTrigger, Identifier, IndexTarget,
+    IndexTargetKind, QualifiedName, TypeAlteration, TypeName,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -26,9 +26,9 @@ impl Parser<'_> {
     }
 
     /// Parses the rest of `DROP KEYSPACE`.
-    pub(super) fn drop_keyspace(&mut self) -> ParseResult<DropKeyspace> {
+    pub(super) fn drop_keyspace(&mut self) -> ParseResult<Drop<Identifier>> {
         let if_exists = self.if_exists()?;
-        Ok(DropKeyspace { if_exists, keyspace: self.keyspace_name()? })
+        Ok(Drop { if_exists, name: self.keyspace_name()? })
     }
 
     /// Parses `[IF EXISTS] name` after the keywords of a DROP statement.

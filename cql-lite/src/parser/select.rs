@@ -3,9 +3,9 @@
 use super::cursor::{ParseResult, Parser};
 use super::term::chain;
 use crate::ast::{
-    AliasedSelector, ArithmeticOperator, CellInfo, CellInfoKind, Direction, Negate, Ordering,
-    PathStep, ScanLimit, Select, Selection, Selector, SelectorCall, SelectorCast, SelectorMap,
-    SelectorPath, SelectorSequence, SelectorTypeHint, Term,
+    AliasedSelector, ArithmeticOperator, Cast, CellInfo, CellInfoKind, Direction, FunctionCall,
+    MapLiteral, Negate, Ordering, PathStep, ScanLimit, Select, Selection, Selector, SelectorPath,
+    Sequence, Term, TypeHint,
 };
 use crate::lexer::{Keyword, Symbol, TokenKind};
 
@@ -276,7 +276,7 @@ impl Parser<'_> {
             TokenKind::Symbol(Symbol::OpenParen) => self.parenthesized_selector(),
             TokenKind::Symbol(Symbol::OpenBracket) => {
                 let elements = self.bracketed_selectors(Symbol::CloseBracket)?;
-                Ok(Selector::List(SelectorSequence { elements, position: next.position }))
+                Ok(Selector::List(Sequence { elements, position: next.position }))
             }
             TokenKind::Symbol(Symbol::OpenBrace) => self.braced_selector(),
             TokenKind::Keyword(keyword) if self.nth_at(1, Symbol::OpenParen) => {
@@ -293,7 +293,7 @@ impl Parser<'_> {
         if let Ok(length) = self.function_name_length() {
             let name = self.take_function_name(length);
             let arguments = self.bracketed_selectors(Symbol::CloseParen)?;
-            return Ok(Selector::Function(Box::new(SelectorCall { name, arguments })));
+            return Ok(Selector::Function(Box::new(FunctionCall { name, arguments })));
         }
         self.identifier().map(Selector::Column)
     }
@@ -339,7 +339,7 @@ impl Parser<'_> {
         self.expect(Keyword::As)?;
         let target = self.native_type()?;
         self.expect(Symbol::CloseParen)?;
-        Ok(Selector::Cast(Box::new(SelectorCast { selector, target, position })))
+        Ok(Selector::Cast(Box::new(Cast { operand: selector, target, position })))
     }
 
     /// Parses a type hint, a tuple or a parenthesized expression.
@@ -349,7 +349,7 @@ impl Parser<'_> {
         if let Some(type_name) = self.parenthesized_type() {
             if self.begins_simple_selector() {
                 let selector = self.nested(Self::simple_selector)?;
-                let hint = SelectorTypeHint { type_name, selector, position };
+                let hint = TypeHint { type_name, operand: selector, position };
                 return Ok(Selector::TypeHint(Box::new(hint)));
             }
             self.restore(checkpoint);
@@ -357,7 +357,7 @@ impl Parser<'_> {
         self.advance();
         let elements = self.comma_separated(Self::selector)?;
         self.expect(Symbol::CloseParen)?;
-        Ok(Selector::Parenthesized(SelectorSequence { elements, position }))
+        Ok(Selector::Parenthesized(Sequence { elements, position }))
     }
 
     /// Returns whether the next token can start the operand of a type hint.
@@ -380,7 +380,7 @@ impl Parser<'_> {
     fn braced_selector(&mut self) -> ParseResult<Selector> {
         let position = self.advance().position;
         if self.eat(Symbol::CloseBrace) {
-            return Ok(Selector::Set(SelectorSequence { elements: Vec::new(), position }));
+            return Ok(Selector::Set(Sequence { elements: Vec::new(), position }));
         }
         let first = self.selector()?;
         if !self.eat(Symbol::Colon) {
@@ -389,7 +389,7 @@ impl Parser<'_> {
                 elements.push(self.selector()?);
             }
             self.expect(Symbol::CloseBrace)?;
-            return Ok(Selector::Set(SelectorSequence { elements, position }));
+            return Ok(Selector::Set(Sequence { elements, position }));
         }
         let mut entries = vec![(first, self.selector()?)];
         while self.eat(Symbol::Comma) {
@@ -398,6 +398,6 @@ impl Parser<'_> {
             entries.push((key, self.selector()?));
         }
         self.expect(Symbol::CloseBrace)?;
-        Ok(Selector::MapOrUdt(SelectorMap { entries, position }))
+        Ok(Selector::MapOrUdt(MapLiteral { entries, position }))
     }
 }

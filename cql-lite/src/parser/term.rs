@@ -259,7 +259,11 @@ impl Parser<'_> {
             let is_tuple = may_be_term && !self.begins_simple_term();
             if !is_tuple {
                 let term = self.nested(Self::simple_term)?;
-                return Ok(Term::TypeHint(Box::new(TypeHint { type_name, term, position })));
+                return Ok(Term::TypeHint(Box::new(TypeHint {
+                    type_name,
+                    operand: term,
+                    position,
+                })));
             }
             self.restore(checkpoint);
         }
@@ -307,7 +311,7 @@ impl Parser<'_> {
         self.expect(Keyword::As)?;
         let target = self.native_type()?;
         self.expect(Symbol::CloseParen)?;
-        Ok(Term::Cast(Box::new(Cast { term, target, position })))
+        Ok(Term::Cast(Box::new(Cast { operand: term, target, position })))
     }
 
     /// Looks ahead for a function call. Returns `Ok` with the number of tokens in its name, or

@@ -94,34 +94,6 @@ fn native_name(ty: &CqlType) -> &'static str {
     }
 }
 
-/// Looks up a native type by case-insensitive name. `varchar` maps to `text`.
-pub(super) fn parse_native_type(name: &str) -> Option<CqlType> {
-    Some(match name.to_ascii_lowercase().as_str() {
-        "ascii" => CqlType::Ascii,
-        "bigint" => CqlType::Bigint,
-        "blob" => CqlType::Blob,
-        "boolean" => CqlType::Boolean,
-        "counter" => CqlType::Counter,
-        "date" => CqlType::Date,
-        "decimal" => CqlType::Decimal,
-        "double" => CqlType::Double,
-        "duration" => CqlType::Duration,
-        "float" => CqlType::Float,
-        "inet" => CqlType::Inet,
-        "int" => CqlType::Int,
-        "smallint" => CqlType::Smallint,
-        "text" | "varchar" => CqlType::Text,
-        "time" => CqlType::Time,
-        "timestamp" => CqlType::Timestamp,
-        "timeuuid" => CqlType::Timeuuid,
-        "tinyint" => CqlType::Tinyint,
-        "uuid" => CqlType::Uuid,
-        "varint" => CqlType::Varint,
-        "empty" => CqlType::Empty,
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::UdtType;

@@ -1,7 +1,5 @@
 //! Errors from validating, converting and computing values.
 
-use std::fmt;
-
 use helenus_platform::meter::LimitExceeded;
 
 /// The category of a [`ValueError`].
@@ -17,7 +15,8 @@ pub enum ValueErrorKind {
 }
 
 /// A value error with a client-facing message.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct ValueError {
     /// The error category.
     pub kind: ValueErrorKind,
@@ -48,14 +47,6 @@ impl From<LimitExceeded> for ValueError {
         ValueError::execution("the request has exceeded its limits")
     }
 }
-
-impl fmt::Display for ValueError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for ValueError {}
 
 /// A `Result` whose error type is [`ValueError`].
 pub type Result<T> = std::result::Result<T, ValueError>;

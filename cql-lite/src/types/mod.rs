@@ -241,11 +241,6 @@ impl CqlType {
         self.any(&|ty| matches!(ty, CqlType::Duration))
     }
 
-    /// Returns whether this type is or contains `counter`.
-    pub fn contains_counter(&self) -> bool {
-        self.any(&|ty| matches!(ty, CqlType::Counter))
-    }
-
     /// Returns whether this type is or contains a [legacy type](legacy).
     pub fn contains_legacy_type(&self) -> bool {
         self.any(&|ty| matches!(ty, CqlType::Legacy(_)))

@@ -1,7 +1,7 @@
 //! CQL identifiers: quoting rules and the names of native types.
 
 use super::CqlType;
-use super::display::parse_native_type;
+use crate::ast::NativeType;
 
 /// Keywords that must be quoted when used as identifiers. Sorted.
 pub const RESERVED_WORDS: &[&str] = &[
@@ -90,7 +90,8 @@ pub const RESERVED_TYPE_NAMES: &[&str] =
 
 /// Formats a UDT name, also quoting it if it would parse as another type.
 pub fn maybe_quote_type(name: &str) -> String {
-    let is_reserved = RESERVED_TYPE_NAMES.contains(&name) || parse_native_type(name).is_some();
+    let is_reserved =
+        RESERVED_TYPE_NAMES.contains(&name) || CqlType::from_native_name(name).is_some();
     if is_reserved { format!("\"{name}\"") } else { maybe_quote(name) }
 }
 
@@ -98,7 +99,11 @@ impl CqlType {
     /// Looks up a native type by case-insensitive name. `varchar` is an alias of `text`.
     /// Collections, tuples and UDTs cannot be looked up by name alone.
     pub fn from_native_name(name: &str) -> Option<CqlType> {
-        parse_native_type(name)
+        let native = NativeType::ALL.iter().find(|ty| ty.name().eq_ignore_ascii_case(name));
+        match native {
+            Some(native) => Some(native.cql_type()),
+            None => name.eq_ignore_ascii_case("empty").then_some(CqlType::Empty),
+        }
     }
 }
 

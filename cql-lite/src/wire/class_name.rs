@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use crate::types::legacy::{ComponentType, LegacyKind, LegacyType};
+use crate::types::text::{hex, parse_hex};
 use crate::types::{CqlType, NESTING_DEPTH_MAX, UdtType};
 
 const PACKAGE: &str = "org.apache.cassandra.db.marshal.";
@@ -84,10 +85,10 @@ fn print_into(ty: &CqlType, out: &mut String) {
             out.push_str("UserType(");
             out.push_str(&udt.keyspace);
             out.push(',');
-            push_hex(&udt.name, out);
+            out.push_str(&hex(udt.name.as_bytes()));
             for (name, field) in &udt.fields {
                 out.push(',');
-                push_hex(name, out);
+                out.push_str(&hex(name.as_bytes()));
                 out.push(':');
                 print_into(field, out);
             }
@@ -97,12 +98,6 @@ fn print_into(ty: &CqlType, out: &mut String) {
             let class = NATIVE_CLASSES.iter().find(|(_, ty)| ty == native).map(|(class, _)| *class);
             out.push_str(class.unwrap_or("BytesType"));
         }
-    }
-}
-
-fn push_hex(name: &str, out: &mut String) {
-    for byte in name.bytes() {
-        out.push_str(&format!("{byte:02x}"));
     }
 }
 
@@ -311,16 +306,7 @@ impl<'a> Parser<'a> {
 }
 
 fn from_hex(word: &str) -> Option<String> {
-    let digits = word.as_bytes();
-    if !digits.len().is_multiple_of(2) {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let bytes = digits.chunks_exact(2).map(|pair| match pair {
-        [high, low] => u8::try_from(digit(*high)? * 16 + digit(*low)?).ok(),
-        _ => None,
-    });
-    String::from_utf8(bytes.collect::<Option<Vec<u8>>>()?).ok()
+    String::from_utf8(parse_hex(word)?).ok()
 }
 
 #[cfg(test)]

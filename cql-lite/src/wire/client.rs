@@ -115,7 +115,7 @@ impl ClientCodec {
                 header.version
             ))
         })?;
-        let opcode = Opcode::from_byte(header.opcode).ok_or_else(|| {
+        let opcode = Opcode::from_code(header.opcode).ok_or_else(|| {
             WireError::malformed(format!("unknown opcode {:#04x}", header.opcode))
         })?;
         let compressed = header.flags & flags::COMPRESSED != 0 && !version.has_segments();

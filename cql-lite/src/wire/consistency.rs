@@ -1,9 +1,8 @@
 //! Consistency levels (§3) and write types (§9).
 
-use std::fmt;
-
 use super::error::{Result, WireError};
 
+/// Defines an enum whose variants each have a numeric code and a name.
 macro_rules! coded {
     ($(#[$head:meta])* $name:ident: $repr:ty {
         $($(#[$doc:meta])* $variant:ident = $code:literal, $text:literal;)*
@@ -48,13 +47,14 @@ macro_rules! coded {
             }
         }
 
-        impl fmt::Display for $name {
-            fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        impl std::fmt::Display for $name {
+            fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
                 formatter.write_str(self.name())
             }
         }
     };
 }
+pub(super) use coded;
 
 coded! {
     /// The number of replicas that must respond to a request.

@@ -1,7 +1,6 @@
 //! Protocol decoding errors.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use helenus_platform::codec::CodecError;
 
@@ -15,7 +14,8 @@ pub enum WireErrorKind {
 }
 
 /// An error from decoding protocol bytes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
 pub struct WireError {
     /// Whether the connection is still usable.
     pub kind: WireErrorKind,
@@ -34,14 +34,6 @@ impl WireError {
         WireError { kind: WireErrorKind::Corrupt, message: message.into() }
     }
 }
-
-impl fmt::Display for WireError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for WireError {}
 
 impl From<CodecError> for WireError {
     fn from(error: CodecError) -> Self {

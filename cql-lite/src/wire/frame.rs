@@ -13,11 +13,10 @@
 //! integers are big-endian. Versions 1 and 2 have a one-byte stream id and an eight-byte header.
 //! Their frames are written only to reject those versions.
 
-use std::fmt;
-
 use bytes::BytesMut;
 use helenus_platform::codec::{Put, Reader};
 
+use super::consistency::coded;
 use super::notation::patch_u32;
 use super::version::ProtocolVersion;
 
@@ -44,67 +43,42 @@ pub mod flags {
     pub const USE_BETA: u8 = 0x10;
 }
 
-macro_rules! opcodes {
-    ($($(#[$doc:meta])* $name:ident = $code:literal, $text:literal;)*) => {
-        /// The message type (§2.4).
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[repr(u8)]
-        pub enum Opcode {
-            $($(#[$doc])* $name = $code,)*
-        }
-
-        impl Opcode {
-            /// Returns the opcode with this value.
-            pub fn from_byte(code: u8) -> Option<Self> {
-                match code {
-                    $($code => Some(Opcode::$name),)*
-                    _ => None,
-                }
-            }
-
-            /// Returns the name used in the specification.
-            pub fn name(self) -> &'static str {
-                match self {
-                    $(Opcode::$name => $text,)*
-                }
-            }
-        }
-    };
-}
-
-opcodes! {
-    /// A request failed.
-    Error = 0x00, "ERROR";
-    /// Initializes a connection.
-    Startup = 0x01, "STARTUP";
-    /// The connection is ready for requests.
-    Ready = 0x02, "READY";
-    /// The client must authenticate.
-    Authenticate = 0x03, "AUTHENTICATE";
-    /// Requests the supported STARTUP options.
-    Options = 0x05, "OPTIONS";
-    /// The supported STARTUP options.
-    Supported = 0x06, "SUPPORTED";
-    /// Executes a CQL statement.
-    Query = 0x07, "QUERY";
-    /// The result of a request.
-    Result = 0x08, "RESULT";
-    /// Prepares a statement.
-    Prepare = 0x09, "PREPARE";
-    /// Executes a prepared statement.
-    Execute = 0x0A, "EXECUTE";
-    /// Subscribes to events.
-    Register = 0x0B, "REGISTER";
-    /// A server-initiated event.
-    Event = 0x0C, "EVENT";
-    /// Executes a batch of statements.
-    Batch = 0x0D, "BATCH";
-    /// A server authentication challenge.
-    AuthChallenge = 0x0E, "AUTH_CHALLENGE";
-    /// The client's response to an authentication challenge.
-    AuthResponse = 0x0F, "AUTH_RESPONSE";
-    /// Authentication succeeded.
-    AuthSuccess = 0x10, "AUTH_SUCCESS";
+coded! {
+    /// The message type (§2.4).
+    Opcode: u8 {
+        /// A request failed.
+        Error = 0x00, "ERROR";
+        /// Initializes a connection.
+        Startup = 0x01, "STARTUP";
+        /// The connection is ready for requests.
+        Ready = 0x02, "READY";
+        /// The client must authenticate.
+        Authenticate = 0x03, "AUTHENTICATE";
+        /// Requests the supported STARTUP options.
+        Options = 0x05, "OPTIONS";
+        /// The supported STARTUP options.
+        Supported = 0x06, "SUPPORTED";
+        /// Executes a CQL statement.
+        Query = 0x07, "QUERY";
+        /// The result of a request.
+        Result = 0x08, "RESULT";
+        /// Prepares a statement.
+        Prepare = 0x09, "PREPARE";
+        /// Executes a prepared statement.
+        Execute = 0x0A, "EXECUTE";
+        /// Subscribes to events.
+        Register = 0x0B, "REGISTER";
+        /// A server-initiated event.
+        Event = 0x0C, "EVENT";
+        /// Executes a batch of statements.
+        Batch = 0x0D, "BATCH";
+        /// A server authentication challenge.
+        AuthChallenge = 0x0E, "AUTH_CHALLENGE";
+        /// The client's response to an authentication challenge.
+        AuthResponse = 0x0F, "AUTH_RESPONSE";
+        /// Authentication succeeded.
+        AuthSuccess = 0x10, "AUTH_SUCCESS";
+    }
 }
 
 impl Opcode {
@@ -121,12 +95,6 @@ impl Opcode {
                 | Opcode::Batch
                 | Opcode::AuthResponse
         )
-    }
-}
-
-impl fmt::Display for Opcode {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(self.name())
     }
 }
 
@@ -150,7 +118,7 @@ pub struct FrameHeader {
     pub flags: u8,
     /// The stream id, chosen by the client and echoed in the response.
     pub stream: i16,
-    /// The message type. See [`Opcode::from_byte`].
+    /// The message type. See [`Opcode::from_code`].
     pub opcode: u8,
     /// The body length.
     pub body_bytes: u32,
@@ -262,13 +230,13 @@ mod tests {
         let header = FrameHeader::parse(&out).unwrap();
         assert_eq!(header.direction, Direction::Response);
         assert_eq!((header.version, header.stream, header.body_bytes), (4, -1, 4));
-        assert_eq!(Opcode::from_byte(header.opcode), Some(Opcode::Event));
+        assert_eq!(Opcode::from_code(header.opcode), Some(Opcode::Event));
         assert_eq!(FrameHeader::parse(&out[..8]), None);
     }
 
     #[test]
     fn opcodes_match_the_specification() {
-        let known: Vec<u8> = (0..=255).filter(|code| Opcode::from_byte(*code).is_some()).collect();
+        let known: Vec<u8> = (0..=255).filter(|code| Opcode::from_code(*code).is_some()).collect();
         assert_eq!(known, [0, 1, 2, 3, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]);
         assert!(Opcode::Batch.is_request() && !Opcode::Supported.is_request());
     }

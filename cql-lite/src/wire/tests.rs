@@ -302,7 +302,7 @@ proptest! {
         code in 0_u8..=0x10,
         body in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
-        if let Some(opcode) = Opcode::from_byte(code) {
+        if let Some(opcode) = Opcode::from_code(code) {
             let _ = decode_request(version, frame_flags, opcode, &body);
             let _ = decode_response(version, frame_flags, opcode, &body);
         }

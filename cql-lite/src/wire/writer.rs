@@ -330,7 +330,7 @@ mod tests {
         let header = FrameHeader::parse(out).unwrap();
         assert_eq!(header.frame_bytes(), out.len());
         assert_eq!(header.stream, 9);
-        let opcode = Opcode::from_byte(header.opcode).unwrap();
+        let opcode = Opcode::from_code(header.opcode).unwrap();
         decode_response(version, header.flags, opcode, &out[HEADER_BYTES..]).unwrap()
     }
 

@@ -1,9 +1,10 @@
 //! Scalar functions, operators, casts and aggregates.
 
+use cql_lite::ast::ArithmeticOperator;
 use cql_lite::ast::LiteralKind;
 use cql_lite::types::decimal::Decimal;
 use cql_lite::types::functions::aggregates::{AggregateFunction, Aggregation};
-use cql_lite::types::functions::arithmetic::{Operator, negation, operation};
+use cql_lite::types::functions::arithmetic::{negation, operation};
 use cql_lite::types::functions::time::{max_timeuuid, min_timeuuid, timeuuid_at, timeuuid_millis};
 use cql_lite::types::functions::{
     Argument, ArgumentKind, Environment, ScalarFunction, cast, resolve,
@@ -75,16 +76,17 @@ fn call(name: &str, arguments: &[(CqlType, &str)]) -> Result<String, String> {
 }
 
 fn operate(symbol: char, left: (CqlType, &str), right: (CqlType, &str)) -> Result<String, String> {
-    use Operator::*;
+    use ArithmeticOperator::*;
     let operators = [Add, Subtract, Multiply, Divide, Modulo];
-    let operator = operators.into_iter().find(|operator| operator.symbol() == symbol).unwrap();
+    let operator =
+        operators.into_iter().find(|operator| operator.symbol().chars().eq([symbol])).unwrap();
     run(&operation(operator, &left.0, &right.0).unwrap(), &[left.1, right.1])
 }
 
 #[test]
 fn operator_result_types_match_cassandra_docs() {
     use CqlType::*;
-    let result = |left, right| operation(Operator::Add, &left, &right).unwrap().returns;
+    let result = |left, right| operation(ArithmeticOperator::Add, &left, &right).unwrap().returns;
     assert_eq!(result(Tinyint, Smallint), Smallint);
     assert_eq!(result(Int, Bigint), Bigint);
     assert_eq!(result(Counter, Int), Bigint);
@@ -93,8 +95,8 @@ fn operator_result_types_match_cassandra_docs() {
     assert_eq!(result(Bigint, Float), Double);
     assert_eq!(result(Varint, Double), Decimal);
     assert_eq!(result(Timestamp, Duration), Timestamp);
-    assert!(operation(Operator::Multiply, &Timestamp, &Duration).is_none());
-    assert!(operation(Operator::Add, &Text, &Int).is_none());
+    assert!(operation(ArithmeticOperator::Multiply, &Timestamp, &Duration).is_none());
+    assert!(operation(ArithmeticOperator::Add, &Text, &Int).is_none());
 }
 
 #[test]
@@ -260,7 +262,7 @@ fn only_sums_pay_for_the_exponents_in_a_collection() {
 
 #[test]
 fn concatenation_is_bounded() {
-    let add = operation(Operator::Add, &CqlType::Text, &CqlType::Text).unwrap();
+    let add = operation(ArithmeticOperator::Add, &CqlType::Text, &CqlType::Text).unwrap();
     let half = vec![0; 33 << 20];
     assert!(add.call(&[Some(&half), Some(&half)], &FixedEnvironment::default()).is_err());
 }

@@ -53,7 +53,7 @@ fn ddl_target<'a>(
     match statement {
         Statement::CreateKeyspace(create) => (Some(create.keyspace.as_str()), None),
         Statement::AlterKeyspace(alter) => (Some(alter.keyspace.as_str()), None),
-        Statement::DropKeyspace(drop) => (Some(drop.keyspace.as_str()), None),
+        Statement::DropKeyspace(drop) => (Some(drop.name.as_str()), None),
         Statement::CreateTable(create) => table(&create.table),
         Statement::CreateTableLike(create) => table(&create.table),
         Statement::Annotate(annotate) => match &annotate.target {

@@ -516,11 +516,7 @@ impl Planner<'_> {
         if ttl.is_some() {
             return Err(Error::invalid("Global TTL on the BATCH statement is not supported."));
         }
-        let kind = match batch.kind {
-            ast::BatchKind::Logged => BatchKind::Logged,
-            ast::BatchKind::Unlogged => BatchKind::Unlogged,
-            ast::BatchKind::Counter => BatchKind::Counter,
-        };
+        let kind = batch.kind;
         let plans: Vec<&ModifyPlan> = statements.iter().map(|plan| &**plan).collect();
         check_batch(kind, &plans, timestamp.is_some())?;
         // Drivers take the routing keyspace from the markers, so all markers must belong to one table.

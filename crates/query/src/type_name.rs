@@ -65,7 +65,7 @@ fn resolve_inner(
     let resolve_nested =
         |resolve_nested: &TypeName, frozen| resolve_inner(schema, keyspace, resolve_nested, frozen);
     match &name.kind {
-        TypeKind::Native(native) => Ok(native_type(*native)),
+        TypeKind::Native(native) => Ok(native.cql_type()),
         TypeKind::List(element) => {
             check_collection_element(name, element, frozen)?;
             Ok(CqlType::List(Box::new(resolve_nested(element, frozen)?)))
@@ -222,31 +222,5 @@ fn check_collection_element(collection: &TypeName, element: &TypeName, frozen: b
             "Non-frozen UDTs are not allowed inside collections: {collection}"
         ))),
         _ => Ok(()),
-    }
-}
-
-/// Maps a native type name to its type.
-pub(crate) fn native_type(native: NativeType) -> CqlType {
-    match native {
-        NativeType::Ascii => CqlType::Ascii,
-        NativeType::Bigint => CqlType::Bigint,
-        NativeType::Blob => CqlType::Blob,
-        NativeType::Boolean => CqlType::Boolean,
-        NativeType::Counter => CqlType::Counter,
-        NativeType::Date => CqlType::Date,
-        NativeType::Decimal => CqlType::Decimal,
-        NativeType::Double => CqlType::Double,
-        NativeType::Duration => CqlType::Duration,
-        NativeType::Float => CqlType::Float,
-        NativeType::Inet => CqlType::Inet,
-        NativeType::Int => CqlType::Int,
-        NativeType::Smallint => CqlType::Smallint,
-        NativeType::Text | NativeType::Varchar => CqlType::Text,
-        NativeType::Time => CqlType::Time,
-        NativeType::Timestamp => CqlType::Timestamp,
-        NativeType::Timeuuid => CqlType::Timeuuid,
-        NativeType::Tinyint => CqlType::Tinyint,
-        NativeType::Uuid => CqlType::Uuid,
-        NativeType::Varint => CqlType::Varint,
     }
 }

@@ -164,7 +164,7 @@ impl Embedded {
 fn decode(frame: Bytes) -> Result<Reply> {
     let header = FrameHeader::parse(&frame)
         .ok_or_else(|| malformed_response("missing frame header".into()))?;
-    let opcode = Opcode::from_byte(header.opcode)
+    let opcode = Opcode::from_code(header.opcode)
         .ok_or_else(|| malformed_response("unknown opcode".into()))?;
     if frame.len() < HEADER_BYTES {
         return Err(malformed_response("missing frame body".into()));

@@ -180,7 +180,7 @@ impl Fixture {
             frame = self.block_on(future).frame;
         }
         let header = FrameHeader::parse(&frame).expect("the response should have a header");
-        let opcode = Opcode::from_byte(header.opcode).expect("the response opcode should be valid");
+        let opcode = Opcode::from_code(header.opcode).expect("the response opcode should be valid");
         let body = decode_response(VERSION, header.flags, opcode, &frame[HEADER_BYTES..])
             .expect("the response should decode");
         match body.response {

@@ -18,7 +18,7 @@ pub fn run(data: &[u8]) {
         let _ = decompress_body(compression, body, 1 << 20, &mut decompressed);
         assert!(decompressed.len() <= 1 << 20);
     }
-    let Some(opcode) = Opcode::from_byte(*opcode) else { return };
+    let Some(opcode) = Opcode::from_code(*opcode) else { return };
     if let Ok(decoded) = decode_request(version, *flags, opcode, body) {
         let encode = |request: &cql_lite::wire::Request<'_>| {
             let mut out = BytesMut::new();

@@ -6,9 +6,9 @@ use super::table::write_with_clause;
 use super::term::write_enclosed;
 use super::{write_if, write_separated, write_separated_by, write_string_literal};
 use crate::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
-    ListPermissions, ListRoles, Permission, PermissionGrant, Permissions, Resource, RoleGrant,
-    RoleName, RoleOption, UserPassword,
+    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, ListPermissions, ListRoles,
+    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleName, RoleOption,
+    UserPassword,
 };
 
 impl Display for CreateRole {
@@ -27,13 +27,6 @@ impl Display for AlterRole {
         self.name.fmt(f)?;
         write_with_clause(f, &self.options)
     }
-}
-
-/// Writes `DROP <object_type> [IF EXISTS] name`.
-pub(super) fn write_drop(f: &mut Formatter<'_>, object_type: &str, drop: &DropRole) -> Result {
-    write!(f, "DROP {object_type} ")?;
-    write_if(f, drop.if_exists, "IF EXISTS ")?;
-    drop.name.fmt(f)
 }
 
 impl Display for RoleOption {
@@ -109,14 +102,6 @@ impl Display for AddIdentity {
         f.write_str("ADD IDENTITY ")?;
         write_if(f, self.if_not_exists, "IF NOT EXISTS ")?;
         write!(f, "{} TO ROLE {}", self.identity, self.role)
-    }
-}
-
-impl Display for DropIdentity {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("DROP IDENTITY ")?;
-        write_if(f, self.if_exists, "IF EXISTS ")?;
-        self.identity.fmt(f)
     }
 }
 

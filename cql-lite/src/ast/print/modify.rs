@@ -5,9 +5,10 @@ use std::fmt::{Display, Formatter, Result};
 use super::term::{write_enclosed, write_where_clause};
 use super::{write_if, write_separated};
 use crate::ast::{
-    Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Delete, DeleteTarget,
-    IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification, Truncate, Update,
+    Assignment, AssignmentOperation, Attribute, Attributes, Batch, Delete, DeleteTarget, IfClause,
+    Insert, InsertSource, JsonDefault, JsonValue, Modification, Truncate, Update,
 };
+use crate::wire::BatchKind;
 
 impl Display for Attributes {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {

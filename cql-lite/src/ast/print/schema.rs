@@ -7,8 +7,8 @@ use super::term::write_enclosed;
 use super::{write_if, write_separated_by, write_string_literal};
 use crate::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
-    CreateTrigger, CreateType, Drop, DropFunction, DropKeyspace, DropTrigger, IndexTarget,
-    IndexTargetKind, TypeAlteration,
+    CreateTrigger, CreateType, Drop, DropFunction, DropTrigger, IndexTarget, IndexTargetKind,
+    TypeAlteration,
 };
 
 const IF_EXISTS: &str = "IF EXISTS ";
@@ -32,16 +32,12 @@ impl Display for AlterKeyspace {
     }
 }
 
-impl Display for DropKeyspace {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        f.write_str("DROP KEYSPACE ")?;
-        write_if(f, self.if_exists, IF_EXISTS)?;
-        self.keyspace.fmt(f)
-    }
-}
-
 /// Writes `DROP <object_type> [IF EXISTS] name`.
-pub(super) fn write_drop(f: &mut Formatter<'_>, object_type: &str, drop: &Drop) -> Result {
+pub(super) fn write_drop(
+    f: &mut Formatter<'_>,
+    object_type: &str,
+    drop: &Drop<impl Display>,
+) -> Result {
     write!(f, "DROP {object_type} ")?;
     write_if(f, drop.if_exists, IF_EXISTS)?;
     drop.name.fmt(f)

@@ -78,14 +78,9 @@ impl Display for Selector {
             Selector::Term(term) => term.fmt(f),
             Selector::CountRows(_) => f.write_str("count(*)"),
             Selector::CellInfo(info) => info.fmt(f),
-            Selector::Cast(cast) => {
-                write!(f, "CAST({} AS {})", cast.selector, cast.target.name())
-            }
-            Selector::Function(call) => {
-                call.name.fmt(f)?;
-                write_enclosed(f, "(", &call.arguments, ")")
-            }
-            Selector::TypeHint(hint) => write!(f, "({}){}", hint.type_name, hint.selector),
+            Selector::Cast(cast) => cast.fmt(f),
+            Selector::Function(call) => call.fmt(f),
+            Selector::TypeHint(hint) => hint.fmt(f),
             Selector::Parenthesized(sequence) => write_enclosed(f, "(", &sequence.elements, ")"),
             Selector::List(sequence) => write_enclosed(f, "[", &sequence.elements, "]"),
             Selector::Set(sequence) => write_enclosed(f, "{", &sequence.elements, "}"),
@@ -105,7 +100,7 @@ impl Display for Selector {
 fn ends_with_constant(selector: &Selector) -> bool {
     match selector {
         Selector::Term(_) => true,
-        Selector::TypeHint(hint) => ends_with_constant(&hint.selector),
+        Selector::TypeHint(hint) => ends_with_constant(&hint.operand),
         _ => false,
     }
 }

@@ -6,8 +6,8 @@ use super::term::{write_enclosed, write_entries, write_where_clause};
 use super::{write_if, write_separated, write_separated_by};
 use crate::ast::{
     AlterTable, AlterView, ColumnConstraint, ColumnDefinition, ColumnMask, CopiedPart, CreateTable,
-    CreateTableLike, CreateView, PrimaryKey, Property, PropertyMap, PropertyValue, TableAlteration,
-    TableOption,
+    CreateTableLike, CreateView, Literal, MapLiteral, PrimaryKey, Property, PropertyValue,
+    TableAlteration, TableOption,
 };
 
 impl Display for Property {
@@ -26,7 +26,7 @@ impl Display for PropertyValue {
     }
 }
 
-impl Display for PropertyMap {
+impl Display for MapLiteral<Literal> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write_entries(f, &self.entries)
     }

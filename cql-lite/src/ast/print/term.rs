@@ -4,8 +4,8 @@ use std::fmt::{Display, Formatter, Result};
 
 use super::{write_separated, write_separated_by, write_string_literal};
 use crate::ast::{
-    Arithmetic, BindMarker, Condition, ConditionPart, FunctionCall, IfClause, InValues, Literal,
-    LiteralKind, Predicate, Relation, RelationTarget, Term,
+    Arithmetic, BindMarker, Cast, Condition, ConditionPart, FunctionCall, IfClause, InValues,
+    Literal, LiteralKind, Predicate, Relation, RelationTarget, Term, TypeHint,
 };
 
 impl Display for Term {
@@ -20,8 +20,8 @@ impl Display for Term {
             Term::Map(map) => write_entries(f, &map.entries),
             Term::Udt(udt) => write_entries(f, &udt.fields),
             Term::Function(call) => call.fmt(f),
-            Term::TypeHint(hint) => write!(f, "({}){}", hint.type_name, hint.term),
-            Term::Cast(cast) => write!(f, "CAST({} AS {})", cast.term, cast.target.name()),
+            Term::TypeHint(hint) => hint.fmt(f),
+            Term::Cast(cast) => cast.fmt(f),
             Term::Arithmetic(arithmetic) => arithmetic.fmt(f),
             // The space keeps the minus from being lexed as part of a number.
             Term::Negate(negate) => write!(f, "- {}", negate.operand),
@@ -48,7 +48,19 @@ impl Display for BindMarker {
     }
 }
 
-impl Display for FunctionCall {
+impl<T: Display> Display for TypeHint<T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "({}){}", self.type_name, self.operand)
+    }
+}
+
+impl<T: Display> Display for Cast<T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "CAST({} AS {})", self.operand, self.target.name())
+    }
+}
+
+impl<T: Display> Display for FunctionCall<T> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         self.name.fmt(f)?;
         write_enclosed(f, "(", &self.arguments, ")")

@@ -14,9 +14,10 @@ use datasketches::hll::{HllSketch, HllType, HllUnion};
 use helenus_platform::codec::{Put, Reader};
 use num_bigint::BigInt;
 
-use super::arithmetic::{Operator, apply_to_decimals, divide_with_scale};
+use super::arithmetic::{apply_to_decimals, divide_with_scale};
 use super::float_sum::{KahanSum, MergeableSum};
 use super::number::Number;
+use crate::ast::ArithmeticOperator;
 use crate::types::decimal::Decimal;
 use crate::types::error::{Result, ValueError};
 use crate::types::order::compare;
@@ -275,13 +276,14 @@ impl Accumulator {
             State::Varint(sum) => *sum += number.to_varint(),
             State::Percentile(_, sketch) => sketch.update(number.to_f64()),
             State::Decimal(sum) if self.function.aggregation == Aggregation::Sum => {
-                *sum = apply_to_decimals(Operator::Add, sum, &number.to_decimal()?)?;
+                *sum = apply_to_decimals(ArithmeticOperator::Add, sum, &number.to_decimal()?)?;
             }
             State::Decimal(mean) => {
-                let delta = apply_to_decimals(Operator::Subtract, &number.to_decimal()?, mean)?;
+                let delta =
+                    apply_to_decimals(ArithmeticOperator::Subtract, &number.to_decimal()?, mean)?;
                 let count = Decimal::from(BigInt::from(self.count));
                 let step = divide_with_scale(&delta, &count, delta.scale, true)?;
-                *mean = apply_to_decimals(Operator::Add, mean, &step)?;
+                *mean = apply_to_decimals(ArithmeticOperator::Add, mean, &step)?;
             }
             _ => {}
         }
@@ -314,7 +316,7 @@ impl Accumulator {
             }
             (State::Varint(sum), State::Varint(later)) => *sum += later,
             (State::Decimal(sum), State::Decimal(later)) if self.function.is_mergeable() => {
-                *sum = apply_to_decimals(Operator::Add, sum, &later)?;
+                *sum = apply_to_decimals(ArithmeticOperator::Add, sum, &later)?;
             }
             (State::MergeableFloat(sum), State::MergeableFloat(later)) => sum.merge(later),
             (State::Percentile(_, sketch), State::Percentile(_, later)) => {

@@ -11,6 +11,7 @@ use num_bigint::{BigInt, Sign};
 
 use super::number::Number;
 use super::{NUMERIC, ScalarFunction};
+use crate::ast::ArithmeticOperator;
 use crate::types::calendar::{DAY_MILLIS, date_from_millis, days_from_date};
 use crate::types::decimal::{Decimal, NUMBER_DIGITS_MAX};
 use crate::types::duration::Duration;
@@ -24,28 +25,13 @@ const QUOTIENT_DIGITS: i64 = 32;
 /// Maximum scale of a decimal quotient.
 const SCALE_MAX: i64 = 1_000;
 
-/// A binary arithmetic operator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operator {
-    /// `+`
-    Add,
-    /// `-`
-    Subtract,
-    /// `*`
-    Multiply,
-    /// `/`
-    Divide,
-    /// `%`
-    Modulo,
-}
-
 /// The name of the function that implements unary minus.
 pub const NEGATE: &str = "_negate";
 
-impl Operator {
+impl ArithmeticOperator {
     /// Returns the operator whose [function](Self::function_name) is called `name`.
-    pub fn from_function_name(name: &str) -> Option<Operator> {
-        use Operator::*;
+    pub fn from_function_name(name: &str) -> Option<ArithmeticOperator> {
+        use ArithmeticOperator::*;
         [Add, Subtract, Multiply, Divide, Modulo].into_iter().find(|op| op.function_name() == name)
     }
 
@@ -59,40 +45,33 @@ impl Operator {
         })
     }
 
-    /// Returns the operator's symbol.
-    pub fn symbol(self) -> char {
-        match self {
-            Operator::Add => '+',
-            Operator::Subtract => '-',
-            Operator::Multiply => '*',
-            Operator::Divide => '/',
-            Operator::Modulo => '%',
-        }
-    }
-
     /// Returns the name of the function that implements the operator.
     pub fn function_name(self) -> &'static str {
         match self {
-            Operator::Add => "_add",
-            Operator::Subtract => "_substract",
-            Operator::Multiply => "_multiply",
-            Operator::Divide => "_divide",
-            Operator::Modulo => "_modulo",
+            ArithmeticOperator::Add => "_add",
+            ArithmeticOperator::Subtract => "_substract",
+            ArithmeticOperator::Multiply => "_multiply",
+            ArithmeticOperator::Divide => "_divide",
+            ArithmeticOperator::Modulo => "_modulo",
         }
     }
 }
 
 /// Returns the function for `left operator right`, or `None` if the types are not supported.
-pub fn operation(operator: Operator, left: &CqlType, right: &CqlType) -> Option<ScalarFunction> {
+pub fn operation(
+    operator: ArithmeticOperator,
+    left: &CqlType,
+    right: &CqlType,
+) -> Option<ScalarFunction> {
     if left.is_numeric() && right.is_numeric() {
         return Some(numeric_operation(operator, left, right));
     }
     let is_text = |ty: &CqlType| matches!(ty, CqlType::Ascii | CqlType::Text);
-    if operator == Operator::Add && is_text(left) && is_text(right) {
+    if operator == ArithmeticOperator::Add && is_text(left) && is_text(right) {
         return Some(concatenation(left, right));
     }
     let is_temporal = matches!(left, CqlType::Timestamp | CqlType::Date);
-    let is_additive = matches!(operator, Operator::Add | Operator::Subtract);
+    let is_additive = matches!(operator, ArithmeticOperator::Add | ArithmeticOperator::Subtract);
     (is_temporal && is_additive && *right == CqlType::Duration)
         .then(|| temporal_operation(operator, left))
 }
@@ -100,7 +79,7 @@ pub fn operation(operator: Operator, left: &CqlType, right: &CqlType) -> Option<
 fn concatenation(left: &CqlType, right: &CqlType) -> ScalarFunction {
     let returns = if left == right { left.clone() } else { CqlType::Text };
     let arguments = vec![left.clone(), right.clone()];
-    ScalarFunction::new(Operator::Add.function_name(), arguments, returns, |values| {
+    ScalarFunction::new(ArithmeticOperator::Add.function_name(), arguments, returns, |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };
         Ok(Some([*left, *right].concat()))
     })
@@ -152,7 +131,7 @@ fn result_type(left: &CqlType, right: &CqlType) -> CqlType {
 }
 
 fn operation_error(
-    operator: Operator,
+    operator: ArithmeticOperator,
     left: &CqlType,
     right: &CqlType,
     reason: &str,
@@ -161,7 +140,11 @@ fn operation_error(
     ValueError::execution(format!("the operation '{left} {symbol} {right}' failed: {reason}"))
 }
 
-fn numeric_operation(operator: Operator, left: &CqlType, right: &CqlType) -> ScalarFunction {
+fn numeric_operation(
+    operator: ArithmeticOperator,
+    left: &CqlType,
+    right: &CqlType,
+) -> ScalarFunction {
     let result = result_type(left, right);
     let left_type = left.clone();
     let right_type = right.clone();
@@ -181,7 +164,7 @@ fn numeric_operation(operator: Operator, left: &CqlType, right: &CqlType) -> Sca
     })
 }
 
-fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<Number> {
+fn compute(operator: ArithmeticOperator, ty: &CqlType, a: &Number, b: &Number) -> Result<Number> {
     Ok(match ty {
         CqlType::Float | CqlType::Double => {
             // Convert the operands to float first, as Java does. An int may lose precision here.
@@ -192,11 +175,11 @@ fn compute(operator: Operator, ty: &CqlType, a: &Number, b: &Number) -> Result<N
             let a = operand(a);
             let b = operand(b);
             let result = match operator {
-                Operator::Add => a + b,
-                Operator::Subtract => a - b,
-                Operator::Multiply => a * b,
-                Operator::Divide => a / b,
-                Operator::Modulo => a % b,
+                ArithmeticOperator::Add => a + b,
+                ArithmeticOperator::Subtract => a - b,
+                ArithmeticOperator::Multiply => a * b,
+                ArithmeticOperator::Divide => a / b,
+                ArithmeticOperator::Modulo => a % b,
             };
             // A double has more than twice the precision of a float, so double rounding gives the
             // same result as rounding once.
@@ -227,50 +210,50 @@ fn decimal_operand(number: &Number) -> Result<Decimal> {
     }
 }
 
-fn apply_to_integers(operator: Operator, a: i64, b: i64) -> Result<i64> {
-    let is_division = matches!(operator, Operator::Divide | Operator::Modulo);
+fn apply_to_integers(operator: ArithmeticOperator, a: i64, b: i64) -> Result<i64> {
+    let is_division = matches!(operator, ArithmeticOperator::Divide | ArithmeticOperator::Modulo);
     if is_division && b == 0 {
         return Err(ValueError::execution("/ by zero"));
     }
     Ok(match operator {
-        Operator::Add => a.wrapping_add(b),
-        Operator::Subtract => a.wrapping_sub(b),
-        Operator::Multiply => a.wrapping_mul(b),
-        Operator::Divide => a.wrapping_div(b),
-        Operator::Modulo => a.wrapping_rem(b),
+        ArithmeticOperator::Add => a.wrapping_add(b),
+        ArithmeticOperator::Subtract => a.wrapping_sub(b),
+        ArithmeticOperator::Multiply => a.wrapping_mul(b),
+        ArithmeticOperator::Divide => a.wrapping_div(b),
+        ArithmeticOperator::Modulo => a.wrapping_rem(b),
     })
 }
 
-fn apply_to_varints(operator: Operator, a: &BigInt, b: &BigInt) -> Result<BigInt> {
-    let is_division = matches!(operator, Operator::Divide | Operator::Modulo);
+fn apply_to_varints(operator: ArithmeticOperator, a: &BigInt, b: &BigInt) -> Result<BigInt> {
+    let is_division = matches!(operator, ArithmeticOperator::Divide | ArithmeticOperator::Modulo);
     if is_division && b.sign() == Sign::NoSign {
         return Err(ValueError::execution("BigInteger divide by zero"));
     }
     Ok(match operator {
-        Operator::Add => a + b,
-        Operator::Subtract => a - b,
-        Operator::Multiply => a * b,
-        Operator::Divide => a / b,
-        Operator::Modulo => a % b,
+        ArithmeticOperator::Add => a + b,
+        ArithmeticOperator::Subtract => a - b,
+        ArithmeticOperator::Multiply => a * b,
+        ArithmeticOperator::Divide => a / b,
+        ArithmeticOperator::Modulo => a % b,
     })
 }
 
 /// Applies an operator to decimals, with Cassandra's rounding.
 pub(in crate::types) fn apply_to_decimals(
-    operator: Operator,
+    operator: ArithmeticOperator,
     a: &Decimal,
     b: &Decimal,
 ) -> Result<Decimal> {
     match operator {
-        Operator::Add => sum(a, &b.unscaled, b.scale),
-        Operator::Subtract => sum(a, &-b.unscaled.clone(), b.scale),
-        Operator::Multiply => {
+        ArithmeticOperator::Add => sum(a, &b.unscaled, b.scale),
+        ArithmeticOperator::Subtract => sum(a, &-b.unscaled.clone(), b.scale),
+        ArithmeticOperator::Multiply => {
             let scale = a.scale.checked_add(b.scale).ok_or_else(too_many_digits)?;
             let unscaled = &a.unscaled * &b.unscaled;
             Ok(Decimal { unscaled, scale }.rounded(PRECISION_MAX))
         }
-        Operator::Divide => quotient(a, b),
-        Operator::Modulo => {
+        ArithmeticOperator::Divide => quotient(a, b),
+        ArithmeticOperator::Modulo => {
             if b.is_zero() {
                 return Err(ValueError::execution("Division by zero"));
             }
@@ -355,9 +338,9 @@ pub(in crate::types) fn divide_with_scale(
 }
 
 /// Returns the function that adds a duration to, or subtracts it from, a timestamp or date.
-fn temporal_operation(operator: Operator, ty: &CqlType) -> ScalarFunction {
+fn temporal_operation(operator: ArithmeticOperator, ty: &CqlType) -> ScalarFunction {
     let temporal = ty.clone();
-    let subtract = operator == Operator::Subtract;
+    let subtract = operator == ArithmeticOperator::Subtract;
     let arguments = vec![ty.clone(), CqlType::Duration];
     ScalarFunction::new(operator.function_name(), arguments, ty.clone(), move |values| {
         let [Some(left), Some(right)] = values else { return Ok(None) };

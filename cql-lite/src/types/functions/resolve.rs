@@ -1,10 +1,11 @@
 //! Overload resolution by function name and argument types.
 
-use super::arithmetic::{self, Operator};
+use super::arithmetic;
 use super::{
     ScalarFunction, blobs, cast, collections, floor, format, json, length, masks, math, time,
     vectors,
 };
+use crate::ast::ArithmeticOperator;
 use crate::ast::LiteralKind;
 use crate::types::CqlType;
 use crate::types::error::{Result, ValueError};
@@ -74,7 +75,7 @@ pub fn resolve(
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<Option<ScalarFunction>> {
-    if let Some(operator) = Operator::from_function_name(name) {
+    if let Some(operator) = ArithmeticOperator::from_function_name(name) {
         return resolve_operator(operator, arguments, receiver).map(Some);
     }
     if let Some(expected) = collections::expected_argument(name) {
@@ -242,7 +243,7 @@ fn best_matches<'a>(
 }
 
 fn resolve_operator(
-    operator: Operator,
+    operator: ArithmeticOperator,
     arguments: &[Argument],
     receiver: Option<&CqlType>,
 ) -> Result<ScalarFunction> {
@@ -289,7 +290,7 @@ fn resolve_operator(
 /// Returns the overload that computes nested numeric expressions in the result type of `function`,
 /// so that `1 / 4 * 100.0` does not truncate and `1700000000000 + 86400000 * 30` does not overflow.
 fn widen_nested(
-    operator: Operator,
+    operator: ArithmeticOperator,
     function: &ScalarFunction,
     arguments: &[Argument],
 ) -> Option<ScalarFunction> {

@@ -14,16 +14,10 @@ pub use datetime::{
     print_timestamp_json,
 };
 pub use floats::{java_double, java_float};
+pub use helenus_platform::codec::hex;
 pub use literal::{accepts_constant, encode_constant, infer_constant_type};
 pub use parse::{parse, parse_uuid};
 pub use print::{cast_text, to_literal};
-
-/// Encodes bytes as lower-case hexadecimal.
-pub fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digit = |nibble: u8| char::from(DIGITS[usize::from(nibble & 0x0f)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(*byte)]).collect()
-}
 
 /// Decodes an even number of hexadecimal digits.
 pub fn parse_hex(text: &str) -> Option<Vec<u8>> {

@@ -121,7 +121,7 @@ fn decode_leader_response(payload: &[u8]) -> Result<(), Error> {
     }
     let parsed = FrameHeader::parse(payload).zip(payload.get(HEADER_BYTES..));
     let decoded = parsed.and_then(|(header, body)| {
-        let opcode = Opcode::from_byte(header.opcode)?;
+        let opcode = Opcode::from_code(header.opcode)?;
         decode_response(FRAME_VERSION, header.flags, opcode, body).ok()
     });
     match decoded.map(|body| body.response) {

@@ -235,7 +235,7 @@ impl Authorizer<'_> {
         let (permission, resource) = match statement {
             S::CreateKeyspace(_) => (Create, Resource::AllKeyspaces),
             S::AlterKeyspace(alter) => (Alter, Resource::Keyspace(alter.keyspace.name.clone())),
-            S::DropKeyspace(drop) => (Drop, Resource::Keyspace(drop.keyspace.name.clone())),
+            S::DropKeyspace(drop) => (Drop, Resource::Keyspace(drop.name.name.clone())),
             S::CreateTable(create) => (Create, Resource::AllTables(keyspace(&create.table)?)),
             S::CreateTableLike(create) => {
                 self.require(Permission::Select, &table(&create.source)?)?;

@@ -1,6 +1,6 @@
 //! CREATE, ALTER and DROP KEYSPACE.
 
-use cql_lite::ast::{AlterKeyspace, CreateKeyspace, DropKeyspace, Property};
+use cql_lite::ast::{self, AlterKeyspace, CreateKeyspace, Property};
 
 use cql_lite::wire::SchemaChangeKind;
 
@@ -91,9 +91,9 @@ pub(super) fn alter(
 pub(super) fn drop(
     schema: &Schema,
     context: &DdlContext<'_>,
-    statement: &DropKeyspace,
+    statement: &ast::Drop<ast::Identifier>,
 ) -> Result<DdlPlan> {
-    let name = statement.keyspace.as_str();
+    let name = statement.name.as_str();
     check_modifiable(schema, name)?;
     check_drop_keyspace(context.limits)?;
     if schema.keyspace(name).is_none() {

@@ -7,9 +7,8 @@ mod term;
 use std::fmt::{self, Display, Write};
 use std::sync::Arc;
 
-use cql_lite::ast::{self, ArithmeticOperator};
+use cql_lite::ast;
 use cql_lite::types::error::ValueErrorKind;
-use cql_lite::types::functions::arithmetic::Operator;
 use cql_lite::types::functions::{self, Argument, ScalarFunction, time};
 use cql_lite::types::{CqlType, partition_key};
 use helenus_platform::codec::Put;
@@ -168,18 +167,6 @@ pub(crate) struct Call<A> {
     pub(crate) function: Function,
     /// The compiled arguments.
     pub(crate) arguments: Vec<A>,
-}
-
-/// Returns the name of the function that implements an operator.
-pub(crate) fn operator_function(operator: ArithmeticOperator) -> &'static str {
-    let operator = match operator {
-        ArithmeticOperator::Add => Operator::Add,
-        ArithmeticOperator::Subtract => Operator::Subtract,
-        ArithmeticOperator::Multiply => Operator::Multiply,
-        ArithmeticOperator::Divide => Operator::Divide,
-        ArithmeticOperator::Modulo => Operator::Modulo,
-    };
-    operator.function_name()
 }
 
 /// Returns the name of the function that implements a cast.

@@ -4,19 +4,16 @@
 
 use std::slice;
 
-use cql_lite::ast;
+use cql_lite::ast::{self, ArithmeticOperator};
 use cql_lite::types::CqlType;
-use cql_lite::types::functions::arithmetic::{NEGATE, Operator};
+use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind, common_type};
 
 use crate::term::{Receiver, Term, TermCompiler};
 use crate::transaction::first_operand_reference;
-use crate::type_name;
 use helenus_request::error::{Error, Result};
 
-use super::{
-    Call, Function, check_result, format_argument, native_name, operator_function, resolve,
-};
+use super::{Call, Function, check_result, format_argument, native_name, resolve};
 
 /// The cost of choosing among a function's overloads, in nanoseconds.
 const RESOLUTION_COST: usize = 4_000;
@@ -56,7 +53,7 @@ impl TermCompiler<'_> {
             ast::Term::Null(_) | ast::Term::Udt(_) => Contextual(None),
             ast::Term::Reference(reference) => Typed(self.reference_type(reference)?),
             ast::Term::TypeHint(hint) => Typed(self.resolve_type(&hint.type_name)?),
-            ast::Term::Cast(cast) => Typed(type_name::native_type(cast.target)),
+            ast::Term::Cast(cast) => Typed(cast.target.cql_type()),
             ast::Term::Function(call) => self
                 .result_kind(native_name(&call.name)?, &self.describe_arguments(&call.arguments)?),
             ast::Term::Negate(negate) => self
@@ -102,7 +99,7 @@ impl TermCompiler<'_> {
             return ArgumentKind::Contextual(None);
         };
         let return_type = function.return_type().clone();
-        let is_generic = Operator::from_function_name(name).is_some()
+        let is_generic = ArithmeticOperator::from_function_name(name).is_some()
             || function.parameter_types().first() == Some(&return_type);
         let is_typed = |argument: &Argument| matches!(argument.kind, ArgumentKind::Typed(_));
         if is_generic && !arguments.iter().all(is_typed) {
@@ -128,7 +125,7 @@ impl TermCompiler<'_> {
             if has_reference {
                 infer_marker_type(&mut pair);
             }
-            let kind = self.result_kind(operator_function(step.operator), &pair);
+            let kind = self.result_kind(step.operator.function_name(), &pair);
             left = Argument { kind, text };
             pairs.push(pair);
         }
@@ -192,8 +189,7 @@ impl TermCompiler<'_> {
         let mut receiver = receiver.clone();
         let mut resolved = Vec::with_capacity(chain.rest.len());
         for (step, pair) in chain.rest.iter().zip(self.describe_operands(chain)?.0).rev() {
-            let function =
-                self.resolve(operator_function(step.operator), &pair, Some(&receiver))?;
+            let function = self.resolve(step.operator.function_name(), &pair, Some(&receiver))?;
             let outer_receiver =
                 std::mem::replace(&mut receiver, parameter_receiver(&function, 0)?);
             resolved.push((function, &step.operand, outer_receiver));

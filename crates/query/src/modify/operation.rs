@@ -1,8 +1,8 @@
 //! Column operations of `INSERT`, `UPDATE` and `DELETE`.
 
-use cql_lite::ast::{self, AssignmentOperation};
-use cql_lite::types::functions::arithmetic::{self, Operator};
+use cql_lite::ast::{self, ArithmeticOperator, AssignmentOperation};
 use cql_lite::types::{CqlType, UdtType};
+use cql_lite::types::functions::arithmetic;
 
 use crate::function::Function;
 use crate::term::{Receiver, Term, TermCompiler};
@@ -119,7 +119,7 @@ pub(super) fn compile_assignment(
             Ok(Action::Set(compiler.compile(term, &column_receiver)?))
         }
         AssignmentOperation::Add(term) => {
-            match arithmetic::operation(Operator::Add, &column.ty, &column.ty) {
+            match arithmetic::operation(ArithmeticOperator::Add, &column.ty, &column.ty) {
                 Some(add) if is_serial => Ok(Action::Arithmetic(
                     Function::Scalar(add.into()),
                     compiler.compile(term, &column_receiver)?,
@@ -128,7 +128,7 @@ pub(super) fn compile_assignment(
             }
         }
         AssignmentOperation::Subtract(term) => {
-            match arithmetic::operation(Operator::Subtract, &column.ty, &column.ty) {
+            match arithmetic::operation(ArithmeticOperator::Subtract, &column.ty, &column.ty) {
                 Some(subtract) if is_serial && !table.counter => {
                     compiler.use_extension("subtraction in a conditional update");
                     let operand = compiler.compile(term, &column_receiver)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cql_lite::ast::{AddIdentity, DropIdentity, DropRole, RoleOption, UserPassword};
+use cql_lite::ast::{self, AddIdentity, RoleOption, UserPassword};
 use helenus_auth::{Permission, Resource, Role, RoleChange, RoleOptions, password};
 use helenus_request::error::{Error, Result};
 
@@ -194,7 +194,7 @@ impl Planner<'_> {
     }
 
     /// The change is committed even if the role seems not to exist, since this node may lag.
-    pub(super) fn drop_role(&self, statement: &DropRole) -> Result<RoleChange> {
+    pub(super) fn drop_role(&self, statement: &ast::Drop<ast::RoleName>) -> Result<RoleChange> {
         let name = &statement.name.name;
         self.require(Permission::Drop, &Resource::Role(name.clone()))?;
         let message = "Only superusers can drop a role with superuser status";
@@ -226,8 +226,8 @@ impl Planner<'_> {
     }
 
     /// The change is committed even if the identity seems not to exist, since this node may lag.
-    pub(super) fn drop_identity(&self, statement: &DropIdentity) -> Result<RoleChange> {
-        let identity = &statement.identity.name;
+    pub(super) fn drop_identity(&self, statement: &ast::Drop<ast::RoleName>) -> Result<RoleChange> {
+        let identity = &statement.name.name;
         self.require(Permission::Drop, &Resource::AllRoles)?;
         let role = self.roles.role_of_certificate(identity);
         let message =

@@ -15,7 +15,7 @@ impl SelectorCompiler<'_, '_> {
     /// Compiles `(a, b)`, or parentheses around a single expression.
     pub(super) fn compile_tuple(
         &mut self,
-        sequence: &ast::SelectorSequence,
+        sequence: &ast::Sequence<ast::Selector>,
         expected: Option<&CqlType>,
         syntax: &ast::Selector,
     ) -> Result<Selector> {
@@ -42,7 +42,7 @@ impl SelectorCompiler<'_, '_> {
     /// Compiles `[a, b]` or `{a, b}`.
     pub(super) fn compile_list_or_set(
         &mut self,
-        sequence: &ast::SelectorSequence,
+        sequence: &ast::Sequence<ast::Selector>,
         expected: Option<&CqlType>,
         syntax: &ast::Selector,
     ) -> Result<Selector> {
@@ -73,7 +73,7 @@ impl SelectorCompiler<'_, '_> {
     /// Compiles `{a: b}` as a map or UDT literal.
     pub(super) fn compile_map_or_udt(
         &mut self,
-        map: &ast::SelectorMap,
+        map: &ast::MapLiteral<ast::Selector>,
         expected: Option<&CqlType>,
         syntax: &ast::Selector,
     ) -> Result<Selector> {
@@ -104,7 +104,7 @@ impl SelectorCompiler<'_, '_> {
     /// Returns one selector per UDT field. Omitted fields are null.
     fn compile_udt_fields(
         &mut self,
-        map: &ast::SelectorMap,
+        map: &ast::MapLiteral<ast::Selector>,
         udt: &UdtType,
     ) -> Result<Vec<Selector>> {
         let mut values = vec![None; udt.fields.len()];

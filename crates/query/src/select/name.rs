@@ -10,7 +10,7 @@ use cql_lite::ast::{Identifier, LiteralKind, PathStep, Selector, Term, TypeKind,
 use cql_lite::types::functions::arithmetic::NEGATE;
 
 use super::selector::{SelectorCompiler, counts_rows};
-use crate::function::{cast_function, operator_function};
+use crate::function::cast_function;
 
 /// Displays a syntax node as part of a column name.
 pub(super) struct ColumnName<'a, T> {
@@ -81,10 +81,10 @@ impl Display for ColumnName<'_, Selector> {
             Selector::Cast(cast)
                 if self.redundant_casts.contains(&(cast.position.line, cast.position.column)) =>
             {
-                self.child(&cast.selector).fmt(f)
+                self.child(&cast.operand).fmt(f)
             }
             Selector::Cast(cast) => {
-                write!(f, "cast({} as {})", self.child(&cast.selector), cast.target.name())
+                write!(f, "cast({} as {})", self.child(&cast.operand), cast.target.name())
             }
             Selector::Function(call) => {
                 let name = call.name.name.as_str();
@@ -96,7 +96,7 @@ impl Display for ColumnName<'_, Selector> {
                 }
             }
             Selector::TypeHint(hint) => {
-                write!(f, "({}){}", self.child(&hint.type_name), self.child(&hint.selector))
+                write!(f, "({}){}", self.child(&hint.type_name), self.child(&hint.operand))
             }
             Selector::Parenthesized(tuple) => write!(f, "({})", self.list(&tuple.elements)),
             Selector::List(list) => write!(f, "[{}]", self.list(&list.elements)),
@@ -146,17 +146,17 @@ impl Display for ColumnName<'_, Term> {
             Term::Udt(udt) => write!(f, "{{{}}}", self.entries(&udt.fields)),
             Term::Function(call) => write!(f, "{}({})", call.name, self.list(&call.arguments)),
             Term::TypeHint(hint) => {
-                write!(f, "({}){}", self.child(&hint.type_name), self.child(&hint.term))
+                write!(f, "({}){}", self.child(&hint.type_name), self.child(&hint.operand))
             }
             Term::Cast(cast) => {
-                write!(f, "system.{}({})", cast_function(cast.target), self.child(&cast.term))
+                write!(f, "system.{}({})", cast_function(cast.target), self.child(&cast.operand))
             }
             Term::Negate(negate) => {
                 write!(f, "system.\"{NEGATE}\"({})", self.child(&negate.operand))
             }
             Term::Arithmetic(chain) => {
                 for step in chain.rest.iter().rev() {
-                    write!(f, "system.\"{}\"(", operator_function(step.operator))?;
+                    write!(f, "system.\"{}\"(", step.operator.function_name())?;
                 }
                 self.child(&*chain.first).fmt(f)?;
                 chain.rest.iter().try_for_each(|step| write!(f, ", {})", self.child(&step.operand)))

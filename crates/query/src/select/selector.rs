@@ -10,10 +10,9 @@ use cql_lite::types::functions::arithmetic::NEGATE;
 use cql_lite::types::functions::{Argument, ArgumentKind};
 use cql_lite::types::text::infer_constant_type;
 
-use crate::function::{Call, cast_function, format_argument, native_name, operator_function};
+use crate::function::{Call, cast_function, format_argument, native_name};
 use crate::restriction::{ColumnRef, find_column};
 use crate::term::{Receiver, Term, TermCompiler};
-use crate::type_name;
 use helenus_request::error::{Error, Result};
 use helenus_schema::Table;
 
@@ -239,9 +238,9 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         Ok(Selector::CellMetadata { kind: cell_info.kind, column, sub_selector, is_list })
     }
 
-    fn compile_type_hint(&mut self, hint: &ast::SelectorTypeHint) -> Result<Selector> {
+    fn compile_type_hint(&mut self, hint: &ast::TypeHint<ast::Selector>) -> Result<Selector> {
         let ty = self.terms.resolve_type(&hint.type_name)?;
-        self.compile_as(&hint.selector, &ty.frozen())
+        self.compile_as(&hint.operand, &ty.frozen())
     }
 
     /// Describes an argument for overload resolution and compiles it. A term is not compiled yet,
@@ -382,14 +381,14 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         self.build_aggregate(name, aggregation, Some(argument))
     }
 
-    fn compile_cast(&mut self, syntax: &ast::SelectorCast) -> Result<Selector> {
-        let inner = self.compile(&syntax.selector, None)?;
-        if inner.ty() == type_name::native_type(syntax.target) {
+    fn compile_cast(&mut self, syntax: &ast::Cast<ast::Selector>) -> Result<Selector> {
+        let inner = self.compile(&syntax.operand, None)?;
+        if inner.ty() == syntax.target.cql_type() {
             self.redundant_casts.insert((syntax.position.line, syntax.position.column));
             return Ok(inner);
         }
         let kind = ArgumentKind::Typed(inner.ty());
-        let argument = Argument { kind, text: format_argument(&syntax.selector) };
+        let argument = Argument { kind, text: format_argument(&syntax.operand) };
         let function = self.terms.resolve(&cast_function(syntax.target), &[argument], None)?;
         Ok(Selector::Call(Box::new(Call { function, arguments: vec![inner] })))
     }
@@ -398,7 +397,7 @@ impl<'c, 's> SelectorCompiler<'c, 's> {
         let (mut left, mut compiled) = self.describe_argument(&chain.first, None)?;
         for step in &chain.rest {
             let (right, second) = self.describe_argument(&step.operand, None)?;
-            let name = operator_function(step.operator);
+            let name = step.operator.function_name();
             let function = self.terms.resolve(name, &[left.clone(), right], None)?;
             let [left_type, right_type] = function.parameter_types() else {
                 return Err(Error::server("binary operator does not have two parameters"));

@@ -204,7 +204,7 @@ impl<'a> TermCompiler<'a> {
             }
             ast::Term::Cast(cast) => {
                 let name = function::cast_function(cast.target);
-                self.compile_call(&name, slice::from_ref(&cast.term), receiver)
+                self.compile_call(&name, slice::from_ref(&cast.operand), receiver)
             }
             ast::Term::Reference(reference) => self.compile_reference(reference, receiver),
             ast::Term::Arithmetic(chain) => self.compile_arithmetic(chain, receiver),
@@ -440,20 +440,20 @@ impl<'a> TermCompiler<'a> {
 
     fn compile_type_hint(&mut self, hint: &ast::TypeHint, receiver: &Receiver) -> Result<Term> {
         let hinted_type = self.resolve_type(&hint.type_name)?;
-        if !self.is_assignable(&hint.term, &hinted_type) {
+        if !self.is_assignable(&hint.operand, &hinted_type) {
             return Err(Error::invalid(format!(
                 "Cannot cast value {} to type {}",
-                hint.term, hint.type_name
+                hint.operand, hint.type_name
             )));
         }
         if !receiver.ty.is_value_compatible_with(&hinted_type) {
             return Err(Error::invalid(format!(
                 "Cannot assign value ({}){} to {} of type {}",
-                hint.type_name, hint.term, receiver.name, receiver.ty
+                hint.type_name, hint.operand, receiver.name, receiver.ty
             )));
         }
         // A hint only selects an overload: the receiver determines the encoding.
-        self.compile(&hint.term, receiver)
+        self.compile(&hint.operand, receiver)
     }
 }
 

@@ -268,7 +268,7 @@ impl TestNode {
         }
         let (version, (out, _)) = (ProtocolVersion::V5, output.0.finish());
         let header = cql_lite::wire::FrameHeader::parse(&out).unwrap();
-        let opcode = cql_lite::wire::frame::Opcode::from_byte(header.opcode).unwrap();
+        let opcode = cql_lite::wire::frame::Opcode::from_code(header.opcode).unwrap();
         let body = decode_response(version, header.flags, opcode, &out[HEADER_BYTES..]).unwrap();
         match body.response {
             Response::Result(result) => Ok(QueryResult { body: result, warnings: body.warnings }),

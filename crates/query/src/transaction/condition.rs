@@ -3,8 +3,8 @@
 
 use std::slice;
 
-use cql_lite::ast::{self, CompareOperator};
-use cql_lite::types::functions::arithmetic::{self, Operator};
+use cql_lite::ast::{self, ArithmeticOperator, CompareOperator};
+use cql_lite::types::functions::arithmetic;
 use cql_lite::types::functions::common_type;
 use cql_lite::types::{CqlType, cost};
 use helenus_request::error::{Error, Result};
@@ -93,7 +93,8 @@ fn comparison_type(left: &Receiver, right: &Receiver) -> Result<CqlType> {
     if left.ty != right.ty
         && left.ty.is_numeric()
         && right.ty.is_numeric()
-        && let Some(difference) = arithmetic::operation(Operator::Subtract, &left.ty, &right.ty)
+        && let Some(difference) =
+            arithmetic::operation(ArithmeticOperator::Subtract, &left.ty, &right.ty)
     {
         return Ok(difference.returns);
     }

@@ -184,8 +184,8 @@ pub(super) fn first_reference(term: &ast::Term) -> Option<&ast::Reference> {
         }
         T::Udt(udt) => udt.fields.iter().find_map(|(_, value)| first_reference(value)),
         T::Function(call) => call.arguments.iter().find_map(first_reference),
-        T::TypeHint(hint) => first_reference(&hint.term),
-        T::Cast(cast) => first_reference(&cast.term),
+        T::TypeHint(hint) => first_reference(&hint.operand),
+        T::Cast(cast) => first_reference(&cast.operand),
         T::Negate(negate) => first_reference(&negate.operand),
         T::Arithmetic(chain) => first_operand_reference(chain),
     }

@@ -567,7 +567,7 @@ impl Connection {
             self.count_login_frame()?;
         }
         let version = self.check_header(header)?;
-        let opcode = Opcode::from_byte(header.opcode)
+        let opcode = Opcode::from_code(header.opcode)
             .ok_or_else(|| ErrorBody::protocol(format!("Unknown opcode {}", header.opcode)))?;
         self.check_opcode(header, opcode)?;
         let compressed = header.flags & flags::COMPRESSED != 0 && !version.has_segments();

@@ -1,9 +1,9 @@
 //! Generators for role, user, identity and permission statements.
 
 use cql_lite::ast::{
-    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, DropIdentity, DropRole,
-    ListPermissions, ListRoles, Permission, PermissionGrant, Permissions, Resource, RoleGrant,
-    RoleOption, Statement, UserPassword,
+    AddIdentity, AlterRole, AlterUser, CreateRole, CreateUser, Drop, ListPermissions, ListRoles,
+    Permission, PermissionGrant, Permissions, Resource, RoleGrant, RoleOption, Statement,
+    UserPassword,
 };
 
 use super::Generator;
@@ -22,7 +22,7 @@ impl Generator<'_> {
                 name: self.role(false),
                 options: self.role_options(),
             }),
-            3 => Statement::DropRole(DropRole { if_exists: self.flag(), name: self.role(false) }),
+            3 => Statement::DropRole(Drop { if_exists: self.flag(), name: self.role(false) }),
             4 => Statement::CreateUser(CreateUser {
                 if_not_exists: self.flag(),
                 name: self.role(true),
@@ -35,16 +35,13 @@ impl Generator<'_> {
                 password: self.option(Self::password),
                 superuser: self.option(Self::flag),
             }),
-            6 => Statement::DropUser(DropRole { if_exists: self.flag(), name: self.role(true) }),
+            6 => Statement::DropUser(Drop { if_exists: self.flag(), name: self.role(true) }),
             7 => Statement::AddIdentity(AddIdentity {
                 if_not_exists: self.flag(),
                 identity: self.role(true),
                 role: self.role(true),
             }),
-            8 => Statement::DropIdentity(DropIdentity {
-                if_exists: self.flag(),
-                identity: self.role(true),
-            }),
+            8 => Statement::DropIdentity(Drop { if_exists: self.flag(), name: self.role(true) }),
             9 => Statement::GrantRole(self.role_grant()),
             10 => Statement::RevokeRole(self.role_grant()),
             11 => Statement::Grant(Box::new(self.permission_grant())),

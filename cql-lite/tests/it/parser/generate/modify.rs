@@ -1,10 +1,11 @@
 //! Generators for INSERT, UPDATE, DELETE, BATCH, TRUNCATE and USE.
 
 use cql_lite::ast::{
-    Assignment, AssignmentOperation, Attribute, Attributes, Batch, BatchKind, Condition,
-    ConditionPart, Delete, DeleteTarget, IfClause, Insert, InsertSource, JsonDefault, JsonValue,
-    Modification, Predicate, Statement, Truncate, Update,
+    Assignment, AssignmentOperation, Attribute, Attributes, Batch, Condition, ConditionPart,
+    Delete, DeleteTarget, IfClause, Insert, InsertSource, JsonDefault, JsonValue, Modification,
+    Predicate, Statement, Truncate, Update,
 };
+use cql_lite::wire::BatchKind;
 
 use super::Generator;
 

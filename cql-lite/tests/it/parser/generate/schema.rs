@@ -2,8 +2,8 @@
 
 use cql_lite::ast::{
     AlterKeyspace, AlterType, CreateAggregate, CreateFunction, CreateIndex, CreateKeyspace,
-    CreateTrigger, CreateType, Drop, DropFunction, DropKeyspace, DropTrigger, Identifier,
-    IndexTarget, IndexTargetKind, Statement, TypeAlteration,
+    CreateTrigger, CreateType, Drop, DropFunction, DropTrigger, Identifier, IndexTarget,
+    IndexTargetKind, Statement, TypeAlteration,
 };
 
 use super::Generator;
@@ -30,10 +30,7 @@ impl Generator<'_> {
                 keyspace: self.name(),
                 properties: self.properties(1),
             }),
-            3 => Statement::DropKeyspace(DropKeyspace {
-                if_exists: self.flag(),
-                keyspace: self.name(),
-            }),
+            3 => Statement::DropKeyspace(Drop { if_exists: self.flag(), name: self.name() }),
             4 => Statement::CreateType(CreateType {
                 if_not_exists: self.flag(),
                 name: self.type_reference(),

@@ -1,9 +1,9 @@
 //! Generators for SELECT, selectors and DESCRIBE.
 
 use cql_lite::ast::{
-    AliasedSelector, CellInfo, CellInfoKind, Describe, DescribeTarget, Direction, Negate, Ordering,
-    PathStep, Position, ScanLimit, Select, Selection, Selector, SelectorCall, SelectorCast,
-    SelectorMap, SelectorPath, SelectorSequence, SelectorTypeHint, Term,
+    AliasedSelector, Cast, CellInfo, CellInfoKind, Describe, DescribeTarget, Direction,
+    FunctionCall, MapLiteral, Negate, Ordering, PathStep, Position, ScanLimit, Select, Selection,
+    Selector, SelectorPath, Sequence, Term, TypeHint,
 };
 
 use super::Generator;
@@ -17,7 +17,7 @@ const CELL_INFOS: [CellInfoKind; 3] =
 fn ends_parenthesized(selector: &Selector) -> bool {
     match selector {
         Selector::Parenthesized(_) => true,
-        Selector::TypeHint(hint) => ends_parenthesized(&hint.selector),
+        Selector::TypeHint(hint) => ends_parenthesized(&hint.operand),
         _ => false,
     }
 }
@@ -93,8 +93,8 @@ impl Generator<'_> {
         }
     }
 
-    fn selectors(&mut self, min: usize) -> SelectorSequence {
-        SelectorSequence { elements: self.repeat(min, Self::selector), position: Position::START }
+    fn selectors(&mut self, min: usize) -> Sequence<Selector> {
+        Sequence { elements: self.repeat(min, Self::selector), position: Position::START }
     }
 
     fn simple_selector(&mut self) -> Selector {
@@ -116,17 +116,17 @@ impl Generator<'_> {
             6 => {
                 let selector = self.selector();
                 let target = self.native();
-                Selector::Cast(Box::new(SelectorCast { selector, target, position }))
+                Selector::Cast(Box::new(Cast { operand: selector, target, position }))
             }
             7 => {
                 let name = self.function_name();
                 let arguments = self.repeat(0, Self::selector);
-                Selector::Function(Box::new(SelectorCall { name, arguments }))
+                Selector::Function(Box::new(FunctionCall { name, arguments }))
             }
             8 => {
                 let type_name = self.type_name();
                 let selector = self.simple_selector();
-                Selector::TypeHint(Box::new(SelectorTypeHint { type_name, selector, position }))
+                Selector::TypeHint(Box::new(TypeHint { type_name, operand: selector, position }))
             }
             9 => Selector::Parenthesized(self.selectors(1)),
             10 => Selector::List(self.selectors(0)),
@@ -137,7 +137,7 @@ impl Generator<'_> {
                 let entries = self.repeat(1, |generator| {
                     (Selector::Column(generator.name()), generator.selector())
                 });
-                Selector::MapOrUdt(SelectorMap { entries, position })
+                Selector::MapOrUdt(MapLiteral { entries, position })
             }
         }
     }

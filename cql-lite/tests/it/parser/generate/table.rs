@@ -3,7 +3,7 @@
 use cql_lite::ast::{
     AlterTable, AlterView, Annotate, AnnotationKind, AnnotationTarget, ColumnConstraint,
     ColumnDefinition, ColumnMask, CompareOperator, CopiedPart, CreateTable, CreateTableLike,
-    CreateView, Direction, Drop, Identifier, Position, PrimaryKey, Property, PropertyMap,
+    CreateView, Direction, Drop, Identifier, Literal, MapLiteral, Position, PrimaryKey, Property,
     PropertyValue, Statement, TableAlteration, TableOption, Term,
 };
 
@@ -53,12 +53,12 @@ impl Generator<'_> {
         }
     }
 
-    pub(super) fn property_map(&mut self) -> PropertyMap {
+    pub(super) fn property_map(&mut self) -> MapLiteral<Literal> {
         let mut entries = self.repeat(0, |generator| (generator.literal(), generator.literal()));
         for (index, (key, _)) in entries.iter_mut().enumerate() {
             *key = super::super::string_literal(&format!("{}{index}", key.text));
         }
-        PropertyMap { entries, position: Position::START }
+        MapLiteral { entries, position: Position::START }
     }
 
     /// Generates properties with distinct names.

@@ -121,11 +121,11 @@ impl Generator<'_> {
             _ if self.flag() => {
                 let type_name = self.type_name();
                 let term = self.simple_term();
-                Term::TypeHint(Box::new(TypeHint { type_name, term, position }))
+                Term::TypeHint(Box::new(TypeHint { type_name, operand: term, position }))
             }
             _ => {
                 let term = self.simple_term();
-                Term::Cast(Box::new(Cast { term, target: self.native(), position }))
+                Term::Cast(Box::new(Cast { operand: term, target: self.native(), position }))
             }
         }
     }
