@@ -14,8 +14,9 @@ const DEFAULT_TARGET_BYTES: u64 = 1 << 30;
 pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
     let default = UnifiedOptions::default();
     let text = |name: &str| map.get(name).map(String::as_str);
-    let target_bytes = text("target_sstable_size").map(parse_target_size).transpose()?;
-    let flush_bytes = text("flush_size_override").map(parse_flush_size).transpose()?;
+    let size = |name| text(name).map(|text| parse_sstable_size(name, text)).transpose();
+    let target_bytes = size("target_sstable_size")?;
+    let flush_bytes = size("flush_size_override")?;
     let target_or_default = target_bytes.unwrap_or(DEFAULT_TARGET_BYTES);
     let min_bytes =
         text("min_sstable_size").map(|text| parse_min_size(text, target_or_default)).transpose()?;
@@ -34,21 +35,9 @@ pub(super) fn parse(map: &BTreeMap<String, String>) -> Result<UnifiedOptions> {
     })
 }
 
-fn parse_target_size(text: &str) -> Result<u64> {
-    let name = "target_sstable_size";
+fn parse_sstable_size(name: &str, text: &str) -> Result<u64> {
     let bytes = parse_size(text)
         .ok_or_else(|| invalid_option(format!("{name} {text} is not a valid size in bytes")))?;
-    require_one_mebibyte(name, text, bytes)
-}
-
-fn parse_flush_size(text: &str) -> Result<u64> {
-    let name = "flush_size_override";
-    let bytes = parse_size(text)
-        .ok_or_else(|| invalid_option(format!("{name} {text} is not a valid size in bytes")))?;
-    require_one_mebibyte(name, text, bytes)
-}
-
-fn require_one_mebibyte(name: &str, text: &str, bytes: u64) -> Result<u64> {
     if bytes < MEBIBYTE {
         let message = format!("{name} {text} is not acceptable, size must be at least 1.000MiB");
         return Err(invalid_option(message));
