@@ -1,6 +1,5 @@
 //! Request errors and handshake rejections.
 
-use std::fmt;
 use std::sync::Arc;
 
 use helenus_encoding::DecodeError;
@@ -8,11 +7,13 @@ use helenus_encoding::DecodeError;
 use super::verb::Verb;
 
 /// The reason a request did not succeed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
     /// The deadline passed. The peer may have executed the request.
+    #[error("request timed out")]
     Timeout,
     /// The connection failed or could not be opened.
+    #[error("peer unreachable: {reason}")]
     Unreachable {
         /// The cause, for logging.
         reason: Arc<str>,
@@ -20,8 +21,10 @@ pub enum RequestError {
         sent: bool,
     },
     /// The connection's or the node-wide queue limit was reached. Nothing was sent.
+    #[error("outbound queue is full")]
     QueueFull,
     /// The payload exceeds the maximum message size. Nothing was sent.
+    #[error("message of {bytes} bytes exceeds the limit of {max} bytes")]
     TooLarge {
         /// Payload size in bytes.
         bytes: usize,
@@ -29,10 +32,16 @@ pub enum RequestError {
         max: usize,
     },
     /// The peer responded with a failure.
+    #[error("request failed on peer: {}", .0.text)]
     Failed(Failure),
     /// The peer executed the request, but its response cannot be decoded.
+    #[error("malformed response: {0}")]
     MalformedResponse(DecodeError),
     /// Some member may not support the request yet. Nothing was sent.
+    #[error(
+        "{verb:?} requires feature level {required_level}, but the cluster is at \
+         {cluster_level}: upgrade every node, then run `helenus finalizeupgrade`"
+    )]
     Unsupported {
         /// The request's verb.
         verb: Verb,
@@ -42,31 +51,9 @@ pub enum RequestError {
         cluster_level: u32,
     },
     /// This node is shutting down.
+    #[error("this node is shutting down")]
     Stopped,
 }
-
-impl fmt::Display for RequestError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RequestError::Timeout => f.write_str("request timed out"),
-            RequestError::Unreachable { reason, .. } => write!(f, "peer unreachable: {reason}"),
-            RequestError::QueueFull => f.write_str("outbound queue is full"),
-            RequestError::TooLarge { bytes, max } => {
-                write!(f, "message of {bytes} bytes exceeds the limit of {max} bytes")
-            }
-            RequestError::Failed(failure) => write!(f, "request failed on peer: {}", failure.text),
-            RequestError::MalformedResponse(error) => write!(f, "malformed response: {error}"),
-            RequestError::Unsupported { verb, required_level, cluster_level } => write!(
-                f,
-                "{verb:?} requires feature level {required_level}, but the cluster is at \
-                 {cluster_level}: upgrade every node, then run `helenus finalizeupgrade`"
-            ),
-            RequestError::Stopped => f.write_str("this node is shutting down"),
-        }
-    }
-}
-
-impl std::error::Error for RequestError {}
 
 /// A failure response.
 #[derive(Debug, Clone, PartialEq, Eq)]

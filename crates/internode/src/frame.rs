@@ -38,15 +38,22 @@ pub(super) fn body_bytes_max(message_bytes_max: usize) -> usize {
 }
 
 /// A frame decoding error. It is fatal to the connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The header is corrupt, or the input is not a frame.
+    #[error("corrupt frame header")]
     Header,
     /// The body checksum does not match.
+    #[error("corrupt frame body")]
     Body,
     /// The frame has unknown flags or an empty body.
+    #[error("unsupported frame flags")]
     Unsupported,
     /// The body exceeds the size limit.
+    #[error(
+        "frame of {bytes} bytes exceeds the limit of {max} bytes; all nodes must use the same \
+         maximum message size"
+    )]
     TooLong {
         /// Declared size in bytes.
         bytes: usize,
@@ -54,26 +61,9 @@ pub enum FrameError {
         max: usize,
     },
     /// The body does not decompress to its declared length.
+    #[error("cannot decompress frame body")]
     Compression,
 }
-
-impl std::fmt::Display for FrameError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            FrameError::Header => f.write_str("corrupt frame header"),
-            FrameError::Body => f.write_str("corrupt frame body"),
-            FrameError::Unsupported => f.write_str("unsupported frame flags"),
-            FrameError::TooLong { bytes, max } => write!(
-                f,
-                "frame of {bytes} bytes exceeds the limit of {max} bytes; all nodes must \
-                 use the same maximum message size"
-            ),
-            FrameError::Compression => f.write_str("cannot decompress frame body"),
-        }
-    }
-}
-
-impl std::error::Error for FrameError {}
 
 /// Packs messages into frames.
 ///

@@ -113,18 +113,6 @@ impl HandlerOutcome {
     pub const RESPONDED: HandlerOutcome = HandlerOutcome::Responded { hold_until: None };
 }
 
-impl std::fmt::Debug for HandlerOutcome {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            HandlerOutcome::NoResponse => formatter.write_str("NoResponse"),
-            HandlerOutcome::Responded { hold_until } => {
-                formatter.debug_struct("Responded").field("hold_until", hold_until).finish()
-            }
-            HandlerOutcome::Pending(_) => formatter.write_str("Pending"),
-        }
-    }
-}
-
 /// The response to a deferred request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Response {
@@ -146,13 +134,6 @@ pub struct ResponseWriter<'a> {
     /// Start offset of the response in `out`.
     start: usize,
     failed: bool,
-}
-
-impl std::fmt::Debug for ResponseWriter<'_> {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut fields = formatter.debug_struct("ResponseWriter");
-        fields.field("bytes", &self.len()).field("failed", &self.failed).finish_non_exhaustive()
-    }
 }
 
 impl<'a> ResponseWriter<'a> {
@@ -214,7 +195,7 @@ impl<'a> ResponseWriter<'a> {
         if let Some(out) = self.out
             && !self.failed
         {
-            message::end_response(out, self.start);
+            message::end_message(out, self.start);
         }
         self.start
     }

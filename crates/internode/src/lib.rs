@@ -105,12 +105,6 @@ pub struct Platform {
     pub random: Arc<dyn Random>,
 }
 
-impl std::fmt::Debug for Platform {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("Platform").finish_non_exhaustive()
-    }
-}
-
 /// The destination of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {

@@ -136,7 +136,7 @@ pub(super) fn put_request(out: &mut BytesMut, header: &MessageHeader, payload: &
     end_message(out, start);
 }
 
-/// Starts a response and returns its offset. Append the payload, then call [`end_response`].
+/// Starts a response and returns its offset. Append the payload, then call [`end_message`].
 pub(super) fn begin_response(out: &mut BytesMut, id: u64) -> usize {
     let start = begin_message(out, RESPONSE);
     out.put_u64_be(id);
@@ -145,11 +145,6 @@ pub(super) fn begin_response(out: &mut BytesMut, id: u64) -> usize {
 
 /// Size of a response excluding its payload.
 pub(super) const RESPONSE_HEADER_BYTES: usize = LENGTH_BYTES + 1 + 8;
-
-/// Completes the response that begins at `start`.
-pub(super) fn end_response(out: &mut BytesMut, start: usize) {
-    end_message(out, start);
-}
 
 /// Appends one fragment of an oversized response.
 pub(super) fn put_response_fragment(out: &mut BytesMut, id: u64, fragment: &[u8], is_last: bool) {
@@ -186,7 +181,7 @@ fn begin_message(out: &mut BytesMut, kind: u8) -> usize {
     start
 }
 
-fn end_message(out: &mut BytesMut, start: usize) {
+pub(super) fn end_message(out: &mut BytesMut, start: usize) {
     let length = out.len().saturating_sub(start + LENGTH_BYTES);
     let bytes = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
     if let Some(prefix) = out.get_mut(start..start + LENGTH_BYTES) {
@@ -335,7 +330,7 @@ mod tests {
                 let start = begin_response(out, *id);
                 assert_eq!(out.len() - start, RESPONSE_HEADER_BYTES);
                 out.put_bytes(payload);
-                end_response(out, start);
+                end_message(out, start);
             }
             Message::Response(id, Err(failure)) => put_failure(out, *id, failure),
             Message::Progress(progress) => put_progress(out, *progress),

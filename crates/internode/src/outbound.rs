@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::Target;
 use super::error::{Rejection, RequestError};
@@ -24,6 +24,7 @@ use super::message::ForwardTarget;
 use super::pending::{PendingRequest, PendingRequests};
 use super::request::{ForwardingInfo, ResponseCallback};
 use super::shared::Shared;
+use super::status::{ConnectionInfo, ConnectionState, Direction};
 use super::verb::{Channel, Verb};
 use socket::CloseReason;
 
@@ -126,24 +127,6 @@ pub(super) enum EnqueueError {
     Removed(Box<(OutgoingMessage, Option<ReplyTo>)>),
 }
 
-/// The connection task's next action.
-enum NextAction {
-    /// Send the batch, which may be empty.
-    Batch,
-    Abort(Arc<str>),
-}
-
-/// A point-in-time copy of a connection's state.
-pub(super) struct ConnectionSnapshot {
-    pub(super) peer: Option<Peer>,
-    pub(super) is_connecting: bool,
-    pub(super) queued: usize,
-    pub(super) queued_bytes: usize,
-    pub(super) pending: usize,
-    pub(super) last_error: Option<Arc<str>>,
-    pub(super) rejection: Option<Rejection>,
-}
-
 impl OutboundConnection {
     pub(super) fn new(
         target: Target,
@@ -182,10 +165,6 @@ impl OutboundConnection {
         })
     }
 
-    fn lock(&self) -> MutexGuard<'_, OutboundState> {
-        self.state.lock()
-    }
-
     /// Enqueues a message, connecting if necessary. If `defer_flush` is set, the task is not woken
     /// until [`OutboundConnection::flush`].
     pub(super) fn send(
@@ -195,7 +174,7 @@ impl OutboundConnection {
         defer_flush: bool,
     ) -> Result<(), EnqueueError> {
         let now = self.shared.now();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if matches!(state.link, LinkState::Removed) {
             return Err(EnqueueError::Removed(Box::new((message, reply_to))));
         }
@@ -247,7 +226,7 @@ impl OutboundConnection {
     /// Wakes the connection task if deferred messages are queued.
     pub(super) fn flush(&self) {
         if self.needs_flush.swap(false, Ordering::SeqCst) {
-            let waker = self.lock().waker.take();
+            let waker = self.state.lock().waker.take();
             if let Some(waker) = waker {
                 waker.wake();
             }
@@ -322,25 +301,26 @@ impl OutboundConnection {
     fn on_connected(&self, peer: Peer) {
         let since = self.shared.now();
         self.increment_counters(&self.counters.opened, &self.shared.metrics.connections_opened, 1);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.link = LinkState::Up { peer, since };
         state.rejection = None;
         (state.awaiting_response_since, state.is_probing) = (None, false);
     }
 
     /// Moves up to one frame's worth of messages into `batch` if the previous batch has been
-    /// written (`is_written`). `waker` is woken when more are queued.
+    /// written (`is_written`). `waker` is woken when more are queued. Fails if the connection
+    /// has been aborted.
     fn next_batch(
         &self,
         batch: &mut Vec<OutgoingMessage>,
         is_written: bool,
         waker: &Waker,
-    ) -> NextAction {
+    ) -> Result<(), CloseReason> {
         let now = self.shared.now();
         let mut expired_count = 0;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(reason) = state.abort_reason.take() {
-            return NextAction::Abort(reason);
+            return Err(CloseReason::Failed(reason));
         }
         if is_written {
             self.release_queue_capacity(&mut state);
@@ -382,7 +362,7 @@ impl OutboundConnection {
             &metrics.expired_before_sending,
             expired_count,
         );
-        NextAction::Batch
+        Ok(())
     }
 
     /// Releases the queue capacity of messages that have been written.
@@ -394,14 +374,14 @@ impl OutboundConnection {
     /// Records activity from the peer and moves the requests matching `response_ids` into
     /// `requests`.
     fn on_responses(&self, response_ids: &[u64], requests: &mut Vec<Option<PendingRequest>>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.awaiting_response_since, state.is_probing) = (None, false);
         requests.extend(response_ids.iter().map(|id| state.pending.take(*id)));
     }
 
     /// Marks the connection idle if nothing is queued or in flight. Returns whether it did.
     fn try_close_idle(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_idle = state.queue.is_empty() && state.pending.len() == 0;
         if is_idle {
             state.link = LinkState::Idle;
@@ -412,14 +392,14 @@ impl OutboundConnection {
 
     /// Returns the time of the last enqueue.
     fn last_used_at(&self) -> Duration {
-        self.lock().last_used_at
+        self.state.lock().last_used_at
     }
 
     /// Handles a lost or failed connection: drops the queue and fails in-flight requests.
     fn on_disconnected(&self, close_reason: &CloseReason) {
         let now = self.shared.now();
         let (failed_requests, dropped_count, reason) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let was_stable = matches!(state.link, LinkState::Up { since, .. }
                 if now.saturating_sub(since) >= self.shared.limits.backoff_max);
             let was_up = matches!(state.link, LinkState::Up { .. });
@@ -479,13 +459,13 @@ impl OutboundConnection {
 
     /// Allows an immediate reconnect, because the peer is known to be up.
     pub(super) fn reset_backoff(&self) {
-        self.lock().retry_at = Duration::ZERO;
+        self.state.lock().retry_at = Duration::ZERO;
     }
 
     /// Closes the socket if it is open or connecting.
     pub(super) fn abort(&self, reason: &str) {
         let waker = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if !matches!(state.link, LinkState::Connecting | LinkState::Up { .. }) {
                 return;
             }
@@ -500,7 +480,7 @@ impl OutboundConnection {
     /// Marks the connection as removed if it is idle and was last used at or before `cutoff`.
     /// Returns whether it was removed.
     pub(super) fn try_remove(&self, cutoff: Duration) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_unused = matches!(state.link, LinkState::Idle) && state.last_used_at <= cutoff;
         if is_unused {
             state.link = LinkState::Removed;
@@ -521,7 +501,7 @@ impl OutboundConnection {
         let initial_len = expired.len();
         let mut dropped_count = 0;
         let (waker, has_deadlines) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.pending.take_expired(now, expired);
             while state.queue.front().is_some_and(|message| message.deadline <= now)
                 && let Some(message) = state.queue.pop_front()
@@ -586,21 +566,43 @@ impl OutboundConnection {
         if state.is_blocked { None } else { state.waker.take() }
     }
 
-    pub(super) fn snapshot(&self) -> ConnectionSnapshot {
-        let state = self.lock();
-        let peer = match &state.link {
+    /// Returns the peer, if the connection is up.
+    pub(super) fn peer(&self) -> Option<Peer> {
+        match &self.state.lock().link {
             LinkState::Up { peer, .. } => Some(peer.clone()),
             _ => None,
+        }
+    }
+
+    pub(super) fn info(&self) -> ConnectionInfo {
+        let state = self.state.lock();
+        let expected_id = self.target.host_id;
+        let (connection_state, host_id) = match &state.link {
+            LinkState::Up { peer, .. } => (ConnectionState::Up, Some(peer.host_id)),
+            LinkState::Connecting => (ConnectionState::Connecting, expected_id),
+            _ if state.backoff.failures() > 0 => {
+                (ConnectionState::Down(state.last_error.clone()), expected_id)
+            }
+            _ => (ConnectionState::Idle, expected_id),
         };
-        ConnectionSnapshot {
-            is_connecting: matches!(state.link, LinkState::Connecting),
+        let counters = &self.counters;
+        ConnectionInfo {
+            direction: Direction::Outbound,
+            address: self.target.address,
+            host_id,
+            channel: self.channel,
+            state: connection_state,
+            rejection: state.rejection.clone(),
             queued: state.queue.len(),
             queued_bytes: state.queued_bytes,
             pending: state.pending.len(),
-            last_error: (peer.is_none() && state.backoff.failures() > 0)
-                .then(|| state.last_error.clone()),
-            rejection: state.rejection.clone(),
-            peer,
+            sent: counters.sent.load(Ordering::Relaxed),
+            sent_bytes: counters.sent_bytes.load(Ordering::Relaxed),
+            received: counters.received.load(Ordering::Relaxed),
+            received_bytes: counters.received_bytes.load(Ordering::Relaxed),
+            dropped: counters.dropped.load(Ordering::Relaxed),
+            timeouts: counters.timeouts.load(Ordering::Relaxed),
+            opened: counters.opened.load(Ordering::Relaxed),
         }
     }
 }

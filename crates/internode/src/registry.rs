@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use helenus_platform::net::ConnectionSlots;
 use helenus_platform::stop::StopFlag;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::error::{RejectReason, Rejection};
 use super::handler::Peer;
@@ -62,17 +62,13 @@ pub(super) struct Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.registry.lock().remove(&self.id);
+        self.registry.connections.lock().remove(&self.id);
     }
 }
 
 impl InboundRegistry {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<InboundState>>> {
-        self.connections.lock()
-    }
-
     pub(super) fn connections(&self) -> Vec<Arc<InboundState>> {
-        self.lock().values().cloned().collect()
+        self.connections.lock().values().cloned().collect()
     }
 
     /// Closes every connection that matches `predicate`.
@@ -92,7 +88,7 @@ pub(super) fn register(
     peer: Peer,
     instance: u64,
 ) -> Result<Registration, Rejection> {
-    let mut connections = registry.lock();
+    let mut connections = registry.connections.lock();
     let is_full = connections.len() >= limits.connections_max;
     let same_host = |state: &&Arc<InboundState>| state.peer.host_id == peer.host_id;
     let other_instances: Vec<Arc<InboundState>> = connections

@@ -238,7 +238,7 @@ impl Internode {
     /// Closes all connections to and from a node. A later message to it reconnects.
     pub fn disconnect(&self, host_id: HostId) {
         for connection in self.shared.outbound_connections() {
-            let peer = connection.snapshot().peer.map(|peer| peer.host_id);
+            let peer = connection.peer().map(|peer| peer.host_id);
             if connection.target.host_id == Some(host_id) || peer == Some(host_id) {
                 connection.abort("peer left the cluster");
             }
@@ -253,13 +253,13 @@ impl Internode {
         connections
             .iter()
             .filter(|connection| connection.target == *target)
-            .find_map(|connection| connection.snapshot().peer)
+            .find_map(|connection| connection.peer())
     }
 
     /// Returns the status of every connection, outbound first.
     pub fn connections(&self) -> Vec<ConnectionInfo> {
         let connections = self.shared.outbound_connections();
-        let outbound = connections.iter().map(|connection| status::outbound_info(connection));
+        let outbound = connections.iter().map(|connection| connection.info());
         let inbound = self.shared.registry.connections();
         outbound.chain(inbound.iter().map(|state| status::inbound_info(state))).collect()
     }

@@ -12,7 +12,7 @@ use helenus_platform::net::Network;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::{Runtime, Supervisor};
 use helenus_platform::signal::Signal;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 
 use super::admission::Admission;
 use super::error::RequestError;
@@ -98,22 +98,18 @@ impl Shared {
     }
 
     pub(super) fn identity(&self) -> NodeIdentity {
-        *self.lock_identity()
+        *self.identity.lock()
     }
 
     /// Sets the cluster id and returns whether it changed.
     pub(super) fn set_cluster(&self, cluster_id: ClusterId) -> bool {
-        let previous_id = self.lock_identity().cluster_id.replace(cluster_id);
+        let previous_id = self.identity.lock().cluster_id.replace(cluster_id);
         self.is_member.store(true, Ordering::SeqCst);
         previous_id != Some(cluster_id)
     }
 
     pub(super) fn is_member(&self) -> bool {
         self.is_member.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn lock_identity(&self) -> MutexGuard<'_, NodeIdentity> {
-        self.identity.lock()
     }
 
     pub(super) fn hello(&self, expected_host_id: Option<HostId>, channel: Channel) -> Hello {

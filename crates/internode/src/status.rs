@@ -7,7 +7,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use helenus_gossip::HostId;
 
 use super::error::Rejection;
-use super::outbound::OutboundConnection;
 use super::registry::InboundState;
 use super::verb::Channel;
 
@@ -70,35 +69,6 @@ pub struct ConnectionInfo {
     pub timeouts: u64,
     /// Number of times the connection was opened.
     pub opened: u64,
-}
-
-pub(super) fn outbound_info(connection: &OutboundConnection) -> ConnectionInfo {
-    let snapshot = connection.snapshot();
-    let counters = &connection.counters;
-    let state = match (&snapshot.peer, snapshot.last_error) {
-        (Some(_), _) => ConnectionState::Up,
-        _ if snapshot.is_connecting => ConnectionState::Connecting,
-        (None, Some(error)) => ConnectionState::Down(error),
-        (None, None) => ConnectionState::Idle,
-    };
-    ConnectionInfo {
-        direction: Direction::Outbound,
-        address: connection.target.address,
-        host_id: snapshot.peer.map(|peer| peer.host_id).or(connection.target.host_id),
-        channel: connection.channel,
-        state,
-        rejection: snapshot.rejection,
-        queued: snapshot.queued,
-        queued_bytes: snapshot.queued_bytes,
-        pending: snapshot.pending,
-        sent: counters.sent.load(Relaxed),
-        sent_bytes: counters.sent_bytes.load(Relaxed),
-        received: counters.received.load(Relaxed),
-        received_bytes: counters.received_bytes.load(Relaxed),
-        dropped: counters.dropped.load(Relaxed),
-        timeouts: counters.timeouts.load(Relaxed),
-        opened: counters.opened.load(Relaxed),
-    }
 }
 
 pub(super) fn inbound_info(state: &InboundState) -> ConnectionInfo {

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::limits::Limits;
 use super::metrics::ServerMetrics;
@@ -73,7 +73,7 @@ impl Admission {
         if self.connections_per_address_max > 0 {
             // Treat an IPv4-mapped IPv6 address as the IPv4 address.
             let address = peer.ip().to_canonical();
-            let mut by_address = self.lock();
+            let mut by_address = self.by_address.lock();
             let count = by_address.entry(address).or_default();
             if *count >= self.connections_per_address_max {
                 self.metrics.rejected_by_address.increment();
@@ -85,17 +85,13 @@ impl Admission {
         self.metrics.accepted.increment();
         Ok(permit)
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<IpAddr, usize>> {
-        self.by_address.lock()
-    }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         let admission = &*self.admission;
         if let Some(address) = self.address {
-            let mut by_address = admission.lock();
+            let mut by_address = admission.by_address.lock();
             if let Some(count) = by_address.get_mut(&address) {
                 *count -= 1;
                 if *count == 0 {
@@ -142,6 +138,6 @@ mod tests {
         assert_eq!((metrics.rejected.get(), metrics.rejected_by_address.get()), (1, 1));
         drop((first, third, fourth, fifth));
         assert_eq!((admission.open_connections(), metrics.connections.get()), (0, 0));
-        assert!(admission.lock().is_empty(), "closed connections leave no entries");
+        assert!(admission.by_address.lock().is_empty(), "closed connections leave no entries");
     }
 }

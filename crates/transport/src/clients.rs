@@ -9,7 +9,7 @@ use std::time::Duration;
 use cql_lite::wire::ProtocolVersion;
 use helenus_platform::net::{ConnectionSlots, TlsSession};
 use helenus_request::identity::Identity;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// A snapshot of one client connection.
 #[derive(Debug, Clone)]
@@ -41,12 +41,6 @@ struct ClientEntry {
     state: Mutex<ClientState>,
 }
 
-impl ClientEntry {
-    fn lock(&self) -> MutexGuard<'_, ClientState> {
-        self.state.lock()
-    }
-}
-
 /// The registry of a server's client connections.
 #[derive(Debug, Default)]
 pub struct Clients {
@@ -72,10 +66,10 @@ impl Clients {
 
     /// Returns all connected clients, oldest first.
     pub fn snapshot(&self) -> Vec<ClientState> {
-        let entries: Vec<Arc<ClientEntry>> = self.lock().entries.values().cloned().collect();
+        let entries: Vec<Arc<ClientEntry>> = self.inner.lock().entries.values().cloned().collect();
         let state = |entry: Arc<ClientEntry>| ClientState {
             requests: entry.requests.load(Ordering::Relaxed),
-            ..entry.lock().clone()
+            ..entry.state.lock().clone()
         };
         entries.into_iter().map(state).collect()
     }
@@ -109,15 +103,11 @@ impl Clients {
             requests: 0,
         };
         let entry = Arc::new(ClientEntry { requests: AtomicU64::new(0), state: Mutex::new(state) });
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         let id = inner.next_id;
         inner.next_id += 1;
         inner.entries.insert(id, entry.clone());
         ClientRegistration { clients: self.clone(), id, entry }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock()
     }
 }
 
@@ -139,31 +129,31 @@ impl ClientRegistration {
 
     /// Records the result of STARTUP.
     pub(super) fn set_options(&self, version: ProtocolVersion, options: &Arc<[(String, String)]>) {
-        let mut state = self.entry.lock();
+        let mut state = self.entry.state.lock();
         state.version = version;
         state.options = options.clone();
     }
 
     pub(super) fn set_ready(&self, identity: &Identity) {
-        let mut state = self.entry.lock();
+        let mut state = self.entry.state.lock();
         state.is_ready = true;
         state.identity = identity.clone();
     }
 
     pub(super) fn set_tls(&self, session: &TlsSession) {
-        let mut state = self.entry.lock();
+        let mut state = self.entry.state.lock();
         state.tls_protocol = Some(session.protocol);
         state.tls_cipher_suite = Some(session.cipher_suite);
     }
 
     pub(super) fn set_keyspace(&self, keyspace: &Arc<str>) {
-        self.entry.lock().keyspace = Some(keyspace.clone());
+        self.entry.state.lock().keyspace = Some(keyspace.clone());
     }
 }
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
-        self.clients.lock().entries.remove(&self.id);
+        self.clients.inner.lock().entries.remove(&self.id);
     }
 }
 

@@ -11,7 +11,7 @@ use std::task::Waker;
 
 use cql_lite::wire::Event;
 use helenus_platform::signal::{Signal, WaiterSlot};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Maximum number of events that a connection may lag behind.
 pub const RETAINED_EVENTS: usize = 1024;
@@ -66,7 +66,7 @@ impl EventHub {
     /// queued when the client sees the response.
     pub fn publish(&self, event: Event) {
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if state.recent.len() == RETAINED_EVENTS {
                 state.recent.pop_front();
             }
@@ -78,12 +78,8 @@ impl EventHub {
 
     /// Subscribes to all future events.
     pub fn subscribe(self: &Arc<Self>) -> Subscription {
-        let next_sequence = self.lock().next_sequence;
+        let next_sequence = self.state.lock().next_sequence;
         Subscription { hub: self.clone(), next_sequence, slot: WaiterSlot::default() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }
 
@@ -103,7 +99,7 @@ pub struct Lagged;
 impl Subscription {
     /// Returns the next event, if any.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Lagged> {
-        let state = self.hub.lock();
+        let state = self.hub.state.lock();
         let lag = state.next_sequence - self.next_sequence;
         let Some(lag) = usize::try_from(lag).ok().filter(|n| *n <= state.recent.len()) else {
             return Err(Lagged);

@@ -140,17 +140,6 @@ impl HandlerOutcome {
     pub const RESPONDED: HandlerOutcome = HandlerOutcome::Responded { hold_until: None };
 }
 
-impl std::fmt::Debug for HandlerOutcome {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            HandlerOutcome::Responded { hold_until } => {
-                formatter.debug_struct("Responded").field("hold_until", hold_until).finish()
-            }
-            HandlerOutcome::Pending(_) => formatter.write_str("Pending"),
-        }
-    }
-}
-
 /// The complete response to a deferred request.
 #[derive(Debug)]
 pub struct DeferredResponse {

@@ -13,7 +13,7 @@ use helenus_platform::net::Stream;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::WaiterSlot;
 
-use super::{NextAction, OutboundConnection, OutgoingMessage};
+use super::{OutboundConnection, OutgoingMessage};
 use crate::error::{Failure, Rejection, RequestError};
 use crate::fragment::Reassembler;
 use crate::frame::{Decoded, FrameWriter, body_bytes_max, next_frame};
@@ -230,11 +230,7 @@ impl SocketTask {
     /// Encodes the next batch of queued messages and returns whether there were any.
     fn encode_batch(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
         let is_written = self.writer.len() == 0;
-        if let NextAction::Abort(message) =
-            self.connection.next_batch(&mut self.batch, is_written, context.waker())
-        {
-            return Err(CloseReason::Failed(message));
-        }
+        self.connection.next_batch(&mut self.batch, is_written, context.waker())?;
         if self.batch.is_empty() {
             return Ok(false);
         }

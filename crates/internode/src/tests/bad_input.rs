@@ -240,7 +240,7 @@ fn corrupt_response_closes_connection() {
     let mut writer = FrameWriter::new(false);
     let start = message::begin_response(writer.begin(), 0);
     writer.begin().put_bytes(b"result");
-    message::end_response(writer.begin(), start);
+    message::end_message(writer.begin(), start);
     writer.finish();
     valid.extend_from_slice(writer.bytes());
     for bit in (0..=valid.len() * 8).rev() {
@@ -314,7 +314,7 @@ fn protocol_violation_closes_only_its_connection() {
         |body: &[u8]| forge_frame(body.len() as u32, body.len() as u32, 0, body);
     let mut response = BytesMut::new();
     let start = message::begin_response(&mut response, 1);
-    message::end_response(&mut response, start);
+    message::end_message(&mut response, start);
     let cases = [
         forge_frame(1000, u32::MAX, 1, &[0; 1000]),
         forge_frame(u32::MAX, u32::MAX, 0, &[0; 1000]),

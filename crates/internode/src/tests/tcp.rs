@@ -151,7 +151,7 @@ fn documented_example_matches_encoding() {
             }
             Message::Response(id, Ok(_)) => {
                 let start = message::begin_response(writer.begin(), *id);
-                message::end_response(writer.begin(), start);
+                message::end_message(writer.begin(), start);
             }
             Message::Response(id, Err(failure)) => {
                 message::put_failure(writer.begin(), *id, failure)
