@@ -81,15 +81,6 @@ pub struct GossipOptions {
     pub address: SocketAddr,
 }
 
-impl std::fmt::Debug for GossipOptions {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter
-            .debug_struct("GossipOptions")
-            .field("address", &self.address)
-            .finish_non_exhaustive()
-    }
-}
-
 /// The state with which a node leaves shadow mode and starts gossiping.
 #[derive(Debug, Clone)]
 pub struct Announcement {
@@ -155,10 +146,7 @@ impl std::fmt::Debug for GossipService {
     }
 }
 
-/// Lock-free [`Liveness`] backed by the gossip view.
-struct GossipLiveness(Arc<Shared>);
-
-impl Liveness for GossipLiveness {
+impl Liveness for GossipReader {
     fn is_up(&self, host_id: &HostId) -> bool {
         *host_id == self.0.local_id || self.0.view.load().get(*host_id).is_some_and(|node| node.up)
     }
@@ -276,7 +264,7 @@ impl GossipService {
     /// Returns a liveness source backed by the failure detector.
     #[must_use]
     pub fn liveness(&self) -> Arc<dyn Liveness> {
-        Arc::new(GossipLiveness(self.shared.clone()))
+        Arc::new(self.reader())
     }
 
     /// Runs a shadow round against `seeds` for at most `timeout`. Returns `None` if the service has

@@ -28,7 +28,7 @@ use helenus_platform::codec::{Put, Reader};
 use helenus_platform::disk::Disk;
 use helenus_platform::random::Random;
 use minicbor::{Decode, Encode};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::feature_level::RequiredLevel;
 use crate::ring::TOKENS_MAX;
@@ -263,7 +263,7 @@ impl IdentityFile {
 
     /// Returns the most recently stored identity.
     pub fn get(&self) -> Identity {
-        self.lock().clone()
+        self.identity.lock().clone()
     }
 
     /// Applies `change` and stores the result, blocking on disk I/O. The in-memory copy changes
@@ -277,12 +277,8 @@ impl IdentityFile {
         let mut updated = self.get();
         change(&mut updated);
         updated.store(self.disk.as_ref(), &self.dir)?;
-        *self.lock() = updated;
+        *self.identity.lock() = updated;
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Identity> {
-        self.identity.lock()
     }
 }
 

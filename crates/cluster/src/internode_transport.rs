@@ -11,7 +11,7 @@ use helenus_platform::runtime::BoxFuture;
 use minicbor::{Decode, Encode};
 
 use super::metadata::Metadata;
-use super::transport::{MemberAddress, MetadataTransport, Request, Response, TransportError};
+use super::transport::{MetadataTransport, Request, Response, TransportError};
 use helenus_internode::{
     BASE_LEVEL, Caller, Encoded, Failure, Internode, Payload, Responder, Rpc, Served, Target, Verb,
     VerbRegistry,
@@ -38,11 +38,9 @@ pub struct InternodeTransport(pub Arc<Internode>);
 impl MetadataTransport for InternodeTransport {
     fn call(
         &self,
-        to: MemberAddress,
+        target: Target,
         request: Request,
     ) -> BoxFuture<'static, Result<Response, TransportError>> {
-        let MemberAddress { host_id, address } = to;
-        let target = Target { address, host_id };
         let deadline = self.0.deadline(REQUEST_TIMEOUT);
         let response = if request.is_join() {
             self.0.call(&target, Join(request), deadline, None)
@@ -52,8 +50,8 @@ impl MetadataTransport for InternodeTransport {
         Box::pin(async move { response.await.map_err(|error| TransportError(error.to_string())) })
     }
 
-    fn ping(&self, member: MemberAddress) -> BoxFuture<'static, bool> {
-        let MemberAddress { host_id, address } = member;
+    fn ping(&self, member: Target) -> BoxFuture<'static, bool> {
+        let Target { host_id, address } = member;
         // A restarting member contacts its peers long before it can announce a new address.
         let last_address = host_id.and_then(|host| self.0.admission().last_address(host));
         let addresses = last_address.filter(|last| *last != address).into_iter().chain([address]);

@@ -9,7 +9,7 @@ use crate::health::Conditions;
 use bytes::Bytes;
 use helenus_encoding::{self as encoding, EncodeResult};
 use helenus_gossip::{ClusterId, HostId};
-use helenus_internode::{BASE_LEVEL, Rpc, Verb};
+use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb};
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::Signal;
 use minicbor::encode::Write;
@@ -23,15 +23,6 @@ use super::ring::{MEMBERS_MAX, TokenRequest};
 /// Maximum length of a rejection reason, in bytes.
 const REASON_BYTES_MAX: usize = 4096;
 
-/// The destination of a metadata request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct MemberAddress {
-    /// The expected host id, if known. The connection must not be to any other node.
-    pub host_id: Option<HostId>,
-    /// The member's internode address.
-    pub address: SocketAddr,
-}
-
 /// A request received no response. It may still have been delivered.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -43,13 +34,13 @@ pub trait MetadataTransport: Send + Sync {
     /// passes the request to `Metadata::handle`.
     fn call(
         &self,
-        to: MemberAddress,
+        to: Target,
         request: Request,
     ) -> BoxFuture<'static, Result<Response, TransportError>>;
 
     /// Returns whether the member's process responds, at this address or a newer one, even if it is
     /// still starting. The caller applies the timeout. By default no member is reachable.
-    fn ping(&self, _member: MemberAddress) -> BoxFuture<'static, bool> {
+    fn ping(&self, _member: Target) -> BoxFuture<'static, bool> {
         Box::pin(std::future::ready(false))
     }
 }
@@ -61,7 +52,7 @@ pub struct NoTransport;
 impl MetadataTransport for NoTransport {
     fn call(
         &self,
-        to: MemberAddress,
+        to: Target,
         _request: Request,
     ) -> BoxFuture<'static, Result<Response, TransportError>> {
         let error =

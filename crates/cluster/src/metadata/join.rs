@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_gossip::{ClusterId, HostId};
+use helenus_internode::Target;
 use helenus_platform::runtime::Runtime;
 
 use super::propose::{COMMIT_TIMEOUT, Proposer};
@@ -19,7 +20,7 @@ use crate::members::{Member, MemberState};
 use crate::ring::{MEMBERS_MAX, allocate_tokens};
 use crate::state::ClusterState;
 use crate::transport::{
-    JoinRequest, MemberAddress, MemberReport, MetadataTransport, Request, RequestBody, Response,
+    JoinRequest, MemberReport, MetadataTransport, Request, RequestBody, Response,
 };
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
@@ -56,7 +57,7 @@ pub async fn join(
         to: HostId::NIL,
         body: RequestBody::Join(request.clone()),
     };
-    let to = MemberAddress { host_id: None, address: seed };
+    let to = Target { host_id: None, address: seed };
     let join_error =
         |reason: &dyn std::fmt::Display| MetadataError::Join { seed, reason: reason.to_string() };
     let call = transport.call(to, request);

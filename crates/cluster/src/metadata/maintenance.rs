@@ -44,20 +44,20 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
         #[cfg(feature = "fault-injection")]
         let timeout = helenus_fault_injection::VOTER_DEMOTION_TIMEOUT.get().unwrap_or(timeout);
         let dead_voter = down_voters.down_longer_than(timeout, now);
-        let (action, should_retry) = match local_member_update(&state, &context, inner.host_id) {
+        let (update, should_retry) = match local_member_update(&state, &context, inner.host_id) {
             None if is_leader && !inner.has_left() => {
-                next_leader_action(&inner, &proposer, &state, dead_voter).await
+                next_voter_change(&inner, &proposer, &state, dead_voter).await
             }
             local_update => (local_update, false),
         };
-        let Some(action) = action else {
+        let Some(member) = update else {
             let liveness_changed = match liveness_changed {
                 // A voter may have gone down, or a learner come up.
                 Some(changed) if is_leader => Either::Left(changed),
                 _ => Either::Right(pending()),
             };
             let changed = select(inner.changed.changed_since(seen_version), liveness_changed);
-            // Retry actions that are needed but not yet possible.
+            // Retry updates that are needed but not yet possible.
             let delay = if should_retry {
                 Some(backoff.next_delay())
             } else {
@@ -71,31 +71,13 @@ pub(super) async fn run(inner: Arc<Inner>, context: MetadataContext) {
             continue;
         };
         let plan = |latest_state: &ClusterState| -> Result<_> {
-            // If the state has changed, the action may be obsolete.
+            // If the state has changed, the update may be obsolete.
             let unchanged = latest_state.epoch == state.epoch;
-            Ok(if unchanged { vec![action.change()] } else { Vec::new() })
+            Ok(if unchanged { vec![Change::PutMember(member.clone())] } else { Vec::new() })
         };
         if let Err(error) = proposer.commit(COMMIT_TIMEOUT, plan).await {
             tracing::warn!(%error, "membership maintenance failed, retrying");
             context.runtime.sleep(backoff.next_delay()).await;
-        }
-    }
-}
-
-/// A pending maintenance change.
-enum Action {
-    /// This node's member record is out of date.
-    UpdateLocalMember(Member),
-    Promote(Member),
-    Demote(Member),
-}
-
-impl Action {
-    fn change(&self) -> Change {
-        match self {
-            Action::UpdateLocalMember(member) => Change::PutMember(member.clone()),
-            Action::Promote(member) => Change::PutMember(Member { voter: true, ..member.clone() }),
-            Action::Demote(member) => Change::PutMember(Member { voter: false, ..member.clone() }),
         }
     }
 }
@@ -138,25 +120,25 @@ fn local_member_update(
     state: &ClusterState,
     context: &MetadataContext,
     host: HostId,
-) -> Option<Action> {
+) -> Option<Member> {
     let recorded =
         state.members.get(&host).filter(|recorded| recorded.state != MemberState::Left)?;
     let desired =
         desired_record(recorded, &context.local_member, state.members.active().count() == 1);
-    (desired != **recorded).then_some(Action::UpdateLocalMember(desired))
+    (desired != **recorded).then_some(desired)
 }
 
-/// Returns the leader's next action, and whether to retry later for a promotion that is not yet
-/// possible. `dead_voter` is a voter that has exceeded the demotion timeout.
-async fn next_leader_action(
+/// Returns the record of the member to promote or demote next, and whether to retry later for a
+/// promotion that is not yet possible. `dead_voter` has exceeded the demotion timeout.
+async fn next_voter_change(
     inner: &Inner,
     proposer: &Proposer<'_>,
     state: &ClusterState,
     dead_voter: Option<HostId>,
-) -> (Option<Action>, bool) {
+) -> (Option<Member>, bool) {
     let members = &state.members;
-    let dead_voter =
-        dead_voter.and_then(|host| members.get(&host)).map(|dead_voter| Member::clone(dead_voter));
+    let dead_voter = dead_voter.and_then(|host| members.get(&host));
+    let with_vote = |member: &Member, voter| Some(Member { voter, ..member.clone() });
     let voter_count = members.active().filter(|member| member.voter).count();
     let is_ready = |member: &&Arc<Member>| {
         let is_learner = member.state == MemberState::Normal && !member.voter;
@@ -173,9 +155,9 @@ async fn next_leader_action(
             match (status == AckStatus::Applied, &dead_voter) {
                 (false, _) => should_retry = true,
                 (true, Some(dead_voter)) if voter_count >= VOTERS_MAX => {
-                    return (Some(Action::Demote(dead_voter.clone())), false);
+                    return (with_vote(dead_voter, false), false);
                 }
-                (true, _) => return (Some(Action::Promote(Member::clone(candidate))), false),
+                (true, _) => return (with_vote(candidate, true), false),
             }
         }
     }
@@ -183,7 +165,7 @@ async fn next_leader_action(
     // With an odd number, a dead voter is demoted only if it can be replaced, since it may return
     // while another voter is down.
     if let Some(dead_voter) = dead_voter.filter(|_| voter_count % 2 == 0) {
-        return (Some(Action::Demote(dead_voter)), false);
+        return (with_vote(dead_voter, false), false);
     }
     (None, should_retry)
 }

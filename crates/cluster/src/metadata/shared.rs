@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 use async_lock::Semaphore;
 use bytes::Bytes;
 use helenus_gossip::{ClusterId, HostId};
+use helenus_internode::Target;
 use helenus_platform::channel::{self, Sender};
 use helenus_platform::clock::Clock;
 use helenus_platform::random::Random;
@@ -30,9 +31,7 @@ use crate::metadata_log::{
 };
 use crate::raft::{Config, Entry, Message, RaftTimeouts, Role, Snapshot, VoteFloor};
 use crate::state::ClusterState;
-use crate::transport::{
-    Liveness, MemberAddress, MetadataTransport, Proposal, Request, RequestBody, Response,
-};
+use crate::transport::{Liveness, MetadataTransport, Proposal, Request, RequestBody, Response};
 use crate::write_barrier::WriteBarrier;
 
 pub(super) type Result<T, E = MetadataError> = std::result::Result<T, E>;
@@ -354,10 +353,10 @@ impl Inner {
         self.address_of(host).map_or_else(|| host.to_string(), |to| to.address.to_string())
     }
 
-    pub(super) fn address_of(&self, host: &HostId) -> Option<MemberAddress> {
+    pub(super) fn address_of(&self, host: &HostId) -> Option<Target> {
         let override_address = self.address_overrides.lock().get(host).copied();
         let committed_address = || self.state.load().members.get(host).map(|m| m.internode_address);
         let address = override_address.or_else(committed_address)?;
-        Some(MemberAddress { host_id: Some(*host), address })
+        Some(Target { host_id: Some(*host), address })
     }
 }

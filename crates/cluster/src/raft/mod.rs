@@ -179,18 +179,6 @@ pub struct Raft {
     incoming_snapshot: IncomingSnapshot,
 }
 
-impl std::fmt::Debug for Raft {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter
-            .debug_struct("Raft")
-            .field("role", &self.role)
-            .field("term", &self.hard_state.term)
-            .field("commit", &self.commit_index)
-            .field("last", &self.log.last_index())
-            .finish()
-    }
-}
-
 impl Raft {
     /// Restores a member from its persisted hard state, log and known commit index.
     ///

@@ -14,11 +14,10 @@ use helenus_cluster::metadata::{ChangeOutcome, JoinRequest, join};
 use helenus_cluster::raft::Role;
 use helenus_cluster::ring::TokenRequest;
 use helenus_cluster::state::ClusterState;
-use helenus_cluster::transport::{
-    MemberAddress, MetadataTransport, Request, Response, TransportError,
-};
+use helenus_cluster::transport::{MetadataTransport, Request, Response, TransportError};
 use helenus_fault_injection::VOTER_DEMOTION_TIMEOUT;
 use helenus_gossip::HostId;
+use helenus_internode::Target;
 use helenus_node::Node;
 use helenus_platform::disk::Disk;
 use helenus_platform::net::Latency;
@@ -114,7 +113,7 @@ struct DirectTransport(Node);
 impl MetadataTransport for DirectTransport {
     fn call(
         &self,
-        _: MemberAddress,
+        _: Target,
         request: Request,
     ) -> BoxFuture<'static, Result<Response, TransportError>> {
         let response = self.0.metadata().handle(None, request);
