@@ -1,3 +1,17 @@
-//! The long-running work of a node: its progress and cancellation.
+//! The long-running work of a node, such as repairs, view builds and backups.
+//!
+//! | Item | Purpose |
+//! | --- | --- |
+//! | [`Job`] | Divides work into bounded steps that are safe to repeat |
+//! | [`run`] | Runs a job's steps, and owns its waits, retries, checkpoints, cancellation and logging |
+//! | [`PolledJobs`] | Holds the work that this node does for a coordinator on another one |
+//! | [`task`] | Shows progress to operators, and lets them cancel |
+//!
+//! CONTRIBUTING.md shows how to add a job.
 
+mod polled;
+mod runner;
 pub mod task;
+
+pub use polled::PolledJobs;
+pub use runner::{Job, Next, Retry, run};

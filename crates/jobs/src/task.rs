@@ -114,7 +114,7 @@ pub type TaskCounts = BTreeMap<(&'static str, TaskState), u64>;
 
 /// The running and recently finished tasks of a node.
 pub struct TaskRegistry {
-    clock: Arc<dyn Clock>,
+    pub(crate) clock: Arc<dyn Clock>,
     state: Mutex<RegistryState>,
 }
 
@@ -410,6 +410,19 @@ impl Task {
         poll_fn(|context| match cancelled.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(None),
             Poll::Pending => future.as_mut().poll(context).map(Some),
+        })
+        .await
+    }
+
+    /// Awaits `work`, and cancels the task if `event` occurs first.
+    pub async fn cancel_on<F: Future>(&self, event: impl Future, work: F) -> F::Output {
+        let mut event = pin!(event);
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            if !self.is_cancelled() && event.as_mut().poll(context).is_ready() {
+                self.cancel();
+            }
+            work.as_mut().poll(context)
         })
         .await
     }
