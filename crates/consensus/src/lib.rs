@@ -24,6 +24,8 @@
 //! reservations.rs      gives the next round to the oldest preempted transaction
 //! store.rs             a replica's durable state, and its purging after a Paxos repair
 //! tombstone_holds.rs   keeps the tombstones that shadow unrepaired values
+//! paxos_repair.rs      resolves all rounds up to a ballot, so that their state can be purged
+//! transaction_mode/    enables and disables transactions on a table
 //! message.rs           wire and storage formats
 //! ```
 //!
@@ -39,6 +41,7 @@ mod group;
 mod leases;
 pub mod message;
 mod metrics;
+mod paxos_repair;
 mod proposer;
 mod recovery;
 mod reservations;
@@ -47,6 +50,7 @@ mod sole_replica;
 mod store;
 mod tombstone_holds;
 mod transaction;
+mod transaction_mode;
 mod write_order;
 
 use std::sync::Arc;
@@ -60,9 +64,11 @@ pub use cas::PendingCas;
 pub use electorate::{PaxosQuorum, intersects_quorums};
 pub use helenus_replica::paxos_table::Ballot;
 pub use metrics::{PaxosMetrics, TransactionMetrics};
+pub use paxos_repair::{PaxosRepair, PaxosRepairError};
 pub use serial_read::remove_filter_for_paxos;
 pub use store::{AcceptedProposal, Bounds, PaxosStore, Scope, StoredPartition, accepted_proposal};
 pub use transaction::{TransactionAccess, TransactionRequest, transaction_commit_level};
+pub use transaction_mode::TransactionModeService;
 
 use self::reservations::Reservations;
 
@@ -71,6 +77,10 @@ pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     LeaseRequest: leases::LeaseRequest,
     LeaseGrant: leases::LeaseGrant,
     LeaseReturn: leases::LeaseReturn,
+    PaxosRepairRequest: paxos_repair::Request,
+    PaxosRepairResponse: paxos_repair::Response,
+    TransactionModeRequest: transaction_mode::member::StepRequest,
+    TransactionModeResponse: transaction_mode::member::StepResponse,
 ];
 
 /// Executes conditional updates, serial reads and transactions, and votes on those of other nodes.

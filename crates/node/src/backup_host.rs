@@ -4,19 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use helenus_backup::BackupHost;
+use helenus_consensus::PaxosRepair;
 use helenus_data_dir::run_history::RollbackPhase;
 use helenus_data_dir::store::LocalStore;
 use helenus_platform::runtime::BoxFuture;
 use helenus_replica::outbox::QueueId;
 use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_storage::model::TableId;
-use helenus_topology::RangeMovementDriver;
 
 pub(crate) struct NodeBackupHost {
     pub(crate) store: Arc<LocalStore>,
     pub(crate) replica: LocalReplica,
     /// `None` on a standalone node, which runs no Paxos rounds.
-    pub(crate) range_movements: Option<Arc<RangeMovementDriver>>,
+    pub(crate) paxos_repair: Option<Arc<PaxosRepair>>,
 }
 
 impl BackupHost for NodeBackupHost {
@@ -45,8 +45,8 @@ impl BackupHost for NodeBackupHost {
 
     fn repair_paxos(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let Some(driver) = &self.range_movements else { return Ok(()) };
-            match driver.repair_old_ballots().await {
+            let Some(repair) = &self.paxos_repair else { return Ok(()) };
+            match repair.repair_old_ballots().await {
                 Ok(true) => Ok(()),
                 Ok(false) => Err("the ownership of ranges is changing".to_owned()),
                 Err(error) => Err(error.to_string()),

@@ -18,7 +18,7 @@ use helenus_cluster::metadata::{Metadata, MetadataContext};
 use helenus_cluster::raft::RaftTimeouts;
 use helenus_cluster::transport::Liveness;
 use helenus_config::{Live, Settings};
-use helenus_consensus::Paxos;
+use helenus_consensus::{Paxos, TransactionModeService};
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::read::ReadMetrics;
 use helenus_coordinator::{Coordinator, CoordinatorServices, TimestampGenerator};
@@ -49,7 +49,6 @@ use helenus_query::{Guardrails, Services};
 use helenus_replica::{ClusterContext, LocalReplica, WriteWaitQueue};
 use helenus_storage::Engine;
 use helenus_telemetry::{Registry, Tracer};
-use helenus_topology::{TransactionModeContext, TransactionModeService};
 use helenus_transport::{EventHub, Limits, Server, ServerMetrics};
 use helenus_workload_stats::PartitionSampler;
 
@@ -796,24 +795,24 @@ fn open_data_path(
 }
 
 impl NodeBuilder {
+    fn cluster_context(&self) -> ClusterContext {
+        let Coordinator { replica, locator, .. } = &*self.paxos.coordinator;
+        ClusterContext {
+            replica: replica.clone(),
+            locator: locator.clone(),
+            internode: self.internode.clone(),
+            clock: self.platform.clock.clone(),
+            tasks: self.tasks.clone(),
+        }
+    }
+
     fn transaction_mode(&self) -> Arc<TransactionModeService> {
-        let NodeBuilder { platform, tasks, internode, paxos, replication, store, .. } = self;
-        let coordinator = &self.paxos.coordinator;
-        let Coordinator { replica, locator, .. } = &**coordinator;
-        TransactionModeService::new(TransactionModeContext {
-            services: ClusterContext {
-                replica: replica.clone(),
-                locator: locator.clone(),
-                internode: internode.clone(),
-                clock: platform.clock.clone(),
-                tasks: tasks.clone(),
-            },
-            coordinator: coordinator.clone(),
-            paxos: paxos.clone(),
-            workers: store.workers.clone(),
-            repair: replication.as_ref().map(|replication| replication.repair.clone()),
-            task_registry: store.task_registry.clone(),
-        })
+        TransactionModeService::new(
+            self.cluster_context(),
+            self.paxos.clone(),
+            self.replication.as_ref().map(|replication| replication.repair.clone()),
+            self.store.task_registry.clone(),
+        )
     }
 
     fn cdc(&self) -> Arc<CdcService> {
@@ -890,7 +889,7 @@ impl NodeBuilder {
             platform, config, registry, tasks, internode, replication, store, ..
         } = self;
         let Coordinator { replica, locator, .. } = &*self.paxos.coordinator;
-        let range_movements = replication.as_ref().map(|r| r.range_movements.clone());
+        let paxos_repair = replication.as_ref().map(|r| r.paxos_repair.clone());
         let coordinator = self.paxos.coordinator.clone();
         let backup_context = BackupContext {
             config: config.backup.clone(),
@@ -909,7 +908,7 @@ impl NodeBuilder {
             host: Box::new(NodeBackupHost {
                 store: store.clone(),
                 replica: replica.clone(),
-                range_movements,
+                paxos_repair,
             }),
         };
         BackupService::new(backup_context, registry)

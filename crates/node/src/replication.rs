@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use futures_util::future::{Either, select};
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_config::Live;
-use helenus_consensus::Paxos;
+use helenus_consensus::{Paxos, PaxosRepair};
 use helenus_coordinator::hints::{DowntimeTracker, HintOptions, HintStore, Hints, HintsContext};
 use helenus_coordinator::read::{ReadMetrics, ReadServices};
 use helenus_coordinator::{BatchlogReplayer, Coordinator, CoordinatorServices, Peers, counters};
@@ -38,6 +38,7 @@ pub struct Replication {
     pub hints: Arc<Hints>,
     /// This node's part in topology operations.
     pub range_movements: Arc<RangeMovementDriver>,
+    pub paxos_repair: Arc<PaxosRepair>,
     pub streams: Arc<StreamService>,
     pub repair: Arc<RepairService>,
     pub read_metrics: Arc<ReadMetrics>,
@@ -119,13 +120,13 @@ impl Replication {
         };
         let repair = RepairService::open(repair_context, config.repair.clone())
             .map_err(|error| OpenError::Cluster(error.to_string()))?;
+        let paxos_repair = Arc::new(PaxosRepair { cluster: topology.clone(), paxos: paxos.clone() });
         let movement_config = &config.cluster.range_movement;
         let movement_context = RangeMovementContext {
             services: topology,
             coordinator: coordinator.clone(),
             hints: hints.clone(),
-            paxos: paxos.clone(),
-            workers: store.workers.clone(),
+            paxos_repair: paxos_repair.clone(),
             streams: streams.clone(),
             repair: repair.clone(),
             available_bytes: store.available_bytes.clone(),
@@ -146,6 +147,7 @@ impl Replication {
             corruption_recovery,
             hints,
             range_movements: Arc::new(range_movements),
+            paxos_repair,
             streams,
             repair,
             replica: ReplicaVerbHandler::new(
@@ -179,8 +181,7 @@ impl Replication {
         tasks.spawn_worker("helenus-runs", self.rollback.clone().run());
         tasks.spawn_worker("helenus-batches", self.clone().replay_batchlog(tasks.clone()));
         tasks.spawn_worker("helenus-cleanup", self.range_movements.clone().run_cleanup());
-        tasks.spawn("Paxos repair", self.range_movements.clone().run_paxos_repair());
-        tasks.spawn_worker("helenus-paxos", self.range_movements.clone().run_paxos_purge());
+        self.paxos_repair.start(verbs);
         tasks.spawn("topology operations", self.range_movements.clone().run_leader());
         tasks.spawn("skipped ranges", self.range_movements.clone().run_skipped_ranges());
         tasks.spawn("receiver monitor", self.range_movements.clone().run_receiver_monitor());

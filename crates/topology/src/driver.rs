@@ -13,6 +13,7 @@ use helenus_cluster::operation::Operations;
 use helenus_cluster::operation_plan::abort_member_operation;
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
+use helenus_consensus::PaxosRepair;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
@@ -20,13 +21,12 @@ use helenus_replica::ClusterContext;
 
 use crate::completion::completion_changes;
 use crate::error::{Result, TopologyError};
-use crate::paxos_repair::PaxosRepairContext;
 use crate::progress_barrier;
 
 /// Drives all operations while this node is the metadata leader, until stopped.
 pub(crate) async fn run(
     context: &ClusterContext,
-    paxos: &PaxosRepairContext,
+    paxos: &PaxosRepair,
     bootstrap_timeout: Duration,
 ) {
     let metadata = context.metadata();
@@ -73,7 +73,7 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
 
 struct Leader<'a> {
     context: &'a ClusterContext,
-    paxos: &'a PaxosRepairContext,
+    paxos: &'a PaxosRepair,
     bootstrap_timeout: Duration,
     /// The time since which each joining member has been down, as observed by this leader.
     down_since: BTreeMap<HostId, Duration>,

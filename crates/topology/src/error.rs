@@ -4,14 +4,13 @@ use std::net::SocketAddr;
 
 use helenus_cluster::error::MetadataError;
 use helenus_cluster::operation::OperationId;
+use helenus_consensus::PaxosRepairError;
 use helenus_coordinator::CoordinatorError;
 use helenus_gossip::HostId;
 use helenus_platform::runtime::Stopped;
 use helenus_repair::RepairError;
 use helenus_replica::{ReplicaError, failure};
 use helenus_streaming::StreamError;
-
-use crate::paxos_repair::PaxosRepairError;
 
 pub(crate) type Result<T, E = TopologyError> = std::result::Result<T, E>;
 

@@ -1,6 +1,5 @@
 //! Topology operations (bootstrap, decommission, removal, replacement, rebuild, and changes of
-//! weight or replication), the range movements that they require, cleanup, repair of Paxos
-//! state, and changes of `transactional_mode`.
+//! weight or replication), the range movements that they require, and cleanup.
 
 mod cleanup;
 mod completion;
@@ -10,7 +9,6 @@ mod disk_usage;
 mod driver;
 mod error;
 mod operations;
-mod paxos_repair;
 mod progress_barrier;
 mod range_movement;
 mod receiver;
@@ -19,26 +17,19 @@ mod skipped_ranges;
 mod sources;
 #[cfg(test)]
 mod tests;
-mod transaction_mode;
 mod weight;
 
 pub use coverage::regained_ranges;
 pub use error::TopologyError;
 pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
-pub use paxos_repair::PaxosRepairError;
 pub use range_movement::{RangeMovementContext, RangeMovementDriver, StreamStatus};
 pub use receiver::{StreamingProgress, StreamingStats};
-pub use transaction_mode::{TransactionModeContext, TransactionModeService};
 pub use weight::WeightPlanner;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![
     GetDiskUsage: disk_usage::GetDiskUsage,
     NodeUsage: disk_usage::NodeUsage,
-    PaxosRepairRequest: paxos_repair::Request,
-    PaxosRepairResponse: paxos_repair::Response,
     GetStreamStatus: range_movement::GetStreamStatus,
     StreamStatus: StreamStatus,
-    TransactionModeRequest: transaction_mode::member::StepRequest,
-    TransactionModeResponse: transaction_mode::member::StepResponse,
 ];

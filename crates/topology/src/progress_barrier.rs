@@ -8,16 +8,16 @@ use helenus_cluster::state::ClusterState;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
+use helenus_consensus::PaxosRepair;
 use helenus_replica::ClusterContext;
 
 use crate::coverage::is_transition_complete;
 use crate::error::Result;
-use crate::paxos_repair::{self, PaxosRepairContext};
 
 /// Ends the transition that began at `start_epoch`, if enough previous replicas have observed it.
 pub(crate) async fn try_complete(
     context: &ClusterContext,
-    paxos: &PaxosRepairContext,
+    paxos: &PaxosRepair,
     state: &Arc<ClusterState>,
     start_epoch: u64,
 ) -> Result<()> {
@@ -26,7 +26,7 @@ pub(crate) async fn try_complete(
     // A member that cannot write cannot apply the ownership change either.
     let is_up = |host: &HostId| context.locator.is_member_writable(host);
     if is_transition_complete(state, |host| acknowledged_by.contains(host), is_up) {
-        let repair = paxos_repair::repair_before_transition_ends(paxos, state);
+        let repair = paxos.repair_before_transition_ends(state);
         #[cfg(feature = "fault-injection")]
         let repair = async {
             if InjectedFault::SkipPaxosRepairOnRangeMovement.is_active() {

@@ -40,7 +40,7 @@ use helenus_cluster::operation::{OperationKind, OperationPhase, TopologyOperatio
 use helenus_cluster::operation_plan::transition_member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::state::ClusterState;
-use helenus_consensus::Paxos;
+use helenus_consensus::PaxosRepair;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::{Coordinator, CoordinatorError};
 use helenus_gossip::HostId;
@@ -49,7 +49,7 @@ use helenus_jobs::task::Task;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 use helenus_repair::RepairService;
-use helenus_replica::{ClusterContext, Workers};
+use helenus_replica::ClusterContext;
 use helenus_schema::Keyspace;
 use helenus_schema::Table;
 use helenus_streaming::StreamService;
@@ -60,7 +60,6 @@ use crate::cleanup::Cleanup;
 use crate::config::RangeMovementConfig;
 use crate::disk_usage::DiskUsageService;
 use crate::error::{Result, TopologyError};
-use crate::paxos_repair::PaxosRepairContext;
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
 use crate::weight::WeightPlanner;
 
@@ -118,8 +117,7 @@ pub struct RangeMovementContext {
     pub services: ClusterContext,
     pub coordinator: Arc<Coordinator>,
     pub hints: Arc<Hints>,
-    pub paxos: Arc<Paxos>,
-    pub workers: Arc<Workers>,
+    pub paxos_repair: Arc<PaxosRepair>,
     pub streams: Arc<StreamService>,
     pub repair: Arc<RepairService>,
     /// How much more this node can store before it rejects writes.
@@ -132,7 +130,7 @@ pub struct RangeMovementDriver {
     /// Closed and drained before this node leaves.
     coordinator: Arc<Coordinator>,
     hints: Arc<Hints>,
-    paxos_repair: Arc<PaxosRepairContext>,
+    paxos_repair: Arc<PaxosRepair>,
     receiver: RangeReceiver,
     estimate: Mutex<Option<Estimate>>,
     disk_usage: Arc<DiskUsageService>,
@@ -198,19 +196,12 @@ impl RangeMovementDriver {
             services,
             coordinator,
             hints,
-            paxos,
-            workers,
+            paxos_repair,
             streams,
             repair,
             available_bytes,
         } = context;
         let context = Arc::new(services);
-        let paxos_repair = PaxosRepairContext {
-            cluster: context.clone(),
-            coordinator: coordinator.clone(),
-            paxos,
-            workers,
-        };
         let disk_usage = Arc::new(DiskUsageService { context: context.clone(), available_bytes });
         RangeMovementDriver {
             estimate: Mutex::new(None),
@@ -218,7 +209,7 @@ impl RangeMovementDriver {
             disk_usage,
             receiver: RangeReceiver::new(context.clone(), streams, repair, bootstrap_timeout),
             cleanup: Cleanup::new(context.clone(), coordinator.clone()),
-            paxos_repair: Arc::new(paxos_repair),
+            paxos_repair,
             context,
             coordinator,
             hints,
@@ -242,10 +233,8 @@ impl RangeMovementDriver {
         &self.weights
     }
 
-    /// Serves [`Verb::PaxosRepair`], [`Verb::DiskUsage`] and [`Verb::StreamStatus`], whose payloads
-    /// docs/format specifies.
+    /// Serves [`Verb::DiskUsage`] and [`Verb::StreamStatus`], whose payloads docs/format specifies.
     pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
-        crate::paxos_repair::register_verbs(&self.paxos_repair, verbs);
         self.disk_usage.register_verbs(verbs);
         let driver = Arc::downgrade(self);
         verbs.serve(move |_: GetStreamStatus, _, responder| {
@@ -352,32 +341,6 @@ impl RangeMovementDriver {
     pub async fn run_skipped_ranges(self: Arc<Self>) {
         let reports = crate::skipped_ranges::report_repairs(&self.context);
         let _ = self.context.tasks.unless_stopped(reports).await;
-    }
-
-    /// Runs periodic Paxos repairs while this node is the metadata leader, until stopped.
-    pub async fn run_paxos_repair(self: Arc<Self>) {
-        crate::paxos_repair::run_periodic(&self.paxos_repair).await;
-    }
-
-    /// Runs the periodic Paxos repair now, on any member. Returns `false` if a change of the ring
-    /// has prevented it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a keyspace has too few live replicas, or the metadata has no majority.
-    pub async fn repair_old_ballots(&self) -> Result<bool> {
-        let metadata = self.context.metadata();
-        let state = metadata.state();
-        if state.transition.is_some() {
-            return Ok(false);
-        }
-        crate::paxos_repair::repair_all_old_ballots(&self.paxos_repair, &state).await?;
-        Ok(metadata.state().ring_epoch == state.ring_epoch)
-    }
-
-    /// Purges repaired Paxos state, until stopped. Blocks on disk I/O.
-    pub async fn run_paxos_purge(self: Arc<Self>) {
-        crate::paxos_repair::run_purge(&self.paxos_repair).await;
     }
 
     /// Cleans up after each ownership change, until stopped. Blocks on disk I/O.

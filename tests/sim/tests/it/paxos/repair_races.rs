@@ -50,9 +50,8 @@ fn insert_while_a_repair_ends() -> bool {
     script.drop_messages(&[(Prepare, &[writer]), (Commit, &[bystander])]);
     let second = script.spawn_write(proposer, &insert(2), Consistency::One);
     script.sleep(Duration::from_millis(60));
-    let driver =
-        cluster.node(writer).managed().replication.clone().unwrap().range_movements.clone();
-    let repair = cluster.spawn(async move { driver.repair_old_ballots().await.unwrap() });
+    let paxos = cluster.node(writer).managed().replication.clone().unwrap().paxos_repair.clone();
+    let repair = cluster.spawn(async move { paxos.repair_old_ballots().await.unwrap() });
     script.sleep(Duration::from_millis(700));
     assert!(repair.get().is_some() && script.knows_bound(bystander) && second.get().is_none());
 

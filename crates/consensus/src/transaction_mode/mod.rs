@@ -20,63 +20,42 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use helenus_cluster::change::Change;
+use helenus_cluster::error::MetadataError;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::{
     REASON_BYTES_MAX, TransactionChange, TransactionPhase, TransactionState,
 };
-use helenus_consensus::Paxos;
-use helenus_coordinator::Coordinator;
-use helenus_internode::Target;
 use helenus_jobs::task::{Task, TaskRegistry};
+use helenus_jobs::{Job, Next, PolledJobs};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::signal::Signal;
 use helenus_repair::RepairService;
-use helenus_replica::{ClusterContext, Workers};
+use helenus_replica::ClusterContext;
 use helenus_storage::model::{KeyspaceId, TableId};
-use parking_lot::Mutex;
 
-use self::member::{ModeChangeStep, RepairRun, StepRequest};
-use crate::paxos_repair::{self, PaxosRepairContext};
+use self::member::{ModeChangeStep, RepairVersion, StepRequest};
+use crate::{Paxos, PaxosRepair};
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_secs(2));
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// A reason for waiting is recorded after this long, and replaced at most this often.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// A table that stays closed for this long was abandoned by the node that was dropping it.
 const REOPEN_DELAY: Duration = Duration::from_secs(20);
 const CONCURRENT_TABLES_MAX: usize = 32;
+const CONCURRENT_REPAIRS_MAX: usize = 8;
 
 /// The result of some work, or what it is waiting for, in words for an operator.
 type Progress<T = ()> = Result<T, String>;
 
-/// Dependencies of the [`TransactionModeService`]. Without peers, `repair` is `None`.
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct TransactionModeContext {
-    pub services: ClusterContext,
-    pub coordinator: Arc<Coordinator>,
-    pub paxos: Arc<Paxos>,
-    pub workers: Arc<Workers>,
-    pub repair: Option<Arc<RepairService>>,
-    pub task_registry: Arc<TaskRegistry>,
-}
-
 /// Enables and disables transactions on tables, and resolves them before a table is dropped.
 pub struct TransactionModeService {
-    context: Arc<ClusterContext>,
-    paxos_repair: PaxosRepairContext,
+    context: ClusterContext,
+    paxos_repair: PaxosRepair,
     repair: Option<Arc<RepairService>>,
     task_registry: Arc<TaskRegistry>,
     /// The repairs that this member has started for the leader.
-    repair_runs: Mutex<BTreeMap<TableId, RepairRun>>,
-    repair_finished: Signal,
-}
-
-impl std::fmt::Debug for TransactionModeService {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("TransactionModeService").finish_non_exhaustive()
-    }
+    repairs: PolledJobs<(TableId, RepairVersion), ()>,
 }
 
 /// A table that has work left.
@@ -94,59 +73,94 @@ fn pending_tables(state: &ClusterState) -> impl Iterator<Item = PendingTable<'_>
     })
 }
 
+/// Drives all tables while this node is the metadata leader.
+struct ModeChanges<'a> {
+    service: &'a Arc<TransactionModeService>,
+    /// The state that the last attempt was based on, or `None` if there was no work.
+    attempted: Option<Arc<ClusterState>>,
+    /// For each table and fence, the time of the first attempt or the last report.
+    waiting_since: BTreeMap<(TableId, u64), Duration>,
+}
+
+impl ModeChanges<'_> {
+    fn has_work(&self) -> bool {
+        let metadata = self.service.context.metadata();
+        metadata.raft_status().role == Role::Leader
+            && pending_tables(&metadata.state()).next().is_some()
+    }
+
+    fn has_changed(&self) -> bool {
+        match &self.attempted {
+            Some(old) => self.service.context.metadata().state().has_transaction_changes_since(old),
+            None => self.has_work(),
+        }
+    }
+}
+
+impl Job for ModeChanges<'_> {
+    type Error = MetadataError;
+    const KIND: &'static str = "change of transactional_mode";
+    const QUIET_PERIOD: Duration = Duration::from_secs(300);
+
+    async fn step(&mut self, _: &Task) -> Result<Next, MetadataError> {
+        let context = &self.service.context;
+        if !self.has_work() {
+            self.attempted = None;
+            return Ok(Next::Idle);
+        }
+        // Progress restarts the backoff.
+        if self.attempted.is_some() && self.has_changed() {
+            self.attempted = None;
+            return Ok(Next::Step);
+        }
+        let state = context.metadata().state();
+        self.attempted = Some(state.clone());
+        self.waiting_since.retain(|(table, fence), _| state.transaction_fence(*table) == *fence);
+        let changes = self.service.attempt_all(&state, &mut self.waiting_since).await;
+        let plan = |current: &ClusterState| {
+            let is_current =
+                |table| current.transaction_fence(table) == state.transaction_fence(table);
+            let valid = changes.iter().filter(|(table, _)| is_current(*table));
+            valid.map(|(_, change)| Change::from(change.clone())).collect()
+        };
+        if !changes.is_empty() {
+            context.commit_if_ring_unchanged(state.ring_epoch, plan).await?;
+        }
+        Ok(Next::Poll)
+    }
+
+    async fn changed(&self) {
+        self.service.context.metadata().signal().wait_until(|| self.has_changed()).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_millis(2), Duration::from_secs(2))
+    }
+}
+
 impl TransactionModeService {
-    /// Creates the service.
-    pub fn new(context: TransactionModeContext) -> Arc<TransactionModeService> {
-        let TransactionModeContext { coordinator, paxos, workers, .. } = context;
-        let cluster = Arc::new(context.services);
+    /// Creates the service. Without peers, `repair` is `None`.
+    pub fn new(
+        context: ClusterContext,
+        paxos: Arc<Paxos>,
+        repair: Option<Arc<RepairService>>,
+        task_registry: Arc<TaskRegistry>,
+    ) -> Arc<TransactionModeService> {
+        let tasks = context.tasks.clone();
         Arc::new(TransactionModeService {
-            context: cluster.clone(),
-            paxos_repair: PaxosRepairContext { cluster, coordinator, paxos, workers },
-            repair: context.repair,
-            task_registry: context.task_registry,
-            repair_runs: Mutex::default(),
-            repair_finished: Signal::new(),
+            paxos_repair: PaxosRepair { cluster: context.clone(), paxos },
+            context,
+            repair,
+            repairs: PolledJobs::new(task_registry.clone(), tasks, CONCURRENT_REPAIRS_MAX),
+            task_registry,
         })
     }
 
     /// Drives all tables while this node is the metadata leader, and reports those that are
     /// waiting. Never completes.
     pub async fn run(self: Arc<Self>) {
-        join(self.lead(), self.report()).await;
-    }
-
-    async fn lead(self: &Arc<Self>) {
-        let metadata = self.context.metadata();
-        let has_work = || {
-            metadata.raft_status().role == Role::Leader
-                && pending_tables(&metadata.state()).next().is_some()
-        };
-        // For each table and fence, the time of the first attempt or the last report.
-        let mut waiting_since = BTreeMap::new();
-        let mut backoff = BACKOFF;
-        loop {
-            metadata.signal().wait_until(&has_work).await;
-            let state = metadata.state();
-            waiting_since.retain(|(table, fence), _| state.transaction_fence(*table) == *fence);
-            let changes = self.attempt_all(&state, &mut waiting_since).await;
-            let plan = |current: &ClusterState| {
-                let is_current =
-                    |table| current.transaction_fence(table) == state.transaction_fence(table);
-                let valid = changes.iter().filter(|(table, _)| is_current(*table));
-                valid.map(|(_, change)| Change::from(change.clone())).collect()
-            };
-            if !changes.is_empty()
-                && let Err(error) =
-                    self.context.commit_if_ring_unchanged(state.ring_epoch, plan).await
-            {
-                tracing::debug!(%error, "cannot record a change of transactional_mode, retrying");
-            }
-            let has_changed = || metadata.state().has_transaction_changes_since(&state);
-            let changed = metadata.signal().wait_until(has_changed);
-            if self.context.tasks.runtime().timeout(backoff.next_delay(), changed).await.is_some() {
-                backoff.reset();
-            }
-        }
+        let job = ModeChanges { service: &self, attempted: None, waiting_since: BTreeMap::new() };
+        join(self.context.run_job(job), self.report()).await;
     }
 
     /// Makes one attempt for each pending table, and returns the changes that record the results.
@@ -205,7 +219,7 @@ impl TransactionModeService {
 
     async fn repair_paxos(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Progress {
         check_no_transition(state)?;
-        let repair = paxos_repair::repair_keyspace(&self.paxos_repair, state, keyspace);
+        let repair = self.paxos_repair.repair_keyspace(state, keyspace);
         repair.await.map_err(|error| error.to_string())
     }
 
@@ -282,12 +296,8 @@ impl TransactionModeService {
         if member.host_id == self.context.metadata().host_id() {
             return self.serve(request).await;
         }
-        let Some(internode) = &self.context.internode else {
-            return Err("this node has no internode port to reach it".to_owned());
-        };
-        let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        let response = internode.call(&target, request, internode.deadline(REQUEST_TIMEOUT), None);
-        let response = response.await.map_err(|error| format!("the request failed: {error}"))?;
+        let response = self.context.call(member, request, REQUEST_TIMEOUT).await;
+        let response = response.map_err(|error| format!("the request failed: {error}"))?;
         response.blocked_on.map_or(Ok(()), Err)
     }
 

@@ -1,16 +1,14 @@
 //! A member's part in enabling transactions on a table. The leader repeats each request until the
 //! member reports that it is done.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
 use helenus_internode::{Failure, Rpc, Verb, VerbRegistry};
-use helenus_platform::signal::wait_for;
+use helenus_jobs::task::{Task, TaskStatus};
 use helenus_repair::{RepairScope, RepairService};
 use helenus_replica::failure;
 use helenus_schema::Table;
@@ -21,7 +19,6 @@ use super::{Progress, TransactionModeService};
 
 /// The longest wait within one request, so that a slow table hardly delays the others.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-const CONCURRENT_REPAIRS_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
@@ -61,15 +58,8 @@ pub(crate) struct StepResponse {
     pub(super) blocked_on: Option<String>,
 }
 
-/// A repair of one table.
-pub(super) struct RepairRun {
-    version: RepairVersion,
-    /// `None` while it runs.
-    outcome: Option<Progress>,
-}
-
 /// The epochs of a table's fence and of the ring. A repair counts only while both are unchanged.
-type RepairVersion = (u64, u64);
+pub(super) type RepairVersion = (u64, u64);
 
 /// Returns `None` unless `table` needs a repair.
 fn repair_version(state: &ClusterState, table: TableId) -> Option<RepairVersion> {
@@ -104,15 +94,15 @@ impl TransactionModeService {
     }
 
     async fn drain_requests(&self, fence_epoch: u64) -> Progress {
-        let drained = self.paxos_repair.coordinator.drain_requests(fence_epoch);
+        let drained = self.paxos_repair.paxos.coordinator.drain_requests(fence_epoch);
         let drained = self.context.tasks.runtime().timeout(WAIT_MAX, drained).await;
         drained.ok_or_else(|| "earlier writes are still in flight".to_owned())
     }
 
     async fn check_stored(&self, table: TableId, epoch: u64) -> Progress {
-        let coordinator = self.paxos_repair.coordinator.clone();
+        let coordinator = self.paxos_repair.paxos.coordinator.clone();
         let find = move || coordinator.find_undrained(table, epoch);
-        let found = self.paxos_repair.workers.disk().run(find).await;
+        let found = self.paxos_repair.paxos.coordinator.workers.disk().run(find).await;
         match found.map_err(|error| error.to_string())?.map_err(|error| error.to_string())? {
             None => Ok(()),
             Some(undrained) => Err(undrained),
@@ -128,41 +118,25 @@ impl TransactionModeService {
         else {
             return Err("the table's mode has changed again".to_owned());
         };
-        self.start_repair(repair, table, version)?;
-        let take_outcome = || {
-            let mut runs = self.repair_runs.lock();
-            let outcome = runs.get(&id).filter(|run| run.version == version)?.outcome.clone()?;
-            if outcome.is_err() {
-                // The next request starts another.
-                runs.remove(&id);
-            }
-            Some(outcome)
-        };
-        let finished = wait_for([&self.repair_finished], take_outcome);
-        let outcome = self.context.tasks.runtime().timeout(WAIT_MAX, finished).await;
-        outcome.unwrap_or_else(|| Err("a repair of the table is running".to_owned()))
-    }
-
-    fn start_repair(
-        self: &Arc<Self>,
-        repair: &Arc<RepairService>,
-        table: &Arc<Table>,
-        version: RepairVersion,
-    ) -> Progress {
-        let state = self.context.metadata().state();
-        let mut runs = self.repair_runs.lock();
-        runs.retain(|table, run| repair_version(&state, *table) == Some(run.version));
-        if runs.contains_key(&table.id) {
-            return Ok(());
-        }
-        if runs.values().filter(|run| run.outcome.is_none()).count() >= CONCURRENT_REPAIRS_MAX {
+        let current = self.context.metadata().state();
+        self.repairs.remove_if(|(id, version), _| repair_version(&current, *id) != Some(*version));
+        let key = (id, version);
+        let description = format!("{}.{}, to enable transactions", table.keyspace, table.name);
+        let is_started = self.repairs.start(key, "repair", description, |task| {
+            Box::pin(self.clone().run_repair(repair.clone(), table.clone(), version, task))
+        });
+        if !is_started {
             return Err("the repairs of other tables come first".to_owned());
         }
-        runs.insert(table.id, RepairRun { version, outcome: None });
-        drop(runs);
-        let run = self.clone().run_repair(repair.clone(), table.clone(), version);
-        self.context.tasks.spawn_worker("helenus-task", run);
-        Ok(())
+        match self.repairs.poll(&key, WAIT_MAX).await {
+            Some((_, Some(()))) => Ok(()),
+            Some((TaskStatus { error: Some(error), .. }, _)) => {
+                // The next request starts another.
+                self.repairs.remove_if(|other, _| *other == key);
+                Err(error)
+            }
+            _ => Err("a repair of the table is running".to_owned()),
+        }
     }
 
     async fn run_repair(
@@ -170,38 +144,19 @@ impl TransactionModeService {
         repair: Arc<RepairService>,
         table: Arc<Table>,
         version: RepairVersion,
-    ) {
+        task: Task,
+    ) -> Progress {
         let metadata = self.context.metadata();
         let id = table.id;
-        let description = format!("{}.{}, to enable transactions", table.keyspace, table.name);
-        let task = self.task_registry.start("repair", description);
         let scope = RepairScope { tables: vec![table], primary_only: true, ..Default::default() };
         let is_obsolete = || repair_version(&metadata.state(), id) != Some(version);
-        let obsolete = self.context.tasks.unless_stopped(metadata.signal().wait_until(is_obsolete));
-        let result = match select(pin!(repair.repair(&scope, &task)), pin!(obsolete)).await {
-            Either::Left((result, _)) => result,
-            Either::Right((_, repair)) => {
-                task.cancel();
-                repair.await
-            }
-        };
-        let outcome = match result {
-            // Only a recorded repair is known to be durable on every replica.
-            Ok(summary)
-                if summary.ranges_skipped > 0
-                    || summary.ranges_recorded < summary.ranges_compared =>
-            {
-                Err(format!("the repair was incomplete: {}", summary.warnings.join("; ")))
-            }
-            Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
-        };
-        task.finish(outcome.clone().map(|()| serde_json::Value::Null));
-        if let Some(run) = self.repair_runs.lock().get_mut(&id)
-            && run.version == version
-        {
-            run.outcome = Some(outcome);
+        let obsolete = metadata.signal().wait_until(is_obsolete);
+        let result = task.cancel_on(obsolete, repair.repair(&scope, &task)).await;
+        let summary = result.map_err(|error| error.to_string())?;
+        // Only a recorded repair is known to be durable on every replica.
+        if summary.ranges_skipped > 0 || summary.ranges_recorded < summary.ranges_compared {
+            return Err(format!("the repair was incomplete: {}", summary.warnings.join("; ")));
         }
-        self.repair_finished.notify_all();
+        Ok(())
     }
 }

@@ -25,21 +25,22 @@ use helenus_cluster::error::MetadataError;
 use helenus_cluster::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
-use helenus_consensus::{Ballot, Paxos, Scope, intersects_quorums};
-use helenus_coordinator::Coordinator;
 use helenus_coordinator::Partition;
 use helenus_gossip::HostId;
-use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
+use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next};
+use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
-use helenus_replica::{ClusterContext, ReplicaError, Workers, failure, paxos_table};
+use helenus_replica::{ClusterContext, ReplicaError, failure, paxos_table};
 use helenus_request::error::ErrorKind;
 use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
 use minicbor::{Decode, Encode};
 
+use crate::{Ballot, Paxos, Scope, intersects_quorums};
+
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
-/// A stalled repair is logged after this many consecutive failures, and again after as many more.
-const FAILURES_PER_WARNING: u32 = 30;
 const SKEW_WARNING_SECONDS: i64 = 60;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -123,26 +124,14 @@ impl PaxosRepairError {
     }
 }
 
-/// The services that Paxos repair and purging use.
-pub(crate) struct PaxosRepairContext {
-    pub(crate) cluster: Arc<ClusterContext>,
-    pub(crate) coordinator: Arc<Coordinator>,
-    /// Completes unresolved rounds.
-    pub(crate) paxos: Arc<Paxos>,
-    pub(crate) workers: Arc<Workers>,
+/// Runs Paxos repairs, takes part in those of other nodes, and purges the repaired state.
+#[expect(missing_docs, reason = "the types describe the fields")]
+pub struct PaxosRepair {
+    pub cluster: ClusterContext,
+    pub paxos: Arc<Paxos>,
 }
 
-/// Serves [`Verb::PaxosRepair`].
-pub(crate) fn register_verbs(context: &Arc<PaxosRepairContext>, verbs: &VerbRegistry) {
-    let context = Arc::downgrade(context);
-    verbs.serve(move |request: Request, _, responder| {
-        let context =
-            context.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
-        responder.defer(async move { Ok(serve(&context, request).await?) })
-    });
-}
-
-async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Response, ReplicaError> {
+async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, ReplicaError> {
     context.cluster.replica.catch_up(request.epoch, STATUS_TIMEOUT).await?;
     let state = context.cluster.metadata().state();
     let store = &context.paxos.store;
@@ -182,7 +171,7 @@ async fn serve(context: &PaxosRepairContext, request: Request) -> Result<Respons
         end.map(|end| (rounds, end))
     };
     let (rounds, (last_key, position)) =
-        context.workers.disk().run(scan).await.map_err(ReplicaError::Pool)??;
+        context.paxos.coordinator.workers.disk().run(scan).await.map_err(ReplicaError::Pool)??;
     // The commits that the scan saw must survive a power loss.
     context.cluster.replica.wait_until_durable(position).await?;
     let run_round = |(partition, scope, bound): (Partition, Scope, Ballot)| async move {
@@ -222,7 +211,7 @@ fn is_stable(placement: &Placement, token: Token, absent: &BTreeSet<HostId>) -> 
 
 /// One attempt of the leader.
 struct Session<'a> {
-    context: &'a PaxosRepairContext,
+    context: &'a PaxosRepair,
     state: &'a Arc<ClusterState>,
     /// The Status responses of the members that take part.
     participants: BTreeMap<HostId, Response>,
@@ -233,7 +222,7 @@ struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    async fn begin(context: &'a PaxosRepairContext, state: &'a Arc<ClusterState>) -> Session<'a> {
+    async fn begin(context: &'a PaxosRepair, state: &'a Arc<ClusterState>) -> Session<'a> {
         let is_forced =
             state.transition.is_some() && state.operations.active().any(|op| op.is_forced);
         let mut session = Session {
@@ -255,21 +244,14 @@ impl<'a> Session<'a> {
 
     async fn call(&self, host: HostId, request: &Request) -> Option<Response> {
         let timeout = if request.bounds.is_empty() { STATUS_TIMEOUT } else { RESOLVE_TIMEOUT };
-        let address = self.state.members.get(&host)?.internode_address;
-        let result = if host == self.context.cluster.metadata().host_id() {
-            let serve = self
-                .context
-                .cluster
-                .tasks
-                .runtime()
-                .timeout(timeout, serve(self.context, request.clone()));
-            serve.await?.map_err(|error| error.to_string())
+        let cluster = &self.context.cluster;
+        let member = self.state.members.get(&host)?;
+        let address = member.internode_address;
+        let result = if host == cluster.metadata().host_id() {
+            let serve = serve(self.context, request.clone());
+            cluster.tasks.runtime().timeout(timeout, serve).await?.map_err(|e| e.to_string())
         } else {
-            let internode = self.context.cluster.internode.as_ref()?;
-            let target = Target { address, host_id: Some(host) };
-            let response =
-                internode.call(&target, request.clone(), internode.deadline(timeout), None);
-            response.await.map_err(|error| error.to_string())
+            cluster.call(member, request.clone(), timeout).await
         };
         result
             .inspect_err(
@@ -429,6 +411,11 @@ impl<'a> Session<'a> {
         self.check(requested.into_keys().find(|keyspace| !bounds.contains_key(keyspace)))
     }
 
+    fn check_all_covered(&self, only_moved: bool) -> Result<()> {
+        let keyspaces = self.state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
+        self.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !self.covers(*id, only_moved)))
+    }
+
     fn check(&self, failed: Option<KeyspaceId>) -> Result<()> {
         let Some(keyspace) =
             self.state.user_keyspaces().find(|keyspace| Some(keyspace.id) == failed)
@@ -453,66 +440,95 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Repairs every ballot that was used before the ownership transition in `state`.
-///
-/// A member reports its ceiling only after it has applied the ownership change, and from then on
-/// rejects the rounds that were planned without the new replicas.
-pub(crate) async fn repair_before_transition_ends(
-    context: &PaxosRepairContext,
-    state: &Arc<ClusterState>,
-) -> Result<()> {
-    let session = Session::begin(context, state).await;
-    let keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
-    session.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !session.covers(*id, true)))?;
-    let mut bounds = session.ceilings();
-    bounds.retain(|keyspace, _| {
-        let placement = context.cluster.locator.placement(state, *keyspace);
-        placement.is_ok_and(|placement| {
-            placement.ranges().iter().any(|range| range.replicas.previous.is_some())
-        })
-    });
-    let now = context.cluster.clock.wall_micros();
-    let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
-    if let Some(seconds) = lead.filter(|seconds| *seconds > SKEW_WARNING_SECONDS) {
-        tracing::warn!(
-            seconds,
-            "Paxos ballots are in the future because a clock was ahead: plain writes \
-             cannot overwrite conditional ones until then; see docs/clocks.md"
-        );
+impl PaxosRepair {
+    /// Serves [`Verb::PaxosRepair`], and spawns the periodic repair and the purge. Called once.
+    pub fn start(self: &Arc<Self>, verbs: &VerbRegistry) {
+        let context = Arc::downgrade(self);
+        verbs.serve(move |request: Request, _, responder| {
+            let context =
+                context.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
+            responder.defer(async move { Ok(serve(&context, request).await?) })
+        });
+        let tasks = &self.cluster.tasks;
+        let context = self.clone();
+        let repair = Box::pin(async move {
+            context.cluster.tasks.runtime().sleep(REPAIR_INTERVAL).await;
+            context.cluster.run_job(PeriodicRepair(&context)).await;
+        });
+        tasks.spawn("Paxos repair", tasks.cancel_on_stop(repair));
+        let context = self.clone();
+        let purge = Box::pin(async move {
+            let state = context.cluster.metadata().state();
+            context.cluster.run_job(Purge { context: &context, state }).await;
+        });
+        tasks.spawn_worker("helenus-paxos", tasks.cancel_on_stop(purge));
     }
-    session.repair(bounds).await
-}
 
-/// Repairs every ballot of `keyspace` that was used before the fences in `state`, which must have
-/// no ownership transition. Nothing is recorded if the ring changes.
-pub(crate) async fn repair_keyspace(
-    context: &PaxosRepairContext,
-    state: &Arc<ClusterState>,
-    keyspace: KeyspaceId,
-) -> Result<()> {
-    let session = Session::begin(context, state).await;
-    session.check(Some(keyspace).filter(|keyspace| !session.covers(*keyspace, false)))?;
-    let mut bounds = session.ceilings();
-    bounds.retain(|id, _| *id == keyspace);
-    session.repair(bounds).await
+    /// Repairs every ballot that was used before the ownership transition in `state`.
+    ///
+    /// A member reports its ceiling only after it has applied the ownership change, and from then
+    /// on rejects the rounds that were planned without the new replicas.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a keyspace has too few live replicas, or the metadata has no majority.
+    pub async fn repair_before_transition_ends(&self, state: &Arc<ClusterState>) -> Result<()> {
+        let session = Session::begin(self, state).await;
+        session.check_all_covered(true)?;
+        let mut bounds = session.ceilings();
+        bounds.retain(|keyspace, _| {
+            let placement = self.cluster.locator.placement(state, *keyspace);
+            placement.is_ok_and(|placement| {
+                placement.ranges().iter().any(|range| range.replicas.previous.is_some())
+            })
+        });
+        let now = self.cluster.clock.wall_micros();
+        let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
+        if let Some(seconds) = lead.filter(|seconds| *seconds > SKEW_WARNING_SECONDS) {
+            tracing::warn!(
+                seconds,
+                "Paxos ballots are in the future because a clock was ahead: plain writes \
+                 cannot overwrite conditional ones until then; see docs/clocks.md"
+            );
+        }
+        session.repair(bounds).await
+    }
+
+    /// Repairs every ballot of `keyspace` that was used before the fences in `state`, which must
+    /// have no ownership transition. Nothing is recorded if the ring changes.
+    pub(crate) async fn repair_keyspace(
+        &self,
+        state: &Arc<ClusterState>,
+        keyspace: KeyspaceId,
+    ) -> Result<()> {
+        let session = Session::begin(self, state).await;
+        session.check(Some(keyspace).filter(|keyspace| !session.covers(*keyspace, false)))?;
+        let mut bounds = session.ceilings();
+        bounds.retain(|id, _| *id == keyspace);
+        session.repair(bounds).await
+    }
+
+    /// Runs the periodic repair now, on any member. Returns `false` if a change of the ring has
+    /// prevented it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata has no majority, or if a keyspace has too few live replicas, even if
+    /// only the absent ones may have unrepaired ballots.
+    pub async fn repair_old_ballots(&self) -> Result<bool> {
+        let metadata = self.cluster.metadata();
+        let state = metadata.state();
+        if state.transition.is_some() {
+            return Ok(false);
+        }
+        let session = Session::begin(self, &state).await;
+        session.check_all_covered(false)?;
+        repair_old_ballots_in(session).await?;
+        Ok(metadata.state().ring_epoch == state.ring_epoch)
+    }
 }
 
 /// Repairs the ballots that are too old to belong to a running transaction.
-async fn repair_old_ballots(context: &PaxosRepairContext, state: &Arc<ClusterState>) -> Result<()> {
-    repair_old_ballots_in(Session::begin(context, state).await).await
-}
-
-/// Like a periodic repair, but also fails if only absent members may have unrepaired ballots.
-pub(crate) async fn repair_all_old_ballots(
-    context: &PaxosRepairContext,
-    state: &Arc<ClusterState>,
-) -> Result<()> {
-    let session = Session::begin(context, state).await;
-    let keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
-    session.check(keyspaces.map(|keyspace| keyspace.id).find(|id| !session.covers(*id, false)))?;
-    repair_old_ballots_in(session).await
-}
-
 async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
     let Session { context, state, .. } = session;
     // The median keeps one fast clock from pushing the timestamps of a whole keyspace ahead.
@@ -520,7 +536,7 @@ async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
         session.participants.values().map(|status| status.now_micros).collect();
     clocks.sort_unstable();
     let Some(now) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return Ok(()) };
-    let write_timeout = context.coordinator.longest_timeouts().write;
+    let write_timeout = context.paxos.coordinator.longest_timeouts().write;
     let age = i64::try_from((write_timeout * 2).as_micros()).unwrap_or(i64::MAX);
     let mut bounds = session.ceilings();
     bounds.retain(|keyspace, bound| {
@@ -537,60 +553,64 @@ async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
     session.repair(bounds).await
 }
 
-/// Runs periodic repairs while this node is the metadata leader, until stopped.
-pub(crate) async fn run_periodic(context: &PaxosRepairContext) {
-    let metadata = context.cluster.metadata();
-    let mut failures = 0_u32;
-    while context.cluster.tasks.sleep(REPAIR_INTERVAL).await.is_ok() {
+/// Repairs old ballots while this node is the metadata leader.
+struct PeriodicRepair<'a>(&'a PaxosRepair);
+
+impl Job for PeriodicRepair<'_> {
+    type Error = String;
+    const KIND: &'static str = "Paxos repair";
+    const QUIET_PERIOD: Duration = Duration::from_secs(300);
+
+    async fn step(&mut self, _: &Task) -> Result<Next, String> {
+        let metadata = self.0.cluster.metadata();
         let state = metadata.state();
-        if metadata.raft_status().role != Role::Leader || state.transition.is_some() {
-            continue;
+        if metadata.raft_status().role == Role::Leader && state.transition.is_none() {
+            let result = repair_old_ballots_in(Session::begin(self.0, &state).await).await;
+            result.map_err(|e| format!("Paxos state cannot be purged and grows on disk: {e}"))?;
         }
-        let Ok(result) =
-            context.cluster.tasks.unless_stopped(repair_old_ballots(context, &state)).await
-        else {
-            return;
-        };
-        failures = if result.is_ok() { 0 } else { failures.wrapping_add(1) };
-        if let Err(error) = result
-            && failures.is_multiple_of(FAILURES_PER_WARNING)
-        {
-            tracing::warn!(%error, "Paxos state cannot be purged and grows on disk");
-        }
+        Ok(Next::After(REPAIR_INTERVAL))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(REPAIR_INTERVAL, REPAIR_INTERVAL)
     }
 }
 
-/// Purges this node's Paxos state after each repair, until stopped. Blocks on disk I/O.
-pub(crate) async fn run_purge(context: &PaxosRepairContext) {
-    loop {
-        let metadata = context.cluster.metadata();
-        let state = metadata.state();
-        let changed =
-            metadata.signal().wait_until(|| metadata.state().has_paxos_repairs_since(&state));
-        let Ok(result) = context.cluster.tasks.unless_stopped(purge(context)).await else {
-            return;
-        };
-        if let Err(error) = result {
-            tracing::debug!(%error, "cannot purge Paxos state, retrying");
-        }
-        if context.cluster.tasks.wait(changed, Some(REPAIR_INTERVAL)).await.is_err() {
-            return;
-        }
-    }
+/// Purges this node's Paxos state after each repair. Blocks on disk I/O.
+struct Purge<'a> {
+    context: &'a PaxosRepair,
+    /// The state at the start of the last step.
+    state: Arc<ClusterState>,
 }
 
-async fn purge(context: &PaxosRepairContext) -> Result<(), ReplicaError> {
-    let engine = context.cluster.replica.engine();
-    let store = &context.paxos.store;
-    store.recover_from_corruption(context.cluster.clock.wall_micros()).await?;
-    if !store.purge(&context.cluster.metadata().state()).await? {
-        return Ok(());
+impl Job for Purge<'_> {
+    type Error = ReplicaError;
+    const KIND: &'static str = "purge of Paxos state";
+    const QUIET_PERIOD: Duration = Duration::from_secs(300);
+
+    async fn step(&mut self, _: &Task) -> Result<Next, ReplicaError> {
+        let PaxosRepair { cluster, paxos } = self.context;
+        let engine = cluster.replica.engine();
+        self.state = cluster.metadata().state();
+        paxos.store.recover_from_corruption(cluster.clock.wall_micros()).await?;
+        if paxos.store.purge(&cluster.metadata().state()).await? {
+            let table = Some(paxos_table::TABLE);
+            let position = engine.flush(table).map_err(ReplicaError::Write)?;
+            let signals = [engine.work_signal(JobKind::Flush), engine.progress_signal()];
+            wait_for(signals, || engine.is_flushed(table, position).then_some(())).await;
+            engine.compact(paxos_table::TABLE).map_err(ReplicaError::Write)?;
+        }
+        Ok(Next::After(REPAIR_INTERVAL))
     }
-    let table = Some(paxos_table::TABLE);
-    let position = engine.flush(table).map_err(ReplicaError::Write)?;
-    let signals = [engine.work_signal(JobKind::Flush), engine.progress_signal()];
-    wait_for(signals, || engine.is_flushed(table, position).then_some(())).await;
-    engine.compact(paxos_table::TABLE).map_err(ReplicaError::Write)
+
+    async fn changed(&self) {
+        let metadata = self.context.cluster.metadata();
+        metadata.signal().wait_until(|| metadata.state().has_paxos_repairs_since(&self.state)).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(REPAIR_INTERVAL, REPAIR_INTERVAL)
+    }
 }
 
 #[cfg(test)]
