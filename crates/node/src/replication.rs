@@ -170,21 +170,16 @@ impl Replication {
         counters::register_verbs(&self.coordinator, self.counter_tombstones_max.clone(), verbs);
         self.paxos.register_verbs(verbs);
         self.hints.register_verbs(verbs);
-        self.range_movements.register_verbs(verbs);
         self.streams.register_verbs(verbs);
         tasks.spawn("health probes", self.reads.clone().run_probes(tasks.clone()));
         tasks.spawn("stream maintenance", self.streams.clone().run());
         tasks.spawn_worker("helenus-hints", self.hints.clone().run(self.coordinator.clone()));
-        tasks.spawn_worker("helenus-stream", self.range_movements.clone().run());
         tasks.spawn_background("helenus-repair", self.repair.clone().run());
         self.corruption_recovery.start(tasks);
         tasks.spawn_worker("helenus-runs", self.rollback.clone().run());
         tasks.spawn_worker("helenus-batches", self.clone().replay_batchlog(tasks.clone()));
-        tasks.spawn_worker("helenus-cleanup", self.range_movements.clone().run_cleanup());
         self.paxos_repair.start(verbs);
-        tasks.spawn("topology operations", self.range_movements.clone().run_leader());
-        tasks.spawn("skipped ranges", self.range_movements.clone().run_skipped_ranges());
-        tasks.spawn("receiver monitor", self.range_movements.clone().run_receiver_monitor());
+        self.range_movements.start(verbs);
     }
 
     /// Closes the services' worker pools. Call it once their supervisor is stopping.

@@ -17,6 +17,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Coordinator;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 use helenus_replica::{ClusterContext, ReplicaError};
@@ -28,7 +29,6 @@ use crate::error::{Result, TopologyError};
 
 /// Detecting or quarantining a corrupt SSTable affects cleanup, but notifies no signal.
 const CORRUPTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(60));
 
 /// A value that changes whenever this node may have stopped replicating a range.
 type PlacementVersion = (u64, bool);
@@ -45,44 +45,43 @@ pub(crate) struct Cleanup {
     observed: Mutex<Option<(PlacementVersion, Duration)>>,
 }
 
+/// Cleans up all tables at startup and after each change of placement. Blocks on disk I/O.
+pub(crate) struct AutomaticCleanup<'a> {
+    pub(crate) cleanup: &'a Cleanup,
+    /// The placement at the start of the last step.
+    pub(crate) placement: Option<PlacementVersion>,
+}
+
+impl Job for AutomaticCleanup<'_> {
+    type Error = TopologyError;
+    const KIND: &'static str = "cleanup";
+
+    async fn step(&mut self, task: &Task) -> Result<Next> {
+        let state = self.cleanup.context.metadata().state();
+        self.placement = Some(placement_version(&state));
+        if state.transition.is_none() {
+            let tables = state.schema.tables().values();
+            let tables: Vec<_> =
+                tables.filter(|table| table.source == TableSource::Stored).cloned().collect();
+            self.cleanup.clean_tables(&tables, task).await?;
+        }
+        Ok(Next::Idle)
+    }
+
+    async fn changed(&self) {
+        let metadata = self.cleanup.context.metadata();
+        let has_changed = || self.placement != Some(placement_version(&metadata.state()));
+        metadata.signal().wait_until(has_changed).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_secs(15), Duration::from_secs(60))
+    }
+}
+
 impl Cleanup {
     pub(crate) fn new(context: Arc<ClusterContext>, coordinator: Arc<Coordinator>) -> Cleanup {
         Cleanup { context, coordinator, observed: Mutex::new(None) }
-    }
-
-    /// Cleans up all tables at startup and after each change of placement, until stopped. Blocks on
-    /// disk I/O.
-    pub(crate) async fn run(&self) {
-        let metadata = self.context.metadata();
-        let mut cleaned = None;
-        let mut retry_delay = None;
-        let mut backoff = BACKOFF;
-        loop {
-            let changed = any_notified([metadata.signal()]);
-            let state = metadata.state();
-            let version = placement_version(&state);
-            if state.transition.is_none() && cleaned != Some(version) {
-                let tables = state.schema.tables().values();
-                let tables: Vec<_> =
-                    tables.filter(|t| t.source == TableSource::Stored).cloned().collect();
-                match self.clean_tables(&tables, &Task::detached()).await {
-                    Ok(_) => {
-                        cleaned = Some(version);
-                        retry_delay = None;
-                        backoff.reset();
-                    }
-                    Err(_) if self.context.tasks.is_stopping() => return,
-                    Err(error) => {
-                        let retry_in = backoff.next_delay();
-                        tracing::warn!(%error, ?retry_in, "cleanup failed, retrying");
-                        retry_delay = Some(retry_in);
-                    }
-                }
-            }
-            if self.context.tasks.wait(changed, retry_delay).await.is_err() {
-                return;
-            }
-        }
     }
 
     /// Cleans up `tables` and returns the number of bytes freed. A table that fails does not stop the

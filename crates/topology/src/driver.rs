@@ -15,46 +15,54 @@ use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_consensus::PaxosRepair;
 use helenus_gossip::HostId;
-use helenus_platform::backoff::Backoff;
-use helenus_platform::signal::any_notified;
+use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next};
 use helenus_replica::ClusterContext;
 
 use crate::completion::completion_changes;
 use crate::error::{Result, TopologyError};
 use crate::progress_barrier;
 
-/// Drives all operations while this node is the metadata leader, until stopped.
-pub(crate) async fn run(
-    context: &ClusterContext,
-    paxos: &PaxosRepair,
+/// Drives all operations while this node is the metadata leader.
+pub(crate) struct Leader<'a> {
+    context: &'a ClusterContext,
+    paxos: &'a PaxosRepair,
     bootstrap_timeout: Duration,
-) {
-    let metadata = context.metadata();
-    let mut leader = Leader { context, paxos, bootstrap_timeout, down_since: BTreeMap::new() };
-    let mut logged = metadata.state().operations.clone();
-    // Members do not announce the epochs that they apply, so the leader polls them during a
-    // transition. It also checks liveness.
-    let mut backoff = Backoff::default();
-    loop {
-        // Also notified when the leadership changes.
-        let changed = any_notified([metadata.signal()]);
+    /// The time since which each joining member has been down, as observed by this leader.
+    down_since: BTreeMap<HostId, Duration>,
+    /// The state, and the version of the metadata's signal, at the start of the last step.
+    state: Arc<ClusterState>,
+    version: u64,
+}
+
+impl Job for Leader<'_> {
+    type Error = TopologyError;
+    const KIND: &'static str = "coordination of topology operations";
+    const QUIET_PERIOD: Duration = Duration::from_secs(300);
+
+    async fn step(&mut self, _: &Task) -> Result<Next> {
+        let metadata = self.context.metadata();
+        self.version = metadata.signal().version();
         let state = metadata.state();
-        log_phase_changes(&logged, &state);
-        logged = state.operations.clone();
-        let has_work = metadata.raft_status().role == Role::Leader
-            && (state.transition.is_some() || state.operations.active().next().is_some());
-        if !has_work || context.tasks.is_stopping() {
-            leader.down_since.clear();
-        } else if let Err(error) = leader.step(&state).await {
-            tracing::debug!(%error, "cannot advance topology operations, retrying");
+        let previous = std::mem::replace(&mut self.state, state.clone());
+        if previous.epoch != state.epoch {
+            log_phase_changes(&previous.operations, &state);
+            // Progress restarts the backoff.
+            return Ok(Next::Step);
         }
-        let delay = backoff.next_delay();
-        if context.tasks.wait(changed, has_work.then_some(delay)).await.is_err() {
-            return;
+        let has_work = state.transition.is_some() || state.operations.active().next().is_some();
+        if metadata.raft_status().role != Role::Leader || !has_work {
+            self.down_since.clear();
+            return Ok(Next::Idle);
         }
-        if !has_work || metadata.epoch() != state.epoch {
-            backoff.reset();
-        }
+        self.advance(&state).await?;
+        // Members do not announce the epochs that they apply. Liveness is polled too.
+        Ok(Next::Poll)
+    }
+
+    async fn changed(&self) {
+        // Also notified when the leadership changes.
+        self.context.metadata().signal().changed_since(self.version).await;
     }
 }
 
@@ -71,16 +79,17 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
     }
 }
 
-struct Leader<'a> {
-    context: &'a ClusterContext,
-    paxos: &'a PaxosRepair,
-    bootstrap_timeout: Duration,
-    /// The time since which each joining member has been down, as observed by this leader.
-    down_since: BTreeMap<HostId, Duration>,
-}
+impl<'a> Leader<'a> {
+    pub(crate) fn new(
+        context: &'a ClusterContext,
+        paxos: &'a PaxosRepair,
+        bootstrap_timeout: Duration,
+    ) -> Leader<'a> {
+        let state = context.metadata().state();
+        Leader { context, paxos, bootstrap_timeout, down_since: BTreeMap::new(), state, version: 0 }
+    }
 
-impl Leader<'_> {
-    async fn step(&mut self, state: &Arc<ClusterState>) -> Result<()> {
+    async fn advance(&mut self, state: &Arc<ClusterState>) -> Result<()> {
         self.abort_dead_joins(state).await?;
         let context = self.context;
         if let Some(transition) = &state.transition {

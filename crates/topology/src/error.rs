@@ -7,6 +7,7 @@ use helenus_cluster::operation::OperationId;
 use helenus_consensus::PaxosRepairError;
 use helenus_coordinator::CoordinatorError;
 use helenus_gossip::HostId;
+use helenus_jobs::Retry;
 use helenus_platform::runtime::Stopped;
 use helenus_repair::RepairError;
 use helenus_replica::{ReplicaError, failure};
@@ -64,6 +65,10 @@ impl From<Stopped> for TopologyError {
 }
 
 impl TopologyError {
+    pub(crate) fn retry(&self) -> Retry {
+        if self.is_retryable() { Retry::Failed } else { Retry::NeedsOperator }
+    }
+
     /// Returns whether the step may succeed later without a restart, an upgrade or operator
     /// intervention.
     pub(crate) fn is_retryable(&self) -> bool {

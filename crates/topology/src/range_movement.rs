@@ -44,10 +44,10 @@ use helenus_consensus::PaxosRepair;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::{Coordinator, CoordinatorError};
 use helenus_gossip::HostId;
-use helenus_internode::{BASE_LEVEL, Rpc, Target, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
-use helenus_platform::signal::any_notified;
 use helenus_repair::RepairService;
 use helenus_replica::ClusterContext;
 use helenus_schema::Keyspace;
@@ -56,9 +56,10 @@ use helenus_streaming::StreamService;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
-use crate::cleanup::Cleanup;
+use crate::cleanup::{AutomaticCleanup, Cleanup};
 use crate::config::RangeMovementConfig;
 use crate::disk_usage::DiskUsageService;
+use crate::driver::Leader;
 use crate::error::{Result, TopologyError};
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
 use crate::weight::WeightPlanner;
@@ -105,10 +106,6 @@ struct Estimate {
     bytes_total: u64,
 }
 
-const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
-/// Delay after a failure that requires operator action, which may resolve it without a restart.
-const PERMANENT_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// For this long after a start, a peer may be down only because gossip has not reached it yet.
 const GOSSIP_SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// Dependencies of the [`RangeMovementDriver`].
@@ -149,42 +146,61 @@ impl std::fmt::Debug for RangeMovementDriver {
     }
 }
 
-/// Result of one driver iteration.
-enum IterationOutcome {
-    /// The state changed; iterate again.
-    Progressed,
-    /// Nothing to do until the metadata changes.
-    Idle,
+/// This node's part of all operations. Blocks on disk I/O.
+struct RangeMovement<'a> {
+    driver: &'a RangeMovementDriver,
+    /// Until this monotonic time, a peer may be down only because gossip has not reached it yet.
+    settled_at: Duration,
+    /// The metadata epoch and the version of the liveness signal at the start of the last step.
+    epoch: u64,
+    liveness_version: u64,
+    /// Whether the last step failed because a peer was down.
+    awaits_peer: bool,
 }
 
-/// The consecutive failures of a range movement.
-pub(crate) struct RetryState {
-    backoff: Backoff,
-    last_error: String,
-}
+impl Job for RangeMovement<'_> {
+    type Error = TopologyError;
+    const KIND: &'static str = "range movement";
 
-impl Default for RetryState {
-    fn default() -> RetryState {
-        RetryState { backoff: BACKOFF, last_error: String::new() }
-    }
-}
-
-impl RetryState {
-    /// Logs `error` unless it repeats the previous one, and returns the delay before the next
-    /// attempt.
-    pub(crate) fn on_failure(&mut self, error: &TopologyError, table: Option<&str>) -> Duration {
-        let retry_in =
-            if error.is_retryable() { self.backoff.next_delay() } else { PERMANENT_RETRY_DELAY };
-        let message = error.to_string();
-        if message != self.last_error {
-            if error.is_retryable() {
-                tracing::warn!(table, ?retry_in, %error, "range movement failed, retrying");
-            } else {
-                tracing::error!(table, ?retry_in, %error, "range movement needs operator action");
-            }
+    async fn step(&mut self, task: &Task) -> Result<Next> {
+        let context = &self.driver.context;
+        self.liveness_version = context.liveness_signal().version();
+        let state = context.metadata().state();
+        self.epoch = state.epoch;
+        let result = self.driver.step(&state).await;
+        self.awaits_peer = matches!(
+            result,
+            Err(TopologyError::TooFewSources { .. }
+                | TopologyError::GiverDown(_)
+                | TopologyError::SourceDown(_))
+        );
+        if let Some(table) = self.driver.progress().and_then(|progress| progress.table) {
+            task.set_activity(table);
         }
-        self.last_error = message;
-        retry_in
+        if context.metadata().has_left() { Ok(Next::Done) } else { result }
+    }
+
+    async fn changed(&self) {
+        // Any log entry ends the backoff, which is how `operations resume` retries.
+        let next_entry = self.driver.wait_until(|current| current.epoch > self.epoch);
+        if !self.awaits_peer {
+            return next_entry.await;
+        }
+        let liveness = self.driver.context.liveness_signal();
+        select(pin!(next_entry), liveness.changed_since(self.liveness_version)).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_secs(1), Duration::from_secs(8))
+    }
+
+    fn on_failure(&mut self, error: &TopologyError) -> Retry {
+        let is_settled = self.driver.context.clock.monotonic() >= self.settled_at;
+        match error {
+            // This error advises accepting a loss of data, so it must not be logged early.
+            TopologyError::TooFewSources { .. } if !is_settled => Retry::Expected,
+            error => error.retry(),
+        }
     }
 }
 
@@ -233,14 +249,45 @@ impl RangeMovementDriver {
         &self.weights
     }
 
-    /// Serves [`Verb::DiskUsage`] and [`Verb::StreamStatus`], whose payloads docs/format specifies.
-    pub fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
+    /// Serves [`Verb::DiskUsage`] and [`Verb::StreamStatus`], whose payloads docs/format specifies,
+    /// and spawns the jobs. Called once.
+    pub fn start(self: &Arc<Self>, verbs: &VerbRegistry) {
         self.disk_usage.register_verbs(verbs);
         let driver = Arc::downgrade(self);
         verbs.serve(move |_: GetStreamStatus, _, responder| {
             let status = driver.upgrade().map(|driver| driver.local_status());
             responder.respond(status.unwrap_or_default())
         });
+        // Each has its own task, because the others may wait long for a stream or a failed node.
+        let tasks = &self.context.tasks;
+        let driver = self.clone();
+        tasks.spawn_worker("helenus-stream", async move {
+            let job = RangeMovement {
+                driver: &driver,
+                settled_at: driver.context.clock.monotonic() + GOSSIP_SETTLE_TIME,
+                epoch: 0,
+                liveness_version: 0,
+                awaits_peer: false,
+            };
+            driver.context.run_job(job).await;
+        });
+        let driver = self.clone();
+        tasks.spawn_worker("helenus-cleanup", async move {
+            let job = AutomaticCleanup { cleanup: &driver.cleanup, placement: None };
+            driver.context.run_job(job).await;
+        });
+        let driver = self.clone();
+        tasks.spawn("topology operations", async move {
+            let job = Leader::new(&driver.context, &driver.paxos_repair, driver.bootstrap_timeout);
+            driver.context.run_job(job).await;
+        });
+        let context = self.context.clone();
+        let reports = async move { crate::skipped_ranges::report_repairs(&context).await };
+        tasks.spawn("skipped ranges", tasks.cancel_on_stop(Box::pin(reports)));
+        let context = self.context.clone();
+        let timeout = self.pending_replica_timeout;
+        let monitor = async move { crate::receiver_monitor::run(&context, timeout).await };
+        tasks.spawn("receiver monitor", tasks.cancel_on_stop(Box::pin(monitor)));
     }
 
     fn local_status(&self) -> StreamStatus {
@@ -287,10 +334,7 @@ impl RangeMovementDriver {
         let mut status = if host == self.context.metadata().host_id() {
             self.local_status()
         } else {
-            let internode = self.context.internode.as_ref()?;
-            let target = Target { address, host_id: Some(host) };
-            let deadline = internode.deadline(STATUS_TIMEOUT);
-            internode.call(&target, GetStreamStatus, deadline, None).await.ok()?
+            self.context.call(member, GetStreamStatus, STATUS_TIMEOUT).await.ok()?
         };
         if let Some(reason) = &mut status.blocked_on {
             reason.truncate(reason.floor_char_boundary(STATUS_TEXT_BYTES_MAX));
@@ -320,34 +364,6 @@ impl RangeMovementDriver {
         *estimate = Some(Estimate { started_at, bytes_total });
     }
 
-    /// Drives all operations while this node is the metadata leader, until stopped.
-    ///
-    /// Runs separately from [`RangeMovementDriver::run`], which may be busy streaming for a long
-    /// time.
-    pub async fn run_leader(self: Arc<Self>) {
-        crate::driver::run(&self.context, &self.paxos_repair, self.bootstrap_timeout).await;
-    }
-
-    /// Suspends and admits receivers while this node is the metadata leader, until stopped.
-    ///
-    /// Runs separately from [`RangeMovementDriver::run_leader`], which may be waiting for the node
-    /// that has failed.
-    pub async fn run_receiver_monitor(self: Arc<Self>) {
-        let monitor = crate::receiver_monitor::run(&self.context, self.pending_replica_timeout);
-        let _ = self.context.tasks.unless_stopped(monitor).await;
-    }
-
-    /// Records that this node has repaired the ranges that forced operations skipped, until stopped.
-    pub async fn run_skipped_ranges(self: Arc<Self>) {
-        let reports = crate::skipped_ranges::report_repairs(&self.context);
-        let _ = self.context.tasks.unless_stopped(reports).await;
-    }
-
-    /// Cleans up after each ownership change, until stopped. Blocks on disk I/O.
-    pub async fn run_cleanup(self: Arc<Self>) {
-        self.cleanup.run().await;
-    }
-
     /// Removes the data of `tables` that this node no longer replicates, and returns the number of
     /// bytes freed. Blocks on disk I/O.
     ///
@@ -358,61 +374,18 @@ impl RangeMovementDriver {
         self.cleanup.clean_tables(tables, task).await
     }
 
-    /// Performs this node's part of all operations, until stopped. Blocks on disk I/O.
-    pub async fn run(self: Arc<Self>) {
-        let context = &*self.context;
-        let metadata = self.context.metadata();
-        let mut retries = RetryState::default();
-        let settled_at = context.clock.monotonic() + GOSSIP_SETTLE_TIME;
-        while !context.tasks.is_stopping() {
-            let metadata_changed = any_notified([metadata.signal()]);
-            let liveness_changed = any_notified([context.liveness_signal()]);
-            let state = metadata.state();
-            // A wait fails only on shutdown, which ends the loop.
-            let _ = match self.step(&state).await {
-                Ok(step) => {
-                    retries = RetryState::default();
-                    match step {
-                        IterationOutcome::Progressed => continue,
-                        IterationOutcome::Idle => context.tasks.wait(metadata_changed, None).await,
-                    }
-                }
-                Err(_) if context.tasks.is_stopping() || metadata.has_left() => continue,
-                // This error advises accepting a loss of data, so it must not be logged early.
-                Err(TopologyError::TooFewSources { .. })
-                    if context.clock.monotonic() < settled_at =>
-                {
-                    context.tasks.wait(liveness_changed, Some(GOSSIP_SETTLE_TIME)).await
-                }
-                Err(error) => {
-                    let table = self.progress().and_then(|progress| progress.table);
-                    let delay = Some(retries.on_failure(&error, table.as_deref()));
-                    // Any log entry ends the backoff, which is how `operations resume` retries.
-                    let next_entry = pin!(self.wait_until(|current| current.epoch > state.epoch));
-                    match error {
-                        TopologyError::TooFewSources { .. } | TopologyError::GiverDown(_) => {
-                            context.tasks.wait(select(next_entry, liveness_changed), delay).await
-                        }
-                        TopologyError::SourceDown(_) => continue,
-                        _ => context.tasks.wait(next_entry, delay).await,
-                    }
-                }
-            };
-        }
-    }
-
     async fn wait_until(&self, condition: impl Fn(&ClusterState) -> bool) {
         let metadata = self.context.metadata();
         metadata.signal().wait_until(move || condition(&metadata.state())).await;
     }
 
-    async fn step(&self, state: &Arc<ClusterState>) -> Result<IterationOutcome> {
+    async fn step(&self, state: &Arc<ClusterState>) -> Result<Next> {
         let context = &*self.context;
         let metadata = self.context.metadata();
         let host = metadata.host_id();
         let ring_epoch = state.ring_epoch;
         let Some(member) = state.members.get(&host).filter(|_| !metadata.has_left()) else {
-            return Ok(IterationOutcome::Idle);
+            return Ok(Next::Idle);
         };
         let is_moving = match member.state {
             MemberState::Joining => !state.suspended.contains(&host),
@@ -428,7 +401,7 @@ impl RangeMovementDriver {
                 let change = Change::StreamingComplete { host, ring_epoch };
                 context.commit_if_ring_unchanged(ring_epoch, |_| vec![change.clone()]).await?;
             }
-            return Ok(IterationOutcome::Progressed);
+            return Ok(Next::Step);
         }
         let is_own_rebuild = |operation: &&TopologyOperation| {
             matches!(operation.kind, OperationKind::Rebuild { .. })
@@ -445,7 +418,7 @@ impl RangeMovementDriver {
                 };
                 context.commit_if_ring_unchanged(ring_epoch, complete).await?;
             }
-            return Ok(IterationOutcome::Progressed);
+            return Ok(Next::Step);
         }
         // The progress covers all steps.
         if state.members.active().all(|member| member.token_steps.is_empty()) {
@@ -453,7 +426,7 @@ impl RangeMovementDriver {
             *self.estimate.lock() = None;
         }
         if member.state != MemberState::LeftRing || state.transition.is_some() {
-            return Ok(IterationOutcome::Idle);
+            return Ok(Next::Idle);
         }
         // The node owns no ranges, and no peer still treats it as a replica.
         self.drain_outbox().await?;
@@ -466,7 +439,7 @@ impl RangeMovementDriver {
         };
         metadata.change(leave).await?;
         tracing::info!("this node has left the cluster");
-        Ok(IterationOutcome::Progressed)
+        Ok(Next::Step)
     }
 
     /// Returns whether a range movement requires this node to stream.

@@ -12,7 +12,7 @@ use helenus_platform::runtime::{Runtime, SimRuntime, Supervisor};
 use helenus_storage::{Engine, Options};
 
 use crate::error::TopologyError;
-use crate::range_movement::{RetryState, drain_writes};
+use crate::range_movement::drain_writes;
 use helenus_cluster::fixtures::member;
 use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
@@ -21,6 +21,7 @@ use helenus_coordinator::Coordinator;
 use helenus_coordinator::config::Timeouts;
 use helenus_coordinator::{CoordinatorServices, LocalCounterId, TimestampGenerator};
 use helenus_internode::RequestError;
+use helenus_jobs::Retry;
 use helenus_replica::{ClusterContext, Workers, WriteWaitQueue};
 use helenus_storage::model::counter::CounterId;
 
@@ -112,18 +113,16 @@ fn stop_interrupts_drain_at_any_point() {
 }
 
 #[test]
-fn transient_failures_back_off_and_permanent_ones_use_fixed_delay() {
+fn transient_failures_back_off_and_permanent_ones_need_an_operator() {
     let peer = ([10, 0, 0, 2], 7000).into();
     let transient = TopologyError::Stream(helenus_streaming::StreamError::Request {
         peer,
         source: RequestError::Timeout,
     });
-    let mut backoff = RetryState::default();
-    let delays = [(); 5].map(|()| backoff.on_failure(&transient, None).as_secs());
-    assert_eq!(delays, [1, 2, 4, 8, 8]);
+    assert_eq!(transient.retry(), Retry::Failed);
     let permanent = TopologyError::Stream(helenus_streaming::StreamError::InvalidResponse {
         peer,
         reason: "no progress".to_owned(),
     });
-    assert_eq!(RetryState::default().on_failure(&permanent, None), 30 * SECOND);
+    assert_eq!(permanent.retry(), Retry::NeedsOperator);
 }
