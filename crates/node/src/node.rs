@@ -928,7 +928,7 @@ impl NodeBuilder {
         let client_metrics = server_metrics.clone();
         let cores = tasks.runtime().parallelism();
         store.engine.io_budget().follow(cores, move || client_metrics.latency_histograms());
-        let views = crate::views::service(&query, config, store, maintenance, registry);
+        let views = crate::views::service(&query, config, store, maintenance, registry, tasks);
         let backups = self.backups();
         let encryption = Arc::new(EncryptionService {
             disk: platform.disk.clone(),

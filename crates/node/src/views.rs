@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use helenus_data_dir::maintenance::StorageMaintenance;
 use helenus_data_dir::store::LocalStore;
-use helenus_platform::runtime::BoxFuture;
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::Services;
 use helenus_storage::model::TableId;
 use helenus_telemetry::Registry;
@@ -19,6 +19,7 @@ pub(crate) fn service(
     store: &LocalStore,
     maintenance: &Arc<StorageMaintenance>,
     registry: &Registry,
+    tasks: &Supervisor,
 ) -> Arc<ViewService> {
     let maintenance = maintenance.clone();
     let compact = move |table: TableId| -> BoxFuture<'static, Result<(), String>> {
@@ -39,7 +40,7 @@ pub(crate) fn service(
         locator: services.coordinator.locator.clone(),
         task_registry: store.task_registry.clone(),
         clock: services.coordinator.clock.clone(),
-        runtime: services.coordinator.runtime.clone(),
+        tasks: tasks.clone(),
     };
     ViewService::new(context, registry)
 }

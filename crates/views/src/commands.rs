@@ -113,7 +113,7 @@ impl ViewService {
                 return Ok(scan.into());
             }
             task.set_waiting(self.blocker(view));
-            let changed = context.runtime.timeout(LIVENESS_INTERVAL, changed);
+            let changed = context.tasks.runtime().timeout(LIVENESS_INTERVAL, changed);
             task.unless_cancelled(changed).await.ok_or(ViewError::Detached)?;
         }
     }

@@ -9,6 +9,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind, ViewScan};
 use helenus_coordinator::views::ViewPosition;
 use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
 use helenus_storage::Partitions;
 use helenus_storage::model::{PartitionBound, TableId, Token, TokenRanges};
@@ -20,7 +21,6 @@ use crate::step::has_same_ring;
 
 /// The most work that a restart repeats.
 const RECORD_INTERVAL: Duration = Duration::from_secs(5);
-const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// The time after which a cancelled scan resumes.
 const CANCELLED_PAUSE: Duration = Duration::from_secs(60);
 /// The total of a task that reports a fraction.
@@ -57,22 +57,25 @@ impl ViewService {
         };
         let task = context.task_registry.start(task_kind, name);
         task.set_total(PERCENT, "percent");
+        let state = context.metadata.state();
         let mut scan = LocalScan {
             service: self,
             view,
             kind,
-            task: &task,
+            primary: self.primary_ranges(&state, view),
+            state,
+            from: None,
             unrecorded: ViewScan::new(start_epoch),
-            recorded_at: context.clock.monotonic(),
             steps_done: 0,
-            backoff: BACKOFF,
+            version: 0,
         };
-        if task.unless_cancelled(scan.run()).await.is_some() {
+        let work = helenus_jobs::run(&mut scan, &task, &context.tasks, &*context.clock);
+        if task.unless_cancelled(work).await.flatten().is_some() {
             task.finish(Ok(Value::Null));
             return;
         }
         task.finish(Err(format!("cancelled; it resumes in {CANCELLED_PAUSE:?}")));
-        context.runtime.sleep(CANCELLED_PAUSE).await;
+        context.tasks.runtime().sleep(CANCELLED_PAUSE).await;
     }
 }
 
@@ -80,41 +83,68 @@ struct LocalScan<'a> {
     service: &'a ViewService,
     view: TableId,
     kind: ScanKind,
-    task: &'a Task,
+    /// The ranges to scan, and the state from whose ring they derive.
+    primary: TokenRanges,
+    state: Arc<ClusterState>,
+    /// The place at which to continue, within the first unfinished token.
+    from: Option<ViewPosition>,
     /// The progress that the metadata log does not have yet.
     unrecorded: ViewScan,
-    /// On the monotonic clock.
-    recorded_at: Duration,
     steps_done: u64,
-    backoff: Backoff,
+    /// The version of the metadata's signal at the start of the last step.
+    version: u64,
+}
+
+impl Job for LocalScan<'_> {
+    type Error = ViewError;
+    const KIND: &'static str = "view scan";
+
+    async fn step(&mut self, task: &Task) -> Result<Next> {
+        let metadata = &self.service.context.metadata;
+        self.version = metadata.signal().version();
+        let state = metadata.state();
+        let Some(recorded) = self.recorded(&state) else { return Ok(Next::Done) };
+        let finished = recorded.finished().union(&self.unrecorded.finished());
+        if !has_same_ring(&self.state, &state) {
+            self.primary = self.service.primary_ranges(&state, self.view);
+            self.state = state;
+            self.from = None;
+        }
+        let remaining = self.primary.difference(&finished);
+        let Some(&range) = remaining.first() else {
+            task.set_completed(PERCENT);
+            return Ok(Next::Done);
+        };
+        let fraction = 1.0 - remaining.width() as f64 / self.primary.width() as f64;
+        task.set_completed((fraction * PERCENT as f64) as u64);
+        self.scan_range(range).await?;
+        Ok(Next::Step)
+    }
+
+    async fn changed(&self) {
+        self.service.context.metadata.signal().changed_since(self.version).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_millis(20), Duration::from_secs(1))
+    }
+
+    fn on_failure(&mut self, error: &ViewError) -> Retry {
+        // The scans of all views share one limit on warnings.
+        self.service.report_failure(Some(self.view), error);
+        Retry::Expected
+    }
+
+    fn is_checkpoint_due(&self, elapsed: Duration) -> bool {
+        elapsed >= RECORD_INTERVAL
+    }
+
+    async fn checkpoint(&mut self, _: &Task) -> Result<()> {
+        self.record().await
+    }
 }
 
 impl LocalScan<'_> {
-    async fn run(&mut self) {
-        let context = &self.service.context;
-        loop {
-            let version = context.metadata.signal().version();
-            let state = context.metadata.state();
-            let Some(recorded) = self.recorded(&state) else { return };
-            let primary = self.service.primary_ranges(&state, self.view);
-            let remaining = primary.difference(&recorded.finished());
-            if remaining.is_empty() {
-                return;
-            }
-            let remaining = remaining.difference(&self.unrecorded.finished());
-            let Err(error) = self.scan_ranges(&state, &remaining, primary.width()).await else {
-                continue;
-            };
-            self.service.report_failure(Some(self.view), &error);
-            self.task.set_waiting(Some(match error {
-                ViewError::Blocked(reason) => reason,
-                error => format!("a retry after an error: {error}"),
-            }));
-            let changed = context.metadata.signal().changed_since(version);
-            context.runtime.timeout(self.backoff.next_delay(), changed).await;
-        }
-    }
-
     /// Returns the recorded progress, or `None` if the scan is no longer running.
     fn recorded<'s>(&self, state: &'s ClusterState) -> Option<&'s ViewScan> {
         state.schema.view_mapping(self.view)?;
@@ -122,46 +152,10 @@ impl LocalScan<'_> {
         (scan.start_epoch == self.unrecorded.start_epoch).then_some(scan)
     }
 
-    /// Scans and records `ranges`. Returns early if the scan or the ring is no longer as in `state`.
-    async fn scan_ranges(
-        &mut self,
-        state: &ClusterState,
-        ranges: &TokenRanges,
-        total_width: u128,
-    ) -> Result<()> {
-        let context = &self.service.context;
-        let mut finished_width = total_width - ranges.width();
-        for &(first, last) in ranges.iter() {
-            let mut from: Option<ViewPosition> = None;
-            loop {
-                let current = context.metadata.state();
-                if self.recorded(&current).is_none() || !has_same_ring(state, &current) {
-                    return Ok(());
-                }
-                from = self.step((first, last), from.as_ref()).await?;
-                let reached = from.as_ref().map_or(last, |from| from.partition.token);
-                let width = finished_width + TokenRanges::new(&[(first, reached)]).width();
-                let fraction = width as f64 / total_width as f64;
-                self.task.set_completed((fraction * PERCENT as f64) as u64);
-                if context.clock.monotonic() >= self.recorded_at + RECORD_INTERVAL {
-                    self.record().await?;
-                }
-                if from.is_none() {
-                    break;
-                }
-            }
-            finished_width += TokenRanges::new(&[(first, last)]).width();
-        }
-        self.task.set_completed(PERCENT);
-        self.record().await
-    }
-
-    /// Scans the next part of a range, and returns the place at which to continue.
-    async fn step(
-        &mut self,
-        (first, last): (Token, Token),
-        from: Option<&ViewPosition>,
-    ) -> Result<Option<ViewPosition>> {
+    /// Scans the next part of the first unfinished range.
+    async fn scan_range(&mut self, (first, last): (Token, Token)) -> Result<()> {
+        // The place is void if a former first replica has recorded its token meanwhile.
+        let from = self.from.as_ref().filter(|from| from.partition.token == first);
         let start = first.0.checked_sub(1).map(Token);
         let start = start.map_or(PartitionBound::Min, PartitionBound::After);
         let end =
@@ -179,13 +173,15 @@ impl LocalScan<'_> {
         }
         self.unrecorded.add(&outcome.counts);
         self.steps_done += 1;
-        self.backoff.reset();
-        self.task.set_waiting(None);
-        Ok(outcome.next)
+        self.from = outcome.next;
+        Ok(())
     }
 
     async fn record(&mut self) -> Result<()> {
         let context = &self.service.context;
+        if self.recorded(&context.metadata.state()).is_none() {
+            return Ok(());
+        }
         self.unrecorded.updated_at_micros = context.clock.wall_micros();
         let mut is_new = false;
         let plan = |state: &ClusterState| -> Result<Vec<Change>> {
@@ -201,7 +197,6 @@ impl LocalScan<'_> {
             ])
         };
         context.metadata.commit(plan).await?;
-        self.recorded_at = context.clock.monotonic();
         // Within one large partition, the counts grow without a further token.
         if !is_new {
             return Ok(());

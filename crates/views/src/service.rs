@@ -18,7 +18,7 @@ use helenus_cluster::view_build::{BuildChange, ScanKind};
 use helenus_coordinator::Coordinator;
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::clock::Clock;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_replica::LocalReplica;
 use helenus_storage::model::TableId;
 use helenus_telemetry::{LogRateLimiter, Registry};
@@ -49,7 +49,7 @@ pub struct ViewContext {
     pub locator: Arc<ReplicaLocator>,
     pub task_registry: Arc<TaskRegistry>,
     pub clock: Arc<dyn Clock>,
-    pub runtime: Arc<dyn Runtime>,
+    pub tasks: Supervisor,
 }
 
 /// Builds materialized views and sweeps their stale pointers.
@@ -74,7 +74,7 @@ impl std::fmt::Debug for ViewService {
 
 /// Identifies a job, of which one instance runs at a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Job {
+enum JobId {
     /// This node's part of the scan that started at an epoch.
     Scan(TableId, ScanKind, u64),
     Compaction(TableId),
@@ -83,14 +83,14 @@ enum Job {
 }
 
 #[derive(Default)]
-struct Jobs<'a> {
-    running: BTreeSet<Job>,
-    futures: FuturesUnordered<BoxFuture<'a, Job>>,
+struct RunningJobs<'a> {
+    running: BTreeSet<JobId>,
+    futures: FuturesUnordered<BoxFuture<'a, JobId>>,
 }
 
-impl<'a> Jobs<'a> {
+impl<'a> RunningJobs<'a> {
     /// Starts `work`, unless `job` is running.
-    fn start(&mut self, job: Job, work: impl Future<Output = ()> + Send + 'a) {
+    fn start(&mut self, job: JobId, work: impl Future<Output = ()> + Send + 'a) {
         if self.running.insert(job) {
             self.futures.push(Box::pin(async move {
                 work.await;
@@ -131,7 +131,7 @@ impl ViewService {
         let context = &self.context;
         let signal = context.metadata.signal();
         let interval = SAMPLE_INTERVAL.min(context.config.sweep_delay);
-        let mut jobs = Jobs::default();
+        let mut jobs = RunningJobs::default();
         let mut sample_at = Duration::ZERO;
         let mut clock_origin = i64::MAX;
         loop {
@@ -149,7 +149,7 @@ impl ViewService {
                 self.refill_if_clock_went_back(&state, &mut clock_origin);
                 self.start_due_jobs(&state, &mut jobs);
             }
-            jobs.run_until(context.runtime.timeout(sample_at - now, changed)).await;
+            jobs.run_until(context.tasks.runtime().timeout(sample_at - now, changed)).await;
         }
     }
 
@@ -183,11 +183,11 @@ impl ViewService {
         }
     }
 
-    fn start_scan_jobs<'a>(&'a self, state: &Arc<ClusterState>, jobs: &mut Jobs<'a>) {
+    fn start_scan_jobs<'a>(&'a self, state: &Arc<ClusterState>, jobs: &mut RunningJobs<'a>) {
         for view in state.schema.views() {
             for kind in [ScanKind::Fill, ScanKind::Sweep] {
                 let Some(scan) = state.view_build(view.id).running(kind) else { continue };
-                let job = Job::Scan(view.id, kind, scan.start_epoch);
+                let job = JobId::Scan(view.id, kind, scan.start_epoch);
                 if !jobs.running.contains(&job) && self.has_work(state, view.id, scan) {
                     jobs.start(job, self.run_scan(view.id, kind, scan.start_epoch));
                 }
@@ -195,18 +195,18 @@ impl ViewService {
         }
     }
 
-    fn start_due_jobs<'a>(&'a self, state: &ClusterState, jobs: &mut Jobs<'a>) {
+    fn start_due_jobs<'a>(&'a self, state: &ClusterState, jobs: &mut RunningJobs<'a>) {
         let compactions = self.schedule.lock().due_compactions(self.context.clock.monotonic());
         for view in compactions {
-            jobs.start(Job::Compaction(view), self.compact(view));
+            jobs.start(JobId::Compaction(view), self.compact(view));
         }
         if !self.plan_scans(state).is_empty() {
-            jobs.start(Job::StartScans, self.start_scans());
+            jobs.start(JobId::StartScans, self.start_scans());
         }
-        if !jobs.running.contains(&Job::SweepPartitions) {
+        if !jobs.running.contains(&JobId::SweepPartitions) {
             let partitions = self.context.coordinator.stale_partitions().drain();
             if !partitions.is_empty() {
-                jobs.start(Job::SweepPartitions, self.sweep_partitions(partitions));
+                jobs.start(JobId::SweepPartitions, self.sweep_partitions(partitions));
             }
         }
     }

@@ -130,7 +130,7 @@ impl ViewService {
         let pause = context.replica.engine().io_budget().charge(Work::Views, started_at, 0);
         let is_behind = kind == ScanKind::Sweep && self.schedule.lock().is_behind(view);
         if steps_done >= UNPACED_STEPS && !is_behind {
-            context.runtime.sleep(pause).await;
+            context.tasks.runtime().sleep(pause).await;
         }
         Ok(outcome)
     }

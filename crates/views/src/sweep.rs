@@ -121,7 +121,7 @@ impl ViewService {
             }
         }
         // A large partition with few stale pointers must not be swept without a break.
-        context.runtime.sleep(context.clock.monotonic().saturating_sub(started_at)).await;
+        context.tasks.runtime().sleep(context.clock.monotonic().saturating_sub(started_at)).await;
     }
 
     /// Waits until `views` have a fence from after this call, and commits one once that is allowed.
@@ -133,7 +133,7 @@ impl ViewService {
         let Some(age) = fences.map(|fence| time_since(fence.fence_micros, now)).min() else {
             return Ok(());
         };
-        context.runtime.sleep(context.config.sweep_delay.saturating_sub(age)).await;
+        context.tasks.runtime().sleep(context.config.sweep_delay.saturating_sub(age)).await;
         let plan = |current: &ClusterState| -> Result<Vec<Change>> {
             let is_unfenced = |view: &TableId| current.view_state(*view) == state.view_state(*view);
             let unfenced = views.iter().copied().filter(is_unfenced).collect();
