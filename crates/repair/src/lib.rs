@@ -45,6 +45,7 @@ use helenus_coordinator::hints::Hints;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_jobs::task::{Task, TaskRegistry};
+use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
@@ -238,6 +239,44 @@ impl std::fmt::Debug for RepairService {
     }
 }
 
+/// A repair that an operator or another service has requested.
+struct RequestedRepair<'a> {
+    service: &'a RepairService,
+    scope: &'a RepairScope,
+    session: RepairSession<'a>,
+    remaining: &'a [RepairJob],
+}
+
+impl Job for RequestedRepair<'_> {
+    type Error = RepairError;
+    const KIND: &'static str = "repair";
+
+    async fn step(&mut self, _: &Task) -> Result<Next> {
+        let Some(job) = self.remaining.split_off_first() else { return Ok(Next::Done) };
+        let hosts = self.service.participants(self.scope, job);
+        let Err(error) = self.session.repair(job, &hosts).await else { return Ok(Next::Step) };
+        // The failure may have revealed a replica that `force` omits.
+        let fewer = self.service.participants(self.scope, job);
+        if fewer.len() >= hosts.len() {
+            return Err(error);
+        }
+        self.session.repair(job, &fewer).await?;
+        Ok(Next::Step)
+    }
+
+    fn on_failure(&mut self, _: &RepairError) -> Retry {
+        Retry::Never
+    }
+
+    fn is_checkpoint_due(&self, elapsed: Duration) -> bool {
+        self.session.is_commit_due(elapsed)
+    }
+
+    async fn checkpoint(&mut self, _: &Task) -> Result<()> {
+        self.session.commit().await
+    }
+}
+
 impl RepairService {
     /// Creates the service. Blocks on disk I/O.
     ///
@@ -286,8 +325,8 @@ impl RepairService {
     pub async fn run(self: Arc<Self>) {
         let scheduler = async {
             if self.config.enabled {
-                // Fails only on shutdown.
-                drop(Scheduler::new(&self).run().await);
+                let mut job = Scheduler::new(&self);
+                helenus_jobs::run(&mut job, &Task::detached(), &self.supervisor, &*self.clock).await;
             }
         };
         let probes = async {
@@ -323,16 +362,8 @@ impl RepairService {
             let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
             jobs.extend(job::jobs(self, &tables.intersection(&selected), &ranges));
         }
-        let participants = |job: &RepairJob| -> BTreeSet<HostId> {
-            let is_selected = |host: &HostId| {
-                scope.hosts.as_ref().is_none_or(|hosts| hosts.contains(host))
-                    && (!scope.force || self.is_available(host))
-            };
-            let replicas = job.replicas.iter().copied();
-            replicas.filter(|host| *host == self.host_id() || is_selected(host)).collect()
-        };
         for job in &jobs {
-            for host in participants(job) {
+            for host in self.participants(scope, job) {
                 if let Some(reason) = self.lasting_fault(&host) {
                     let table = job.describe(&state);
                     let peer = self.describe(&host);
@@ -342,25 +373,21 @@ impl RepairService {
         }
         let mode = if scope.is_preview { Mode::Preview } else { Mode::Synchronize };
         let kind = if scope.is_full { RepairKind::Full } else { RepairKind::Incremental };
-        let mut session = RepairSession::new(self, state, task, &jobs, mode, kind, None);
-        let mut outcome = Ok(());
-        for job in &jobs {
-            let hosts = participants(job);
-            outcome = session.repair(job, &hosts).await.map(drop);
-            // The failure may have revealed a replica that `force` omits.
-            let remaining = participants(job);
-            if outcome.is_err() && remaining.len() < hosts.len() {
-                outcome = session.repair(job, &remaining).await.map(drop);
-            }
-            if outcome.is_ok() && session.is_commit_due() {
-                outcome = session.commit().await;
-            }
-            if outcome.is_err() {
-                break;
-            }
-        }
-        let committed = session.commit().await;
-        session.finish(outcome.and(committed))
+        let session = RepairSession::new(self, state, task, &jobs, mode, kind, None);
+        let mut repair = RequestedRepair { service: self, scope, session, remaining: &jobs };
+        let outcome = helenus_jobs::run(&mut repair, task, &self.supervisor, &*self.clock).await;
+        let is_stopping = self.supervisor.is_stopping();
+        let interruption = if is_stopping { RepairError::Stopping } else { RepairError::Cancelled };
+        repair.session.finish(outcome.unwrap_or(Err(interruption)))
+    }
+
+    fn participants(&self, scope: &RepairScope, job: &RepairJob) -> BTreeSet<HostId> {
+        let is_selected = |host: &HostId| {
+            scope.hosts.as_ref().is_none_or(|hosts| hosts.contains(host))
+                && (!scope.force || self.is_available(host))
+        };
+        let replicas = job.replicas.iter().copied();
+        replicas.filter(|host| *host == self.host_id() || is_selected(host)).collect()
     }
 
     fn select_ranges(

@@ -14,6 +14,8 @@ use helenus_cluster::replica_repairs::ReplicaRepairs;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
@@ -21,7 +23,7 @@ use helenus_storage::model::Token;
 
 use super::RepairService;
 use super::comparison::Mode;
-use super::error::Result;
+use super::error::{RepairError, Result};
 use super::job::{RepairJob, RepairKind, jobs, replicated_ranges, stored_tables};
 use super::session::RepairSession;
 
@@ -94,49 +96,57 @@ pub(super) struct Scheduler<'a> {
     history: BTreeMap<JobKey, JobHistory>,
     ring_epoch: u64,
     next_warning: Duration,
+    /// Those of the last plan.
+    inputs: PlanInputs,
+}
+
+/// Changes whenever a plan may change for a reason other than time.
+type PlanInputs = (u64, bool, Vec<(bool, bool)>);
+
+/// Each step runs at most one session, and blocks on disk I/O.
+impl Job for Scheduler<'_> {
+    type Error = RepairError;
+    const KIND: &'static str = "scheduled repair";
+
+    async fn step(&mut self, _: &Task) -> Result<Next> {
+        let service = self.service;
+        self.inputs = self.inputs();
+        let plan = self.plan(&service.metadata().state());
+        if plan.jobs.is_empty() {
+            let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
+            let table_count = service.metadata().schema().user_table_count() as u32;
+            let pause = wait.min(PLAN_INTERVAL_PER_TABLE * table_count).max(PLAN_INTERVAL_MIN);
+            service.supervisor.sleep(pause).await?;
+            return Ok(Next::After(wait.saturating_sub(pause)));
+        }
+        service.supervisor.sleep(SETTLE_DELAY).await?;
+        let state = service.metadata().state();
+        let jobs = self.plan(&state).jobs;
+        if !jobs.is_empty() {
+            self.run_session(&state, &jobs).await;
+        }
+        Ok(Next::Step)
+    }
+
+    async fn changed(&self) {
+        let service = self.service;
+        let signals =
+            [service.metadata().signal(), service.liveness_signal(), &service.unresponsive.changed];
+        wait_for(signals, || (self.inputs() != self.inputs).then_some(())).await;
+    }
 }
 
 impl<'a> Scheduler<'a> {
     pub(super) fn new(service: &'a Arc<RepairService>) -> Scheduler<'a> {
-        Scheduler { service, history: BTreeMap::new(), ring_epoch: 0, next_warning: Duration::ZERO }
-    }
-
-    /// Runs until the service stops. Blocks on disk I/O.
-    pub(super) async fn run(mut self) -> Result<()> {
-        let service = self.service;
-        loop {
-            let inputs = self.inputs();
-            let plan = self.plan(&service.metadata().state());
-            if plan.jobs.is_empty() {
-                let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
-                let deadline = self.now() + wait;
-                let table_count = service.metadata().schema().user_table_count() as u32;
-                let pause = wait.min(PLAN_INTERVAL_PER_TABLE * table_count);
-                service.supervisor.sleep(pause.max(PLAN_INTERVAL_MIN)).await?;
-                let signals = [
-                    service.metadata().signal(),
-                    service.liveness_signal(),
-                    &service.unresponsive.changed,
-                ];
-                let changed = wait_for(signals, || (self.inputs() != inputs).then_some(()));
-                service.supervisor.wait(changed, Some(deadline.saturating_sub(self.now()))).await?;
-                continue;
-            }
-            service.supervisor.sleep(SETTLE_DELAY).await?;
-            let state = service.metadata().state();
-            let jobs = self.plan(&state).jobs;
-            if !jobs.is_empty() {
-                self.run_session(&state, &jobs).await;
-            }
-        }
+        let (history, ring_epoch, next_warning, inputs) = Default::default();
+        Scheduler { service, history, ring_epoch, next_warning, inputs }
     }
 
     fn now(&self) -> Duration {
         self.service.clock().monotonic()
     }
 
-    /// Returns a value that changes whenever a plan may change for a reason other than time.
-    fn inputs(&self) -> (u64, bool, Vec<(bool, bool)>) {
+    fn inputs(&self) -> PlanInputs {
         let service = self.service;
         let state = self.service.metadata().state();
         let hosts = state.members.active().map(|member| member.host_id);
@@ -300,7 +310,7 @@ impl<'a> Scheduler<'a> {
             tables.insert_all(&job.tables);
         }
         let noun = if tables.len() == 1 { "table" } else { "tables" };
-        let task = service.tasks.start("scheduled repair", format!("{} {noun}", tables.len()));
+        let task = service.tasks.start(Self::KIND, format!("{} {noun}", tables.len()));
         let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
         let mut session = RepairSession::new(
             service,
@@ -311,6 +321,7 @@ impl<'a> Scheduler<'a> {
             RepairKind::Incremental,
             throughput,
         );
+        let started_at = self.now();
         let mut runs = Vec::new();
         let mut failure = None;
         for job in jobs {
@@ -337,7 +348,7 @@ impl<'a> Scheduler<'a> {
             runs.push((job, live, start..self.now(), is_success));
             failure = failure.or(result.err());
             let is_outdated = service.metadata().ring_epoch() != state.ring_epoch;
-            if session.is_commit_due() || task.is_cancelled() || is_outdated {
+            if session.is_commit_due(self.now() - started_at) || task.is_cancelled() || is_outdated {
                 break;
             }
         }

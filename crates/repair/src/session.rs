@@ -61,7 +61,6 @@ pub(super) struct RepairSession<'a> {
     /// An incremental session still repairs in full where that is required.
     kind: RepairKind,
     completed: Vec<CompletedJob>,
-    last_commit: Duration,
     tables: TableSet,
     summary: Mutex<RepairSummary>,
 }
@@ -89,7 +88,6 @@ impl<'a> RepairSession<'a> {
             throughput,
             kind,
             completed: Vec::new(),
-            last_commit: service.clock().monotonic(),
             tables: TableSet::default(),
             summary: Mutex::new(summary),
         }
@@ -276,8 +274,9 @@ impl<'a> RepairSession<'a> {
         }
     }
 
-    pub(super) fn is_commit_due(&self) -> bool {
-        self.service.clock().monotonic() >= self.last_commit + COMMIT_INTERVAL
+    /// Returns whether to commit now, `elapsed` after the last commit or the start.
+    pub(super) fn is_commit_due(&self, elapsed: Duration) -> bool {
+        elapsed >= COMMIT_INTERVAL
             || self.completed.iter().map(|job| job.tokens.len()).sum::<usize>() >= COMMIT_RANGES_MAX
     }
 
@@ -285,7 +284,6 @@ impl<'a> RepairSession<'a> {
     pub(super) async fn commit(&mut self) -> Result<()> {
         let service = self.service;
         let mut jobs = std::mem::take(&mut self.completed);
-        self.last_commit = service.clock().monotonic();
         if jobs.is_empty() {
             return Ok(());
         }
