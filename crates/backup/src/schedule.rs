@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
 use helenus_jobs::task::Task;
+use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
 use helenus_telemetry::{Counter, Gauge, Registry};
 
@@ -16,7 +17,7 @@ use crate::archive::Archiver;
 use crate::archive::timeline::Timeline;
 use crate::backup;
 use crate::context::BackupContext;
-use crate::error::Result;
+use crate::error::{BackupError, Result};
 use crate::manifest::cluster_tag;
 use crate::repository::{self, BackupKind, cluster_of};
 use crate::steps::{RESTORE_STEP, StepRunner};
@@ -53,20 +54,47 @@ impl ScheduleMetrics {
     }
 }
 
-pub(crate) async fn run(
+/// Takes the backups that are due. Times are monotonic.
+pub(crate) struct Schedule {
     runner: Arc<StepRunner>,
     archiver: Arc<Archiver>,
     metrics: ScheduleMetrics,
-) {
-    let context = &runner.context;
-    let config = &context.config;
-    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-    let mut latest = None;
-    let mut next_check_at = Duration::ZERO;
-    let mut next_window_check_at = Duration::ZERO;
-    let mut checked_load_epoch = 0;
-    loop {
-        context.tasks.runtime().sleep(POLL_INTERVAL).await;
+    /// The name and start time of this cluster's latest backup.
+    latest: Option<(String, i64)>,
+    next_check_at: Duration,
+    next_window_check_at: Duration,
+    checked_load_epoch: u64,
+}
+
+impl Schedule {
+    pub(crate) async fn run(
+        runner: Arc<StepRunner>,
+        archiver: Arc<Archiver>,
+        metrics: ScheduleMetrics,
+    ) {
+        let BackupContext { tasks, clock, .. } = &runner.context;
+        let mut schedule = Schedule {
+            runner: runner.clone(),
+            archiver,
+            metrics,
+            latest: None,
+            next_check_at: Duration::ZERO,
+            next_window_check_at: Duration::ZERO,
+            checked_load_epoch: 0,
+        };
+        tasks.runtime().sleep(POLL_INTERVAL).await;
+        helenus_jobs::run(&mut schedule, &Task::detached(), tasks, &**clock).await;
+    }
+}
+
+impl Job for Schedule {
+    type Error = BackupError;
+    const KIND: &'static str = "scheduled backup";
+
+    async fn step(&mut self, _: &Task) -> Result<Next> {
+        let runner = &self.runner;
+        let archiver = &self.archiver;
+        let context = &runner.context;
         let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
         let has_tables = state.user_keyspaces().any(|keyspace| !keyspace.tables.is_empty());
@@ -75,37 +103,35 @@ pub(crate) async fn run(
             || is_restoring(context)
             || !archiver.is_warm(context)
         {
-            continue;
+            return Ok(Next::After(POLL_INTERVAL));
         }
         let now = context.clock.monotonic();
-        let mut result = Ok(());
-        if now >= next_check_at {
-            match back_up_if_due(&runner, &metrics, &mut latest).await {
-                Ok(due_in) => next_check_at = now + due_in.min(CHECK_INTERVAL),
-                Err(error) => result = Err(error),
-            }
+        if now >= self.next_check_at {
+            let due_in = back_up_if_due(runner, &self.metrics, &mut self.latest).await?;
+            self.next_check_at = now + due_in.min(CHECK_INTERVAL);
         }
-        let has_loaded = state.repair_reset_epoch != checked_load_epoch;
-        if result.is_ok() && config.is_archiving() && (has_loaded || now >= next_window_check_at) {
-            checked_load_epoch = state.repair_reset_epoch;
+        let has_loaded = state.repair_reset_epoch != self.checked_load_epoch;
+        if context.config.is_archiving() && (has_loaded || now >= self.next_window_check_at) {
+            self.checked_load_epoch = state.repair_reset_epoch;
             if has_loaded {
                 archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
             }
-            match reopen_window(&runner).await {
-                Ok(rounds) => next_window_check_at = now + config.archive_interval * rounds,
-                Err(error) => result = Err(error),
-            }
+            let rounds = reopen_window(runner).await?;
+            self.next_window_check_at = now + context.config.archive_interval * rounds;
         }
-        let Err(error) = result else {
-            backoff.reset();
-            continue;
-        };
-        let retry_in = config.interval.min(backoff.next_delay());
-        tracing::warn!(%error, ?retry_in, "scheduled backup failed");
-        metrics.failures.increment();
-        context.tasks.runtime().sleep(retry_in).await;
-        next_check_at = Duration::ZERO;
-        next_window_check_at = Duration::ZERO;
+        Ok(Next::After(POLL_INTERVAL))
+    }
+
+    fn backoff(&self) -> Backoff {
+        let interval = self.runner.context.config.interval.max(POLL_INTERVAL);
+        Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX.min(interval))
+    }
+
+    fn on_failure(&mut self, _: &BackupError) -> Retry {
+        self.metrics.failures.increment();
+        self.next_check_at = Duration::ZERO;
+        self.next_window_check_at = Duration::ZERO;
+        Retry::Failed
     }
 }
 

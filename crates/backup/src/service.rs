@@ -19,7 +19,7 @@ use crate::message::{BackupStep, SnapshotPart, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
-use crate::schedule::{self, ScheduleMetrics};
+use crate::schedule::{Schedule, ScheduleMetrics};
 use crate::status::{RepositoryStatus, StatusCache};
 use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
@@ -73,7 +73,7 @@ impl BackupService {
         tasks.spawn("bulk loads", tasks.cancel_on_stop(record_ends));
         if !config.url.is_empty() {
             let schedule =
-                schedule::run(self.runner.clone(), self.archiver.clone(), self.metrics.clone());
+                Schedule::run(self.runner.clone(), self.archiver.clone(), self.metrics.clone());
             self.runner.context.spawn_worker(Box::pin(schedule));
         }
         if config.is_archiving() {

@@ -15,11 +15,11 @@ use helenus_cluster::health::Condition;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
 use helenus_internode::{Failure, Target, VerbRegistry};
-use helenus_jobs::task::{Task, TaskId};
+use helenus_jobs::task::{Task, TaskStatus};
+use helenus_jobs::{Job, Next, PolledJobs, Retry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::runtime::BoxFuture;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
@@ -59,20 +59,14 @@ pub(crate) struct StepRunner {
     pub(crate) context: BackupContext,
     executor: Box<dyn StepExecutor>,
     /// The steps that this node runs or whose results it still holds, by id.
-    steps: Mutex<BTreeMap<u64, RunningStep>>,
+    steps: PolledJobs<u64, StepOutput>,
 }
 
 impl StepRunner {
     pub(crate) fn new(context: BackupContext, executor: Box<dyn StepExecutor>) -> StepRunner {
-        StepRunner { context, executor, steps: Mutex::default() }
+        let steps = PolledJobs::new(context.task_registry.clone(), context.tasks.clone(), STEPS_MAX);
+        StepRunner { context, executor, steps }
     }
-}
-
-struct RunningStep {
-    task: TaskId,
-    polled_at: Duration,
-    /// Kept out of the task registry, which would retain long file lists.
-    result: Option<StepOutput>,
 }
 
 pub(crate) fn register_verbs(runner: &Arc<StepRunner>, verbs: &VerbRegistry) {
@@ -89,84 +83,40 @@ const FAILURE_CODE: u16 = Failure::FIRST_VERB_CODE + 2;
 
 /// Starts, polls or ends a step. Does not block.
 async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<StepStatus> {
-    let context = &runner.context;
     let StepRequest { id, step } = request;
     let Some(step) = step else {
-        let step = runner.steps.lock().remove(&id);
-        if let Some(step) = step {
-            context.task_registry.cancel(step.task);
-        }
+        runner.steps.remove_if(|other, _| *other == id);
         return Ok(StepStatus::default());
     };
-    let task = start(runner, id, step)?;
-    context.tasks.runtime().timeout(POLL_INTERVAL, context.task_registry.finished(task)).await;
-    let status = context.task_registry.get(task).ok_or(BackupError::Cancelled)?;
-    let progress = StepProgress {
-        completed: status.completed,
-        total: status.total,
-        bytes: status.bytes,
-        waiting: status.waiting.clone(),
-    };
-    let outcome = match status.into_outcome() {
-        None => None,
-        Some(Err(error)) => Some(Err(error)),
-        Some(Ok(_)) => {
-            let output = runner.steps.lock().get(&id).and_then(|step| step.result.clone());
-            Some(Ok(output.ok_or(BackupError::Cancelled)?))
-        }
-    };
-    Ok(StepStatus { progress, outcome })
-}
-
-/// Returns the task of a step, starting it if it is new.
-fn start(runner: &Arc<StepRunner>, id: u64, step: BackupStep) -> Result<TaskId> {
-    let context = &runner.context;
-    let now = context.clock.monotonic();
-    let mut steps = runner.steps.lock();
-    if let Some(step) = steps.get_mut(&id) {
-        step.polled_at = now;
-        return Ok(step.task);
-    }
-    steps.retain(|_, step| now.saturating_sub(step.polled_at) < ABANDONED_TIMEOUT);
-    if steps.len() >= STEPS_MAX {
+    runner.steps.remove_if(|other, idle| *other != id && idle >= ABANDONED_TIMEOUT);
+    let kind = if step.needs_every_node() { RESTORE_STEP } else { "backup step" };
+    let is_started = runner.steps.start(id, kind, step.description().to_owned(), |task| {
+        Box::pin(run_locally(runner.clone(), id, step, task))
+    });
+    if !is_started {
         return Err(BackupError::Rejected("too many concurrent backups and restores".to_owned()));
     }
-    let kind = if step.needs_every_node() { RESTORE_STEP } else { "backup step" };
-    let task = context.task_registry.start(kind, step.description().to_owned());
-    let task_id = task.id();
-    steps.insert(id, RunningStep { task: task_id, polled_at: now, result: None });
-    drop(steps);
-    context.spawn_worker(Box::pin(run_locally(runner.clone(), id, step, task)));
-    Ok(task_id)
+    let polled = runner.steps.poll(&id, POLL_INTERVAL).await;
+    let (status, output) = polled.ok_or(BackupError::Cancelled)?;
+    let TaskStatus { completed, total, bytes, waiting, error, state, .. } = status;
+    let outcome = output.map(Ok).or(error.map(Err)).filter(|_| state.is_finished());
+    Ok(StepStatus { progress: StepProgress { completed, total, bytes, waiting }, outcome })
 }
 
-async fn run_locally(runner: Arc<StepRunner>, id: u64, step: BackupStep, task: Task) {
+async fn run_locally(
+    runner: Arc<StepRunner>,
+    id: u64,
+    step: BackupStep,
+    task: Task,
+) -> std::result::Result<StepOutput, String> {
     let context = &runner.context;
-    let cancel_when_abandoned = async {
-        let is_polled = |step: &RunningStep| {
-            context.clock.monotonic().saturating_sub(step.polled_at) < ABANDONED_TIMEOUT
-        };
-        while runner.steps.lock().get(&id).is_some_and(is_polled) {
+    let abandoned = async {
+        while runner.steps.idle_time(&id).is_some_and(|idle| idle < ABANDONED_TIMEOUT) {
             context.tasks.runtime().sleep(REQUEST_TIMEOUT).await;
         }
-        task.cancel();
     };
-    let work = runner.executor.execute(context, step, &task);
-    let work = Box::pin(context.with_cancellation(&task, work));
-    let result = match select(work, pin!(cancel_when_abandoned)).await {
-        Either::Left((result, _)) => result,
-        Either::Right(((), work)) => work.await,
-    };
-    let outcome = match result {
-        Ok(output) => {
-            if let Some(step) = runner.steps.lock().get_mut(&id) {
-                step.result = Some(output);
-            }
-            Ok(Value::Null)
-        }
-        Err(error) => Err(error.to_string()),
-    };
-    task.finish(outcome);
+    let work = context.with_cancellation(&task, runner.executor.execute(context, step, &task));
+    task.cancel_on(abandoned, work).await.map_err(|error| error.to_string())
 }
 
 /// Returns the members that hold or receive data.
@@ -196,28 +146,65 @@ pub(crate) fn unexpected_output() -> BackupError {
     BackupError::NodesFailed("a node returned the output of another step".to_owned())
 }
 
-/// Detects a node that responds, but whose step is stuck. Times are monotonic.
-struct ProgressWatch {
+/// Polls one member until its step has ended. Times are monotonic.
+struct MemberStep<'a> {
+    driver: &'a StepDriver<'a>,
+    member: &'a Member,
+    step: BackupStep,
+    /// `None` until the end, and after a cancellation or another member's failure.
+    outcome: Option<std::result::Result<StepOutput, String>>,
     completed: u64,
+    responded_at: Duration,
     progressed_at: Duration,
     healthy_at: Duration,
 }
 
-impl ProgressWatch {
-    /// Records a status, and returns the reason to stop waiting, if any.
-    fn observe(
-        &mut self,
-        context: &BackupContext,
-        member: &Member,
-        step: &BackupStep,
-        completed: u64,
-    ) -> Option<&'static str> {
+impl Job for MemberStep<'_> {
+    type Error = String;
+    const KIND: &'static str = "request for a backup or restore step";
+
+    async fn step(&mut self, _: &Task) -> std::result::Result<Next, String> {
+        let MemberStep { driver, member, .. } = *self;
+        if driver.task.is_cancelled() || driver.is_aborted.load(Ordering::SeqCst) {
+            return Ok(Next::Done);
+        }
+        if !driver.runner.context.locator.is_member_up(&member.host_id) {
+            self.outcome = Some(Err("the node is down".to_owned()));
+            return Ok(Next::Done);
+        }
+        let status = driver.request(member, Some(self.step.clone())).await?;
+        let stall = self.observe(status.progress.completed);
+        driver.report(member, |latest| *latest = status.progress);
+        self.outcome = status.outcome.or(stall.map(|reason| Err(reason.to_owned())));
+        Ok(if self.outcome.is_some() { Next::Done } else { Next::Step })
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::up_to(POLL_INTERVAL)
+    }
+
+    fn on_failure(&mut self, error: &String) -> Retry {
+        if self.driver.runner.context.clock.monotonic() > self.responded_at + UNREACHABLE_TIMEOUT {
+            self.outcome = Some(Err(error.clone()));
+            return Retry::Never;
+        }
+        let waiting = Some(format!("a response ({error})"));
+        self.driver.report(self.member, |latest| latest.waiting = waiting);
+        Retry::Expected
+    }
+}
+
+impl MemberStep<'_> {
+    /// Records a response. Returns the reason to stop waiting if the member's step is stuck.
+    fn observe(&mut self, completed: u64) -> Option<&'static str> {
+        let context = &self.driver.runner.context;
         let now = context.clock.monotonic();
+        self.responded_at = now;
         if completed != self.completed {
             self.completed = completed;
             self.progressed_at = now;
         }
-        let conditions = context.locator.conditions(&member.host_id);
+        let conditions = context.locator.conditions(&self.member.host_id);
         if !conditions.contains(Condition::DiskStalled)
             && !conditions.contains(Condition::DiskFailed)
         {
@@ -226,7 +213,7 @@ impl ProgressWatch {
         if now > self.progressed_at.max(self.healthy_at) + DISK_FAULT_TIMEOUT {
             return Some("its disk has stalled or failed; see `helenus status`");
         }
-        if !step.needs_every_node() && now > self.progressed_at + NO_PROGRESS_TIMEOUT {
+        if !self.step.needs_every_node() && now > self.progressed_at + NO_PROGRESS_TIMEOUT {
             return Some("it makes no progress; check its disk and its access to the repository");
         }
         None
@@ -302,42 +289,24 @@ impl StepDriver<'_> {
         step: BackupStep,
     ) -> Option<std::result::Result<StepOutput, String>> {
         let context = &self.runner.context;
-        let mut responded_at = context.clock.monotonic();
-        let mut watch =
-            ProgressWatch { completed: 0, progressed_at: responded_at, healthy_at: responded_at };
-        let mut backoff = Backoff::up_to(POLL_INTERVAL);
-        let outcome = loop {
-            if self.task.is_cancelled() || self.is_aborted.load(Ordering::SeqCst) {
-                break None;
-            }
-            if !context.locator.is_member_up(&member.host_id) {
-                break Some(Err("the node is down".to_owned()));
-            }
-            match self.request(member, Some(step.clone())).await {
-                Ok(status) => {
-                    backoff.reset();
-                    responded_at = context.clock.monotonic();
-                    let completed = status.progress.completed;
-                    self.report(member, |latest| *latest = status.progress);
-                    if let Some(outcome) = status.outcome {
-                        break Some(outcome);
-                    }
-                    if let Some(reason) = watch.observe(context, member, &step, completed) {
-                        break Some(Err(reason.to_owned()));
-                    }
-                }
-                Err(error) if context.clock.monotonic() > responded_at + UNREACHABLE_TIMEOUT => {
-                    break Some(Err(error));
-                }
-                Err(error) => {
-                    self.report(member, |latest| {
-                        latest.waiting = Some(format!("a response ({error})"))
-                    });
-                    context.tasks.runtime().sleep(backoff.next_delay()).await;
-                }
-            }
+        let now = context.clock.monotonic();
+        let mut job = MemberStep {
+            driver: self,
+            member,
+            step,
+            outcome: None,
+            completed: 0,
+            responded_at: now,
+            progressed_at: now,
+            healthy_at: now,
         };
-        if matches!(outcome, Some(Err(_))) && step.needs_every_node() {
+        // The members share the operation's task, which `report` updates.
+        let ended = helenus_jobs::run(&mut job, &Task::detached(), &context.tasks, &*context.clock).await;
+        let outcome = match ended {
+            Some(_) => job.outcome,
+            None => Some(Err("the coordinator is stopping".to_owned())),
+        };
+        if matches!(outcome, Some(Err(_))) && job.step.needs_every_node() {
             self.is_aborted.store(true, Ordering::SeqCst);
         }
         self.report(member, |latest| latest.waiting = None);
