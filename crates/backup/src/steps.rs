@@ -64,7 +64,8 @@ pub(crate) struct StepRunner {
 
 impl StepRunner {
     pub(crate) fn new(context: BackupContext, executor: Box<dyn StepExecutor>) -> StepRunner {
-        let steps = PolledJobs::new(context.task_registry.clone(), context.tasks.clone(), STEPS_MAX);
+        let steps =
+            PolledJobs::new(context.task_registry.clone(), context.tasks.clone(), STEPS_MAX);
         StepRunner { context, executor, steps }
     }
 }
@@ -301,7 +302,8 @@ impl StepDriver<'_> {
             healthy_at: now,
         };
         // The members share the operation's task, which `report` updates.
-        let ended = helenus_jobs::run(&mut job, &Task::detached(), &context.tasks, &*context.clock).await;
+        let ended =
+            helenus_jobs::run(&mut job, &Task::detached(), &context.tasks, &*context.clock).await;
         let outcome = match ended {
             Some(_) => job.outcome,
             None => Some(Err("the coordinator is stopping".to_owned())),

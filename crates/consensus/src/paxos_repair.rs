@@ -605,7 +605,10 @@ impl Job for Purge<'_> {
 
     async fn changed(&self) {
         let metadata = self.context.cluster.metadata();
-        metadata.signal().wait_until(|| metadata.state().has_paxos_repairs_since(&self.state)).await;
+        metadata
+            .signal()
+            .wait_until(|| metadata.state().has_paxos_repairs_since(&self.state))
+            .await;
     }
 
     fn backoff(&self) -> Backoff {

@@ -101,3 +101,49 @@ impl<K: Ord, T: Clone + Send + Sync + 'static> PolledJobs<K, T> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use helenus_platform::clock::ManualClock;
+    use helenus_platform::runtime::{Runtime, SimRuntime};
+
+    use super::*;
+    use crate::task::TaskState;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn job_starts_once_and_keeps_its_output_until_it_is_removed() {
+        let clock = Arc::new(ManualClock::new(0));
+        let runtime = SimRuntime::new(1, clock.clone());
+        let registry = Arc::new(TaskRegistry::new(clock));
+        let supervisor = Supervisor::nested(Arc::new(runtime.clone()));
+        let jobs = PolledJobs::<u8, u8>::new(registry.clone(), supervisor, 1);
+        let timers = runtime.clone();
+        let scenario = async move {
+            let start = |key: u8, output: u8| {
+                let sleep = timers.sleep(3 * SECOND);
+                jobs.start(key, "test", String::new(), |task| {
+                    Box::pin(async move {
+                        task.unless_cancelled(sleep).await.ok_or("cancelled")?;
+                        Ok(output)
+                    })
+                })
+            };
+            assert!(start(1, 10) && start(1, 11));
+            assert!(!start(2, 20), "the limit is one running job");
+            assert_eq!(jobs.poll(&1, SECOND).await.unwrap().1, None);
+            assert_eq!(jobs.idle_time(&1), Some(SECOND));
+            assert_eq!(jobs.poll(&1, 9 * SECOND).await.unwrap().1, Some(10));
+
+            assert!(start(2, 20));
+            jobs.remove_if(|_, idle| idle < SECOND);
+            assert!(jobs.poll(&2, SECOND).await.is_none());
+            assert_eq!(jobs.poll(&1, SECOND).await.unwrap().1, Some(10));
+            timers.sleep(SECOND).await;
+        };
+        runtime.block_on(10_000, scenario).unwrap();
+        let states: Vec<_> = registry.list().iter().map(|task| task.state).collect();
+        assert_eq!(states, [TaskState::Completed, TaskState::Cancelled]);
+    }
+}

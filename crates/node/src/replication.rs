@@ -120,8 +120,8 @@ impl Replication {
         };
         let repair = RepairService::open(repair_context, config.repair.clone())
             .map_err(|error| OpenError::Cluster(error.to_string()))?;
-        let paxos_repair = Arc::new(PaxosRepair { cluster: topology.clone(), paxos: paxos.clone() });
-        let movement_config = &config.cluster.range_movement;
+        let paxos_repair =
+            Arc::new(PaxosRepair { cluster: topology.clone(), paxos: paxos.clone() });
         let movement_context = RangeMovementContext {
             services: topology,
             coordinator: coordinator.clone(),
@@ -131,7 +131,8 @@ impl Replication {
             repair: repair.clone(),
             available_bytes: store.available_bytes.clone(),
         };
-        let range_movements = RangeMovementDriver::new(movement_context, movement_config);
+        let range_movements =
+            RangeMovementDriver::new(movement_context, &config.cluster.range_movement);
         let corruption_recovery = Arc::new(CorruptionRecovery {
             store: store.clone(),
             locator,

@@ -326,7 +326,8 @@ impl RepairService {
         let scheduler = async {
             if self.config.enabled {
                 let mut job = Scheduler::new(&self);
-                helenus_jobs::run(&mut job, &Task::detached(), &self.supervisor, &*self.clock).await;
+                helenus_jobs::run(&mut job, &Task::detached(), &self.supervisor, &*self.clock)
+                    .await;
             }
         };
         let probes = async {

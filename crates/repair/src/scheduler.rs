@@ -348,7 +348,8 @@ impl<'a> Scheduler<'a> {
             runs.push((job, live, start..self.now(), is_success));
             failure = failure.or(result.err());
             let is_outdated = service.metadata().ring_epoch() != state.ring_epoch;
-            if session.is_commit_due(self.now() - started_at) || task.is_cancelled() || is_outdated {
+            if session.is_commit_due(self.now() - started_at) || task.is_cancelled() || is_outdated
+            {
                 break;
             }
         }

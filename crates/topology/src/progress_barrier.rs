@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
+use helenus_consensus::PaxosRepair;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
-use helenus_consensus::PaxosRepair;
 use helenus_replica::ClusterContext;
 
 use crate::coverage::is_transition_complete;

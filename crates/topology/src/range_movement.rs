@@ -182,7 +182,7 @@ impl Job for RangeMovement<'_> {
 
     async fn changed(&self) {
         // Any log entry ends the backoff, which is how `operations resume` retries.
-        let next_entry = self.driver.wait_until(|current| current.epoch > self.epoch);
+        let next_entry = self.driver.wait_until(|current| current.epoch != self.epoch);
         if !self.awaits_peer {
             return next_entry.await;
         }
