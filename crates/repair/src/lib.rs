@@ -254,14 +254,16 @@ impl Job for RequestedRepair<'_> {
     async fn step(&mut self, _: &Task) -> Result<Next> {
         let Some(job) = self.remaining.split_off_first() else { return Ok(Next::Done) };
         let hosts = self.service.participants(self.scope, job);
-        let Err(error) = self.session.repair(job, &hosts).await else { return Ok(Next::Step) };
-        // The failure may have revealed a replica that `force` omits.
-        let fewer = self.service.participants(self.scope, job);
-        if fewer.len() >= hosts.len() {
-            return Err(error);
+        if let Err(error) = self.session.repair(job, &hosts).await {
+            // The failure may have revealed a replica that `force` omits.
+            let fewer = self.service.participants(self.scope, job);
+            if fewer.len() >= hosts.len() {
+                return Err(error);
+            }
+            self.session.repair(job, &fewer).await?;
         }
-        self.session.repair(job, &fewer).await?;
-        Ok(Next::Step)
+        // A cancellation after the last job must not fail a complete repair.
+        Ok(if self.remaining.is_empty() { Next::Done } else { Next::Step })
     }
 
     fn on_failure(&mut self, _: &RepairError) -> Retry {

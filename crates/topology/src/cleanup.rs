@@ -48,8 +48,9 @@ pub(crate) struct Cleanup {
 /// Cleans up all tables at startup and after each change of placement. Blocks on disk I/O.
 pub(crate) struct AutomaticCleanup<'a> {
     pub(crate) cleanup: &'a Cleanup,
-    /// The placement at the start of the last step.
-    pub(crate) placement: Option<PlacementVersion>,
+    pub(crate) cleaned: Option<PlacementVersion>,
+    /// The version of the metadata's signal at the start of the last step.
+    pub(crate) version: u64,
 }
 
 impl Job for AutomaticCleanup<'_> {
@@ -57,21 +58,22 @@ impl Job for AutomaticCleanup<'_> {
     const KIND: &'static str = "cleanup";
 
     async fn step(&mut self, task: &Task) -> Result<Next> {
-        let state = self.cleanup.context.metadata().state();
-        self.placement = Some(placement_version(&state));
-        if state.transition.is_none() {
+        let metadata = self.cleanup.context.metadata();
+        self.version = metadata.signal().version();
+        let state = metadata.state();
+        let placement = Some(placement_version(&state));
+        if state.transition.is_none() && self.cleaned != placement {
             let tables = state.schema.tables().values();
             let tables: Vec<_> =
                 tables.filter(|table| table.source == TableSource::Stored).cloned().collect();
             self.cleanup.clean_tables(&tables, task).await?;
+            self.cleaned = placement;
         }
         Ok(Next::Idle)
     }
 
     async fn changed(&self) {
-        let metadata = self.cleanup.context.metadata();
-        let has_changed = || self.placement != Some(placement_version(&metadata.state()));
-        metadata.signal().wait_until(has_changed).await;
+        self.cleanup.context.metadata().signal().changed_since(self.version).await;
     }
 
     fn backoff(&self) -> Backoff {

@@ -273,7 +273,7 @@ impl RangeMovementDriver {
         });
         let driver = self.clone();
         tasks.spawn_worker("helenus-cleanup", async move {
-            let job = AutomaticCleanup { cleanup: &driver.cleanup, placement: None };
+            let job = AutomaticCleanup { cleanup: &driver.cleanup, cleaned: None, version: 0 };
             driver.context.run_job(job).await;
         });
         let driver = self.clone();
