@@ -236,7 +236,7 @@ impl Restore<'_> {
         warnings.extend(context.metadata.wait_for_transactions(&ids).await);
         let name = self.source.manifest.name.clone();
         let created_at = self.source.manifest.created_at();
-        let tables = plan.targets.iter().map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
+        let tables = plan.targets.iter().map(|t| t.qualified_name()).collect();
         tracing::info!(source = name, bytes, "restore complete");
         warnings.extend(plan.warnings);
         Ok(RestoreSummary {
@@ -303,7 +303,7 @@ impl Restore<'_> {
     /// Describes what a finished load did to the tables that existed in `state`, if any.
     fn merge_warning(&self, state: &ClusterState, plan: &RestorePlan) -> Option<String> {
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
-        let names: Vec<_> = existing.map(|t| format!("{}.{}", t.keyspace, t.name)).collect();
+        let names: Vec<_> = existing.map(|t| t.qualified_name()).collect();
         if names.is_empty() || self.options.replace {
             return None;
         }
@@ -590,7 +590,7 @@ pub(crate) async fn load(
     let mut bytes = replay::stage(context, &source, &mut loads, task).await?;
     for (load, files) in loads.into_iter().zip(files) {
         let TableLoad { mapping, original, target, mut ingest, .. } = load;
-        task.set_activity(format!("{}.{}", target.keyspace, target.name));
+        task.set_activity(target.qualified_name());
         let importer = Importer { context, source: &source, mapping, original, task };
         for (file, ranges) in files {
             bytes += importer.import(&mut ingest, file, &ranges, &dir.path).await?;

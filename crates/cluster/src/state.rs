@@ -191,6 +191,12 @@ impl ClusterState {
         }
     }
 
+    /// Returns a member's address for a message, or its host id if it is unknown.
+    pub fn address_of(&self, host: &HostId) -> String {
+        let member = self.members.get(host);
+        member.map_or_else(|| host.to_string(), |member| member.internode_address.to_string())
+    }
+
     /// Returns the keyspaces that users have created.
     pub fn user_keyspaces(&self) -> impl Iterator<Item = &Arc<Keyspace>> {
         self.schema.keyspaces().values().filter(|keyspace| keyspace.kind == KeyspaceKind::User)

@@ -28,7 +28,7 @@ use helenus_storage::{Digest, ScanOptions, SpanBound, TableSpan};
 use parking_lot::Mutex;
 
 use super::error::{RepairError, Result};
-use super::job::{RepairKind, Tokens, table_name};
+use super::job::{RepairKind, Tokens};
 use super::message::{Request, Response};
 use super::participant::{ScanLimits, ScannedNodes};
 use super::{RepairService, RepairSummary};
@@ -168,7 +168,7 @@ impl Comparison<'_> {
 
     fn show_activity(&self) {
         let Some(kind) = self.kind else { return };
-        let name = table_name(self.table);
+        let name = self.table.qualified_name();
         let mib_read = self.summary.lock().bytes_read >> 20;
         self.task.set_activity(format!("{name} ({}, {mib_read} MiB read)", kind.name()));
     }

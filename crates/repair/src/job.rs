@@ -7,7 +7,7 @@ use helenus_cluster::repair_history::FullRepair;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
-use helenus_schema::{Keyspace, Table, TableSource};
+use helenus_schema::Keyspace;
 use helenus_storage::model::{TableId, Token};
 
 use super::RepairService;
@@ -108,20 +108,12 @@ impl RepairJob {
     /// Names the tables for a message.
     pub(super) fn describe(&self, state: &ClusterState) -> String {
         let table = state.schema.table_by_id(self.oldest_table());
-        let name = table.map(|table| table_name(table)).unwrap_or_default();
+        let name = table.map(|table| table.qualified_name()).unwrap_or_default();
         match self.tables.len() {
             1 => name,
             count => format!("{name} and {} more", count - 1),
         }
     }
-}
-
-pub(super) fn table_name(table: &Table) -> String {
-    format!("{}.{}", table.keyspace, table.name)
-}
-
-pub(super) fn stored_tables(keyspace: &Keyspace) -> impl Iterator<Item = &Arc<Table>> {
-    keyspace.tables.values().filter(|table| table.source == TableSource::Stored)
 }
 
 /// Returns the keyspace's ranges that need repair, in token order.

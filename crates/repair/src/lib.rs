@@ -64,10 +64,7 @@ use self::availability::UnresponsivePeers;
 use self::comparison::{Comparison, Mode};
 pub use self::error::RepairError;
 use self::error::Result;
-use self::job::{
-    RepairJob, RepairKind, ReplicatedRange, Tokens, intersection, replicated_ranges, stored_tables,
-    table_name,
-};
+use self::job::{RepairJob, RepairKind, ReplicatedRange, Tokens, intersection, replicated_ranges};
 use self::message::{ExchangeSequences, Header, Request, Response};
 pub use self::message::{RepairRequest, RepairResponse};
 use self::scheduler::Scheduler;
@@ -362,7 +359,7 @@ impl RepairService {
         let selected: TableSet = scope.tables.iter().map(|table| table.id).collect();
         for keyspace in state.user_keyspaces() {
             let ranges = self.select_ranges(replicated_ranges(self, &state, keyspace), scope);
-            let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
+            let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             jobs.extend(job::jobs(self, &tables.intersection(&selected), &ranges));
         }
         for job in &jobs {
@@ -464,7 +461,7 @@ impl RepairService {
         let state = self.metadata().state();
         let mut ages: BTreeMap<HostId, RepairAge> = BTreeMap::new();
         for keyspace in state.user_keyspaces() {
-            let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
+            let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             for mut range in replicated_ranges(self, &state, keyspace) {
                 range.natural.retain(|host| member.is_none_or(|member| member == *host));
                 if range.natural.is_empty() {
@@ -497,7 +494,7 @@ impl RepairService {
         let state = self.metadata().state();
         let mut ages = BTreeMap::new();
         for keyspace in state.user_keyspaces() {
-            let tables: TableSet = stored_tables(keyspace).map(|table| table.id).collect();
+            let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
             let ranges = replicated_ranges(self, &state, keyspace);
             let tokens: Vec<Tokens> = ranges.iter().map(|range| range.tokens).collect();
             if tokens.is_empty() {
@@ -520,7 +517,7 @@ impl RepairService {
             since = since.min(self.first_seen(table.id).at);
         }
         let seconds = u64::try_from(self.now_seconds().saturating_sub(since)).unwrap_or(0);
-        RepairAge { seconds, table: table_name(table), ranges_never_repaired }
+        RepairAge { seconds, table: table.qualified_name(), ranges_never_repaired }
     }
 
     /// Exchanges sequence numbers with every reachable member. Call it before the node announces
@@ -736,9 +733,7 @@ impl RepairService {
 
     /// Returns a member's address, or its host id if it is unknown.
     fn describe(&self, host: &HostId) -> String {
-        let state = self.metadata().state();
-        let member = state.members.get(host);
-        member.map_or_else(|| host.to_string(), |member| member.internode_address.to_string())
+        self.metadata().state().address_of(host)
     }
 
     fn is_up(&self, host: &HostId) -> bool {

@@ -24,7 +24,7 @@ use helenus_storage::model::Token;
 use super::RepairService;
 use super::comparison::Mode;
 use super::error::{RepairError, Result};
-use super::job::{RepairJob, RepairKind, jobs, replicated_ranges, stored_tables};
+use super::job::{RepairJob, RepairKind, jobs, replicated_ranges};
 use super::session::RepairSession;
 
 const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -220,7 +220,7 @@ impl<'a> Scheduler<'a> {
                 continue;
             }
             let mut by_period: BTreeMap<Duration, TableSet> = BTreeMap::new();
-            for table in stored_tables(keyspace) {
+            for table in keyspace.stored_tables() {
                 by_period.entry(self.period(table)).or_default().insert(table.id);
             }
             for (period, tables) in by_period {

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::comparison::{Comparison, Mode};
 use super::error::{RepairError, Result};
-use super::job::{RepairJob, RepairKind, Tokens, table_name};
+use super::job::{RepairJob, RepairKind, Tokens};
 use super::message::{Prepare, Prepared, Request, Response};
 use super::participant::{INCOMPLETE_RANGE, PENDING_CLEANUP};
 use super::{RepairService, RepairSummary};
@@ -125,11 +125,11 @@ impl<'a> RepairSession<'a> {
             match self.repair_table(table, &request, &replicas).await {
                 Ok(tokens) => repaired.entry(tokens).or_default().insert(id),
                 Err(_) if service.metadata().schema().table_by_id(id).is_none() => {
-                    self.warn(format!("{} was dropped during the repair", table_name(table)));
+                    self.warn(format!("{} was dropped during the repair", table.qualified_name()));
                 }
                 Err(error) => {
                     // A fault of one table must not block the tables after it.
-                    let error = self.in_table(table_name(table), error);
+                    let error = self.in_table(table.qualified_name(), error);
                     let can_continue = error.is_retryable()
                         && participants.iter().all(|host| service.can_take_part(host));
                     failure.get_or_insert(error);
@@ -199,7 +199,7 @@ impl<'a> RepairSession<'a> {
             if tokens.len() < count {
                 let reason =
                     if prepared.has_pending_cleanup { PENDING_CLEANUP } else { INCOMPLETE_RANGE };
-                let name = table_name(table);
+                let name = table.qualified_name();
                 let peer = service.describe(host);
                 self.warn(format!("skipped ranges of {name}: on {peer}, {reason}"));
             }

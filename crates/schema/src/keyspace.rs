@@ -9,7 +9,7 @@ use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
 use super::annotation::Annotations;
-use super::table::Table;
+use super::table::{Table, TableSource};
 
 /// The category of a keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -70,6 +70,11 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
+    /// Iterates over the tables whose data is in the storage engine.
+    pub fn stored_tables(&self) -> impl Iterator<Item = &Arc<Table>> {
+        self.tables.values().filter(|table| table.source == TableSource::Stored)
+    }
+
     /// Returns the number of columns, dropped columns and fields of all tables and types.
     pub fn column_count(&self) -> usize {
         let mut count = 0;

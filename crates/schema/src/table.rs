@@ -104,6 +104,11 @@ pub struct Table {
 }
 
 impl Table {
+    /// Returns `keyspace.table` for a message, without quotes.
+    pub fn qualified_name(&self) -> String {
+        format!("{}.{}", self.keyspace, self.name)
+    }
+
     /// Creates a stored table without columns. Column ids start at 1.
     pub fn new(
         id: TableId,

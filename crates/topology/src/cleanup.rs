@@ -93,7 +93,7 @@ impl Cleanup {
         let mut outcome = Ok(());
         task.set_total(tables.len() as u64, "tables");
         for table in tables {
-            let name = format!("{}.{}", table.keyspace, table.name);
+            let name = table.qualified_name();
             task.set_activity(name.clone());
             match self.clean_table(table, task).await {
                 Ok(0) => {}

@@ -157,10 +157,6 @@ pub fn plan_rebuild(
     Ok(state.operations.new_record(OperationKind::Rebuild { host, source_data_center, keyspace }))
 }
 
-pub(crate) fn address(state: &ClusterState, host: &HostId) -> String {
-    state.members.get(host).map_or_else(|| host.to_string(), |m| m.internode_address.to_string())
-}
-
 /// Describes the node or keyspace that an operation applies to.
 pub fn subject(state: &ClusterState, operation: &TopologyOperation) -> String {
     let keyspace_name = |id| {
@@ -172,12 +168,12 @@ pub fn subject(state: &ClusterState, operation: &TopologyOperation) -> String {
         | OperationKind::Decommission { host }
         | OperationKind::RemoveNode { host }
         | OperationKind::SetWeight { host }
-        | OperationKind::Rebuild { host, keyspace: None, .. } => address(state, host),
+        | OperationKind::Rebuild { host, keyspace: None, .. } => state.address_of(host),
         OperationKind::Rebuild { host, keyspace: Some(keyspace), .. } => {
-            format!("{} on {}", keyspace_name(*keyspace), address(state, host))
+            format!("{} on {}", keyspace_name(*keyspace), state.address_of(host))
         }
         OperationKind::Replace { host, replaced } => {
-            format!("{} by {}", address(state, replaced), address(state, host))
+            format!("{} by {}", state.address_of(replaced), state.address_of(host))
         }
         OperationKind::ReplicationChange { keyspace } => keyspace_name(*keyspace).to_owned(),
     }
@@ -217,7 +213,7 @@ impl OperationProgress {
         let suspended = progress.receivers.intersection(&state.suspended).next().map(|host| {
             format!(
                 "{} to confirm that it accepts writes; if this lasts, see `helenus status`",
-                address(state, host)
+                state.address_of(host)
             )
         });
         let has_streamed = progress.receivers.is_empty();
@@ -240,14 +236,15 @@ impl OperationProgress {
                 if phase == OperationPhase::Transition
                     || has_streamed && !state.has_finished_streaming(host) =>
             {
-                let node = address(state, host);
+                let node = state.address_of(host);
                 Some(format!("{node} to hand over its hints, batchlog and captured changes"))
             }
             _ if !has_streamed => progress.waiting.take().or(suspended),
             (.., OperationKind::Rebuild { .. }) => None,
             _ if state.transition.is_some() => Some(transition_reason(state, operation, &is_up)),
             _ if !state.skipped_ranges.is_empty() => {
-                let hosts = state.skipped_ranges.iter().map(|ranges| address(state, &ranges.host));
+                let hosts =
+                    state.skipped_ranges.iter().map(|ranges| state.address_of(&ranges.host));
                 let nodes = Vec::from_iter(BTreeSet::from_iter(hosts)).join(", ");
                 Some(format!("{nodes} to repair the ranges that a forced operation has skipped"))
             }
@@ -308,7 +305,7 @@ impl OperationProgress {
 }
 
 fn down_reason(state: &ClusterState, host: &HostId) -> String {
-    let address = address(state, host);
+    let address = state.address_of(host);
     match state.members.get(host).map(|member| member.state) {
         Some(MemberState::Registered | MemberState::Joining) => format!(
             "{address} is down: start it, or its join is aborted after cluster.bootstrap_timeout"
@@ -326,7 +323,7 @@ fn transition_reason(
         "the previous replicas to observe the last ownership change and complete a Paxos repair";
     let owners = state.transition.iter().flat_map(|transition| transition.ring.members());
     let hosts = owners.map(|owner| owner.host_id).filter(|host| !state.members.has_left(host));
-    let down: Vec<String> = hosts.filter(|h| !is_up(h)).map(|h| address(state, &h)).collect();
+    let down: Vec<String> = hosts.filter(|h| !is_up(h)).map(|h| state.address_of(&h)).collect();
     if down.is_empty() {
         return reason.to_owned();
     }

@@ -29,7 +29,7 @@ use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_repair::RepairService;
 use helenus_replica::ClusterContext;
-use helenus_schema::{Keyspace, Table, TableSource};
+use helenus_schema::{Keyspace, Table};
 use helenus_storage::model::{TableId, Token, TokenRanges};
 use helenus_streaming::StreamService;
 use parking_lot::Mutex;
@@ -133,10 +133,6 @@ struct Attempt<'a> {
     unrecorded: Mutex<UnrecordedCheckpoints>,
 }
 
-fn stored_tables(keyspace: &Keyspace) -> impl Iterator<Item = &Arc<Table>> {
-    keyspace.tables.values().filter(|table| table.source == TableSource::Stored)
-}
-
 /// Streams the ranges that this node gains or rebuilds.
 pub(crate) struct RangeReceiver {
     context: Arc<ClusterContext>,
@@ -226,7 +222,7 @@ impl RangeReceiver {
         let is_up = |h: &HostId| self.context.is_up(h);
         let mut plan = Plan::default();
         let mut assigned_widths = BTreeMap::<HostId, u128>::new();
-        for keyspace in state.user_keyspaces().filter(|k| stored_tables(k).next().is_some()) {
+        for keyspace in state.user_keyspaces().filter(|k| k.stored_tables().next().is_some()) {
             let locator = &self.context.locator;
             let Ok(placement) = &locator.placement(state, keyspace.id) else { continue };
             let key =
@@ -371,7 +367,7 @@ impl RangeReceiver {
             Either::Left((outcome, _)) => outcome,
             Either::Right((host, _)) => {
                 let state = self.context.metadata().state();
-                Err(TopologyError::SourceDown(crate::operations::address(&state, host)))
+                Err(TopologyError::SourceDown(state.address_of(host)))
             }
         }
     }
@@ -389,7 +385,7 @@ impl RangeReceiver {
         let mut small = Vec::new();
         let mut large = Vec::new();
         // Writes to tables that are created later reach this node as a pending replica.
-        for table in stored_tables(keyspace) {
+        for table in keyspace.stored_tables() {
             let entry = (&**table, route.for_table(table.id, &sizes));
             if sizes.values().any(|sizes| sizes.get(&table.id) > Some(&small_bytes)) {
                 large.push(entry);
@@ -431,7 +427,7 @@ impl RangeReceiver {
         let tokens = tokens.skip(usize::from(InjectedFault::SkipStreamRange.is_active()));
         let tokens: TokenRanges = tokens.collect();
         for (table, route) in tables {
-            task.set_activity(format!("{}.{}", table.keyspace, table.name));
+            task.set_activity(table.qualified_name());
             match self.transfer(table, &tokens, route, task).await {
                 Ok(()) => {}
                 Err(_) if self.context.metadata().schema().table_by_id(table.id).is_none() => {}

@@ -16,7 +16,6 @@ use helenus_platform::signal::wait_for;
 use helenus_replica::ClusterContext;
 
 use crate::error::Result;
-use crate::operations::address;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a receiver must work after a failure, so that all coordinators see it up again.
@@ -82,14 +81,14 @@ impl ReceiverMonitor<'_> {
             self.last_failure.insert(host, now);
             let since = *self.failing_since.entry(host).or_insert(now);
             if now >= since + self.timeout && !state.suspended.contains(&host) {
-                let peer = address(state, &host);
+                let peer = state.address_of(&host);
                 tracing::warn!(peer, "suspending a pending replica that is down or cannot write");
                 changes.push(Change::SuspendReceiver { host });
             }
         }
         for host in working {
             if state.suspended.contains(&host) && !self.last_failure.contains_key(&host) {
-                tracing::info!(peer = address(state, &host), "admitting a pending replica");
+                tracing::info!(peer = state.address_of(&host), "admitting a pending replica");
                 changes.push(Change::AdmitReceiver { host });
             }
         }

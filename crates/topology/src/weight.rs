@@ -17,7 +17,6 @@ use helenus_gossip::HostId;
 use helenus_request::error::Error;
 
 use crate::disk_usage::{ClusterUsage, DiskUsageService};
-use crate::operations::address;
 
 /// The most tokens that a weight may give to a node.
 const TOKENS_MAX: usize = 1024;
@@ -146,7 +145,7 @@ impl WeightPlanner {
                     "cannot go from {} to {} tokens: {} {problem}",
                     member.tokens.len(),
                     target.len(),
-                    address(state, &host)
+                    state.address_of(&host)
                 )));
             }
             total_bytes = total_bytes.saturating_add(bytes);

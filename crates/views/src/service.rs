@@ -274,8 +274,6 @@ impl ViewService {
 
     /// Returns `keyspace.view`, or `None` if the view has been dropped.
     pub(crate) fn view_name(&self, view: TableId) -> Option<String> {
-        let schema = self.context.metadata.schema();
-        let view = schema.table_by_id(view)?;
-        Some(format!("{}.{}", view.keyspace, view.name))
+        Some(self.context.metadata.schema().table_by_id(view)?.qualified_name())
     }
 }

@@ -64,8 +64,7 @@ impl ViewService {
         let mapping = state.schema.view_mapping(view).ok_or(ViewError::Dropped)?.clone();
         let (keyspace, placement) = self.placement(&state, view)?;
         if let Some(load) = state.bulk_load_of(mapping.base.id) {
-            let member = state.members.get(&load.host);
-            let node = member.map_or(load.host.to_string(), |m| m.internode_address.to_string());
+            let node = state.address_of(&load.host);
             return Err(ViewError::Blocked(format!("a restore or import on node {node}")));
         }
         if state.ring != state.pending_ring
