@@ -226,7 +226,7 @@ impl Membership {
             if state == Some(MemberState::Registered) {
                 // Writes wait for a joining node, so all coordinators must see it as up first.
                 self.await_peers().await;
-                if let Err(error) = range_movements.weights().start_join().await {
+                if let Err(error) = range_movements.start_join().await {
                     tracing::info!(%error, "JOINING: cannot claim ranges yet, retrying");
                     runtime.sleep(backoff.next_delay()).await;
                 }

@@ -25,7 +25,7 @@ use helenus_replica::{ClusterContext, ReplicaVerbHandler};
 use helenus_storage::Engine;
 use helenus_streaming::StreamService;
 use helenus_telemetry::Registry;
-use helenus_topology::{RangeMovementContext, RangeMovementDriver};
+use helenus_topology::RangeMovementDriver;
 use parking_lot::Mutex;
 
 use crate::config::Config;
@@ -120,19 +120,15 @@ impl Replication {
         };
         let repair = RepairService::open(repair_context, config.repair.clone())
             .map_err(|error| OpenError::Cluster(error.to_string()))?;
-        let paxos_repair =
-            Arc::new(PaxosRepair { cluster: topology.clone(), paxos: paxos.clone() });
-        let movement_context = RangeMovementContext {
-            services: topology,
-            coordinator: coordinator.clone(),
-            hints: hints.clone(),
-            paxos_repair: paxos_repair.clone(),
-            streams: streams.clone(),
-            repair: repair.clone(),
-            available_bytes: store.available_bytes.clone(),
-        };
-        let range_movements =
-            RangeMovementDriver::new(movement_context, &config.cluster.range_movement);
+        let paxos_repair = Arc::new(PaxosRepair { cluster: topology, paxos: paxos.clone() });
+        let range_movements = RangeMovementDriver::new(
+            config.cluster.range_movement.clone(),
+            paxos_repair.clone(),
+            hints.clone(),
+            streams.clone(),
+            repair.clone(),
+            store.available_bytes.clone(),
+        );
         let corruption_recovery = Arc::new(CorruptionRecovery {
             store: store.clone(),
             locator,

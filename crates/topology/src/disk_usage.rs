@@ -10,13 +10,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use helenus_cluster::checkpoint::{CheckpointKey, split_tokens};
 use helenus_cluster::error::{MetadataError, StateError};
-use helenus_cluster::members::Member;
 use helenus_cluster::placement::Placement;
 use helenus_cluster::ring::Ring;
 use helenus_cluster::state::ClusterState;
 use helenus_gossip::HostId;
-use helenus_internode::{BASE_LEVEL, Failure, Rpc, Target, Verb, VerbRegistry};
-use helenus_replica::{ClusterContext, failure};
+use helenus_internode::{BASE_LEVEL, Rpc, Verb};
+use helenus_replica::ClusterContext;
 use helenus_storage::model::{KeyspaceId, Token};
 use minicbor::{Decode, Encode};
 
@@ -41,25 +40,10 @@ pub(crate) struct NodeUsage {
     available_bytes: u64,
 }
 
-/// Reports this node's disk usage, and collects that of all members.
-pub(crate) struct DiskUsageService {
-    pub(crate) context: Arc<ClusterContext>,
-    pub(crate) available_bytes: Arc<AtomicU64>,
-}
-
-impl DiskUsageService {
-    pub(crate) fn register_verbs(self: &Arc<Self>, verbs: &VerbRegistry) {
-        let service = Arc::downgrade(self);
-        verbs.serve(move |_: GetDiskUsage, _, responder| {
-            let service =
-                service.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
-            responder.respond(service.local_usage())
-        });
-    }
-
-    fn local_usage(&self) -> NodeUsage {
-        let state = self.context.metadata().state();
-        let engine = self.context.replica.engine();
+impl NodeUsage {
+    pub(crate) fn local(context: &ClusterContext, available_bytes: &AtomicU64) -> NodeUsage {
+        let state = context.metadata().state();
+        let engine = context.replica.engine();
         let mut keyspace_bytes = BTreeMap::new();
         for keyspace in state.user_keyspaces() {
             let stats = keyspace.tables.values().filter_map(|table| engine.table_stats(table.id));
@@ -68,30 +52,7 @@ impl DiskUsageService {
                 keyspace_bytes.insert(keyspace.id, bytes);
             }
         }
-        NodeUsage { keyspace_bytes, available_bytes: self.available_bytes.load(Ordering::Relaxed) }
-    }
-
-    async fn query(&self, member: &Member) -> Option<(HostId, NodeUsage)> {
-        let host = member.host_id;
-        if host == self.context.metadata().host_id() {
-            return Some((host, self.local_usage()));
-        }
-        let internode = self.context.internode.as_ref()?;
-        let target = Target { address: member.internode_address, host_id: Some(host) };
-        let response = internode.call(&target, GetDiskUsage, internode.deadline(TIMEOUT), None);
-        Some((host, response.await.ok()?))
-    }
-
-    /// Returns the usage of the members that respond promptly.
-    pub(crate) async fn collect(&self) -> ClusterUsage {
-        let state = self.context.metadata().state();
-        let mut queries = Vec::new();
-        for member in state.members.active() {
-            if self.context.is_up(&member.host_id) {
-                queries.push(self.query(member));
-            }
-        }
-        ClusterUsage(join_all(queries).await.into_iter().flatten().collect())
+        NodeUsage { keyspace_bytes, available_bytes: available_bytes.load(Ordering::Relaxed) }
     }
 }
 
@@ -99,6 +60,22 @@ impl DiskUsageService {
 pub(crate) struct ClusterUsage(BTreeMap<HostId, NodeUsage>);
 
 impl ClusterUsage {
+    /// Returns the usage of the members that respond promptly. `available_bytes` is this node's.
+    pub(crate) async fn collect(context: &ClusterContext, available_bytes: &AtomicU64) -> Self {
+        let state = context.metadata().state();
+        let mut queries = Vec::new();
+        for member in state.members.active().filter(|member| context.is_up(&member.host_id)) {
+            queries.push(async move {
+                let host = member.host_id;
+                if host == context.metadata().host_id() {
+                    return Some((host, NodeUsage::local(context, available_bytes)));
+                }
+                Some((host, context.call(member, GetDiskUsage, TIMEOUT).await.ok()?))
+            });
+        }
+        ClusterUsage(join_all(queries).await.into_iter().flatten().collect())
+    }
+
     pub(crate) fn available_bytes(&self, host: &HostId) -> Option<u64> {
         self.0.get(host).map(|usage| usage.available_bytes)
     }

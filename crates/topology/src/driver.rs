@@ -80,11 +80,8 @@ fn log_phase_changes(previous: &Operations, state: &ClusterState) {
 }
 
 impl<'a> Leader<'a> {
-    pub(crate) fn new(
-        context: &'a ClusterContext,
-        paxos: &'a PaxosRepair,
-        bootstrap_timeout: Duration,
-    ) -> Leader<'a> {
+    pub(crate) fn new(paxos: &'a PaxosRepair, bootstrap_timeout: Duration) -> Leader<'a> {
+        let context = &paxos.cluster;
         let state = context.metadata().state();
         Leader { context, paxos, bootstrap_timeout, down_since: BTreeMap::new(), state, version: 0 }
     }
@@ -94,7 +91,7 @@ impl<'a> Leader<'a> {
         let context = self.context;
         if let Some(transition) = &state.transition {
             let start_epoch = transition.start_epoch;
-            return progress_barrier::try_complete(context, self.paxos, state, start_epoch).await;
+            return progress_barrier::try_complete(self.paxos, state, start_epoch).await;
         }
         let is_up = |host: &HostId| context.locator.is_member_writable(host);
         context.metadata().commit(|current| completion_changes(current, &is_up)).await

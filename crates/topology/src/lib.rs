@@ -22,9 +22,8 @@ mod weight;
 pub use coverage::regained_ranges;
 pub use error::TopologyError;
 pub use operations::{OperationProgress, plan_rebuild, plan_removal, subject};
-pub use range_movement::{RangeMovementContext, RangeMovementDriver, StreamStatus};
+pub use range_movement::{RangeMovementDriver, StreamStatus};
 pub use receiver::{StreamingProgress, StreamingStats};
-pub use weight::WeightPlanner;
 
 /// The codecs of this crate's private messages and records, for their pinned examples.
 pub const CODECS: &[helenus_encoding::Codec] = helenus_encoding::codecs![

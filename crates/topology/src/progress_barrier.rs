@@ -9,18 +9,17 @@ use helenus_consensus::PaxosRepair;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
-use helenus_replica::ClusterContext;
 
 use crate::coverage::is_transition_complete;
 use crate::error::Result;
 
 /// Ends the transition that began at `start_epoch`, if enough previous replicas have observed it.
 pub(crate) async fn try_complete(
-    context: &ClusterContext,
     paxos: &PaxosRepair,
     state: &Arc<ClusterState>,
     start_epoch: u64,
 ) -> Result<()> {
+    let context = &paxos.cluster;
     let metadata = context.metadata();
     let acknowledged_by = metadata.applied_by(start_epoch).await?;
     // A member that cannot write cannot apply the ownership change either.

@@ -44,25 +44,23 @@ use helenus_consensus::PaxosRepair;
 use helenus_coordinator::hints::Hints;
 use helenus_coordinator::{Coordinator, CoordinatorError};
 use helenus_gossip::HostId;
-use helenus_internode::{BASE_LEVEL, Rpc, Verb, VerbRegistry};
+use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
 use helenus_repair::RepairService;
-use helenus_replica::ClusterContext;
-use helenus_schema::Keyspace;
-use helenus_schema::Table;
+use helenus_replica::{ClusterContext, failure};
+use helenus_schema::{Keyspace, Table};
 use helenus_streaming::StreamService;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
 use crate::cleanup::{AutomaticCleanup, Cleanup};
 use crate::config::RangeMovementConfig;
-use crate::disk_usage::DiskUsageService;
+use crate::disk_usage::{ClusterUsage, GetDiskUsage, NodeUsage};
 use crate::driver::Leader;
 use crate::error::{Result, TopologyError};
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
-use crate::weight::WeightPlanner;
 
 const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -108,42 +106,19 @@ struct Estimate {
 
 const GOSSIP_SETTLE_TIME: Duration = Duration::from_secs(3);
 
-/// Dependencies of the [`RangeMovementDriver`].
-#[expect(missing_docs, reason = "the types describe the fields")]
-pub struct RangeMovementContext {
-    pub services: ClusterContext,
-    pub coordinator: Arc<Coordinator>,
-    pub hints: Arc<Hints>,
-    pub paxos_repair: Arc<PaxosRepair>,
-    pub streams: Arc<StreamService>,
-    pub repair: Arc<RepairService>,
-    /// How much more this node can store before it rejects writes.
-    pub available_bytes: Arc<AtomicU64>,
-}
-
 /// Drives the range movements that involve this node.
 pub struct RangeMovementDriver {
-    context: Arc<ClusterContext>,
+    pub(crate) config: RangeMovementConfig,
+    pub(crate) context: Arc<ClusterContext>,
     /// Closed and drained before this node leaves.
     coordinator: Arc<Coordinator>,
     hints: Arc<Hints>,
     paxos_repair: Arc<PaxosRepair>,
     receiver: RangeReceiver,
     estimate: Mutex<Option<Estimate>>,
-    disk_usage: Arc<DiskUsageService>,
-    weights: WeightPlanner,
+    /// How much more this node can store before it rejects writes.
+    available_bytes: Arc<AtomicU64>,
     cleanup: Cleanup,
-    bootstrap_timeout: Duration,
-    pending_replica_timeout: Duration,
-}
-
-impl std::fmt::Debug for RangeMovementDriver {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter
-            .debug_struct("RangeMovementDriver")
-            .field("progress", &self.progress())
-            .finish_non_exhaustive()
-    }
 }
 
 /// This node's part of all operations. Blocks on disk I/O.
@@ -205,32 +180,32 @@ impl Job for RangeMovement<'_> {
 }
 
 impl RangeMovementDriver {
-    /// Creates the driver.
-    pub fn new(context: RangeMovementContext, config: &RangeMovementConfig) -> RangeMovementDriver {
-        let bootstrap_timeout = config.bootstrap_timeout;
-        let RangeMovementContext {
-            services,
-            coordinator,
-            hints,
-            paxos_repair,
-            streams,
-            repair,
-            available_bytes,
-        } = context;
-        let context = Arc::new(services);
-        let disk_usage = Arc::new(DiskUsageService { context: context.clone(), available_bytes });
+    /// Creates the driver. `available_bytes` tracks the space that is left for this node's writes.
+    pub fn new(
+        config: RangeMovementConfig,
+        paxos_repair: Arc<PaxosRepair>,
+        hints: Arc<Hints>,
+        streams: Arc<StreamService>,
+        repair: Arc<RepairService>,
+        available_bytes: Arc<AtomicU64>,
+    ) -> RangeMovementDriver {
+        let context = Arc::new(paxos_repair.cluster.clone());
+        let coordinator = paxos_repair.paxos.coordinator.clone();
         RangeMovementDriver {
             estimate: Mutex::new(None),
-            weights: WeightPlanner { disk_usage: disk_usage.clone(), step_bytes: config.step_size },
-            disk_usage,
-            receiver: RangeReceiver::new(context.clone(), streams, repair, bootstrap_timeout),
+            receiver: RangeReceiver::new(
+                context.clone(),
+                streams,
+                repair,
+                config.bootstrap_timeout,
+            ),
             cleanup: Cleanup::new(context.clone(), coordinator.clone()),
-            paxos_repair,
+            config,
             context,
             coordinator,
             hints,
-            bootstrap_timeout,
-            pending_replica_timeout: config.pending_replica_timeout,
+            paxos_repair,
+            available_bytes,
         }
     }
 
@@ -244,15 +219,19 @@ impl RangeMovementDriver {
         &self.receiver.stats
     }
 
-    /// Returns the planner of this node's join and weight changes.
-    pub fn weights(&self) -> &WeightPlanner {
-        &self.weights
+    pub(crate) async fn disk_usage(&self) -> ClusterUsage {
+        ClusterUsage::collect(&self.context, &self.available_bytes).await
     }
 
     /// Serves [`Verb::DiskUsage`] and [`Verb::StreamStatus`], whose payloads docs/format specifies,
     /// and spawns the jobs. Called once.
     pub fn start(self: &Arc<Self>, verbs: &VerbRegistry) {
-        self.disk_usage.register_verbs(verbs);
+        let driver = Arc::downgrade(self);
+        verbs.serve(move |_: GetDiskUsage, _, responder| {
+            let driver =
+                driver.upgrade().ok_or_else(|| Failure::new(failure::STOPPING, "stopping"))?;
+            responder.respond(NodeUsage::local(&driver.context, &driver.available_bytes))
+        });
         let driver = Arc::downgrade(self);
         verbs.serve(move |_: GetStreamStatus, _, responder| {
             let status = driver.upgrade().map(|driver| driver.local_status());
@@ -278,14 +257,14 @@ impl RangeMovementDriver {
         });
         let driver = self.clone();
         tasks.spawn("topology operations", async move {
-            let job = Leader::new(&driver.context, &driver.paxos_repair, driver.bootstrap_timeout);
+            let job = Leader::new(&driver.paxos_repair, driver.config.bootstrap_timeout);
             driver.context.run_job(job).await;
         });
         let context = self.context.clone();
         let reports = async move { crate::skipped_ranges::report_repairs(&context).await };
         tasks.spawn("skipped ranges", tasks.cancel_on_stop(Box::pin(reports)));
         let context = self.context.clone();
-        let timeout = self.pending_replica_timeout;
+        let timeout = self.config.pending_replica_timeout;
         let monitor = async move { crate::receiver_monitor::run(&context, timeout).await };
         tasks.spawn("receiver monitor", tasks.cancel_on_stop(Box::pin(monitor)));
     }
@@ -348,7 +327,7 @@ impl RangeMovementDriver {
         let now = self.context.clock.monotonic();
         let bytes_received = self.progress().map_or(0, |progress| progress.bytes_received);
         self.context.tasks.runtime().sleep(ESTIMATE_DELAY).await;
-        let usage = self.disk_usage.collect().await;
+        let usage = self.disk_usage().await;
         let incoming = match usage.incoming_bytes(state) {
             Ok(incoming) => incoming,
             Err(error) => {

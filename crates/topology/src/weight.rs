@@ -1,7 +1,7 @@
 //! Starts the operations in which this node gains or gives up tokens: its join, and weight changes.
+//! Each is divided into [steps](token_steps).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use helenus_cluster::change::{Change, ProposalId};
 use helenus_cluster::config::TokenConfig;
@@ -16,27 +16,22 @@ use helenus_config::units::format_rounded_size;
 use helenus_gossip::HostId;
 use helenus_request::error::Error;
 
-use crate::disk_usage::{ClusterUsage, DiskUsageService};
+use crate::disk_usage::ClusterUsage;
+use crate::range_movement::RangeMovementDriver;
 
 /// The most tokens that a weight may give to a node.
 const TOKENS_MAX: usize = 1024;
 
-/// Plans and starts the [steps](token_steps) of this node.
-pub struct WeightPlanner {
-    pub(crate) disk_usage: Arc<DiskUsageService>,
-    pub(crate) step_bytes: u64,
-}
-
-impl WeightPlanner {
+impl RangeMovementDriver {
     /// Makes this node a pending replica for its first step, if it is only registered.
     ///
     /// # Errors
     ///
     /// Fails if the metadata log cannot commit the change.
     pub async fn start_join(&self) -> Result<(), MetadataError> {
-        let metadata = self.disk_usage.context.metadata();
+        let metadata = self.context.metadata();
         let host = metadata.host_id();
-        let usage = self.disk_usage.collect().await;
+        let usage = self.disk_usage().await;
         let mut bytes = 0;
         let plan = |state: &ClusterState| -> Result<_, MetadataError> {
             let member = state.members.get(&host).ok_or(MembershipError::UnknownMember)?;
@@ -47,7 +42,8 @@ impl WeightPlanner {
             bytes = added_bytes(state, &member, &usage)?.get(&host).copied().unwrap_or(0);
             // A replacement restores the dead member's replicas, which takes all of its tokens.
             if member.replaces.is_none() {
-                member.token_steps = token_steps::plan(&[], &member.tokens, bytes, self.step_bytes);
+                member.token_steps =
+                    token_steps::plan(&[], &member.tokens, bytes, self.config.step_size);
                 member = token_steps::advance(&member).unwrap_or(member);
             }
             Ok(vec![Change::PutMember(member)])
@@ -88,9 +84,9 @@ impl WeightPlanner {
             return Err(Error::invalid(message));
         }
         let request = TokenRequest { num_tokens, ..config.into() };
-        let metadata = self.disk_usage.context.metadata();
+        let metadata = self.context.metadata();
         let host = metadata.host_id();
-        let usage = self.disk_usage.collect().await;
+        let usage = self.disk_usage().await;
         let mut has_weight = false;
         let plan = |state: &ClusterState| {
             let member = state.members.get(&host).ok_or(MembershipError::UnknownMember);
@@ -151,7 +147,7 @@ impl WeightPlanner {
             total_bytes = total_bytes.saturating_add(bytes);
         }
         member.token_steps =
-            token_steps::plan(&member.tokens, &target, total_bytes, self.step_bytes);
+            token_steps::plan(&member.tokens, &target, total_bytes, self.config.step_size);
         Ok(member)
     }
 }

@@ -438,7 +438,7 @@ impl Command for SetWeight {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let replication = node.replication.as_ref().ok_or(OperationError::Standalone)?;
-        let planner = replication.range_movements.weights();
+        let planner = &replication.range_movements;
         let seed = node.query.coordinator.random.next_u64();
         let id = planner.set_weight(self.weight, &node.config.cluster.tokens, seed).await?;
         let description = format!("weight {}", self.weight);
