@@ -103,17 +103,14 @@ impl Replication {
         let repair_paxos = paxos.clone();
         let repair_context = RepairContext {
             data_dir: &config.data_dir,
-            replica: replica.clone(),
-            locator: locator.clone(),
+            cluster: topology.clone(),
             paxos_tombstone_bound: Box::new(move |state, keyspace| {
                 repair_paxos.store.bounds(state, keyspace).earliest_needed_tombstone()
             }),
-            clock: clock.clone(),
             internode: internode.clone(),
             hints: hints.clone(),
             streams: streams.clone(),
-            tasks: store.task_registry.clone(),
-            supervisor: tasks.clone(),
+            task_registry: store.task_registry.clone(),
             disk: platform.disk.clone(),
             registry,
             generation: store.identity.get().gossip_generation,

@@ -57,7 +57,8 @@ impl UnresponsivePeers {
 impl RepairService {
     /// Returns whether a member is up, reports no fault that prevents a repair, and responds.
     pub fn is_available(&self, host: &HostId) -> bool {
-        self.can_take_part(host) && !self.locator.conditions(host).contains(Condition::DiskFull)
+        self.can_take_part(host)
+            && !self.cluster.locator.conditions(host).contains(Condition::DiskFull)
     }
 
     /// Returns whether a member is available, or would be if its disk were not full.
@@ -69,7 +70,7 @@ impl RepairService {
     pub(super) fn unavailability(&self, host: &HostId) -> Option<&'static str> {
         if let Some(reason) = self.lasting_fault(host) {
             Some(reason)
-        } else if self.locator.conditions(host).contains(Condition::DiskStalled) {
+        } else if self.cluster.locator.conditions(host).contains(Condition::DiskStalled) {
             Some("has a stalled disk")
         } else if self.unresponsive.probe_from.lock().contains_key(host) {
             Some("does not respond")
@@ -80,8 +81,8 @@ impl RepairService {
 
     /// Like [`Self::unavailability`], but ignores the faults that may be mere pauses.
     pub(super) fn lasting_fault(&self, host: &HostId) -> Option<&'static str> {
-        let conditions = self.locator.conditions(host);
-        if !self.is_up(host) {
+        let conditions = self.cluster.locator.conditions(host);
+        if !self.cluster.is_up(host) {
             Some("is down")
         } else if conditions.contains(Condition::DiskFailed) {
             Some("has a failed disk")
@@ -103,7 +104,7 @@ impl RepairService {
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let started_at = self.clock().monotonic();
-        let down = pin!(self.liveness_signal().wait_until(|| !self.is_up(peer)));
+        let down = pin!(self.cluster.liveness_signal().wait_until(|| !self.cluster.is_up(peer)));
         let fault = Box::pin(self.wait_for_fault(peer, needs_writes));
         let result = match select(select(down, fault), Box::pin(work)).await {
             Either::Left((Either::Left(_), _)) => {
@@ -132,8 +133,8 @@ impl RepairService {
     async fn wait_for_fault(&self, peer: &HostId, needs_writes: bool) {
         let mut healthy_at = self.clock().monotonic();
         while self.clock().monotonic() < healthy_at + FAULT_TIMEOUT {
-            self.supervisor.runtime().sleep(PROBE_INTERVAL).await;
-            let conditions = self.locator.conditions(peer);
+            self.cluster.tasks.runtime().sleep(PROBE_INTERVAL).await;
+            let conditions = self.cluster.locator.conditions(peer);
             let cannot_write = conditions.contains(Condition::DiskFailed)
                 || conditions.contains(Condition::TooManyOpenFiles);
             let is_impaired =
@@ -154,7 +155,7 @@ impl RepairService {
         let peers = &self.unresponsive;
         let probe = |(peer, probe_from): (HostId, Duration)| async move {
             // Gossip tracks a peer that is down, and a restart may cure it.
-            if !self.is_up(&peer)
+            if !self.cluster.is_up(&peer)
                 || self.clock().monotonic() >= probe_from && self.ping(&peer).await
             {
                 peers.remove(&peer);
@@ -162,7 +163,7 @@ impl RepairService {
         };
         loop {
             peers.changed.wait_until(|| !peers.probe_from.lock().is_empty()).await;
-            self.supervisor.runtime().sleep(PROBE_INTERVAL).await;
+            self.cluster.tasks.runtime().sleep(PROBE_INTERVAL).await;
             let current = peers.probe_from.lock().clone();
             join_all(current.into_iter().map(probe)).await;
         }

@@ -425,8 +425,8 @@ impl Comparison<'_> {
         }
         let budget = self.service.engine().io_budget();
         budget.cap(Work::Repair).consume(bytes, start);
-        let wait = budget.wait_for_cap(&**self.service.supervisor.runtime(), Work::Repair);
-        self.guard(async { Ok(self.service.supervisor.unless_stopped(wait).await?) }).await
+        let wait = budget.wait_for_cap(&**self.service.cluster.tasks.runtime(), Work::Repair);
+        self.guard(async { Ok(self.service.cluster.tasks.unless_stopped(wait).await?) }).await
     }
 
     /// Awaits `step`, unless the repair is cancelled or the ring has changed.

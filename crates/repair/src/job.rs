@@ -123,7 +123,7 @@ pub(super) fn replicated_ranges(
     keyspace: &Keyspace,
 ) -> Vec<ReplicatedRange> {
     // The keyspace comes from `state`, so it has a placement.
-    let Ok(placement) = service.locator.placement(state, keyspace.id) else {
+    let Ok(placement) = service.cluster.locator.placement(state, keyspace.id) else {
         return Vec::new();
     };
     if placement.is_local_only() {

@@ -36,7 +36,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join_all, join3};
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::MemberState;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
@@ -49,9 +48,8 @@ use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
-use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, wait_for};
-use helenus_replica::LocalReplica;
+use helenus_replica::ClusterContext;
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{KeyspaceId, TableId, Token};
 use helenus_storage::{Engine, ScanOptions, TableSpan};
@@ -168,15 +166,12 @@ pub type PaxosTombstoneBound = Box<dyn Fn(&ClusterState, KeyspaceId) -> Option<i
 /// Dependencies of the [`RepairService`].
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct RepairContext<'a> {
-    pub replica: LocalReplica,
-    pub locator: Arc<ReplicaLocator>,
+    pub cluster: ClusterContext,
     pub paxos_tombstone_bound: PaxosTombstoneBound,
-    pub clock: Arc<dyn Clock>,
     pub internode: Arc<Internode>,
     pub hints: Arc<Hints>,
     pub streams: Arc<StreamService>,
-    pub tasks: Arc<TaskRegistry>,
-    pub supervisor: Supervisor,
+    pub task_registry: Arc<TaskRegistry>,
     pub disk: Arc<dyn Disk>,
     pub registry: &'a Registry,
     /// The directory of the `REPAIR` file.
@@ -206,15 +201,12 @@ struct FirstSeen {
 /// Coordinates repairs and takes part in those of other nodes.
 pub struct RepairService {
     // Immutable.
-    replica: LocalReplica,
-    locator: Arc<ReplicaLocator>,
+    cluster: ClusterContext,
     paxos_tombstone_bound: PaxosTombstoneBound,
-    clock: Arc<dyn Clock>,
     internode: Arc<Internode>,
     hints: Arc<Hints>,
     streams: Arc<StreamService>,
-    tasks: Arc<TaskRegistry>,
-    supervisor: Supervisor,
+    task_registry: Arc<TaskRegistry>,
     config: RepairConfig,
     generation: u64,
     // Internally synchronized.
@@ -228,12 +220,6 @@ pub struct RepairService {
     sequence_reported: Signal,
     first_seen: Mutex<BTreeMap<TableId, FirstSeen>>,
     unresponsive: UnresponsivePeers,
-}
-
-impl std::fmt::Debug for RepairService {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.debug_struct("RepairService").finish_non_exhaustive()
-    }
 }
 
 /// A repair that an operator or another service has requested.
@@ -283,25 +269,22 @@ impl RepairService {
     ///
     /// Fails if the `REPAIR` file is unreadable.
     pub fn open(context: RepairContext<'_>, config: RepairConfig) -> Result<Arc<RepairService>> {
-        let RepairContext { internode, hints, streams, tasks, supervisor, .. } = context;
+        let RepairContext { cluster, internode, hints, streams, task_registry, .. } = context;
         let state_file = RepairStateFile::open(context.disk, context.data_dir)?;
         let pool = BlockingPool::new(
-            supervisor.runtime().as_ref(),
-            context.clock.clone(),
+            cluster.tasks.runtime().as_ref(),
+            cluster.clock.clone(),
             "helenus-repair",
             SCAN_THREADS,
             SCAN_QUEUE_CAPACITY,
         );
         let service = RepairService {
-            replica: context.replica,
-            locator: context.locator,
+            cluster,
             paxos_tombstone_bound: context.paxos_tombstone_bound,
-            clock: context.clock,
             internode,
             hints,
             streams,
-            tasks,
-            supervisor,
+            task_registry,
             config,
             generation: context.generation,
             metrics: RepairMetrics::new(context.registry),
@@ -324,16 +307,12 @@ impl RepairService {
     pub async fn run(self: Arc<Self>) {
         let scheduler = async {
             if self.config.enabled {
-                let mut job = Scheduler::new(&self);
-                helenus_jobs::run(&mut job, &Task::detached(), &self.supervisor, &*self.clock)
-                    .await;
+                self.cluster.run_job(Scheduler::new(&self)).await;
             }
         };
-        let probes = async {
-            // Ends only on shutdown.
-            let _ = self.supervisor.unless_stopped(self.probe_unresponsive_peers()).await;
-        };
-        join3(missed_writes::run(&self), scheduler, probes).await;
+        let probes = self.cluster.tasks.unless_stopped(self.probe_unresponsive_peers());
+        // The probes fail only on shutdown.
+        let _ = join3(missed_writes::run(&self), scheduler, probes).await;
         // No job starts after this, so nothing writes to the directory once it is unlocked.
         drop(self.running_work.write());
     }
@@ -375,8 +354,8 @@ impl RepairService {
         let kind = if scope.is_full { RepairKind::Full } else { RepairKind::Incremental };
         let session = RepairSession::new(self, state, task, &jobs, mode, kind, None);
         let mut repair = RequestedRepair { service: self, scope, session, remaining: &jobs };
-        let outcome = helenus_jobs::run(&mut repair, task, &self.supervisor, &*self.clock).await;
-        let is_stopping = self.supervisor.is_stopping();
+        let outcome = helenus_jobs::run(&mut repair, task, &self.cluster.tasks, self.clock()).await;
+        let is_stopping = self.cluster.tasks.is_stopping();
         let interruption = if is_stopping { RepairError::Stopping } else { RepairError::Cancelled };
         repair.session.finish(outcome.unwrap_or(Err(interruption)))
     }
@@ -543,7 +522,7 @@ impl RepairService {
     pub async fn watch_directory(&self) -> Option<RepairError> {
         let signals = [self.metadata().signal(), &self.sequence_reported];
         let stale = wait_for(signals, || self.verify_directory().err());
-        self.supervisor.unless_stopped(stale).await.ok()
+        self.cluster.tasks.unless_stopped(stale).await.ok()
     }
 
     /// Fails if the directory is stale, unless the operator has accepted that.
@@ -598,10 +577,6 @@ impl RepairService {
     fn target(&self, host: &HostId) -> Option<Target> {
         let address = self.metadata().state().members.get(host)?.internode_address;
         Some(Target { address, host_id: Some(*host) })
-    }
-
-    fn liveness_signal(&self) -> &Signal {
-        self.locator.liveness_signal().unwrap_or(self.metadata().signal())
     }
 
     async fn request(&self, host: &HostId, body: Request) -> Result<(Response, u64)> {
@@ -668,7 +643,8 @@ impl RepairService {
             // A fetch waits for disk space, while the comparison suspends the purging that
             // could free it.
             let fetch = self.streams.fetch_for_recorded_repair(source, table, spans, task);
-            let Some(result) = self.supervisor.runtime().timeout(FETCH_TIMEOUT, fetch).await else {
+            let Some(result) = self.cluster.tasks.runtime().timeout(FETCH_TIMEOUT, fetch).await
+            else {
                 task.set_waiting(None);
                 return Err(RepairError::FetchTimeout(self.describe(&source)));
             };
@@ -716,7 +692,7 @@ impl RepairService {
 
     fn check_running(&self) -> Result<()> {
         self.check_sequence(0)?;
-        let is_stopping = self.supervisor.is_stopping() || self.engine().is_drained();
+        let is_stopping = self.cluster.tasks.is_stopping() || self.engine().is_drained();
         if is_stopping { Err(RepairError::Stopping) } else { Ok(()) }
     }
 
@@ -725,7 +701,8 @@ impl RepairService {
         task: &Task,
         step: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        self.supervisor
+        self.cluster
+            .tasks
             .unless_stopped(task.unless_cancelled(step))
             .await?
             .ok_or(RepairError::Cancelled)?
@@ -736,24 +713,20 @@ impl RepairService {
         self.metadata().state().address_of(host)
     }
 
-    fn is_up(&self, host: &HostId) -> bool {
-        self.locator.is_member_up(host)
-    }
-
     fn host_id(&self) -> HostId {
         self.metadata().host_id()
     }
 
     fn metadata(&self) -> &Metadata {
-        self.replica.metadata()
+        self.cluster.replica.metadata()
     }
 
     fn engine(&self) -> &Engine {
-        self.replica.engine()
+        self.cluster.replica.engine()
     }
 
     fn clock(&self) -> &dyn Clock {
-        self.clock.as_ref()
+        self.cluster.clock.as_ref()
     }
 
     fn now_seconds(&self) -> i64 {

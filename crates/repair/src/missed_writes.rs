@@ -26,7 +26,7 @@ pub(super) async fn run(service: &RepairService) {
     let mut is_failing = false;
     let mut tracked_schema = Arc::new(helenus_schema::Schema::new());
     loop {
-        let is_final = service.supervisor.sleep(POLL_INTERVAL).await.is_err();
+        let is_final = service.cluster.tasks.sleep(POLL_INTERVAL).await.is_err();
         let schema = service.metadata().schema();
         service.track_tables(&tracked_schema, &schema);
         tracked_schema = schema;
@@ -61,7 +61,7 @@ fn reportable(service: &RepairService, mut hosts: BTreeSet<HostId>) -> BTreeSet<
     let state = service.metadata().state();
     let raft = service.metadata().raft_status();
     hosts.retain(|host| {
-        raft.leader.is_some() && (service.is_up(host) || state.members.has_left(host))
+        raft.leader.is_some() && (service.cluster.is_up(host) || state.members.has_left(host))
     });
     if raft.role == Role::Leader {
         let departed = state.members.all().filter(|member| member.state == MemberState::Left);
@@ -76,7 +76,7 @@ async fn report(service: &RepairService, hosts: &BTreeSet<HostId>) -> Result<()>
     let plan = |_: &ClusterState| {
         Ok::<_, RepairError>(hosts.iter().map(|&host| Change::RepairNeeded { host, at }).collect())
     };
-    service.supervisor.unless_stopped(service.metadata().change(plan)).await??;
+    service.cluster.tasks.unless_stopped(service.metadata().change(plan)).await??;
     for host in hosts {
         tracing::info!(peer = service.describe(host), "writes may have been missed, repair needed");
     }

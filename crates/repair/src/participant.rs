@@ -81,7 +81,7 @@ impl RepairService {
             let timeout = caller.deadline.saturating_sub(service.clock().monotonic());
             responder.defer(async move {
                 let response = service.respond(sender, request);
-                match service.supervisor.runtime().timeout(timeout, response).await {
+                match service.cluster.tasks.runtime().timeout(timeout, response).await {
                     Some(Ok(response)) => Ok(Encoded::new(response)),
                     Some(Err(error)) => Err(to_failure(&error)),
                     None => Err(Failure::new(failure::OVERLOADED, "the request timed out")),
@@ -96,7 +96,7 @@ impl RepairService {
         request: RepairRequest,
     ) -> Result<RepairResponse> {
         self.check_sequence(request.header.recorded_sequence)?;
-        self.replica.catch_up(request.header.epoch, EPOCH_TIMEOUT).await?;
+        self.cluster.replica.catch_up(request.header.epoch, EPOCH_TIMEOUT).await?;
         let body = self.serve(sender, request.body).await?;
         Ok(RepairResponse { header: self.header_for(&sender), body })
     }
@@ -278,7 +278,8 @@ impl RepairService {
         let state = self.metadata().state();
         let table = state.schema.table_by_id(table);
         let keyspace = table.and_then(|table| state.schema.keyspace(&table.keyspace));
-        let placement = keyspace.map(|keyspace| self.locator.placement(&state, keyspace.id));
+        let placement =
+            keyspace.map(|keyspace| self.cluster.locator.placement(&state, keyspace.id));
         let Some(Ok(placement)) = placement else { return Err(RepairError::TableDropped) };
         let local = placement.local_index();
         let is_foreign = |range: &&PlacedRange| {

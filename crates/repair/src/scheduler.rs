@@ -116,10 +116,10 @@ impl Job for Scheduler<'_> {
             let wait = plan.next_due_in.unwrap_or(PLAN_INTERVAL_MAX).min(PLAN_INTERVAL_MAX);
             let table_count = service.metadata().schema().user_table_count() as u32;
             let pause = wait.min(PLAN_INTERVAL_PER_TABLE * table_count).max(PLAN_INTERVAL_MIN);
-            service.supervisor.sleep(pause).await?;
+            service.cluster.tasks.sleep(pause).await?;
             return Ok(Next::After(wait.saturating_sub(pause)));
         }
-        service.supervisor.sleep(SETTLE_DELAY).await?;
+        service.cluster.tasks.sleep(SETTLE_DELAY).await?;
         let state = service.metadata().state();
         let jobs = self.plan(&state).jobs;
         if !jobs.is_empty() {
@@ -130,8 +130,11 @@ impl Job for Scheduler<'_> {
 
     async fn changed(&self) {
         let service = self.service;
-        let signals =
-            [service.metadata().signal(), service.liveness_signal(), &service.unresponsive.changed];
+        let signals = [
+            service.metadata().signal(),
+            service.cluster.liveness_signal(),
+            &service.unresponsive.changed,
+        ];
         wait_for(signals, || (self.inputs() != self.inputs).then_some(())).await;
     }
 }
@@ -310,7 +313,7 @@ impl<'a> Scheduler<'a> {
             tables.insert_all(&job.tables);
         }
         let noun = if tables.len() == 1 { "table" } else { "tables" };
-        let task = service.tasks.start(Self::KIND, format!("{} {noun}", tables.len()));
+        let task = service.task_registry.start(Self::KIND, format!("{} {noun}", tables.len()));
         let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
         let mut session = RepairSession::new(
             service,

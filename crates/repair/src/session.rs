@@ -310,7 +310,7 @@ impl<'a> RepairSession<'a> {
             recorded_ranges = total_ranges(&valid_jobs);
             Ok(history_changes(&valid_jobs, &sequences))
         };
-        service.supervisor.unless_stopped(service.metadata().change(plan)).await??;
+        service.cluster.tasks.unless_stopped(service.metadata().change(plan)).await??;
         self.summary.lock().ranges_recorded += recorded_ranges;
         if recorded_ranges < total_ranges(&jobs) {
             self.warn("a table was truncated or restored, so some ranges were not recorded".into());
@@ -329,7 +329,7 @@ impl<'a> RepairSession<'a> {
             jobs.iter().flat_map(|job| job.generations.iter().copied()).collect();
         let requests =
             join_all(replicas.iter().map(|(host, _)| service.call(host, Request::Finish)));
-        let responses = service.supervisor.unless_stopped(requests).await?;
+        let responses = service.cluster.tasks.unless_stopped(requests).await?;
         let mut sequences = BTreeMap::new();
         let mut failure = None;
         for (replica @ (host, expected), response) in replicas.iter().zip(responses) {
