@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewBuild, ViewScan};
+use helenus_platform::clock::Clock;
 use helenus_storage::Engine;
 use helenus_storage::model::TableId;
 
@@ -159,11 +160,11 @@ impl Tracker {
         self.unswept >= self.size.max(BUSY_POINTERS_MIN)
     }
 
-    fn needs_sweep(&self, build: &ViewBuild, config: &ViewConfig, now: Now) -> bool {
+    fn needs_sweep(&self, build: &ViewBuild, config: &ViewConfig, clock: &dyn Clock) -> bool {
         let sweep = build.scan(ScanKind::Sweep);
         let last = sweep.unwrap_or(build.fill());
         // A scan that is dated in the future must not postpone the next one.
-        let age = Duration::from_micros(now.wall_micros.abs_diff(last.updated_at_micros));
+        let age = Duration::from_micros(clock.wall_micros().abs_diff(last.updated_at_micros));
         if !self.sweep.is(sweep) || !build.is_built() || !last.is_complete() {
             return false;
         }
@@ -175,31 +176,24 @@ impl Tracker {
         if may_be_stale && age >= config.sweep_interval {
             return true;
         }
-        if now.monotonic >= self.written_at + config.sweep_delay {
+        if clock.monotonic() >= self.written_at + config.sweep_delay {
             return self.unswept >= (self.size / GROWTH_DIVISOR).max(IDLE_POINTERS_MIN);
         }
         let factor = if sweep.is_none_or(is_fruitful) { 1 } else { FRUITLESS_FACTOR };
         self.unswept / factor >= self.size.max(BUSY_POINTERS_MIN)
     }
 
-    fn needs_fill(&self, build: &ViewBuild, config: &ViewConfig, now: Now) -> bool {
+    fn needs_fill(&self, build: &ViewBuild, config: &ViewConfig, clock: &dyn Clock) -> bool {
         let fill = build.fill();
         fill.is_complete()
             && self.fill.is(Some(fill))
             && self.fill.has_base_changed
-            && time_since(fill.updated_at_micros, now.wall_micros) >= config.rebuild_interval
+            && time_since(fill.updated_at_micros, clock.wall_micros()) >= config.rebuild_interval
     }
 }
 
 fn is_fruitful(sweep: &ViewScan) -> bool {
     sweep.discarded > sweep.live_pointers / GROWTH_DIVISOR
-}
-
-/// A reading of both clocks.
-#[derive(Clone, Copy)]
-pub(crate) struct Now {
-    pub(crate) monotonic: Duration,
-    pub(crate) wall_micros: i64,
 }
 
 /// The trackers of all views.
@@ -237,11 +231,11 @@ impl Schedule {
         kind: ScanKind,
         state: &ClusterState,
         config: &ViewConfig,
-        now: Now,
+        clock: &dyn Clock,
     ) -> Vec<TableId> {
         let is_due = |view: TableId, tracker: &Tracker| match kind {
-            ScanKind::Fill => tracker.needs_fill(state.view_build(view), config, now),
-            ScanKind::Sweep => tracker.needs_sweep(state.view_build(view), config, now),
+            ScanKind::Fill => tracker.needs_fill(state.view_build(view), config, clock),
+            ScanKind::Sweep => tracker.needs_sweep(state.view_build(view), config, clock),
         };
         let due = self.trackers.iter().filter(|(view, tracker)| is_due(**view, tracker));
         due.map(|(view, _)| *view).collect()

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use crate::config::ViewConfig;
 use crate::error::ViewError;
 use crate::metrics::UpkeepMetrics;
-use crate::schedule::{Now, Schedule};
+use crate::schedule::Schedule;
 use crate::sweep::fence;
 
 /// The interval at which a node with views samples its local statistics.
@@ -64,12 +64,6 @@ pub struct ViewService {
     /// Set until a fill of every view has started after a loss of writes or a wrong clock.
     must_refill: AtomicBool,
     log_limiter: LogRateLimiter,
-}
-
-impl std::fmt::Debug for ViewService {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("ViewService")
-    }
 }
 
 /// Identifies a job, of which one instance runs at a time.
@@ -214,7 +208,6 @@ impl ViewService {
     /// Returns the changes that start the scans that are due. The sweeps share one fence.
     fn plan_scans(&self, state: &ClusterState) -> Vec<Change> {
         let ViewContext { config, clock, metadata, .. } = &self.context;
-        let now = Now { monotonic: clock.monotonic(), wall_micros: clock.wall_micros() };
         let schedule = self.schedule.lock();
         let mut changes = Vec::new();
         if self.must_refill.load(Ordering::Relaxed) {
@@ -228,12 +221,12 @@ impl ViewService {
             }
         }
         for kind in [ScanKind::Fill, ScanKind::Sweep] {
-            let views = schedule.due(kind, state, config, now);
+            let views = schedule.due(kind, state, config, &**clock);
             for &view in &views {
                 changes.push(BuildChange::StartScan { view, kind }.into());
             }
             if kind == ScanKind::Sweep {
-                changes.extend(fence(state, views, now.wall_micros));
+                changes.extend(fence(state, views, clock.wall_micros()));
             }
         }
         changes
