@@ -16,6 +16,7 @@ use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::File;
 use helenus_platform::io_budget::Work;
+use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::Token;
@@ -193,19 +194,24 @@ async fn finish_transactions(
     let has_transactions =
         state.transaction_states().any(|(_, table)| table.phase != TransactionPhase::Off);
     // A standalone node writes each transaction as one commit log record.
-    if !has_transactions || context.internode.is_none() {
+    let Some(repair) = context.paxos_repair.as_ref().filter(|_| has_transactions) else {
         return Ok(true);
-    }
+    };
     task.set_activity("completing unfinished transactions");
     context.sleep(delay, task).await?;
     let deadline = context.clock.monotonic() + PAXOS_REPAIR_TIMEOUT;
     let error = loop {
-        let result = task.unless_cancelled(context.host.repair_paxos()).await;
-        match result.ok_or(BackupError::Cancelled)? {
-            Ok(()) => return Ok(true),
-            Err(error) if context.clock.monotonic() >= deadline => break error,
-            Err(_) => context.sleep(PAXOS_REPAIR_RETRY_DELAY, task).await?,
+        // The erased type keeps the callers' futures within the compiler's recursion limit.
+        let attempt: BoxFuture<'_, _> = Box::pin(repair.repair_old_ballots());
+        let error = match task.unless_cancelled(attempt).await.ok_or(BackupError::Cancelled)? {
+            Ok(true) => return Ok(true),
+            Ok(false) => "the ownership of ranges is changing".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        if context.clock.monotonic() >= deadline {
+            break error;
         }
+        context.sleep(PAXOS_REPAIR_RETRY_DELAY, task).await?;
     };
     let message = format!(
         "the backup cannot be restored to a moment, because its unfinished transactions could not \

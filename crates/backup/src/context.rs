@@ -1,23 +1,22 @@
 //! The node's services that backup and restore use, with cancellation and temporary directories.
 
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
-use helenus_internode::Internode;
+use helenus_consensus::PaxosRepair;
 use helenus_jobs::task::{Task, TaskRegistry};
-use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::io_budget::Work;
 use helenus_platform::random::Random;
-use helenus_platform::runtime::{BoxFuture, Supervisor};
+use helenus_platform::runtime::BoxFuture;
+use helenus_replica::ClusterContext;
 use helenus_storage::Engine;
-use helenus_storage::model::TableId;
 
 use crate::config::{BackupConfig, BackupUrl};
 use crate::error::{BackupError, Result};
@@ -26,38 +25,10 @@ use crate::error::{BackupError, Result};
 const CANCELLATION_GRACE: Duration = Duration::from_secs(5);
 pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What backup and restore need from the node.
-pub trait BackupHost: Send + Sync {
-    /// Durably switches to a new counter id. Blocks on disk I/O.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the identity cannot be written.
-    fn renew_counter_id(&self) -> std::result::Result<(), String>;
-
-    /// Returns whether a crash, corruption or rollback may have removed acknowledged writes from the
-    /// commit log before this run.
-    fn may_have_lost_writes(&self) -> bool;
-
-    /// Durably queues a resync event for the table's change log, if it has one.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node cannot write.
-    fn signal_resync(&self, table: TableId) -> BoxFuture<'_, std::result::Result<(), String>>;
-
-    /// Completes or ends, in the whole cluster, every transaction whose ballot is older than two
-    /// write timeouts.
-    ///
-    /// # Errors
-    ///
-    /// Fails while the ownership of ranges changes, or without a quorum or a metadata majority.
-    fn repair_paxos(&self) -> BoxFuture<'_, std::result::Result<(), String>>;
-}
-
-/// The node's services that backup and restore use.
+/// The node's services that backup and restore use. It extends the [`ClusterContext`].
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct BackupContext {
+    pub cluster: ClusterContext,
     pub config: BackupConfig,
     /// Returns the longest timeout that a write in flight may have.
     pub write_timeout: Box<dyn Fn() -> Duration + Send + Sync>,
@@ -65,16 +36,25 @@ pub struct BackupContext {
     pub clock_skew_max: Duration,
     pub data_dir: PathBuf,
     pub disk: Arc<dyn Disk>,
-    pub clock: Arc<dyn Clock>,
     pub random: Arc<dyn Random>,
-    pub tasks: Supervisor,
     pub engine: Engine,
     pub metadata: Arc<Metadata>,
-    pub locator: Arc<ReplicaLocator>,
-    /// `None` on a standalone node.
-    pub internode: Option<Arc<Internode>>,
+    /// `None` on a standalone node, which runs no Paxos rounds.
+    pub paxos_repair: Option<Arc<PaxosRepair>>,
     pub task_registry: Arc<TaskRegistry>,
-    pub host: Box<dyn BackupHost>,
+    /// Durably switches to a new counter id. Blocks on disk I/O.
+    pub renew_counter_id: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
+    /// Returns whether a crash, corruption or rollback may have removed acknowledged writes from the
+    /// commit log before this run.
+    pub may_have_lost_writes: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl Deref for BackupContext {
+    type Target = ClusterContext;
+
+    fn deref(&self) -> &ClusterContext {
+        &self.cluster
+    }
 }
 
 impl BackupContext {

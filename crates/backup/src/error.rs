@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use helenus_cluster::feature_level::UnsupportedLevel;
 
-pub(crate) type Result<T> = std::result::Result<T, BackupError>;
+pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
 
 /// The reason a backup, restore or repository command failed.
 #[derive(Debug, thiserror::Error)]

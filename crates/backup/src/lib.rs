@@ -62,10 +62,10 @@ mod undrop;
 mod verify;
 
 pub use backup::BackupSummary;
-pub use context::{BackupContext, BackupHost};
+pub use context::BackupContext;
 pub use error::BackupError;
 pub use manifest::removal::{Removal, RemovalKind};
-pub use member_source::MemberSnapshot;
+pub use message::SnapshotPart;
 pub use repository::{ListedBackup, PruneSummary, restorable_windows};
 pub use restore::RestoreSummary;
 pub use restore_plan::{RestoreOptions, check_columns};

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use helenus_gossip::HostId;
-use helenus_platform::checksum::crc32;
 use helenus_storage::model::{TableId, TokenRanges};
 
 use crate::context::BackupContext;
@@ -14,21 +12,6 @@ use crate::message::{SnapshotPart, SourceId};
 use crate::source::RestoreSource;
 use crate::store::Store;
 
-/// A snapshot in the data directory of a member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberSnapshot {
-    /// The member, which must be in the ring.
-    pub host: HostId,
-    /// The name of the directory in `snapshots/`.
-    pub tag: String,
-}
-
-impl From<&MemberSnapshot> for SnapshotPart {
-    fn from(snapshot: &MemberSnapshot) -> SnapshotPart {
-        SnapshotPart { host: snapshot.host, tag: snapshot.tag.clone(), tables: None }
-    }
-}
-
 /// Reads the manifests of `parts` and combines them. The first that has a keyspace defines it.
 pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Result<RestoreSource> {
     let store: Box<dyn Store> = Box::new(MemberStore::new(context));
@@ -38,37 +21,8 @@ pub(crate) async fn open(context: &BackupContext, parts: &[SnapshotPart]) -> Res
     }
     let times = manifests.iter().map(|manifest| manifest.created_at_micros);
     let taken_at_micros = times.min().unwrap_or(i64::MIN);
-    let manifest = merge(manifests)?;
-    let fingerprint = crc32(&manifest.encode()?);
-    let id = SourceId {
-        urls: Vec::new(),
-        name: None,
-        fingerprint,
-        members: Some(parts.to_vec()),
-        point: None,
-    };
-    Ok(RestoreSource {
-        id,
-        disk: context.disk.clone(),
-        store,
-        manifest,
-        taken_at_micros,
-        log: None,
-    })
-}
-
-/// Opens the source that the coordinator has opened.
-pub(crate) async fn reopen(
-    context: &BackupContext,
-    parts: &[SnapshotPart],
-    fingerprint: u32,
-) -> Result<RestoreSource> {
-    let source = open(context, parts).await?;
-    if source.id.fingerprint != fingerprint {
-        let message = "a snapshot was replaced during the restore; repeat the command";
-        return Err(BackupError::Rejected(message.to_owned()));
-    }
-    Ok(source)
+    let id = SourceId { members: Some(parts.to_vec()), ..SourceId::default() };
+    RestoreSource::new(context, id, store, merge(manifests)?, taken_at_micros)
 }
 
 /// Returns the manifest of `part`, with the keys of `store` as its paths.

@@ -6,20 +6,18 @@ use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use async_lock::Semaphore;
 use bytes::{Bytes, BytesMut};
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::members::Member;
 use helenus_encoding as encoding;
-use helenus_gossip::HostId;
-use helenus_internode::{Failure, Internode, RequestError, Rpc, Target, Verb, VerbRegistry};
+use helenus_internode::{Failure, RequestError, Rpc, Target, Verb, VerbRegistry};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel;
-use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
-use helenus_platform::runtime::{BoxFuture, Runtime};
+use helenus_platform::runtime::BoxFuture;
+use helenus_replica::ClusterContext;
 use minicbor::{Decode, Encode};
 
 use crate::auto_snapshot::{self, AutoSnapshot};
@@ -151,31 +149,14 @@ impl LocalSnapshots {
     }
 }
 
-/// Counts a request as running until it is dropped.
-struct RequestSlot(Arc<AtomicUsize>);
-
-impl RequestSlot {
-    fn acquire(running: &Arc<AtomicUsize>) -> Option<RequestSlot> {
-        let others = running.fetch_add(1, Ordering::SeqCst);
-        let slot = RequestSlot(running.clone());
-        (others < REQUESTS_MAX).then_some(slot)
-    }
-}
-
-impl Drop for RequestSlot {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
-    }
-}
-
 pub(crate) fn register_verbs(runner: &Arc<StepRunner>, verbs: &VerbRegistry) {
     // Weak because the runner owns internode messaging, which owns this handler.
     let runner = Arc::downgrade(runner);
-    let running = Arc::new(AtomicUsize::new(0));
+    let slots = Arc::new(Semaphore::new(REQUESTS_MAX));
     let stopping = || Failure::new(FAILED, "the node is stopping");
     verbs.serve(move |request: SnapshotRequest, _, responder| {
         let runner = runner.upgrade().ok_or_else(stopping)?;
-        let Some(slot) = RequestSlot::acquire(&running) else {
+        let Some(slot) = slots.try_acquire_arc() else {
             return Err(Failure::new(OVERLOADED, "too many concurrent reads of snapshots"));
         };
         let snapshots = LocalSnapshots::new(&runner.context);
@@ -194,13 +175,9 @@ pub(crate) fn register_verbs(runner: &Arc<StepRunner>, verbs: &VerbRegistry) {
 
 pub(crate) struct MemberStore {
     local: LocalSnapshots,
-    local_id: HostId,
+    cluster: ClusterContext,
     /// The members that hold data, by the text of their host id.
     members: BTreeMap<String, Arc<Member>>,
-    internode: Option<Arc<Internode>>,
-    locator: Arc<ReplicaLocator>,
-    clock: Arc<dyn Clock>,
-    runtime: Arc<dyn Runtime>,
 }
 
 impl MemberStore {
@@ -208,12 +185,8 @@ impl MemberStore {
         let members = steps::participants(&context.metadata.state()).into_iter();
         MemberStore {
             local: LocalSnapshots::new(context),
-            local_id: context.metadata.host_id(),
+            cluster: context.cluster.clone(),
             members: members.map(|member| (member.host_id.to_string(), member)).collect(),
-            internode: context.internode.clone(),
-            locator: context.locator.clone(),
-            clock: context.clock.clone(),
-            runtime: context.tasks.runtime().clone(),
         }
     }
 
@@ -222,7 +195,7 @@ impl MemberStore {
         &self,
         member: &Member,
         name: Option<&str>,
-    ) -> std::result::Result<(u64, Vec<AutoSnapshot>), String> {
+    ) -> Result<(u64, Vec<AutoSnapshot>), String> {
         let request = SnapshotRequest::ListAutomatic { name: name.map(str::to_owned) };
         match self.request(member, request).await? {
             SnapshotResponse::Automatic { epoch, snapshots } => Ok((epoch, snapshots)),
@@ -245,15 +218,16 @@ impl MemberStore {
         &self,
         member: &Member,
         request: SnapshotRequest,
-    ) -> std::result::Result<SnapshotResponse, String> {
-        if member.host_id == self.local_id {
+    ) -> Result<SnapshotResponse, String> {
+        if member.host_id == self.cluster.metadata().host_id() {
             return self.local.serve(&request).map_err(|error| error.to_string());
         }
-        let internode = self.internode.as_ref().ok_or("internode messaging is disabled")?;
+        let ClusterContext { internode, clock, tasks, .. } = &self.cluster;
+        let internode = internode.as_ref().ok_or("internode messaging is disabled")?;
         let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        let retry_until = self.clock.monotonic() + RETRY_TIMEOUT;
+        let retry_until = clock.monotonic() + RETRY_TIMEOUT;
         let mut backoff = Backoff::up_to(BACKOFF_MAX);
-        while self.locator.is_member_up(&member.host_id) {
+        while self.cluster.is_up(&member.host_id) {
             let deadline = internode.deadline(REQUEST_TIMEOUT);
             let error = match internode.call(&target, request.clone(), deadline, None).await {
                 Ok(response) => return Ok(response),
@@ -263,20 +237,16 @@ impl MemberStore {
                 RequestError::Failed(failure) => failure.code == FAILED,
                 other => matches!(other, RequestError::Unsupported { .. }),
             };
-            if is_permanent || self.clock.monotonic() > retry_until {
+            if is_permanent || clock.monotonic() > retry_until {
                 return Err(error.to_string());
             }
-            self.runtime.sleep(backoff.next_delay()).await;
+            tasks.runtime().sleep(backoff.next_delay()).await;
         }
         Err("the node is down".to_owned())
     }
 
     /// Returns the error for a result that is not the expected response.
-    fn read_error(
-        &self,
-        key: &str,
-        result: std::result::Result<SnapshotResponse, String>,
-    ) -> BackupError {
+    fn read_error(&self, key: &str, result: Result<SnapshotResponse, String>) -> BackupError {
         match result {
             Ok(SnapshotResponse::Missing) => BackupError::Missing(self.location(key)),
             Ok(_) => BackupError::store("read", self.location(key), "unexpected response"),
@@ -344,7 +314,7 @@ impl Store for MemberStore {
 
     fn local_path(&self, key: &str) -> Option<PathBuf> {
         let (member, path) = self.split(key).ok()?;
-        if member.host_id != self.local_id {
+        if member.host_id != self.cluster.metadata().host_id() {
             return None;
         }
         self.local.resolve(path).ok()

@@ -133,7 +133,7 @@ impl BackupStep {
 }
 
 /// Identifies a source to other nodes.
-#[derive(Clone, Debug, Encode, Decode)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct SourceId {
     #[n(0)]
     pub(crate) urls: Vec<String>,
@@ -153,14 +153,16 @@ pub(crate) struct SourceId {
 
 /// The tables that a restore reads from a member's snapshot.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(crate) struct SnapshotPart {
+pub struct SnapshotPart {
+    /// The member, which must be in the ring.
     #[n(0)]
-    pub(crate) host: HostId,
+    pub host: HostId,
+    /// The name of the directory in `snapshots/`.
     #[n(1)]
-    pub(crate) tag: String,
+    pub tag: String,
     /// The ids of the tables, or `None` for all.
     #[n(2)]
-    pub(crate) tables: Option<Vec<u32>>,
+    pub tables: Option<Vec<u32>>,
 }
 
 /// Identifies the archive's part of a source, so that all nodes read the same while it grows.

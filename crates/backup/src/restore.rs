@@ -15,6 +15,8 @@ use helenus_cluster::provenance::TableCopy;
 use helenus_cluster::state::ClusterState;
 use helenus_jobs::task::Task;
 use helenus_platform::io_budget::Work;
+use helenus_replica::outbox::QueueId;
+use helenus_replica::{LocalReplica, ReplicaError};
 use helenus_schema::{Schema, Table};
 use helenus_storage::model::{TableId, TokenRanges};
 use helenus_storage::{Ingest, IngestOutcome};
@@ -584,7 +586,7 @@ pub(crate) async fn load(
     if has_counters {
         // The source may hold shards under this node's counter id. An increment that is made before
         // they are loaded would replace them.
-        context.host.renew_counter_id().map_err(BackupError::Rejected)?;
+        (context.renew_counter_id)().map_err(BackupError::Rejected)?;
     }
     let dir = context.temporary_dir()?;
     let mut bytes = replay::stage(context, &source, &mut loads, task).await?;
@@ -600,9 +602,23 @@ pub(crate) async fn load(
         if ingest.commit(step.epoch)? != IngestOutcome::Committed {
             return Err(changed_concurrently());
         }
-        context.host.signal_resync(target.id).await.map_err(BackupError::Rejected)?;
+        let signalled = signal_resync(&context.replica, target.id).await;
+        signalled.map_err(|e| BackupError::Rejected(format!("signalling CDC consumers: {e}")))?;
     }
     Ok(bytes)
+}
+
+/// Durably queues a resync event for the table's change log, if it has one.
+async fn signal_resync(replica: &LocalReplica, table: TableId) -> Result<(), ReplicaError> {
+    let Some(outbox) = replica.outbox() else { return Ok(()) };
+    loop {
+        let space_freed = replica.space_freed();
+        match outbox.append_resync(QueueId::changes(table)) {
+            Err(ReplicaError::MemtablesFull) => space_freed.await,
+            Ok(Some(position)) => return replica.wait_until_durable(position).await,
+            result => return result.map(drop),
+        }
+    }
 }
 
 fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) -> TokenRanges {

@@ -31,15 +31,30 @@ const ROUNDS_PER_WINDOW_CHECK: u32 = 5;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 
+/// Takes the backups that are due. Times are monotonic.
 #[derive(Clone)]
-pub(crate) struct ScheduleMetrics {
+pub(crate) struct Schedule {
+    runner: Arc<StepRunner>,
+    archiver: Arc<Archiver>,
     last_success: Arc<Gauge>,
     failures: Arc<Counter>,
+    /// The name and start time of this cluster's latest backup.
+    latest: Option<(String, i64)>,
+    next_check_at: Duration,
+    next_window_check_at: Duration,
+    checked_load_epoch: u64,
 }
 
-impl ScheduleMetrics {
-    pub(crate) fn new(registry: &Registry) -> ScheduleMetrics {
-        ScheduleMetrics {
+impl Schedule {
+    /// Creates the schedule and registers its metrics.
+    pub(crate) fn new(
+        runner: Arc<StepRunner>,
+        archiver: Arc<Archiver>,
+        registry: &Registry,
+    ) -> Self {
+        Schedule {
+            runner,
+            archiver,
             last_success: registry.gauge(
                 "helenus_backup_last_success_timestamp_seconds",
                 "Start time of the latest backup at backup.url. Use the maximum over all nodes.",
@@ -50,40 +65,61 @@ impl ScheduleMetrics {
                 "Scheduled backups or prunes that failed.",
                 Vec::new(),
             ),
-        }
-    }
-}
-
-/// Takes the backups that are due. Times are monotonic.
-pub(crate) struct Schedule {
-    runner: Arc<StepRunner>,
-    archiver: Arc<Archiver>,
-    metrics: ScheduleMetrics,
-    /// The name and start time of this cluster's latest backup.
-    latest: Option<(String, i64)>,
-    next_check_at: Duration,
-    next_window_check_at: Duration,
-    checked_load_epoch: u64,
-}
-
-impl Schedule {
-    pub(crate) async fn run(
-        runner: Arc<StepRunner>,
-        archiver: Arc<Archiver>,
-        metrics: ScheduleMetrics,
-    ) {
-        let BackupContext { tasks, clock, .. } = &runner.context;
-        let mut schedule = Schedule {
-            runner: runner.clone(),
-            archiver,
-            metrics,
             latest: None,
             next_check_at: Duration::ZERO,
             next_window_check_at: Duration::ZERO,
             checked_load_epoch: 0,
+        }
+    }
+
+    pub(crate) async fn run(self) {
+        let cluster = self.runner.context.cluster.clone();
+        cluster.tasks.runtime().sleep(POLL_INTERVAL).await;
+        cluster.run_job(self).await;
+    }
+
+    /// Returns the time after which the next backup is due.
+    async fn back_up_if_due(&mut self) -> Result<Duration> {
+        let interval = self.runner.context.config.interval;
+        let cluster = cluster_tag(self.runner.context.metadata.cluster_id());
+        if let Some(age) = self.refresh_latest(&cluster).await?.filter(|age| *age < interval) {
+            return Ok(interval - age);
+        }
+        let BackupContext { config, task_registry, .. } = &self.runner.context;
+        let task = task_registry.start("backup", format!("scheduled, to {}", config.url));
+        let result = back_up_and_prune(&self.runner, &cluster, &task).await;
+        task.finish(result.as_ref().cloned().map_err(ToString::to_string));
+        result?;
+        self.refresh_latest(&cluster).await?;
+        Ok(interval)
+    }
+
+    /// Updates `latest` and the metric, and returns the age of the latest backup.
+    async fn refresh_latest(&mut self, cluster: &str) -> Result<Option<Duration>> {
+        let context = &self.runner.context;
+        let store = store::open(context, &context.config.url)?;
+        let names = repository::names(&*store).await?;
+        let now_micros = context.clock.wall_micros();
+        let is_counted = |name: &String| {
+            cluster_of(name) == cluster
+                && BackupKind::of(name) == BackupKind::Regular
+                && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
         };
-        tasks.runtime().sleep(POLL_INTERVAL).await;
-        helenus_jobs::run(&mut schedule, &Task::detached(), tasks, &**clock).await;
+        let Some(name) = names.into_iter().rfind(is_counted) else { return Ok(None) };
+        let started_at = match &self.latest {
+            Some((cached, started_at)) if *cached == name => *started_at,
+            _ => match repository::load(&*store, &name).await {
+                Ok(manifest) => manifest.created_at_micros,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot read the latest backup, taking another");
+                    return Ok(None);
+                }
+            },
+        };
+        self.latest = Some((name, started_at));
+        self.last_success.set(started_at / 1_000_000);
+        let age = context.clock.wall_micros().saturating_sub(started_at);
+        Ok(Some(Duration::from_micros(age.unsigned_abs())))
     }
 }
 
@@ -92,8 +128,7 @@ impl Job for Schedule {
     const KIND: &'static str = "scheduled backup";
 
     async fn step(&mut self, _: &Task) -> Result<Next> {
-        let runner = &self.runner;
-        let archiver = &self.archiver;
+        let runner = self.runner.clone();
         let context = &runner.context;
         let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
@@ -101,22 +136,22 @@ impl Job for Schedule {
         if !has_tables
             || !is_scheduler(context)
             || is_restoring(context)
-            || !archiver.is_warm(context)
+            || !self.archiver.is_warm(context)
         {
             return Ok(Next::After(POLL_INTERVAL));
         }
         let now = context.clock.monotonic();
         if now >= self.next_check_at {
-            let due_in = back_up_if_due(runner, &self.metrics, &mut self.latest).await?;
+            let due_in = self.back_up_if_due().await?;
             self.next_check_at = now + due_in.min(CHECK_INTERVAL);
         }
         let has_loaded = state.repair_reset_epoch != self.checked_load_epoch;
         if context.config.is_archiving() && (has_loaded || now >= self.next_window_check_at) {
             self.checked_load_epoch = state.repair_reset_epoch;
             if has_loaded {
-                archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
+                self.archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
             }
-            let rounds = reopen_window(runner).await?;
+            let rounds = reopen_window(&runner).await?;
             self.next_window_check_at = now + context.config.archive_interval * rounds;
         }
         Ok(Next::After(POLL_INTERVAL))
@@ -128,7 +163,7 @@ impl Job for Schedule {
     }
 
     fn on_failure(&mut self, _: &BackupError) -> Retry {
-        self.metrics.failures.increment();
+        self.failures.increment();
         self.next_check_at = Duration::ZERO;
         self.next_window_check_at = Duration::ZERO;
         Retry::Failed
@@ -170,71 +205,16 @@ async fn reopen_window(runner: &Arc<StepRunner>) -> Result<u32> {
     let task = context.task_registry.start("backup", format!("to open a new window, to {url}"));
     let result = backup::run(runner, url, BackupKind::Extra, &task).await;
     let result = result.and_then(|summary| Ok(serde_json::to_value(summary)?));
-    task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
+    task.finish(result.as_ref().cloned().map_err(ToString::to_string));
     result.map(|_| 1)
 }
 
 fn is_scheduler(context: &BackupContext) -> bool {
     let state = context.metadata.state();
     let normal = state.members.active().filter(|member| member.state == MemberState::Normal);
-    let live =
-        normal.map(|member| member.host_id).filter(|host| context.locator.is_member_up(host));
+    let live = normal.map(|member| member.host_id).filter(|host| context.is_up(host));
     let first = live.min_by_key(|host| (context.locator.conditions(host).impairs_writes(), *host));
     first == Some(context.metadata.host_id())
-}
-
-/// Returns the time after which the next backup is due. `latest` caches the name and start time of
-/// this cluster's latest backup.
-async fn back_up_if_due(
-    runner: &Arc<StepRunner>,
-    metrics: &ScheduleMetrics,
-    latest: &mut Option<(String, i64)>,
-) -> Result<Duration> {
-    let context = &runner.context;
-    let config = &runner.context.config;
-    let cluster = cluster_tag(context.metadata.cluster_id());
-    let age = refresh_latest(context, metrics, &cluster, latest).await?;
-    if let Some(age) = age.filter(|age| *age < config.interval) {
-        return Ok(config.interval - age);
-    }
-    let task = context.task_registry.start("backup", format!("scheduled, to {}", config.url));
-    let result = back_up_and_prune(runner, &cluster, &task).await;
-    task.finish(result.as_ref().map(Clone::clone).map_err(ToString::to_string));
-    result?;
-    refresh_latest(context, metrics, &cluster, latest).await?;
-    Ok(config.interval)
-}
-
-/// Updates `latest` and the metric, and returns the age of the latest backup.
-async fn refresh_latest(
-    context: &BackupContext,
-    metrics: &ScheduleMetrics,
-    cluster: &str,
-    latest: &mut Option<(String, i64)>,
-) -> Result<Option<Duration>> {
-    let store = store::open(context, &context.config.url)?;
-    let names = repository::names(&*store).await?;
-    let now_micros = context.clock.wall_micros();
-    let is_counted = |name: &String| {
-        cluster_of(name) == cluster
-            && BackupKind::of(name) == BackupKind::Regular
-            && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
-    };
-    let Some(name) = names.into_iter().rfind(is_counted) else { return Ok(None) };
-    let started_at = match latest {
-        Some((cached, started_at)) if *cached == name => *started_at,
-        _ => match repository::load(&*store, &name).await {
-            Ok(manifest) => manifest.created_at_micros,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the latest backup, taking another");
-                return Ok(None);
-            }
-        },
-    };
-    *latest = Some((name, started_at));
-    metrics.last_success.set(started_at / 1_000_000);
-    let age = context.clock.wall_micros().saturating_sub(started_at);
-    Ok(Some(Duration::from_micros(age.unsigned_abs())))
 }
 
 async fn back_up_and_prune(

@@ -5,21 +5,21 @@ use std::time::Duration;
 
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
-use helenus_platform::runtime::BoxFuture;
 use helenus_telemetry::Registry;
+use parking_lot::Mutex;
 
 use crate::archive::Archiver;
 use crate::backup::{self, BackupSummary};
 use crate::bulk_load::BulkLoads;
 use crate::context::BackupContext;
 use crate::error::Result;
-use crate::member_source::{self, MemberSnapshot};
+use crate::member_source;
 use crate::member_store;
 use crate::message::{BackupStep, SnapshotPart, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
-use crate::schedule::{Schedule, ScheduleMetrics};
+use crate::schedule::Schedule;
 use crate::status::{RepositoryStatus, StatusCache};
 use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
@@ -38,8 +38,8 @@ pub struct BackupService {
     runner: Arc<StepRunner>,
     archiver: Arc<Archiver>,
     loads: Arc<BulkLoads>,
-    metrics: ScheduleMetrics,
-    status: Arc<StatusCache>,
+    schedule: Schedule,
+    status: Arc<Mutex<StatusCache>>,
 }
 
 impl BackupService {
@@ -47,15 +47,15 @@ impl BackupService {
     pub fn new(context: BackupContext, registry: &Registry) -> Arc<BackupService> {
         let archiver = Arc::new(Archiver::new(&context, registry));
         let loads = Arc::<BulkLoads>::default();
-        let executor = LocalExecutor { archiver: archiver.clone(), loads: loads.clone() };
-        let runner = Arc::new(StepRunner::new(context, Box::new(executor)));
-        Arc::new(BackupService {
-            runner,
-            archiver,
-            loads,
-            metrics: ScheduleMetrics::new(registry),
-            status: Arc::default(),
-        })
+        let step_archiver = archiver.clone();
+        let step_loads = loads.clone();
+        let executor: StepExecutor = Box::new(move |context, step, task| {
+            let archiver = step_archiver.clone();
+            Box::pin(execute(context, archiver, step_loads.clone(), step, task))
+        });
+        let runner = Arc::new(StepRunner::new(context, executor));
+        let schedule = Schedule::new(runner.clone(), archiver.clone(), registry);
+        Arc::new(BackupService { runner, archiver, loads, schedule, status: Arc::default() })
     }
 
     /// Returns the node's services, with which an import prepares a snapshot to restore.
@@ -66,15 +66,14 @@ impl BackupService {
     /// Starts the background tasks, including scheduled backups and the archiving of the commit log
     /// if they are configured.
     pub fn start(&self) {
-        let BackupContext { config, tasks, .. } = &self.runner.context;
+        let config = &self.runner.context.config;
+        let tasks = &self.runner.context.tasks;
         let runner = self.runner.clone();
         let loads = self.loads.clone();
         let record_ends = Box::pin(async move { loads.record_ends(&runner.context).await });
         tasks.spawn("bulk loads", tasks.cancel_on_stop(record_ends));
         if !config.url.is_empty() {
-            let schedule =
-                Schedule::run(self.runner.clone(), self.archiver.clone(), self.metrics.clone());
-            self.runner.context.spawn_worker(Box::pin(schedule));
+            self.runner.context.spawn_worker(Box::pin(self.schedule.clone().run()));
         }
         if config.is_archiving() {
             let runner = self.runner.clone();
@@ -134,13 +133,12 @@ impl BackupService {
     /// As for [`BackupService::restore`].
     pub async fn restore_from_members(
         &self,
-        snapshots: &[MemberSnapshot],
+        snapshots: &[SnapshotPart],
         options: &RestoreOptions,
         task: &Task,
     ) -> Result<RestoreSummary> {
-        let parts: Vec<SnapshotPart> = snapshots.iter().map(SnapshotPart::from).collect();
         let restore = Box::pin(async {
-            let source = member_source::open(&self.runner.context, &parts).await?;
+            let source = member_source::open(&self.runner.context, snapshots).await?;
             restore::restore_source(&self.runner, &source, options, task).await
         });
         self.runner.context.with_cancellation(task, restore).await
@@ -170,7 +168,7 @@ impl BackupService {
     /// Returns the last known state of the repository at `backup.url`, without blocking. A call
     /// starts a refresh in the background, at most every ten seconds.
     pub fn status(&self) -> RepositoryStatus {
-        self.status.get(&self.runner)
+        StatusCache::get(&self.status, &self.runner)
     }
 
     /// Lists the backups at `url`, oldest first.
@@ -222,36 +220,29 @@ impl BackupService {
     }
 }
 
-struct LocalExecutor {
+/// Performs this node's part of a step.
+async fn execute(
+    context: &BackupContext,
     archiver: Arc<Archiver>,
     loads: Arc<BulkLoads>,
-}
-
-impl StepExecutor for LocalExecutor {
-    fn execute<'a>(
-        &'a self,
-        context: &'a BackupContext,
-        step: BackupStep,
-        task: &'a Task,
-    ) -> BoxFuture<'a, Result<StepOutput>> {
-        Box::pin(async move {
-            Ok(match step {
-                BackupStep::Flush { url, lease } => {
-                    backup::flush(context, &url, &lease, task).await?;
-                    StepOutput::Flushed
-                }
-                BackupStep::Upload { url, epoch } => {
-                    backup::upload(context, &url, epoch, task).await?
-                }
-                BackupStep::Verify(step) => verify::verify(context, &step, task).await?,
-                BackupStep::Archive(until_micros) => {
-                    self.archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;
-                    StepOutput::Archived
-                }
-                BackupStep::Load(step) => StepOutput::Loaded {
-                    bytes: restore::load(context, &self.loads, &step, task).await?,
-                },
-            })
-        })
+    step: BackupStep,
+    task: &Task,
+) -> Result<StepOutput> {
+    match step {
+        BackupStep::Flush { url, lease } => {
+            backup::flush(context, &url, &lease, task).await?;
+            Ok(StepOutput::Flushed)
+        }
+        BackupStep::Upload { url, epoch } => {
+            backup::upload(context, &url, epoch, task).await
+        }
+        BackupStep::Verify(step) => verify::verify(context, &step, task).await,
+        BackupStep::Archive(until_micros) => {
+            archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;
+            Ok(StepOutput::Archived)
+        }
+        BackupStep::Load(step) => {
+            Ok(StepOutput::Loaded { bytes: restore::load(context, &loads, &step, task).await? })
+        }
     }
 }

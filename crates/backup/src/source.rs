@@ -18,7 +18,7 @@ use crate::lease::{Holder, Lease};
 use crate::manifest::{ArchiveBase, FileEntry, Manifest, SNAPSHOT_FILE_NAME};
 use crate::message::SourceId;
 use crate::repository;
-use crate::store::{self, DirectoryStore, Store};
+use crate::store::{self, Store};
 
 const CHUNK_BYTES: u64 = 8 << 20;
 
@@ -44,6 +44,19 @@ pub(crate) struct ArchivedLog {
 }
 
 impl RestoreSource {
+    /// Creates a source, and sets the fingerprint of `id`.
+    pub(crate) fn new(
+        context: &BackupContext,
+        mut id: SourceId,
+        store: Box<dyn Store>,
+        manifest: Manifest,
+        taken_at_micros: i64,
+    ) -> Result<RestoreSource> {
+        id.fingerprint = crc32(&manifest.encode()?);
+        let disk = context.disk.clone();
+        Ok(RestoreSource { id, disk, store, manifest, taken_at_micros, log: None })
+    }
+
     /// Opens the snapshots at `urls`, or else the named or latest backup of one repository.
     pub(crate) async fn open(
         context: &BackupContext,
@@ -76,24 +89,12 @@ impl RestoreSource {
                 return Err(BackupError::Rejected("--backup needs exactly one URL".to_owned()));
             }
             _ => {
-                let disk = context.disk.clone();
-                let random = context.random.clone();
-                let store: Box<dyn Store> =
-                    Box::new(DirectoryStore { disk, random, root: "/".into() });
                 let (manifest, taken_at_micros) = merge_snapshots(context, urls)?;
-                (store, taken_at_micros, manifest, None)
+                (store::directory(context, "/"), taken_at_micros, manifest, None)
             }
         };
-        let fingerprint = crc32(&manifest.encode()?);
-        let id = SourceId { urls: urls.to_vec(), name, fingerprint, members: None, point: None };
-        Ok(RestoreSource {
-            id,
-            disk: context.disk.clone(),
-            store,
-            manifest,
-            taken_at_micros,
-            log: None,
-        })
+        let id = SourceId { urls: urls.to_vec(), name, ..SourceId::default() };
+        RestoreSource::new(context, id, store, manifest, taken_at_micros)
     }
 
     /// Protects a backup from pruning. A read-only repository is read without that protection.

@@ -38,10 +38,7 @@ pub struct RepositoryStatus {
 }
 
 #[derive(Default)]
-pub(crate) struct StatusCache(Mutex<CacheState>);
-
-#[derive(Default)]
-struct CacheState {
+pub(crate) struct StatusCache {
     status: RepositoryStatus,
     is_refreshing: bool,
     /// On the monotonic clock.
@@ -50,26 +47,28 @@ struct CacheState {
 
 impl StatusCache {
     /// Returns the cached status at once, and starts to refresh it if it is old.
-    pub(crate) fn get(self: &Arc<Self>, runner: &Arc<StepRunner>) -> RepositoryStatus {
+    pub(crate) fn get(cache: &Arc<Mutex<Self>>, runner: &Arc<StepRunner>) -> RepositoryStatus {
         let context = &runner.context;
         if context.config.url.is_empty() {
             return RepositoryStatus::default();
         }
-        let mut state = self.0.lock();
+        let mut state = cache.lock();
         if !state.is_refreshing && context.clock.monotonic() >= state.refresh_at {
             state.is_refreshing = true;
-            let cache = self.clone();
+            let cache = cache.clone();
             let runner = runner.clone();
-            context.spawn_worker(Box::pin(async move { cache.refresh(&runner.context).await }));
+            context.spawn_worker(Box::pin(
+                async move { Self::refresh(&cache, &runner.context).await },
+            ));
         }
         RepositoryStatus { is_configured: true, ..state.status.clone() }
     }
 
-    async fn refresh(&self, context: &BackupContext) {
+    async fn refresh(cache: &Mutex<Self>, context: &BackupContext) {
         let started_at = context.clock.monotonic();
         let result = list_own_backups(context).await;
         let now = context.clock.monotonic();
-        let mut state = self.0.lock();
+        let mut state = cache.lock();
         state.is_refreshing = false;
         state.refresh_at = now + REFRESH_DELAY_MIN;
         let status = &mut state.status;

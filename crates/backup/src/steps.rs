@@ -14,7 +14,7 @@ use futures_util::future::{Either, join_all, select};
 use helenus_cluster::health::Condition;
 use helenus_cluster::members::{Member, MemberState};
 use helenus_cluster::state::ClusterState;
-use helenus_internode::{Failure, Target, VerbRegistry};
+use helenus_internode::{Failure, VerbRegistry};
 use helenus_jobs::task::{Task, TaskStatus};
 use helenus_jobs::{Job, Next, PolledJobs, Retry};
 use helenus_platform::backoff::Backoff;
@@ -45,25 +45,22 @@ const STEPS_MAX: usize = 16;
 pub(crate) const RESTORE_STEP: &str = "restore step";
 
 /// Performs this node's part of a step.
-pub(crate) trait StepExecutor: Send + Sync {
-    fn execute<'a>(
-        &'a self,
-        context: &'a BackupContext,
-        step: BackupStep,
-        task: &'a Task,
-    ) -> BoxFuture<'a, Result<StepOutput>>;
-}
+pub(crate) type StepExecutor = Box<
+    dyn for<'a> Fn(&'a BackupContext, BackupStep, &'a Task) -> BoxFuture<'a, Result<StepOutput>>
+        + Send
+        + Sync,
+>;
 
 /// Runs steps on this node and requests them from others.
 pub(crate) struct StepRunner {
     pub(crate) context: BackupContext,
-    executor: Box<dyn StepExecutor>,
+    executor: StepExecutor,
     /// The steps that this node runs or whose results it still holds, by id.
     steps: PolledJobs<u64, StepOutput>,
 }
 
 impl StepRunner {
-    pub(crate) fn new(context: BackupContext, executor: Box<dyn StepExecutor>) -> StepRunner {
+    pub(crate) fn new(context: BackupContext, executor: StepExecutor) -> StepRunner {
         let steps =
             PolledJobs::new(context.task_registry.clone(), context.tasks.clone(), STEPS_MAX);
         StepRunner { context, executor, steps }
@@ -109,14 +106,14 @@ async fn run_locally(
     id: u64,
     step: BackupStep,
     task: Task,
-) -> std::result::Result<StepOutput, String> {
+) -> Result<StepOutput, String> {
     let context = &runner.context;
     let abandoned = async {
         while runner.steps.idle_time(&id).is_some_and(|idle| idle < ABANDONED_TIMEOUT) {
             context.tasks.runtime().sleep(REQUEST_TIMEOUT).await;
         }
     };
-    let work = context.with_cancellation(&task, runner.executor.execute(context, step, &task));
+    let work = context.with_cancellation(&task, (runner.executor)(context, step, &task));
     task.cancel_on(abandoned, work).await.map_err(|error| error.to_string())
 }
 
@@ -153,7 +150,7 @@ struct MemberStep<'a> {
     member: &'a Member,
     step: BackupStep,
     /// `None` until the end, and after a cancellation or another member's failure.
-    outcome: Option<std::result::Result<StepOutput, String>>,
+    outcome: Option<Result<StepOutput, String>>,
     completed: u64,
     responded_at: Duration,
     progressed_at: Duration,
@@ -164,12 +161,12 @@ impl Job for MemberStep<'_> {
     type Error = String;
     const KIND: &'static str = "request for a backup or restore step";
 
-    async fn step(&mut self, _: &Task) -> std::result::Result<Next, String> {
+    async fn step(&mut self, _: &Task) -> Result<Next, String> {
         let MemberStep { driver, member, .. } = *self;
         if driver.task.is_cancelled() || driver.is_aborted.load(Ordering::SeqCst) {
             return Ok(Next::Done);
         }
-        if !driver.runner.context.locator.is_member_up(&member.host_id) {
+        if !driver.runner.context.is_up(&member.host_id) {
             self.outcome = Some(Err("the node is down".to_owned()));
             return Ok(Next::Done);
         }
@@ -288,7 +285,7 @@ impl StepDriver<'_> {
         &self,
         member: &Member,
         step: BackupStep,
-    ) -> Option<std::result::Result<StepOutput, String>> {
+    ) -> Option<Result<StepOutput, String>> {
         let context = &self.runner.context;
         let now = context.clock.monotonic();
         let mut job = MemberStep {
@@ -312,7 +309,7 @@ impl StepDriver<'_> {
             self.is_aborted.store(true, Ordering::SeqCst);
         }
         self.report(member, |latest| latest.waiting = None);
-        if context.locator.is_member_up(&member.host_id) {
+        if context.is_up(&member.host_id) {
             // If this request is lost, the node abandons the step by itself.
             drop(self.request(member, None).await);
         }
@@ -323,16 +320,13 @@ impl StepDriver<'_> {
         &self,
         member: &Member,
         step: Option<BackupStep>,
-    ) -> std::result::Result<StepStatus, String> {
+    ) -> Result<StepStatus, String> {
         let context = &self.runner.context;
         let request = StepRequest { id: self.id, step };
         if member.host_id == context.metadata.host_id() {
             return handle(self.runner, request).await.map_err(|error| error.to_string());
         }
-        let internode = context.internode.as_ref().ok_or("internode messaging is disabled")?;
-        let deadline = internode.deadline(REQUEST_TIMEOUT);
-        let target = Target { address: member.internode_address, host_id: Some(member.host_id) };
-        internode.call(&target, request, deadline, None).await.map_err(|error| error.to_string())
+        context.call(member, request, REQUEST_TIMEOUT).await
     }
 
     /// Updates a member's status and publishes the sum of all as the task's progress.

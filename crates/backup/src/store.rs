@@ -65,14 +65,15 @@ impl dyn Store + '_ {
 /// Opens the store at `url`, without accessing it.
 pub(crate) fn open(context: &BackupContext, url: &str) -> Result<Box<dyn Store>> {
     match BackupUrl::parse(url).map_err(BackupError::InvalidUrl)? {
-        BackupUrl::Directory(root) => {
-            let disk = context.disk.clone();
-            let random = context.random.clone();
-            Ok(Box::new(DirectoryStore { disk, random, root: root.into() }))
-        }
+        BackupUrl::Directory(root) => Ok(directory(context, root)),
         #[cfg(feature = "s3")]
         BackupUrl::S3 { bucket, prefix } => Ok(Box::new(s3::S3Store::open(bucket, prefix)?)),
         #[cfg(not(feature = "s3"))]
         BackupUrl::S3 { .. } => Err(BackupError::InvalidUrl("this build does not support S3")),
     }
+}
+
+pub(crate) fn directory(context: &BackupContext, root: impl Into<PathBuf>) -> Box<dyn Store> {
+    let BackupContext { disk, random, .. } = context;
+    Box::new(DirectoryStore { disk: disk.clone(), random: random.clone(), root: root.into() })
 }

@@ -17,7 +17,12 @@ use crate::{keys, member_source, purge_check, replay};
 /// Opens the source that the coordinator has opened.
 pub(crate) async fn reopen_source(context: &BackupContext, id: &SourceId) -> Result<RestoreSource> {
     if let Some(parts) = &id.members {
-        return member_source::reopen(context, parts, id.fingerprint).await;
+        let source = member_source::open(context, parts).await?;
+        if source.id.fingerprint != id.fingerprint {
+            let message = "a snapshot was replaced during the restore; repeat the command";
+            return Err(BackupError::Rejected(message.to_owned()));
+        }
+        return Ok(source);
     }
     match RestoreSource::open(context, &id.urls, id.name.as_deref()).await {
         Ok(mut source) if source.id.fingerprint == id.fingerprint => {

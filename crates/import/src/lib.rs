@@ -27,7 +27,7 @@ mod user_types;
 use std::num::NonZeroUsize;
 
 use helenus_backup::manifest::Manifest;
-use helenus_backup::{BackupError, BackupService, MemberSnapshot, RestoreOptions};
+use helenus_backup::{BackupError, BackupService, RestoreOptions, SnapshotPart};
 use helenus_jobs::task::Task;
 use serde::{Deserialize, Serialize};
 
@@ -104,7 +104,7 @@ pub async fn run(
     let resumed_sstables = staging.convert(&plan, available_bytes, task)?;
 
     task.set_activity("loading");
-    let snapshots = [MemberSnapshot { host, tag: SNAPSHOT_TAG.to_owned() }];
+    let snapshots = [SnapshotPart { host, tag: SNAPSHOT_TAG.to_owned(), tables: None }];
     let restore_options = RestoreOptions {
         replication_factor: options.replication_factor.map(NonZeroUsize::get),
         force: true,

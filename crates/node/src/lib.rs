@@ -13,7 +13,6 @@
 //! | [`managed::ManagedServices`] | `node` | What admin commands and metrics use of the above |
 //! | `RequestHandler`, `ClientServer` | `frontend` | CQL requests and their listener |
 
-mod backup_host;
 mod failure_policy;
 pub mod managed;
 mod metrics;

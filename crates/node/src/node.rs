@@ -30,6 +30,7 @@ use helenus_data_dir::open::{OpenError, explain_write_denied};
 use helenus_data_dir::purge_delay::PurgeDelayPolicy;
 use helenus_data_dir::repair_times::RepairTimesApplier;
 use helenus_data_dir::reserve::Reserve;
+use helenus_data_dir::run_history::RollbackPhase;
 use helenus_data_dir::store::LocalStore;
 use helenus_frontend::handler::{RequestHandler, RequestState, StatementCache};
 use helenus_frontend::login::{LoginService, superuser};
@@ -53,7 +54,6 @@ use helenus_transport::{EventHub, Limits, Server, ServerMetrics};
 use helenus_workload_stats::PartitionSampler;
 
 use crate::Platform;
-use crate::backup_host::NodeBackupHost;
 use crate::config::{Config, Seed};
 use crate::managed::{ManagedServices, TIMED_SAMPLINGS_MAX};
 use crate::metrics;
@@ -885,30 +885,28 @@ impl NodeBuilder {
     }
 
     fn backups(&self) -> Arc<BackupService> {
-        let NodeBuilder {
-            platform, config, registry, tasks, internode, replication, store, ..
-        } = self;
-        let Coordinator { replica, locator, .. } = &*self.paxos.coordinator;
-        let paxos_repair = replication.as_ref().map(|r| r.paxos_repair.clone());
+        let NodeBuilder { platform, config, registry, store, .. } = self;
         let coordinator = self.paxos.coordinator.clone();
+        let counter_store = store.clone();
+        let run_store = store.clone();
         let backup_context = BackupContext {
+            cluster: self.cluster_context(data_path),
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
             clock_skew_max: config.clock.skew_max(),
             data_dir: config.data_dir.clone(),
             disk: platform.disk.clone(),
-            clock: platform.clock.clone(),
             random: platform.random.clone(),
-            tasks: tasks.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
-            locator: locator.clone(),
-            internode: internode.clone(),
+            paxos_repair: data_path.replication.as_ref().map(|r| r.paxos_repair.clone()),
             task_registry: store.task_registry.clone(),
-            host: Box::new(NodeBackupHost {
-                store: store.clone(),
-                replica: replica.clone(),
-                paxos_repair,
+            renew_counter_id: Box::new(move || {
+                counter_store.renew_counter_id().map_err(|error| error.to_string())
+            }),
+            may_have_lost_writes: Box::new(move || {
+                run_store.may_have_lost_writes.load(Ordering::SeqCst)
+                    || run_store.runs.phase() != RollbackPhase::Current
             }),
         };
         BackupService::new(backup_context, registry)

@@ -35,7 +35,7 @@ use super::proposal::ArchivedProposal;
 use crate::context::{BackupContext, micros};
 use crate::error::{BackupError, Result};
 use crate::manifest::{cluster_tag, lookback_micros};
-use crate::store::{self, DirectoryStore, Store};
+use crate::store::{self, Store};
 
 const FILE_NAME: &str = "ARCHIVE";
 /// No more of the file is read, so a longer one fails its checksum.
@@ -313,7 +313,7 @@ impl Worker<'_> {
         self.upload_history().await;
 
         let mut end = RoundEnd { from: self.point.micros, epoch: state.history_epoch, previous };
-        if !self.has_reported_loss && context.host.may_have_lost_writes() {
+        if !self.has_reported_loss && (context.may_have_lost_writes)() {
             self.has_reported_loss = true;
             end.from = end.from.max(self.archiver.started_micros).min(until);
             self.report_gap(&"the node may have lost acknowledged writes before it started");
@@ -581,12 +581,6 @@ impl ChunkBuilder {
     }
 }
 
-fn data_directory(context: &BackupContext) -> Box<dyn Store> {
-    let disk = context.disk.clone();
-    let random = context.random.clone();
-    Box::new(DirectoryStore { disk, random, root: context.data_dir.clone() })
-}
-
 /// Reads the `ARCHIVE` file. Returns `None` if no file descriptor is free, so that a retry is due.
 fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>> {
     let path = data_dir.join(FILE_NAME);
@@ -605,7 +599,7 @@ fn load_point(disk: &dyn Disk, data_dir: &Path) -> Result<Option<ArchivedPoint>>
 
 async fn store_point(context: &BackupContext, point: &ArchivedPoint) -> Result<()> {
     let bytes = object::encode(FILE_NAME, &encoding::encode(point));
-    data_directory(context).put_all(FILE_NAME, bytes).await
+    store::directory(context, &context.data_dir).put_all(FILE_NAME, bytes).await
 }
 
 #[cfg(test)]

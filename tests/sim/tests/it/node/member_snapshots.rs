@@ -5,7 +5,7 @@ use std::path::Path;
 use cql_lite::wire::Consistency::{All, One};
 use helenus_admin::{RestoreOptions, Snapshot};
 use helenus_backup::manifest::Manifest;
-use helenus_backup::{MemberSnapshot, RestoreSummary};
+use helenus_backup::{RestoreSummary, SnapshotPart};
 use helenus_jobs::task::Task;
 use helenus_platform::disk::Disk;
 use helenus_sim::SimCluster;
@@ -27,11 +27,12 @@ fn snapshotted_cluster(seed: u64, nodes: usize, replication_factor: usize) -> Si
 
 /// Restores keyspace `k` as `copy`, which is replicated to every node.
 fn restore(cluster: &SimCluster, holders: &[usize], tag: &str) -> Result<RestoreSummary, String> {
-    let snapshot = |node: &usize| MemberSnapshot {
+    let snapshot = |node: &usize| SnapshotPart {
         host: cluster.node(*node).identity().host_id,
         tag: tag.to_owned(),
+        tables: None,
     };
-    let snapshots: Vec<MemberSnapshot> = holders.iter().map(snapshot).collect();
+    let snapshots: Vec<SnapshotPart> = holders.iter().map(snapshot).collect();
     let options = RestoreOptions {
         only: Some("k".into()),
         rename: Some("copy".into()),
