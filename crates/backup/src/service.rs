@@ -233,9 +233,7 @@ async fn execute(
             backup::flush(context, &url, &lease, task).await?;
             Ok(StepOutput::Flushed)
         }
-        BackupStep::Upload { url, epoch } => {
-            backup::upload(context, &url, epoch, task).await
-        }
+        BackupStep::Upload { url, epoch } => backup::upload(context, &url, epoch, task).await,
         BackupStep::Verify(step) => verify::verify(context, &step, task).await,
         BackupStep::Archive(until_micros) => {
             archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;

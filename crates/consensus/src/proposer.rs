@@ -15,8 +15,8 @@ use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
 };
 use helenus_coordinator::{
-    CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows,
-    SelectedRows, Update, WriteMode, WriteOptions,
+    CATCH_UP_TIMEOUT, Coordinator, Partition, PartitionGuard, PartitionRows, SelectedRows, Update,
+    WriteMode, WriteOptions,
 };
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;

@@ -65,8 +65,7 @@ impl Setup {
     fn write(&self, path: &Path, bytes: &[u8]) {
         let dir = path.parent().unwrap();
         self.disk.create_dir_all(dir).unwrap();
-        let name = path.file_name().unwrap().to_str().unwrap();
-        files::replace(&*self.disk, dir, name, bytes).unwrap();
+        self.disk.replace_file(path, bytes).unwrap();
     }
 
     fn plan(&self) -> Result<ImportPlan> {

@@ -131,8 +131,7 @@ impl NodeMetrics<'_> {
     }
 
     fn register_io_budget(&self) {
-        let help =
-            "Seconds of background work allowed per second; 0 while the node is idle and has no limit.";
+        let help = "Seconds of background work allowed per second; 0 while the node is idle and has no limit.";
         self.add("helenus_io_budget_share", help, MetricKind::Gauge, |managed| {
             unlabeled(managed.store.engine.io_budget().share().unwrap_or(0.0))
         });

@@ -890,7 +890,7 @@ impl NodeBuilder {
         let counter_store = store.clone();
         let run_store = store.clone();
         let backup_context = BackupContext {
-            cluster: self.cluster_context(data_path),
+            cluster: self.cluster_context(),
             config: config.backup.clone(),
             write_timeout: Box::new(move || coordinator.longest_timeouts().write),
             clock_skew_max: config.clock.skew_max(),
@@ -899,7 +899,7 @@ impl NodeBuilder {
             random: platform.random.clone(),
             engine: store.engine.clone(),
             metadata: store.metadata.clone(),
-            paxos_repair: data_path.replication.as_ref().map(|r| r.paxos_repair.clone()),
+            paxos_repair: self.replication.as_ref().map(|r| r.paxos_repair.clone()),
             task_registry: store.task_registry.clone(),
             renew_counter_id: Box::new(move || {
                 counter_store.renew_counter_id().map_err(|error| error.to_string())
@@ -949,7 +949,7 @@ impl NodeBuilder {
             membership: membership.clone(),
             clock_skews: Arc::<ClockSkews>::default(),
             query,
-            replication: replication.clone(),
+            replication: self.replication.clone(),
             readiness: Readiness::default(),
             failure_state: Arc::default(),
             server_metrics,

@@ -148,9 +148,9 @@ impl RepairService {
     ) -> Result<T> {
         let started_at = self.clock().monotonic();
         let output = self.run_blocking(scan).await?;
-        let runtime = &**self.supervisor.runtime();
+        let runtime = &**self.cluster.tasks.runtime();
         let pause = self.engine().io_budget().pace(runtime, Work::Repair, started_at, 0);
-        self.supervisor.unless_stopped(pause).await?;
+        self.cluster.tasks.unless_stopped(pause).await?;
         Ok(output)
     }
 

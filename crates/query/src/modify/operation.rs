@@ -1,8 +1,8 @@
 //! Column operations of `INSERT`, `UPDATE` and `DELETE`.
 
 use cql_lite::ast::{self, ArithmeticOperator, AssignmentOperation};
-use cql_lite::types::{CqlType, UdtType};
 use cql_lite::types::functions::arithmetic;
+use cql_lite::types::{CqlType, UdtType};
 
 use crate::function::Function;
 use crate::term::{Receiver, Term, TermCompiler};
