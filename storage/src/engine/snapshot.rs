@@ -55,8 +55,6 @@ pub(super) struct PendingTableSnapshot {
     result: Mutex<Option<Result<Vec<SnapshotFile>>>>,
 }
 
-impl PendingTableSnapshot {}
-
 impl Engine {
     /// Records an error in reading a snapshot's file as if a read of its table had found it, and
     /// returns the error with the table's name and path.
