@@ -362,7 +362,9 @@ impl<'a> Scheduler<'a> {
             let history = self.history.entry(job_key(job)).or_default();
             if is_success && committed.is_ok() {
                 history.backoff.reset();
-                history.not_before = now + (times.end - times.start) * IDLE_FACTOR;
+                // On a busy cluster, a job takes days and consists mostly of pauses already.
+                let idle_max = service.config.interval.max(RETRY_DELAY_MAX);
+                history.not_before = now + ((times.end - times.start) * IDLE_FACTOR).min(idle_max);
                 if live == job.replicas {
                     history.completed_run = Some(times.start);
                 }
