@@ -37,6 +37,8 @@ use helenus_storage::Downtime;
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for a target to acknowledge a whole batch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Hints expire, so the I/O budget cannot slow a target below Cassandra's default of 1 MiB/s.
+const BATCH_INTERVAL_MAX: Duration = Duration::from_millis(125);
 
 /// Dependencies of the hints service.
 pub struct HintsContext {
@@ -467,6 +469,7 @@ impl Hints {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
             let pause = self.context.replica.engine().io_budget().charge(Work::Hints, sent_at, 0);
+            let pause = pause.min((sent_at + BATCH_INTERVAL_MAX).saturating_sub(now));
             // A node cannot leave before its hints are delivered.
             let is_leaving = transfer::is_leaving(&self.context.metadata.state(), &self.local_host);
             dispatch.on_delivered(target, if is_leaving { now } else { now + pause });
