@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::future::join_all;
 use helenus_cluster::members::Member;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::TransactionPhase;
+use helenus_internode::Ping;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
 use helenus_platform::cpu::yield_cpu;
@@ -25,7 +27,7 @@ use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::context::{BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled};
+use crate::context::{BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
 use crate::manifest::{ArchiveBase, FileEntry, Manifest, NodeEntry, user_tables, with_views};
@@ -52,6 +54,7 @@ const WRITE_TIMEOUTS_BEFORE_PAXOS_REPAIR: u32 = 3;
 const PAXOS_REPAIR_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Time after which a failed Paxos repair is not attempted again.
 const PAXOS_REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The outcome of a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,8 +166,12 @@ async fn coordinate_with_lease(
             has_window = finish_transactions(context, kind, delay, task).await?;
         }
         if has_window {
+            // The erased type keeps the callers' futures within the compiler's recursion limit.
+            let lead: BoxFuture<'_, i64> = Box::pin(clock_lead_micros(context, &state));
+            let lead_micros = lead.await;
             let elapsed = context.clock.monotonic().saturating_sub(snapshots_started_monotonic);
-            let base = ArchiveBase::new(context, &state, snapshots_started_at, elapsed);
+            let base =
+                ArchiveBase::new(context, &state, snapshots_started_at, elapsed, lead_micros);
             manifest.archive = Some(base);
         }
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
@@ -176,6 +183,26 @@ async fn coordinate_with_lease(
         return Ok(BackupSummary { backup, uploaded_bytes, skipped_nodes, corrupt_files });
     }
     Err(BackupError::ClusterChanged)
+}
+
+/// Returns how far this node's clock is behind the latest stamp that the snapshots may have. A
+/// restore to an earlier moment would not complete a batch that they have in part.
+async fn clock_lead_micros(context: &BackupContext, state: &ClusterState) -> i64 {
+    let mut peers = steps::participants(state);
+    peers.retain(|member| member.host_id != context.metadata.host_id());
+    let mut pings = Vec::new();
+    for peer in &peers {
+        pings.push(context.call(peer, Ping, PING_TIMEOUT));
+    }
+    let pongs = join_all(pings).await;
+    let now_micros = context.clock.wall_micros();
+    // A node whose clock is further ahead executes no statements.
+    let lead_max = micros(context.clock_skew_max);
+    let mut lead = 0_i64;
+    for pong in pongs {
+        lead = lead.max(pong.map_or(lead_max, |pong| pong.wall_micros.saturating_sub(now_micros)));
+    }
+    lead.min(lead_max)
 }
 
 /// Runs a Paxos repair after `delay`, if any table has transactions. Returns whether the backup can

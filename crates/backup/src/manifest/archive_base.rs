@@ -28,27 +28,29 @@ pub(crate) struct ArchiveBase {
     state: String,
     /// A time before every node's snapshot.
     started_at_micros: i64,
-    /// A time after every node's snapshot.
+    /// A time after every node's snapshot, by every member's clock. The window opens then.
     pub(crate) finished_at_micros: i64,
     pub(crate) write_timeout_micros: i64,
 }
 
 impl ArchiveBase {
     /// Describes a backup whose snapshots of `state` have just been uploaded, which took `elapsed`.
+    /// No member's clock is more than `lead_micros` ahead of this node's.
     pub(crate) fn new(
         context: &BackupContext,
         state: &ClusterState,
         started_at_micros: i64,
         elapsed: Duration,
+        lead_micros: i64,
     ) -> ArchiveBase {
-        let finished_at_micros = context.clock.wall_micros();
+        let now_micros = context.clock.wall_micros();
         // The clock may have been set back meanwhile.
-        let started_at_micros = started_at_micros.min(finished_at_micros - micros(elapsed));
+        let started_at_micros = started_at_micros.min(now_micros - micros(elapsed));
         ArchiveBase {
             epoch: state.epoch,
             state: hex(&state.without_keys().encode()),
             started_at_micros,
-            finished_at_micros,
+            finished_at_micros: now_micros.saturating_add(lead_micros),
             write_timeout_micros: micros((context.write_timeout)()),
         }
     }

@@ -10,7 +10,8 @@ use helenus_sim::SimCluster;
 use serde_json::Value;
 
 use super::{
-    URL, at, await_window, chunks, enable_archive, list, now, restore_copy, select, start, windows,
+    URL, at, await_window, chunks, enable_archive, list, now, parse_time, restore_copy, select,
+    start, windows,
 };
 use crate::node::flush;
 
@@ -130,6 +131,26 @@ fn moment_outside_the_window_changes_nothing() {
     assert_fails(replace(&cluster, i64::MIN), "the earliest restorable time is");
     assert_eq!(keys(&cluster, "k.t"), [0]);
     replace(&cluster, first).unwrap();
+}
+
+/// A restore to an earlier moment would split a batch of node 1 that the snapshots have in part.
+#[test]
+fn window_opens_after_the_snapshots_by_the_fastest_clock() {
+    const LEAD_MICROS: i64 = 4_000_000;
+    for is_down in [false, true] {
+        let (cluster, _repository) = start_archiving(3, |_| {});
+        cluster.machines[1].group.step_wall_clock(LEAD_MICROS);
+        cluster.run_for(Duration::from_secs(3));
+        let latest_stamp = now(&cluster) + LEAD_MICROS;
+        if is_down {
+            cluster.stop(1);
+        }
+        cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create }).unwrap();
+        cluster.run_for(Duration::from_secs(30));
+        let backups = list(&cluster, 0);
+        let first = parse_time(&backups.last().unwrap()["restorable_from"]).unwrap();
+        assert!(first >= latest_stamp, "{is_down}: {first} < {latest_stamp}");
+    }
 }
 
 #[test]
