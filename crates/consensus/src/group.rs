@@ -10,6 +10,7 @@
 //! leaves out the members whose time is up, because their clients may already have read the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -156,8 +157,19 @@ impl OpenGroups {
 
     /// Returns the members of a group, which admits no more.
     fn close(&self, open: &Arc<Mutex<OpenGroup>>) -> Vec<Member> {
+        self.close_if(open, |_| true).unwrap_or_default()
+    }
+
+    fn close_if(
+        &self,
+        open: &Arc<Mutex<OpenGroup>>,
+        condition: fn(&[Member]) -> bool,
+    ) -> Option<Vec<Member>> {
         let mut groups = self.0.lock();
         let mut group = open.lock();
+        if !condition(&group.members) {
+            return None;
+        }
         let closed = Arc::downgrade(open);
         for partition in &group.partitions {
             let key = (*partition, group.key.access.is_conditional());
@@ -165,8 +177,12 @@ impl OpenGroups {
                 groups.remove(&key);
             }
         }
-        std::mem::take(&mut group.members)
+        Some(std::mem::take(&mut group.members))
     }
+}
+
+fn have_all_left(members: &[Member]) -> bool {
+    members.iter().all(|member| member.reply.is_closed())
 }
 
 impl Paxos {
@@ -271,11 +287,22 @@ impl Paxos {
         open: Arc<Mutex<OpenGroup>>,
         mut transaction: Transaction,
     ) {
-        let turn = self.queue.lock(&[transaction.first().partition.lock_key()]).await;
+        let partition = [transaction.first().partition.lock_key()];
+        let mut lock = pin!(self.queue.lock(&partition));
+        let turn = loop {
+            let timeout = self.coordinator.timeouts.write;
+            if let Some(turn) = self.coordinator.runtime.timeout(timeout, &mut lock).await {
+                break turn;
+            }
+            // Groups must not pile up behind a holder whose connection has stalled.
+            if self.open_groups.close_if(&open, have_all_left).is_some() {
+                return;
+            }
+        };
         transaction.start_turn(turn);
         transaction.wait_for_leases().await;
         let members = self.open_groups.close(&open);
-        if members.iter().all(|member| member.reply.is_closed()) {
+        if have_all_left(&members) {
             return;
         }
         let mut request = CombinedUpdate::new_request(&self.coordinator, members);
