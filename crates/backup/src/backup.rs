@@ -220,10 +220,11 @@ async fn finish_transactions(
     let state = context.metadata.state();
     let has_transactions =
         state.transaction_states().any(|(_, table)| table.phase != TransactionPhase::Off);
-    // A standalone node writes each transaction as one commit log record.
-    let Some(repair) = context.paxos_repair.as_ref().filter(|_| has_transactions) else {
+    if !has_transactions {
         return Ok(true);
-    };
+    }
+    // A standalone node writes each transaction as one commit log record.
+    let Some(repair) = &context.paxos_repair else { return Ok(true) };
     task.set_activity("completing unfinished transactions");
     context.sleep(delay, task).await?;
     let deadline = context.clock.monotonic() + PAXOS_REPAIR_TIMEOUT;

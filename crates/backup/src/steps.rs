@@ -97,7 +97,7 @@ async fn handle(runner: &Arc<StepRunner>, request: StepRequest) -> Result<StepSt
     let polled = runner.steps.poll(&id, POLL_INTERVAL).await;
     let (status, output) = polled.ok_or(BackupError::Cancelled)?;
     let TaskStatus { completed, total, bytes, waiting, error, state, .. } = status;
-    let outcome = output.map(Ok).or(error.map(Err)).filter(|_| state.is_finished());
+    let outcome = if state.is_finished() { output.map(Ok).or(error.map(Err)) } else { None };
     Ok(StepStatus { progress: StepProgress { completed, total, bytes, waiting }, outcome })
 }
 

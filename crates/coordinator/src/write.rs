@@ -354,7 +354,8 @@ impl InFlightWrite {
             let reason = "the ring kept changing during the write";
             return Err(indeterminate_error(reason, kind, counts));
         }
-        let (coordinator, context) = (&self.coordinator, &self.handler.context);
+        let coordinator = &self.coordinator;
+        let context = &self.handler.context;
         let attempt =
             WriteAttempt { coordinator, context, records: &records, write_epoch, options };
         let result = attempt.retry(None, |attempt| attempt.replicate()).await;

@@ -86,7 +86,8 @@ async fn write_pointers_of(
     };
     let context = &RequestContext::new(hint.created_micros);
     let options = WriteOptions::new(Consistency::Quorum, WriteType::Simple, 1);
-    let (records, write_epoch) = (&[mutation.as_slice()], hint.write_epoch);
+    let records = &[mutation.as_slice()];
+    let write_epoch = hint.write_epoch;
     let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
     attempt.renew_pointers(state.epoch).await.map(drop)
 }

@@ -415,7 +415,8 @@ async fn emit_snapshot(
             caller.budget.spend_row(row.len());
         }
         caller.progress.token = Some(key.token);
-        let (key, command) = (key.clone(), Arc::clone(&command));
+        let key = key.clone();
+        let command = Arc::clone(&command);
         if caller.with_sink(move |sink, _| partition.emit(&key, &command, sink)).await?
             == Flow::Stop
         {

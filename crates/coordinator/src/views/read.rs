@@ -213,7 +213,8 @@ impl ViewRead {
             }
         };
         self.check_built()?;
-        if let Some(ViewPosition { partition, position }) = self.consumed.filter(|_| self.is_paused)
+        if self.is_paused
+            && let Some(ViewPosition { partition, position }) = self.consumed
         {
             caller.progress.paused_at =
                 Some((self.aliases.client_key(&partition).clone(), position));

@@ -188,7 +188,8 @@ impl WriteAttempt<'_> {
         is_logged: bool,
         locks: &mut Option<PartitionGuard>,
     ) -> StartResult {
-        let (kind, counts) = (self.options.write_type, self.initial_counts());
+        let kind = self.options.write_type;
+        let counts = self.initial_counts();
         let stamped = self.stamp();
         let records: PerMutation<&[u8]> = stamped.iter().map(Vec::as_slice).collect();
         let attempt = WriteAttempt { records: &records, ..*self };
@@ -209,9 +210,11 @@ impl WriteAttempt<'_> {
     ) -> impl Future<Output = Result<Option<LogPosition>>> + Send + use<> {
         let WriteAttempt { write_epoch, options, .. } = *self;
         let records: Vec<Bytes> = self.records.iter().map(|r| Bytes::copy_from_slice(r)).collect();
-        let (coordinator, context) = (self.coordinator.clone(), self.context.clone());
+        let coordinator = self.coordinator.clone();
+        let context = self.context.clone();
         async move {
-            let (coordinator, context) = (&coordinator, &context);
+            let coordinator = &coordinator;
+            let context = &context;
             let batchlog = coordinator.batchlog()?;
             let state = coordinator.metadata.state();
             let records: &Vec<&[u8]> = &records.iter().map(|record| &**record).collect();
@@ -480,11 +483,14 @@ impl WriteAttempt<'_> {
         mut locks: Option<PartitionGuard>,
         fence_epoch: Option<u64>,
     ) -> WriteStart {
-        let (write_epoch, options) = (self.write_epoch, self.options.outside_turn());
+        let write_epoch = self.write_epoch;
+        let options = self.options.outside_turn();
         let records: Vec<Bytes> = self.records.iter().map(|r| Bytes::copy_from_slice(r)).collect();
-        let (coordinator, context) = (self.coordinator.clone(), self.context.clone());
+        let coordinator = self.coordinator.clone();
+        let context = self.context.clone();
         WriteStart::from_future(async move {
-            let (coordinator, context) = (&coordinator, &context);
+            let coordinator = &coordinator;
+            let context = &context;
             let records: &Vec<&[u8]> = &records.iter().map(|record| &**record).collect();
             let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
             let start = attempt.retry(fence_epoch, |attempt| attempt.try_start(&mut locks)).await;

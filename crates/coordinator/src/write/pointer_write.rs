@@ -118,11 +118,13 @@ impl WriteAttempt<'_> {
         // The base rows get a new stamp when they are sent.
         let unstamped = records.iter().map(|record| RequestStamp::split(record).1);
         let records: PerMutation<Bytes> = unstamped.map(Bytes::copy_from_slice).collect();
-        let (coordinator, context) = (coordinator.clone(), context.clone());
+        let coordinator = coordinator.clone();
+        let context = context.clone();
         let state = state.clone();
         let locks = locks.take();
         Ok(WriteStart::from_future(async move {
-            let (coordinator, context) = (&coordinator, &context);
+            let coordinator = &coordinator;
+            let context = &context;
             let records: &PerMutation<&[u8]> = &records.iter().map(|record| &**record).collect();
             let attempt = WriteAttempt { coordinator, context, records, write_epoch, options };
             if let Err(error) = attempt.await_pointers(pointer_write, consistency).await {
@@ -182,7 +184,8 @@ impl WriteAttempt<'_> {
     #[cfg(feature = "fault-injection")]
     fn write_pointers_last(&self, base: WriteStart) -> WriteStart {
         let records: Vec<Vec<u8>> = self.records.iter().map(|record| record.to_vec()).collect();
-        let (coordinator, context) = (self.coordinator.clone(), self.context.clone());
+        let coordinator = self.coordinator.clone();
+        let context = self.context.clone();
         let options = self.options;
         WriteStart::from_future(async move {
             let position = base.outcome().await?;
