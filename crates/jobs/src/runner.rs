@@ -26,7 +26,7 @@ pub trait Job: Send {
     /// Names the job in the log, as in "cleanup failed, retrying".
     const KIND: &'static str;
 
-    /// The time for which failures must persist before they are logged as warnings.
+    /// The time for which failures must persist before a warning, and before each further one.
     const QUIET_PERIOD: Duration = Duration::ZERO;
 
     /// Does the next piece of work, and reports its progress to `task`.
@@ -175,9 +175,9 @@ impl FailureLog {
             None => format!("a retry after an error: {error}"),
         }));
         let is_early = now < *self.since.get_or_insert(now) + J::QUIET_PERIOD;
-        let warning = self.warning.as_ref();
-        let is_repeated =
-            warning.is_some_and(|(at, text)| *text == error && now < *at + WARNING_INTERVAL);
+        let is_repeated = self.warning.as_ref().is_some_and(|(at, text)| {
+            now < *at + if *text == error { WARNING_INTERVAL } else { J::QUIET_PERIOD }
+        });
         if retry == Retry::Expected || is_early || is_repeated {
             tracing::debug!(%error, ?retry_in, "{kind} failed, retrying");
             return;
