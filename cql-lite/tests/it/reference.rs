@@ -15,7 +15,6 @@ use cql_lite::parser::split_statements;
 const KINDS: &[&str] = &[
     "AssignmentOperation",
     "Attribute",
-    "BatchKind",
     "ConditionPart",
     "DeleteTarget",
     "DescribeTarget",
@@ -187,6 +186,9 @@ fn every_kind_of_statement_has_an_example() {
     for name in KINDS {
         declared.extend(declared_variants(&source, name));
     }
+    // The native protocol declares this enum, with a macro.
+    let batch_kinds = (0..=u8::MAX).filter_map(cql_lite::wire::BatchKind::from_code);
+    declared.extend(batch_kinds.map(|kind| format!("BatchKind::{kind:?}")));
     let missing: Vec<_> = declared.difference(&coverage.0).collect();
     assert!(missing.is_empty(), "docs/cql has no example of {missing:?}");
     let unknown: Vec<_> = coverage.0.difference(&declared).collect();
