@@ -63,6 +63,9 @@ use crate::error::{Result, TopologyError};
 use crate::receiver::{RangeReceiver, StreamingProgress, StreamingStats};
 
 const FORCED_OUTBOX_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time that a leaving node gives its peers to ask whether it has published the changes that
+/// they copied from it. They publish the unconfirmed ones again.
+const CHANGE_CONFIRMATION_TIME: Duration = Duration::from_secs(6);
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An estimate queries every member, so short transfers do without one.
 const ESTIMATE_DELAY: Duration = Duration::from_millis(200);
@@ -410,6 +413,9 @@ impl RangeMovementDriver {
         // The node owns no ranges, and no peer still treats it as a replica.
         self.drain_outbox().await?;
         drain_writes(context, &self.coordinator).await?;
+        if state.schema.tables().values().any(|table| table.has_change_log()) {
+            context.tasks.sleep(CHANGE_CONFIRMATION_TIME).await?;
+        }
         self.transfer_batchlog_and_hints().await?;
         let leave = |current: &ClusterState| -> Result<Vec<Change>, MetadataError> {
             let member = current.members.get(&host).filter(|m| m.state == MemberState::LeftRing);
