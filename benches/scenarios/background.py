@@ -9,6 +9,7 @@ import argparse
 import concurrent.futures
 import contextlib
 import json
+import os
 import statistics
 import time
 
@@ -86,6 +87,8 @@ class Cluster(paired.Cluster):
         }
 
     def measure_busy(self):
+        # Otherwise the files that were just written delay the first windows.
+        os.sync()
         self.window_p99_ms()
         before = [self.window_p99_ms() for _ in range(self.options.idle_windows)]
         actions = {"repair": self.repair, "backup": self.backup, "view build": self.build_view}
@@ -115,11 +118,14 @@ class Cluster(paired.Cluster):
         """Restarts the nodes with a schedule. `repair.throughput` applies only to such repairs."""
         def totals():
             """Returns the bytes that the completed repairs compared, and the seconds they took."""
-            reports = [self.admin("tasks", node=node) for node in range(len(self.members))]
-            tasks = [task for report in reports for task in report]
-            tasks = [task for task in tasks if task["kind"] == "scheduled repair" and task["result"]]
-            compared = sum(task["result"]["bytes_compared"] for task in tasks)
-            return compared, sum(task["elapsed_millis"] for task in tasks) / 1000
+            compared = seconds = 0
+            for node in range(len(self.members)):
+                for task in self.admin("tasks", node=node):
+                    if task["kind"] == "scheduled repair" and task["state"] == "completed":
+                        result = self.admin("tasks", "wait", str(task["id"]), node=node)
+                        compared += result["bytes_compared"]
+                        seconds += task["elapsed_millis"] / 1000
+            return compared, seconds
 
         def has_compared_the_table():
             time.sleep(1)
