@@ -310,6 +310,7 @@ impl Read {
     }
 
     /// Returns the work of all pages. A local read reports no rows, since its sink sees them all.
+    #[inline]
     pub fn scanned(&self) -> ScanCounts {
         match &self.path {
             ReadPath::Local(cursor) => ScanCounts { rows: 0, tombstones: cursor.tombstones() },
@@ -380,6 +381,7 @@ impl Read {
     }
 
     /// Returns the commit log position that the client response must wait for.
+    #[inline]
     pub fn newest_position(&self) -> LogPosition {
         match &self.path {
             ReadPath::Local(cursor) => cursor.newest_log_position(),
@@ -390,6 +392,7 @@ impl Read {
     }
 
     /// Returns the token of the current partition.
+    #[inline]
     pub fn token(&self) -> Option<Token> {
         match &self.path {
             ReadPath::Local(cursor) => cursor.partition().map(|key| key.token),
