@@ -313,9 +313,11 @@ impl Proposer {
         let mut prepared = Box::pin(self.prepare(command.clone())).await?;
         // Pages that differ may merge into fewer rows than requested. The rest would be read after
         // the proposal, which does not validate it.
-        if let Some(command) = command.as_mut().filter(|_| !prepared.has_equal_pages)
-            && std::mem::replace(&mut command.rows_max, u64::MAX) != u64::MAX
+        if let Some(command) = command.as_mut()
+            && !prepared.has_equal_pages
+            && command.rows_max != u64::MAX
         {
+            command.rows_max = u64::MAX;
             return Err(Interruption::Restart);
         }
         let pages = self.take_pages(&mut prepared);

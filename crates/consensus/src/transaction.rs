@@ -674,7 +674,7 @@ impl Transaction {
         let ballot = self.next_ballot();
         let ballot_for = |_| Some(ballot);
         #[cfg(feature = "fault-injection")]
-        let ballot_for = |index| ballot_for(index).filter(|_| !neglected.contains(&index));
+        let ballot_for = |index| if neglected.contains(&index) { None } else { ballot_for(index) };
         let undecided: Vec<Ballot> =
             candidates.iter().map(|(proposal, _)| proposal.origin).collect();
         let (mut promises, mut rows) = self.read(&state, ballot_for, &undecided).await?;

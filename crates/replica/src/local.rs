@@ -108,8 +108,9 @@ impl LocalReplica {
         write: &ReplicaWrite<'_>,
         ballot: Ballot,
     ) -> Result<LogPosition, ReplicaError> {
-        let ([mutation], None) = (write.mutations, write.sources) else {
-            return self.check_and_write(&ReplicaWrite { paxos_ballot: None, ..*write });
+        let mutation = match write.mutations {
+            [mutation] if write.sources.is_none() => mutation,
+            _ => return self.check_and_write(&ReplicaWrite { paxos_ballot: None, ..*write }),
         };
         let marker = paxos_table::commit_marker(mutation, ballot).map_err(ReplicaError::Write)?;
         // The marker comes last, so that a reader who sees it also sees the data.
