@@ -58,9 +58,7 @@ pub(crate) fn execute_plan(
             if guardrails.checks_reads {
                 check_select(&guardrails.limits, plan, options.consistency, writer)?;
             }
-            let select = SelectExecution::new(request, plan, &bindings, masks, writer)?;
-            begin_rows(request, prepared, writer);
-            select.start(request, budget, writer)
+            SelectExecution::start(request, prepared, plan, &bindings, masks, budget, writer)
         }
         Plan::Modify(plan) => {
             let statements = [WriteStatement { plan, bindings }];

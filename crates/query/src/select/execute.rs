@@ -20,10 +20,12 @@ use crate::authorize::RowVisibility;
 use crate::bindings::Bindings;
 use crate::config::GuardrailConfig;
 use crate::deferred::{DeferredOutput, Execution, RemainingWork};
+use crate::execution::begin_rows;
 use crate::extension::require_level;
 use crate::guardrails::read::{result_size_warning, result_too_large, tombstone_warning};
 use crate::guardrails::statement::{check_combinations, check_page_size, check_partitions};
 use crate::masks::ColumnMasks;
+use crate::prepared::Prepared;
 use crate::request::Request;
 use crate::restriction::{
     Filter, PartitionRestriction, UNINDEXED_LIKE, decorate_key, partition_keys, retain_within,
@@ -199,15 +201,19 @@ pub(crate) struct SelectExecution {
 }
 
 impl SelectExecution {
-    /// Evaluates the plan's restrictions and opens the read. `writer` receives only warnings.
-    pub(crate) fn new(
+    /// Evaluates the plan's restrictions, opens the read, and writes as much of the page as `budget`
+    /// allows without waiting.
+    // This is one function because an execution is large, and passing it on would copy it.
+    pub(crate) fn start(
         request: &Request<'_>,
+        prepared: &Prepared,
         plan: &Arc<SelectPlan>,
         bindings: &Bindings<'_>,
         masks: Option<Arc<ColumnMasks>>,
+        budget: &mut Budget,
         writer: &mut ResponseWriter<'_>,
-    ) -> Result<SelectExecution> {
-        let Request { services, context, .. } = *request;
+    ) -> Result<Execution> {
+        let Request { services, context, meter, .. } = *request;
         let environment = request.environment(bindings);
         let BoundSelect { command, mut progress, consistency, page_size } =
             BoundSelect::new(request, plan, &environment, masks, writer)?;
@@ -242,7 +248,7 @@ impl SelectExecution {
             }
         };
         warn_about_aggregation(plan, writer);
-        Ok(SelectExecution {
+        let mut select = SelectExecution {
             plan: Arc::clone(plan),
             source,
             progress,
@@ -259,34 +265,25 @@ impl SelectExecution {
             rows_returned: 0,
             now: context.timestamp_micros,
             now_seconds,
-        })
-    }
-
-    /// Writes as much of the page as `budget` allows without waiting.
-    pub(crate) fn start(
-        mut self,
-        request: &Request<'_>,
-        budget: &mut Budget,
-        writer: &mut ResponseWriter<'_>,
-    ) -> Result<Execution> {
-        let Request { services, context, meter, .. } = *request;
+        };
+        begin_rows(request, prepared, writer);
         let mark = meter.allocated();
-        let status = match self.source {
+        let status = match select.source {
             RowSource::Virtual(_, Some(_)) | RowSource::Scan(_) => Poll::Pending,
-            _ => self.write_rows(services, context, meter, budget, writer)?,
+            _ => select.write_rows(services, context, meter, budget, writer)?,
         };
         // The caller reserves the response and the buffered rows.
         meter.release_to(mark);
         if is_finished(&status) {
-            return Ok(Execution::Complete { hold_until: self.newest_position() });
+            return Ok(Execution::Complete { hold_until: select.newest_position() });
         }
-        if let RowSource::Stored(read) = &self.source
-            && self.aggregator.is_none()
+        if let RowSource::Stored(read) = &select.source
+            && select.aggregator.is_none()
         {
-            let deadline = Deadline::start(services, context, read, self.can_page());
-            self.deadline = Some(deadline);
+            let deadline = Deadline::start(services, context, read, select.can_page());
+            select.deadline = Some(deadline);
         }
-        Ok(Execution::deferred(RemainingWork::Select(Box::new(self), status)))
+        Ok(Execution::deferred(RemainingWork::Select(Box::new(select), status)))
     }
 
     /// Returns whether the response may have a paging state.
