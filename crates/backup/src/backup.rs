@@ -30,7 +30,9 @@ use serde::{Deserialize, Serialize};
 use crate::context::{BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{ArchiveBase, FileEntry, Manifest, NodeEntry, user_tables, with_views};
+use crate::manifest::{
+    ArchiveBase, ClockSpread, FileEntry, Manifest, NodeEntry, user_tables, with_views,
+};
 use crate::message::{BackupStep, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::steps::{self, StepRunner};
@@ -167,11 +169,10 @@ async fn coordinate_with_lease(
         }
         if has_window {
             // The erased type keeps the callers' futures within the compiler's recursion limit.
-            let lead: BoxFuture<'_, i64> = Box::pin(clock_lead_micros(context, &state));
-            let lead_micros = lead.await;
+            let spread: BoxFuture<'_, ClockSpread> = Box::pin(clock_spread(context, &state));
+            let spread = spread.await;
             let elapsed = context.clock.monotonic().saturating_sub(snapshots_started_monotonic);
-            let base =
-                ArchiveBase::new(context, &state, snapshots_started_at, elapsed, lead_micros);
+            let base = ArchiveBase::new(context, &state, snapshots_started_at, elapsed, spread);
             manifest.archive = Some(base);
         }
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
@@ -185,24 +186,27 @@ async fn coordinate_with_lease(
     Err(BackupError::ClusterChanged)
 }
 
-/// Returns how far this node's clock is behind the latest stamp that the snapshots may have. A
-/// restore to an earlier moment would not complete a batch that they have in part.
-async fn clock_lead_micros(context: &BackupContext, state: &ClusterState) -> i64 {
+/// Compares the members' clocks with this node's.
+async fn clock_spread(context: &BackupContext, state: &ClusterState) -> ClockSpread {
     let mut peers = steps::participants(state);
     peers.retain(|member| member.host_id != context.metadata.host_id());
     let mut pings = Vec::new();
     for peer in &peers {
-        pings.push(context.call(peer, Ping, PING_TIMEOUT));
+        pings.push(async move {
+            let pong = context.call(peer, Ping, PING_TIMEOUT).await.ok()?;
+            Some(pong.wall_micros.saturating_sub(context.clock.wall_micros()))
+        });
     }
-    let pongs = join_all(pings).await;
-    let now_micros = context.clock.wall_micros();
-    // A node whose clock is further ahead executes no statements.
-    let lead_max = micros(context.clock_skew_max);
-    let mut lead = 0_i64;
-    for pong in pongs {
-        lead = lead.max(pong.map_or(lead_max, |pong| pong.wall_micros.saturating_sub(now_micros)));
+    // A node whose clock differs by more executes no statements.
+    let skew_max = micros(context.clock_skew_max);
+    let mut spread = ClockSpread::default();
+    for offset in join_all(pings).await {
+        let lead = offset.unwrap_or(skew_max);
+        let lag = offset.map_or(skew_max, i64::saturating_neg);
+        spread.lead_micros = spread.lead_micros.max(lead.min(skew_max));
+        spread.lag_micros = spread.lag_micros.max(lag.min(skew_max));
     }
-    lead.min(lead_max)
+    spread
 }
 
 /// Runs a Paxos repair after `delay`, if any table has transactions. Returns whether the backup can

@@ -36,7 +36,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-pub(crate) use self::archive_base::{ArchiveBase, lookback_micros};
+pub(crate) use self::archive_base::{ArchiveBase, ClockSpread, lookback_micros};
 use self::removal::Removal;
 use crate::error::{BackupError, Result};
 

@@ -18,6 +18,15 @@ pub(crate) fn lookback_micros(write_timeout_micros: i64) -> i64 {
     write_timeout_micros.saturating_mul(WRITE_TIMEOUTS_MAX)
 }
 
+/// How far the members' clocks differ from the local one, in microseconds.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ClockSpread {
+    /// The fastest clock may have stamped a batch that the snapshots have in part.
+    pub(crate) lead_micros: i64,
+    /// The slowest clock stamps writes and rounds as if they preceded the snapshots.
+    pub(crate) lag_micros: i64,
+}
+
 /// The part of a manifest that connects the backup to the archive. Times are in microseconds since
 /// the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,7 +35,7 @@ pub(crate) struct ArchiveBase {
     pub(crate) epoch: u64,
     /// The encoded cluster state at that epoch, in hex.
     state: String,
-    /// A time before every node's snapshot.
+    /// A time before every node's snapshot, by every member's clock.
     started_at_micros: i64,
     /// A time after every node's snapshot, by every member's clock. The window opens then.
     pub(crate) finished_at_micros: i64,
@@ -35,13 +44,12 @@ pub(crate) struct ArchiveBase {
 
 impl ArchiveBase {
     /// Describes a backup whose snapshots of `state` have just been uploaded, which took `elapsed`.
-    /// No member's clock is more than `lead_micros` ahead of this node's.
     pub(crate) fn new(
         context: &BackupContext,
         state: &ClusterState,
         started_at_micros: i64,
         elapsed: Duration,
-        lead_micros: i64,
+        spread: ClockSpread,
     ) -> ArchiveBase {
         let now_micros = context.clock.wall_micros();
         // The clock may have been set back meanwhile.
@@ -49,8 +57,8 @@ impl ArchiveBase {
         ArchiveBase {
             epoch: state.epoch,
             state: hex(&state.without_keys().encode()),
-            started_at_micros,
-            finished_at_micros: now_micros.saturating_add(lead_micros),
+            started_at_micros: started_at_micros.saturating_sub(spread.lag_micros),
+            finished_at_micros: now_micros.saturating_add(spread.lead_micros),
             write_timeout_micros: micros((context.write_timeout)()),
         }
     }

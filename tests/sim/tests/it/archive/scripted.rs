@@ -154,6 +154,20 @@ fn window_opens_after_the_snapshots_by_the_fastest_clock() {
 }
 
 #[test]
+fn write_after_the_snapshots_is_replayed_although_its_clock_is_slow() {
+    let (cluster, _repository) =
+        start_archiving(3, |config| config.timeouts.write = Duration::from_millis(300));
+    cluster.ddl("ALTER TABLE k.t WITH gc_grace_seconds = 0");
+    cluster.machines[1].group.step_wall_clock(-4_000_000);
+    cluster.run_for(Duration::from_secs(20));
+    cluster.admin(0, Backup { url: URL.into(), action: BackupAction::Create }).unwrap();
+    cluster.execute(1, "INSERT INTO k.t (a, v) VALUES (1, 1)", Quorum).unwrap();
+    cluster.run_for(Duration::from_secs(5));
+    restore_copy(&cluster, moment(&cluster), "copy").unwrap();
+    assert_eq!(keys(&cluster, "copy.t"), [0, 1]);
+}
+
+#[test]
 fn missing_or_corrupt_chunk_is_a_gap_unless_other_replicas_cover_it() {
     let (cluster, repository) = start_archiving(3, |_| {});
     let earlier_chunks = chunks(&repository);
