@@ -71,6 +71,8 @@ pub enum Work {
     Backup,
     Compaction,
     Hints,
+    /// The repair of a range that has gone without one for half of `gc_grace_seconds`.
+    OverdueRepair,
     Repair,
     Restore,
     Streaming,
@@ -79,15 +81,26 @@ pub enum Work {
 
 impl Work {
     /// Every kind, with its name in metrics.
-    pub const ALL: [(Work, &str); 7] = [
+    pub const ALL: [(Work, &str); 8] = [
         (Work::Backup, "backup"),
         (Work::Compaction, "compaction"),
         (Work::Hints, "hints"),
+        (Work::OverdueRepair, "overdue_repair"),
         (Work::Repair, "repair"),
         (Work::Restore, "restore"),
         (Work::Streaming, "streaming"),
         (Work::Views, "views"),
     ];
+
+    /// Returns the rate in bytes per second below which no pause slows work that has a deadline.
+    pub const fn rate_min(self) -> Option<u64> {
+        match self {
+            // Hints expire, and the streams of a repair time out.
+            Work::Hints | Work::Streaming => Some(1 << 20),
+            Work::OverdueRepair => Some(16 << 20),
+            Work::Backup | Work::Compaction | Work::Repair | Work::Restore | Work::Views => None,
+        }
+    }
 }
 
 /// Paces the background work of one node. It owns no task or timer. Times are monotonic.
@@ -135,7 +148,8 @@ impl IoBudget {
     }
 
     /// Accounts for a step that ran from `started_at` until now and transferred `bytes`. Returns
-    /// how long the work should pause, which is at most a second. Does not apply the cap.
+    /// how long the work should pause: at most a second, and no longer than [`Work::rate_min`]
+    /// allows. Does not apply the cap.
     pub fn charge(&self, work: Work, started_at: Duration, bytes: u64) -> Duration {
         let mut controller = self.controller.lock();
         let now = self.clock.monotonic();
@@ -164,6 +178,11 @@ impl IoBudget {
     /// Returns the total cost of the steps that `work` has been charged for.
     pub fn spent(&self, work: Work) -> Duration {
         self.controller.lock().accounts[work as usize].spent
+    }
+
+    /// Returns the total of the pauses that `work` has been told to make.
+    pub fn paused(&self, work: Work) -> Duration {
+        self.controller.lock().accounts[work as usize].paused
     }
 
     /// Returns the operator's limit on `work`, which the work charges with its bytes.
@@ -210,6 +229,7 @@ struct Account {
     resume_at: Duration,
     running_until: Duration,
     spent: Duration,
+    paused: Duration,
 }
 
 impl Controller {
@@ -227,10 +247,16 @@ impl Controller {
         // A step may make up for a late timer, but not for a longer break.
         let start = account.resume_at.max(started_at.saturating_sub(PAUSE_MIN));
         account.resume_at = (start + cost.div_f64(own_share)).min(now + PAUSE_MAX);
-        let pause = account.resume_at.max(self.probe_end).saturating_sub(now);
+        let mut resume_at = account.resume_at.max(self.probe_end);
+        if let Some(rate) = work.rate_min() {
+            let interval_max = Duration::from_secs_f64(bytes as f64 / rate as f64);
+            resume_at = resume_at.min(started_at + interval_max);
+        }
+        let pause = resume_at.saturating_sub(now);
         if pause < PAUSE_MIN {
             return Duration::ZERO;
         }
+        account.paused += pause;
         self.has_paused = true;
         pause
     }
@@ -354,6 +380,8 @@ mod tests {
     use crate::histogram::Histogram;
 
     const TICK: Duration = Duration::from_millis(1);
+    /// Costs less than a tick.
+    const STEP_BYTES: u64 = 256 << 10;
 
     /// A node with four cores, on which each step takes one tick.
     struct Model {
@@ -399,7 +427,7 @@ mod tests {
                 recent_steps[slot] = 0;
                 for (index, work) in kinds.iter().enumerate() {
                     if started_at >= resume_at[index] {
-                        let pause = self.budget.charge(*work, started_at, 0);
+                        let pause = self.budget.charge(*work, started_at, STEP_BYTES);
                         resume_at[index] = started_at + TICK + pause;
                         steps[index] += 1.0;
                         recent_steps[slot] += 1;
@@ -481,7 +509,7 @@ mod tests {
 
     #[test]
     fn every_kind_progresses_under_any_load() {
-        let kinds = Work::ALL.map(|(work, _)| work);
+        let kinds = [Work::Backup, Work::Compaction, Work::Repair, Work::Restore, Work::Views];
         let latency = |steps, _| Some(if steps > 0 { 50 } else { 1 });
         let (shares, _) = Model::with_baseline().run(60, &kinds, latency);
         assert!(shares.iter().all(|share| (0.025..0.035).contains(share)), "{shares:?}");
@@ -501,5 +529,16 @@ mod tests {
         // 8 MiB/s.
         assert_eq!(model.budget.charge(Work::Streaming, now, 1 << 20).as_millis(), 124);
         assert_eq!(model.budget.charge(Work::Streaming, now, 1 << 30), PAUSE_MAX);
+    }
+
+    #[test]
+    fn work_with_a_deadline_keeps_its_minimum_rate() {
+        let model = Model::with_baseline();
+        let started_at = model.clock.monotonic();
+        model.clock.advance(Duration::from_millis(50));
+        let pause = |work| model.budget.charge(work, started_at, 128 << 10).as_millis();
+        assert_eq!(pause(Work::Repair), 1000);
+        assert_eq!([Work::Hints, Work::Streaming, Work::OverdueRepair].map(pause), [75, 75, 0]);
+        assert_eq!(model.budget.paused(Work::Hints).as_millis(), 75);
     }
 }

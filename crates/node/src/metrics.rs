@@ -140,6 +140,11 @@ impl NodeMetrics<'_> {
             let spent = |work| managed.store.engine.io_budget().spent(work).as_secs_f64();
             Work::ALL.map(|(work, name)| (vec![("kind", name.to_owned())], spent(work))).into()
         });
+        let help = "Time for which background work has paused to protect clients, by kind.";
+        self.add("helenus_io_budget_paused_seconds_total", help, MetricKind::Counter, |managed| {
+            let paused = |work| managed.store.engine.io_budget().paused(work).as_secs_f64();
+            Work::ALL.map(|(work, name)| (vec![("kind", name.to_owned())], paused(work))).into()
+        });
     }
 
     fn register_members(&self) {

@@ -336,13 +336,15 @@ impl Comparison<'_> {
         let table = self.table.id;
         let options = self.options;
         let mode = self.mode;
-        let scan = self.service.run_scan(move |service| {
+        let work = self.service.work_kind(table, &spans);
+        let scan = self.service.run_scan(work, move |service| {
             let nodes = service.scan(table, options, &spans, node_bytes, limits)?;
             // A pull is how an incomplete range is restored.
             if mode != Mode::Pull {
                 service.check_complete(table, &spans)?;
             }
-            Ok(nodes)
+            let bytes_read = nodes.bytes_read;
+            Ok((nodes, bytes_read))
         });
         let nodes = self.guard(scan).await?;
         self.summary.lock().bytes_read += nodes.bytes_read;

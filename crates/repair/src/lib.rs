@@ -81,7 +81,7 @@ const SCAN_THREADS: usize = 2;
 const SCAN_QUEUE_CAPACITY: usize = 256;
 /// Covers the wait for a scan thread.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Covers a batch at the lowest stream throughput.
+/// Covers a batch many times over, since the I/O budget leaves a stream at least 1 MiB/s.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Delays startup when a peer is unreachable.
 const SEQUENCE_TIMEOUT: Duration = Duration::from_secs(1);

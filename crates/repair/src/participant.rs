@@ -14,13 +14,13 @@ use helenus_replica::failure;
 use helenus_storage::model::{Deletion, PartitionHeader, TableId, Token, TokenRanges};
 use helenus_storage::{Budget, Digest, ErrorKind, ScanOptions, SpanSink, TableSpan};
 
-use super::RepairService;
 use super::error::{RepairError, Result};
 use super::job::Tokens;
 use super::message::{
     ExchangeSequences, ITEMS_MAX, Prepare, Prepared, PreparedTable, RepairRequest, RepairResponse,
     Request, Response,
 };
+use super::{RepairService, oldest_repair};
 
 /// Work units between CPU yields: about 0.1 ms.
 const SLICE_UNITS: u64 = 500;
@@ -112,10 +112,12 @@ impl RepairService {
                 self.run_blocking(move |service| service.prepare(&request)).await
             }
             Request::Locate { table, options, spans } => {
-                self.run_scan(move |service| service.locate(table, options, &spans)).await
+                let work = self.work_kind(table, &spans);
+                self.run_scan(work, move |service| service.locate(table, options, &spans)).await
             }
             Request::Digest { table, options, spans } => {
-                self.run_scan(move |service| service.digest(table, options, &spans)).await
+                let work = self.work_kind(table, &spans);
+                self.run_scan(work, move |service| service.digest(table, options, &spans)).await
             }
             Request::Fetch { table, will_record, spans } => {
                 let bytes =
@@ -141,17 +143,36 @@ impl RepairService {
     }
 
     /// Like [`RepairService::run_blocking`], and then pauses as the I/O budget requires. Each
-    /// replica thus slows a repair down for its own clients.
+    /// replica thus slows a repair down for its own clients. `scan` also returns the bytes it read.
     pub(super) async fn run_scan<T: Send + 'static>(
         self: &Arc<Self>,
-        scan: impl FnOnce(&RepairService) -> Result<T> + Send + 'static,
+        work: Work,
+        scan: impl FnOnce(&RepairService) -> Result<(T, u64)> + Send + 'static,
     ) -> Result<T> {
         let started_at = self.clock().monotonic();
-        let output = self.run_blocking(scan).await?;
+        let (output, bytes_read) = self.run_blocking(scan).await?;
         let runtime = &**self.cluster.tasks.runtime();
-        let pause = self.engine().io_budget().pace(runtime, Work::Repair, started_at, 0);
+        let pause = self.engine().io_budget().pace(runtime, work, started_at, bytes_read);
         self.cluster.tasks.unless_stopped(pause).await?;
         Ok(output)
+    }
+
+    /// Returns how the I/O budget treats a scan that starts with the first of `spans`.
+    pub(super) fn work_kind(&self, table: TableId, spans: &[TableSpan]) -> Work {
+        let state = self.metadata().state();
+        let table = state.schema.table_by_id(table);
+        let (Some(table), Some(tokens)) = (table, spans.iter().find_map(TableSpan::token_range))
+        else {
+            return Work::Repair;
+        };
+        let age = self.age(table, oldest_repair(&state, table.id, &[tokens]));
+        let grace_seconds = u64::try_from(i64::from(table.options.gc_grace_seconds)).unwrap_or(0);
+        // A table without a grace period has no deadline that a repair could meet.
+        if grace_seconds > 0 && age.seconds > grace_seconds / 2 {
+            Work::OverdueRepair
+        } else {
+            Work::Repair
+        }
     }
 
     fn prepare(&self, request: &Prepare) -> Result<Response> {
@@ -224,7 +245,7 @@ impl RepairService {
         table: TableId,
         options: ScanOptions,
         spans: &[TableSpan],
-    ) -> Result<Response> {
+    ) -> Result<(Response, u64)> {
         let mut scanner = self.engine().scan(table, spans, options)?;
         let mut sink = TokenSink(Vec::new());
         let deadline = self.clock().monotonic() + ScanLimits::REQUEST.time;
@@ -250,7 +271,7 @@ impl RepairService {
         }
         self.metrics.record_scan(options, bytes_read);
         self.check_complete(table, spans)?;
-        Ok(Response::Located { tokens: sink.0, bytes_read })
+        Ok((Response::Located { tokens: sink.0, bytes_read }, bytes_read))
     }
 
     fn digest(
@@ -258,14 +279,15 @@ impl RepairService {
         table: TableId,
         options: ScanOptions,
         spans: &[TableSpan],
-    ) -> Result<Response> {
-        let ScannedNodes { nodes, .. } =
+    ) -> Result<(Response, u64)> {
+        let ScannedNodes { nodes, bytes_read } =
             self.scan(table, options, spans, u64::MAX, ScanLimits::REQUEST)?;
         self.check_complete(table, spans)?;
         let last = nodes.iter().zip(spans).next_back();
         let partial = last.filter(|((node, _), span)| node.end != span.end);
         let partial_end = partial.map(|((node, _), _)| node.end.clone());
-        Ok(Response::Digests { digests: nodes.iter().map(|node| node.1).collect(), partial_end })
+        let digests = nodes.iter().map(|node| node.1).collect();
+        Ok((Response::Digests { digests, partial_end }, bytes_read))
     }
 
     /// Fails if part of the spans has lost data, which may include tombstones, or if this node no

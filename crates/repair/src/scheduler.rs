@@ -17,6 +17,7 @@ use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
+use helenus_platform::io_budget::Work;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
 use helenus_storage::model::Token;
@@ -43,7 +44,7 @@ const REPAIRS_PER_GRACE_PERIOD: u32 = 3;
 /// A table is idle for this multiple of the time that it takes to repair.
 const IDLE_FACTOR: u32 = 3;
 /// The bytes per second from which the time to repair a table is estimated, without a cap.
-const ASSUMED_THROUGHPUT: u64 = 16 << 20;
+const ASSUMED_THROUGHPUT: u64 = Work::OverdueRepair.rate_min().unwrap();
 /// Short, because the delay restarts with the node.
 const FIRST_REPAIR_DELAY: Duration = Duration::from_secs(600);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);

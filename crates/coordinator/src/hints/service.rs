@@ -37,8 +37,6 @@ use helenus_storage::Downtime;
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 /// Time allowed for a target to acknowledge a whole batch.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Hints expire, so the I/O budget cannot slow a target below Cassandra's default of 1 MiB/s.
-const BATCH_INTERVAL_MAX: Duration = Duration::from_millis(125);
 
 /// Dependencies of the hints service.
 pub struct HintsContext {
@@ -107,6 +105,7 @@ pub(super) struct InFlightBatch {
     pub(super) target: HostId,
     cursor: HintCursor,
     count: u64,
+    bytes: u64,
     sent_at: Duration,
     /// The hints among `count` that were not sent.
     withheld: AtomicU64,
@@ -456,7 +455,7 @@ impl Hints {
         let completed: Vec<_> =
             self.sent_batches.lock().extract_if(.., |batch| batch.is_complete()).collect();
         for batch in completed {
-            let InFlightBatch { target, cursor, count, sent_at, .. } = *batch;
+            let InFlightBatch { target, cursor, count, bytes, sent_at, .. } = *batch;
             if batch.failed.load(Ordering::SeqCst) {
                 self.stats.failed_batches.fetch_add(1, Ordering::Relaxed);
                 self.store.rewind(target);
@@ -468,8 +467,8 @@ impl Hints {
             if let Err(error) = self.store.acknowledge(target, cursor) {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
-            let pause = self.context.replica.engine().io_budget().charge(Work::Hints, sent_at, 0);
-            let pause = pause.min((sent_at + BATCH_INTERVAL_MAX).saturating_sub(now));
+            let budget = self.context.replica.engine().io_budget();
+            let pause = budget.charge(Work::Hints, sent_at, bytes);
             // A node cannot leave before its hints are delivered.
             let is_leaving = transfer::is_leaving(&self.context.metadata.state(), &self.local_host);
             dispatch.on_delivered(target, if is_leaving { now } else { now + pause });
@@ -531,6 +530,7 @@ impl Hints {
             target,
             cursor: batch.cursor,
             count,
+            bytes: batch.hints.iter().map(|hint| hint.mutation.len() as u64).sum(),
             sent_at: self.now(),
             withheld: AtomicU64::new(0),
             // The extra count keeps the batch open until every hint is sent.
