@@ -12,6 +12,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_node::config::{Config, DurabilityMode};
 use helenus_platform::disk::{Disk, MemoryDisk};
+use helenus_platform::io_budget::Work;
 use helenus_platform::random::{Random, SeededRandom};
 
 use super::faults::{REPLICATION_FACTOR_MAX, random_millis};
@@ -47,6 +48,8 @@ pub struct Mix {
     pub hints: bool,
     /// Whether `DROP` and `TRUNCATE` take a snapshot.
     pub auto_snapshot: bool,
+    /// Whether a client load makes background work pause, until the faults end.
+    pub busy: bool,
     /// The faults beyond [`Options::fault_set`].
     pub faults: RareFaults,
 }
@@ -181,6 +184,7 @@ impl Options {
             archive: random.next_bool(0.2),
             hints,
             auto_snapshot: random.next_bool(0.5),
+            busy: SeededRandom::new(seed ^ 0xb5_5e).next_bool(0.4),
             faults,
         };
         Self {
@@ -323,6 +327,19 @@ pub(super) fn mount_shared_disk(cluster: &mut SimCluster) {
 }
 
 impl Simulation {
+    /// Ends the load of [`Mix::busy`], and counts the nodes on which each kind of work has paused.
+    pub(super) fn end_load(&self) {
+        for machine in &self.cluster.machines {
+            machine.set_busy(false);
+            let Some(node) = machine.node() else { continue };
+            for (work, name) in Work::ALL {
+                if !node.engine().io_budget().paused(work).is_zero() {
+                    self.count(&format!("nodes that paced {name}"), 1);
+                }
+            }
+        }
+    }
+
     /// Fills every disk under load, checks that a table can be dropped, and frees the space again.
     pub(super) fn fill_all_disks(&self) -> Result<(), String> {
         self.cluster.log.append("--- all disks fill up");

@@ -680,6 +680,7 @@ impl Simulation {
         for machine in &mut cluster.machines {
             machine.disk.set_cache_miss_probability(0.2);
             machine.injected_bug = options.injected_bug;
+            machine.set_busy(options.mix.is_some_and(|mix| mix.busy));
             if options.upgrades {
                 machine.binary_level.set(upgrade::OLD_LEVEL);
             }
@@ -764,6 +765,7 @@ impl Simulation {
         self.progress_during_faults.set(self.take_progress());
         self.count_purged_partitions()?;
         self.count_transfers();
+        self.end_load();
         self.heal();
         self.complete_upgrade()?;
         self.await_recovery()?;

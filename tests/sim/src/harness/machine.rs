@@ -110,6 +110,7 @@ pub struct Machine {
     disk_failed: Arc<AtomicBool>,
     /// Whether inbound internode messages are reordered.
     reordering: Arc<AtomicBool>,
+    is_busy: Arc<AtomicBool>,
     clock: Arc<ManualClock>,
     /// Start of the first pause or disk fault, either of which can delay hint flushes.
     first_stall: Cell<Option<Duration>>,
@@ -161,6 +162,7 @@ impl Machine {
             should_leave: Arc::default(),
             disk_failed: Arc::default(),
             reordering: Arc::default(),
+            is_busy: Arc::default(),
             clock: clock.clone(),
             first_stall: Cell::default(),
             hint_loss_windows: RefCell::default(),
@@ -211,6 +213,8 @@ impl Machine {
         let status = self.status.clone();
         let (raw_disk, should_leave) = (self.disk.clone(), self.should_leave.clone());
         let disk_failed = self.disk_failed.clone();
+        let (clock, cores) = (self.group.clock(), self.group.runtime().parallelism());
+        let is_busy = self.is_busy.clone();
         self.group.runtime().spawn_worker(
             "node",
             Box::pin(async move {
@@ -231,6 +235,7 @@ impl Machine {
                         return;
                     }
                 };
+                super::load::attach(&node, clock, cores, is_busy);
                 *locked(&status) = NodeStatus::Serving(node.clone(), server);
                 let reason = node.await_shutdown_reason().await;
                 if reason != ShutdownReason::Left && disk_failed.load(Ordering::SeqCst) {
@@ -324,6 +329,11 @@ impl Machine {
     /// Enables or disables reordering and duplication of inbound internode messages.
     pub fn set_reordering(&self, is_enabled: bool) {
         self.reordering.store(is_enabled, Ordering::SeqCst);
+    }
+
+    /// Starts or ends a client load that makes the node's background work pause.
+    pub fn set_busy(&self, is_busy: bool) {
+        self.is_busy.store(is_busy, Ordering::Relaxed);
     }
 
     /// Kills the process, clears disk faults and starts the process again.

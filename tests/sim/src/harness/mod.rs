@@ -23,6 +23,7 @@ pub(crate) mod client;
 mod files;
 mod hardware;
 mod injected_bug;
+mod load;
 pub(crate) mod log;
 pub(crate) mod machine;
 mod reorder;

@@ -19,6 +19,21 @@ fn mixed_features_and_faults_violate_no_invariant() {
 }
 
 #[test]
+fn busy_seeds_pace_background_work() {
+    let busy = (0..).map(Options::mixed).filter(|options| options.mix.unwrap().busy);
+    let mut unpaced = vec!["compaction", "repair"];
+    for options in busy.take(20) {
+        let report = run(&options);
+        assert_eq!(report.violations, [""; 0], "seed {}", options.seed);
+        unpaced.retain(|kind| !report.events.contains_key(&format!("nodes that paced {kind}")));
+        if unpaced.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed paced {unpaced:?}");
+}
+
+#[test]
 fn same_mixed_seed_gives_same_run() {
     let options = Options::mixed(1);
     assert_eq!(run(&options), run(&options));

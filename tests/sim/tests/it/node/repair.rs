@@ -1,5 +1,6 @@
 //! Anti-entropy repair: comparison, recording, scheduling and stale data directories.
 
+mod busy;
 mod incremental;
 
 use std::ops::Range;

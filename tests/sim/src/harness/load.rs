@@ -1,0 +1,27 @@
+//! Client load that only the I/O budget sees. Real requests at such a rate are too slow to simulate.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use helenus_node::Node;
+use helenus_platform::clock::Clock;
+use helenus_platform::histogram::Histogram;
+
+/// The latency doubles every second and then starts again, so the share is mostly at its minimum.
+const CYCLE_SECONDS: u64 = 8;
+const LATENCY_NANOS_MIN: u64 = 1_000_000;
+
+/// Reports one request per millisecond to the budget of `node`, while `is_busy` is set.
+pub(super) fn attach(node: &Node, clock: Arc<dyn Clock>, cores: usize, is_busy: Arc<AtomicBool>) {
+    let latencies = Histogram::default();
+    let sampled_at_millis = AtomicU64::new(clock.monotonic().as_millis() as u64);
+    node.engine().io_budget().follow(cores, move || {
+        let now = clock.monotonic();
+        let now_millis = now.as_millis() as u64;
+        let requests = now_millis - sampled_at_millis.swap(now_millis, Ordering::Relaxed);
+        if is_busy.load(Ordering::Relaxed) {
+            latencies.record(LATENCY_NANOS_MIN << (now.as_secs() % CYCLE_SECONDS), requests);
+        }
+        vec![latencies.snapshot()]
+    });
+}
