@@ -40,10 +40,11 @@ fn overdue_repair_hardly_pauses() {
 }
 
 #[test]
-fn large_difference_is_fetched_within_the_timeout() {
+fn large_difference_is_fetched_far_within_the_timeout() {
     let cluster = cluster_with_table("compression = {'enabled': false}");
-    write_locally(&cluster, 1, 0..160, &vec![1; 256 << 10]);
+    write_locally(&cluster, 1, 0..1400, &vec![1; 32 << 10]);
     make_busy_and_slow(&cluster, 1);
-    repair(&cluster, 0);
-    assert_eq!(local_counts(&cluster, "SELECT a FROM k.t"), [160; 3]);
+    let (_, elapsed) = cluster.timed(|| repair(&cluster, 0));
+    assert!(elapsed < Duration::from_secs(100), "{elapsed:?}");
+    assert_eq!(local_counts(&cluster, "SELECT a FROM k.t"), [1400; 3]);
 }
