@@ -48,7 +48,16 @@ pub fn normalize<'a>(ty: &CqlType, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>> {
 }
 
 fn contains_set_or_map(ty: &CqlType) -> bool {
-    ty.any(&|ty| matches!(ty, CqlType::Set(_) | CqlType::Map(..)))
+    // Every bound value is checked, and `CqlType::any` would allocate the list of children.
+    match ty {
+        CqlType::Set(_) | CqlType::Map(..) => true,
+        CqlType::List(inner) | CqlType::Vector(inner, _) | CqlType::Frozen(inner) => {
+            contains_set_or_map(inner)
+        }
+        CqlType::Tuple(components) => components.iter().any(contains_set_or_map),
+        CqlType::Udt(udt) => udt.fields.iter().any(|(_, ty)| contains_set_or_map(ty)),
+        _ => false,
+    }
 }
 
 fn borrow_if_unchanged(old: &[u8], new: Vec<u8>) -> Cow<'_, [u8]> {
