@@ -196,8 +196,6 @@ impl Paxos {
             && selection.lock_keys().any(|key| self.queue.is_locked(key))
             && !selection.has_queries()
             && selection.lock_keys().count() <= PARTITIONS_MAX
-            // A restore to a moment recognizes the data of a transaction by its one timestamp.
-            && !self.coordinator.replica.engine().is_archiving()
             && self.can_group(context, selection)
     }
 

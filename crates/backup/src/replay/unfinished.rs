@@ -80,10 +80,10 @@ struct PartState {
 }
 
 impl PartState {
-    /// Returns whether the value at `ballot` may have written `timestamp`. It deletes one
-    /// microsecond below the timestamp of what it writes.
+    /// Returns whether the value at `ballot` may have written `timestamp`. A mutation that is not
+    /// known may be that of the largest group.
     fn may_have_written(&self, ballot: i64, timestamp: i64) -> bool {
-        let span = i64::from(self.timestamp_span.unwrap_or(1));
+        let span = i64::from(self.timestamp_span.unwrap_or(u8::MAX));
         (ballot.saturating_sub(span)..=ballot).contains(&timestamp)
     }
 

@@ -148,6 +148,16 @@ fn copied_deletion_is_omitted_and_revives_no_preempted_transaction() {
 }
 
 #[test]
+fn copy_from_any_member_of_an_omitted_group_is_omitted() {
+    let mut archive = Archive::default();
+    archive.lock(1000);
+    archive.write(PRIMARY, 900, 2000);
+    let (unfinished, _) = archive.search(3000, PARTS_MAX).unwrap();
+    assert!(unfinished.omits(stamp(2000), &mutation(PRIMARY, 900)).unwrap());
+    assert!(!unfinished.omits(stamp(2000), &mutation(PRIMARY, 700)).unwrap());
+}
+
+#[test]
 fn read_repair_follows_its_data_on_a_slow_clock() {
     let stamp_at = |timestamp, now_micros| {
         let bytes = mutation(PRIMARY, timestamp);

@@ -162,6 +162,25 @@ impl Bank {
         self.fail_transfer()
     }
 
+    /// Runs transfer 0 on node 0, and leaves the group of transfers 1 to 4 committed only there.
+    /// Transfer `n` pays to account `n + 1`. Returns a moment after them.
+    fn commit_group_in_part(&mut self) -> i64 {
+        let delay = Duration::from_millis(10);
+        for peer in [1, 2] {
+            let latency = Latency { min: delay, max: delay, ..Latency::default() };
+            self.cluster.set_latency(0, peer, latency);
+        }
+        for payee in 1..=5 {
+            self.transfer(0, 0, payee);
+        }
+        let has_ended = |id: usize| self.transfers[id].acknowledged_at.get().is_some();
+        self.cluster.run_until("the first transfer ends", || has_ended(0));
+        self.drop_messages(&[1, 2], &[self.writes("accounts"), self.writes("transfers")]);
+        self.cluster.run_until("the group ends", || (1..5).all(has_ended));
+        self.cluster.run_for(WRITE_TIMEOUT);
+        now(&self.cluster)
+    }
+
     /// Ends the archive of a node that continues to serve.
     fn end_archive(&mut self, node: usize) {
         self.cluster.machines[node].config.backup.archive_interval = Duration::ZERO;
@@ -249,6 +268,31 @@ fn partly_committed_transaction_is_completed() {
     let balances = select(&survivor.cluster, "SELECT balance FROM k.accounts WHERE id IN (0, 1)");
     assert_eq!(balances, [[INITIAL_BALANCE - 1], [INITIAL_BALANCE + 1]]);
     assert_eq!(select(&survivor.cluster, "SELECT id FROM k.transfers"), [[0]]);
+    assert!(survivor.needs_proposals(after));
+}
+
+#[test]
+fn partly_committed_group_is_completed() {
+    let mut bank = Bank::start(1, 3);
+    let after = bank.commit_group_in_part();
+    await_window(&bank.cluster, 0);
+    let mut survivor = bank.lose();
+    assert_eq!(survivor.restore(after), Ok(vec![0, 1, 2, 3, 4]));
+    assert!(survivor.needs_proposals(after));
+}
+
+#[test]
+fn read_repair_of_early_members_is_not_replayed_without_their_group() {
+    let mut bank = Bank::start(1, 3);
+    bank.end_archive(0);
+    bank.commit_group_in_part();
+    bank.drop_messages(&[], &[]);
+    let balances = select(&bank.cluster, "SELECT balance FROM k.accounts WHERE id IN (2, 3)");
+    assert_ne!(balances, [[INITIAL_BALANCE]; 2]);
+    let after = now(&bank.cluster);
+    await_window(&bank.cluster, 1);
+    let mut survivor = bank.lose();
+    assert_eq!(survivor.restore(after), Ok(vec![0]));
     assert!(survivor.needs_proposals(after));
 }
 
