@@ -2,7 +2,8 @@
 
 `cost` compares a transfer with a conditional update, and takes a minute. `speed` alternates Helenus
 and Apache Cassandra 6, with and without contention. `state` checks that the Paxos state of Helenus,
-which includes the locks, returns to its idle size. Needs Linux; Cassandra needs Java 17 and Maven.
+which includes the locks, returns to its idle size. `archive` compares contended transfers with and
+without `backup.url`. Needs Linux; Cassandra needs Java 17 and Maven.
 docs/performance.md describes the method.
 """
 
@@ -192,8 +193,8 @@ class Bank:
 
     transient_errors = TRANSIENT_ERRORS
 
-    def __init__(self, options, first_host):
-        super().__init__(options, first_host, options.accounts)
+    def __init__(self, options, first_host, **keywords):
+        super().__init__(options, first_host, options.accounts, **keywords)
         self.ledger = Ledger(options.accounts)
 
     def wait_until_idle(self):
@@ -307,7 +308,7 @@ def speed_round(cluster, workload, seconds):
         if is_contended:
             measurements["fewest transfers of a client"] = min(load.completions)
             measurements["median transfers of a client"] = statistics.median(load.completions)
-        elif any(load.completions):
+        if any(load.completions):
             measurements["µs CPU"] = cpu_microseconds(cluster, load, cpu_before)
         measurements["median ms"] = statistics.median(stats.latencies) * 1000
         measurements["maximum ms"] = max(stats.latencies) * 1000
@@ -362,6 +363,23 @@ def measure_speed(options, clusters):
     return results
 
 
+class ArchiveResults(report.Results):
+    def targets(self):
+        label = f"{TITLES['contended']}, µs CPU"
+        medians = (self.median(column, label) for column in ("Archiving", "Helenus"))
+        yield f"{label}, archiving ÷ not", *medians, "at most", 1.3
+
+
+def measure_archive(options, clusters):
+    caption = f"Ten accounts and {CONTENDERS} clients. {options.seconds:g} s per round."
+    results = ArchiveResults(options, caption)
+    for cluster in clusters:
+        warm_up(cluster, options.seconds)
+    for _, cluster in alternate(clusters, options.rounds):
+        results.add(cluster.title, speed_round(cluster, "contended", options.seconds))
+    return results
+
+
 def run_transfers(options, load):
     """Runs `options.transactions` transfers or more, within the time limit. Returns their count."""
     load.open_accounts()
@@ -400,6 +418,11 @@ def measure_state(options, clusters):
 
 
 def create_clusters(options):
+    if options.mode == "archive":
+        # Each round must include the archiving of its own writes.
+        settings = [f"backup.url={systems.RUNNING / 'repository'}", "backup.archive_interval=1s"]
+        archiving = Helenus(options, 180, name="archiving", title="Archiving", settings=settings)
+        return [Helenus(options, 190), archiving]
     # Cassandra is last, so that its warm-up can take the time that remains.
     return [Helenus(options, 190), Cassandra(options, 180)]
 
@@ -412,12 +435,15 @@ def create_tables(_options, cluster):
 
 
 def main():
-    modes = {"cost": measure_cost, "speed": measure_speed, "state": measure_state}
+    modes = {
+        "cost": measure_cost, "speed": measure_speed, "state": measure_state,
+        "archive": measure_archive,
+    }
     accounts_step = IN_FLIGHT * BRANCH_ACCOUNTS
     parser = option_parser("transactions", __doc__, caches_data=False)
     add = parser.add_argument
     add("mode", choices=modes)
-    add("--seconds", type=float, help="per timed run (default: 3 for cost, 8 for speed)")
+    add("--seconds", type=float, help="per timed run (default: 3 for cost, otherwise 8)")
     add("--accounts", type=int, default=accounts_step,
         help=f"a multiple of the default, {accounts_step}")
     add("--transactions", type=int, default=1_000_000, help="of state (default: 1000000)")
