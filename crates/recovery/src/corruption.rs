@@ -419,7 +419,10 @@ impl CorruptionRecovery {
             let reason = "`helenus scrub`, which accepts the loss: there is no other replica";
             return Ok(Some(reason.to_owned()));
         }
+        if down.is_empty() {
+            return Ok(None);
+        }
         let down = Vec::from_iter(down).join(", ");
-        Ok((!down.is_empty()).then(|| format!("replicas that are down: {down}")))
+        Ok(Some(format!("replicas that are down: {down}; start, replace or remove them")))
     }
 }

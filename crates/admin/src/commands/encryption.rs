@@ -160,7 +160,7 @@ fn write_report(out: Out<'_>, report: EncryptionReport) -> io::Result<()> {
     {
         writeln!(out, "Master key {configured} takes effect once every member has it")?;
         for member in &report.awaited_members {
-            writeln!(out, "  waiting for {member}")?;
+            writeln!(out, "  waiting for {member}: start it with this key, or remove it")?;
         }
     }
     if report.master_key.is_none() {
