@@ -14,7 +14,9 @@ use bytes::Bytes;
 use futures_util::lock::Mutex;
 use futures_util::stream;
 use helenus_cluster::history::HistoryEvent;
+use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_cluster::state::ClusterState;
+use helenus_consensus::message::Role;
 use helenus_consensus::{AcceptedProposal, accepted_proposal};
 use helenus_encoding as encoding;
 use helenus_platform::backoff::Backoff;
@@ -297,6 +299,7 @@ impl Worker<'_> {
         let state = context.metadata.state();
         let mut builder = ChunkBuilder::new(
             state.schema.clone(),
+            state.feature_level,
             context.clock.wall_micros(),
             context.clock_skew_max,
             std::mem::take(&mut self.body_buffer),
@@ -483,6 +486,7 @@ impl OpenChunk {
 /// Collects the records that a restore needs.
 struct ChunkBuilder {
     schema: Arc<Schema>,
+    feature_level: u32,
     mutations: OpenChunk,
     proposals: OpenChunk,
     /// Set if the log has a record that cannot be archived.
@@ -497,6 +501,7 @@ struct ChunkBuilder {
 impl ChunkBuilder {
     fn new(
         schema: Arc<Schema>,
+        feature_level: u32,
         tail_micros: i64,
         clock_skew_max: Duration,
         body: Vec<u8>,
@@ -505,6 +510,7 @@ impl ChunkBuilder {
         let proposals = OpenChunk::new(ChunkKind::Proposals, Vec::new());
         ChunkBuilder {
             schema,
+            feature_level,
             mutations,
             proposals,
             gap_cause: None,
@@ -551,8 +557,14 @@ impl ChunkBuilder {
         {
             self.check_lead(proposal.origin.0, accepted_at);
         }
-        if let Some(archived) = ArchivedProposal::new(&proposal) {
-            self.proposals.add(archived.stamp, &archived.encode());
+        // Release 0.9 cannot restore a round that has proposals.
+        if matches!(proposal.role, Role::Single) && self.feature_level < TRANSACTIONS_LEVEL {
+            return;
+        }
+        match ArchivedProposal::new(&proposal) {
+            Ok(Some(archived)) => self.proposals.add(archived.stamp, &archived.encode()),
+            Ok(None) => {}
+            Err(_) => self.gap_cause = Some("the log has a Paxos value that cannot be decoded"),
         }
     }
 
@@ -625,7 +637,13 @@ mod tests {
 
     #[test]
     fn chunk_body_is_pinned() {
-        let mut chunk = ChunkBuilder::new(Arc::new(Schema::new()), 5, Duration::ZERO, Vec::new());
+        let mut chunk = ChunkBuilder::new(
+            Arc::new(Schema::new()),
+            TRANSACTIONS_LEVEL,
+            5,
+            Duration::ZERO,
+            Vec::new(),
+        );
         let stamp = RequestStamp { micros: 5, epoch: 2 };
         chunk.add_stamped(stamp, &stamp.add_to(b"mutation"));
         assert_eq!(chunk.mutations.body, b"\x12\x80\x05\0\0\0\0\0\0\0\x02mutation");

@@ -5,7 +5,10 @@
 use helenus_consensus::message::{Proposal, Role, TRANSACTION_PARTITIONS_MAX};
 use helenus_platform::codec::{Put, Reader};
 use helenus_storage::Result;
-use helenus_storage::model::{MAX_KEY_BYTES, PartitionKeyRef, RequestStamp, TableId, Token};
+use helenus_storage::model::{
+    CellKind, Deletion, Entry, MAX_KEY_BYTES, MutationRef, PartitionKeyRef, RequestStamp, RowRef,
+    TableId, TableUpdateRef, Token,
+};
 
 const LOCK: u8 = 1;
 const DECISION: u8 = 2;
@@ -22,11 +25,17 @@ pub(crate) struct ArchivedProposal<'a> {
 }
 
 impl<'a> ArchivedProposal<'a> {
-    /// Returns `None` for a value that involves no other partition.
-    pub(crate) fn new(proposal: &'a Proposal) -> Option<ArchivedProposal<'a>> {
+    /// Returns `None` for a single update of a single partition. A group on one partition counts as
+    /// a decision, since a read repair may copy a member without those that it read from.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the mutation is malformed.
+    pub(crate) fn new(proposal: &'a Proposal) -> Result<Option<ArchivedProposal<'a>>> {
         let mut mutations: Vec<&[u8]> = Vec::new();
         let primary = match &proposal.role {
-            Role::Single => return None,
+            Role::Single if has_earlier_timestamp(proposal)? => None,
+            Role::Single => return Ok(None),
             Role::Lock { primary } => Some((primary.table, primary.key.as_ref())),
             Role::Decision { secondaries } => {
                 mutations.extend(secondaries.iter().map(|mutation| &mutation[..]));
@@ -35,7 +44,7 @@ impl<'a> ArchivedProposal<'a> {
         };
         mutations.push(&proposal.mutation);
         let stamp = RequestStamp { micros: proposal.origin.0, epoch: proposal.write_epoch };
-        Some(ArchivedProposal { stamp, primary, mutations })
+        Ok(Some(ArchivedProposal { stamp, primary, mutations }))
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
@@ -78,6 +87,61 @@ impl<'a> ArchivedProposal<'a> {
         }
         Ok(ArchivedProposal { stamp: RequestStamp { micros, epoch }, primary, mutations })
     }
+}
+
+/// Returns whether a value may be a group, whose earlier members write below its ballot.
+fn has_earlier_timestamp(proposal: &Proposal) -> Result<bool> {
+    let mut lowest = proposal.origin.0;
+    if !proposal.mutation.is_empty() {
+        for update in MutationRef::parse(&proposal.mutation)?.tables() {
+            for_each_timestamp(&update?, |timestamp, _| lowest = lowest.min(timestamp))?;
+        }
+    }
+    Ok(lowest < proposal.origin.0)
+}
+
+/// Visits the write timestamps in `update`, each with whether it belongs to live data.
+///
+/// Only live data identifies the value that wrote it. An overwrite, and a transaction with several
+/// statements on a partition, delete one microsecond below their ballot, which may be the ballot
+/// of a preempted transaction.
+pub(crate) fn for_each_timestamp(
+    update: &TableUpdateRef<'_>,
+    mut visit: impl FnMut(i64, bool),
+) -> Result<()> {
+    // Most updates have a single timestamp.
+    let mut previous = None;
+    let mut visit = |timestamp, is_live| {
+        let item = Some((timestamp, is_live));
+        if timestamp != Deletion::NONE.timestamp && item != previous {
+            visit(timestamp, is_live);
+            previous = item;
+        }
+    };
+    visit(update.partition_deletion().timestamp, false);
+    for tombstone in update.range_tombstones() {
+        let (_, _, deletion) = tombstone?;
+        visit(deletion.timestamp, false);
+    }
+    let static_row = update.static_row().map(RowRef::parse);
+    let rows = update.rows().map(|row| row.map(|(_, row)| row));
+    for row in static_row.into_iter().chain(rows) {
+        let row = row?;
+        visit(row.deletion().timestamp, false);
+        if let Some(liveness) = row.liveness() {
+            visit(liveness.timestamp, true);
+        }
+        for entry in row.entries() {
+            match entry? {
+                Entry::Cell(cell) => {
+                    let is_live = matches!(cell.kind, CellKind::Live | CellKind::Expiring { .. });
+                    visit(cell.timestamp, is_live);
+                }
+                Entry::ColumnDeletion(_, deletion) => visit(deletion.timestamp, false),
+            }
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

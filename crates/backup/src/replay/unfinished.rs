@@ -18,14 +18,11 @@ use std::ops::{Range, RangeInclusive};
 
 use helenus_coordinator::Partition;
 use helenus_platform::checksum::crc32;
-use helenus_storage::model::{
-    CellKind, Deletion, Entry, MutationRef, PartitionKeyRef, RequestStamp, RowRef, TableId,
-    TableUpdateRef,
-};
+use helenus_storage::model::{MutationRef, PartitionKeyRef, RequestStamp, TableId};
 use helenus_storage::{Error, Result};
 
 use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
-use crate::archive::proposal::ArchivedProposal;
+use crate::archive::proposal::{ArchivedProposal, for_each_timestamp};
 use crate::archive::timeline::Chunk;
 
 /// Limit on the parts in a batch, and on the size of the result. A part takes about 100 bytes.
@@ -358,47 +355,6 @@ impl Search {
         }
         Ok(())
     }
-}
-
-/// Visits the write timestamps in `update`, each with whether it belongs to live data.
-///
-/// Only live data identifies the value that wrote it. An overwrite, and a transaction with several
-/// statements on a partition, delete one microsecond below their ballot, which may be the ballot
-/// of a preempted transaction.
-fn for_each_timestamp(update: &TableUpdateRef<'_>, mut visit: impl FnMut(i64, bool)) -> Result<()> {
-    // Most updates have a single timestamp.
-    let mut previous = None;
-    let mut visit = |timestamp, is_live| {
-        let item = Some((timestamp, is_live));
-        if timestamp != Deletion::NONE.timestamp && item != previous {
-            visit(timestamp, is_live);
-            previous = item;
-        }
-    };
-    visit(update.partition_deletion().timestamp, false);
-    for tombstone in update.range_tombstones() {
-        let (_, _, deletion) = tombstone?;
-        visit(deletion.timestamp, false);
-    }
-    let static_row = update.static_row().map(RowRef::parse);
-    let rows = update.rows().map(|row| row.map(|(_, row)| row));
-    for row in static_row.into_iter().chain(rows) {
-        let row = row?;
-        visit(row.deletion().timestamp, false);
-        if let Some(liveness) = row.liveness() {
-            visit(liveness.timestamp, true);
-        }
-        for entry in row.entries() {
-            match entry? {
-                Entry::Cell(cell) => {
-                    let is_live = matches!(cell.kind, CellKind::Live | CellKind::Expiring { .. });
-                    visit(cell.timestamp, is_live);
-                }
-                Entry::ColumnDeletion(_, deletion) => visit(deletion.timestamp, false),
-            }
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

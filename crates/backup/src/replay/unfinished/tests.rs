@@ -2,7 +2,9 @@
 
 use helenus_platform::codec::Put;
 use helenus_storage::model::position::ROW;
-use helenus_storage::model::{Cell, ColumnId, KeyspaceId, MutationBuilder, RowBuilder, Token};
+use helenus_storage::model::{
+    Cell, ColumnId, Deletion, KeyspaceId, MutationBuilder, RowBuilder, Token,
+};
 
 use super::*;
 

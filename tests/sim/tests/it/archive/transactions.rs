@@ -162,14 +162,19 @@ impl Bank {
         self.fail_transfer()
     }
 
-    /// Runs transfer 0 on node 0, and leaves the group of transfers 1 to 4 committed only there.
-    /// Transfer `n` pays to account `n + 1`. Returns a moment after them.
-    fn commit_group_in_part(&mut self) -> i64 {
+    /// Makes the requests to node 0 queue, so that they form groups.
+    fn delay_rounds_of_node_0(&self) {
         let delay = Duration::from_millis(10);
         for peer in [1, 2] {
             let latency = Latency { min: delay, max: delay, ..Latency::default() };
             self.cluster.set_latency(0, peer, latency);
         }
+    }
+
+    /// Runs transfer 0 on node 0, and leaves the group of transfers 1 to 4 committed only there.
+    /// Transfer `n` pays to account `n + 1`. Returns a moment after them.
+    fn commit_group_in_part(&mut self) -> i64 {
+        self.delay_rounds_of_node_0();
         for payee in 1..=5 {
             self.transfer(0, 0, payee);
         }
@@ -294,6 +299,36 @@ fn read_repair_of_early_members_is_not_replayed_without_their_group() {
     let mut survivor = bank.lose();
     assert_eq!(survivor.restore(after), Ok(vec![0]));
     assert!(survivor.needs_proposals(after));
+}
+
+#[test]
+fn read_repair_does_not_split_a_group_on_one_partition() {
+    let mut bank = Bank::start(1, 3);
+    bank.cluster.ddl("CREATE TABLE k.log (p int, c int, PRIMARY KEY (p, c))");
+    bank.end_archive(0);
+    bank.delay_rounds_of_node_0();
+    let mut responses = Vec::new();
+    for row in 0..4 {
+        let mut client = bank.cluster.connect(0);
+        responses.push(bank.cluster.spawn(async move {
+            let cql = format!("INSERT INTO k.log (p, c) VALUES (0, {row}) IF NOT EXISTS");
+            let options = QueryOptions { consistency: Consistency::Quorum, ..Default::default() };
+            drop(client.execute(&cql, options).await);
+        }));
+    }
+    // The first insert has been committed once it has a response, and the group has only begun.
+    while responses[0].get().is_none() {
+        bank.cluster.run_for(Duration::from_millis(1));
+    }
+    bank.drop_messages(&[1, 2], &[bank.writes("log")]);
+    bank.cluster.run_for(2 * WRITE_TIMEOUT);
+    bank.drop_messages(&[], &[]);
+    assert_eq!(select(&bank.cluster, "SELECT c FROM k.log WHERE p = 0 AND c = 3"), [[3]]);
+    let after = now(&bank.cluster);
+    await_window(&bank.cluster, 1);
+    let survivor = bank.lose();
+    restore_copy(&survivor.cluster, after, "copy").unwrap();
+    assert_eq!(select(&survivor.cluster, "SELECT c FROM copy.log").concat(), [0, 1, 2, 3]);
 }
 
 #[test]
