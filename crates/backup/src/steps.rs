@@ -170,7 +170,11 @@ impl Job for MemberStep<'_> {
             self.outcome = Some(Err("the node is down".to_owned()));
             return Ok(Next::Done);
         }
-        let status = driver.request(member, Some(self.step.clone())).await?;
+        let request = driver.request(member, Some(self.step.clone()));
+        let Some(status) = driver.task.unless_cancelled(request).await else {
+            return Ok(Next::Done);
+        };
+        let status = status?;
         let stall = self.observe(status.progress.completed);
         driver.report(member, |latest| *latest = status.progress);
         self.outcome = status.outcome.or(stall.map(|reason| Err(reason.to_owned())));
@@ -186,7 +190,7 @@ impl Job for MemberStep<'_> {
             self.outcome = Some(Err(error.clone()));
             return Retry::Never;
         }
-        let waiting = Some(format!("a response ({error})"));
+        let waiting = Some(format!("a response ({error}); check that node and its network"));
         self.driver.report(self.member, |latest| latest.waiting = waiting);
         Retry::Expected
     }
@@ -310,8 +314,13 @@ impl StepDriver<'_> {
         }
         self.report(member, |latest| latest.waiting = None);
         if context.is_up(&member.host_id) {
-            // If this request is lost, the node abandons the step by itself.
-            drop(self.request(member, None).await);
+            // If this request is lost, the node abandons the step by itself. A frozen node must
+            // therefore not delay a cancellation.
+            let cancelled = async {
+                self.task.cancelled().await;
+                context.tasks.runtime().sleep(POLL_INTERVAL).await;
+            };
+            select(pin!(self.request(member, None)), pin!(cancelled)).await;
         }
         outcome
     }
