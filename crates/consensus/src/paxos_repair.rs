@@ -526,10 +526,34 @@ impl PaxosRepair {
         repair_old_ballots_in(session).await?;
         Ok(metadata.state().ring_epoch == state.ring_epoch)
     }
+
+    /// Like [`PaxosRepair::repair_old_ballots`], but only for `keyspaces`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the metadata has no majority, or if one of `keyspaces` has too few live replicas.
+    pub async fn repair_old_ballots_of(&self, keyspaces: &BTreeSet<KeyspaceId>) -> Result<bool> {
+        let metadata = self.cluster.metadata();
+        let state = metadata.state();
+        if state.transition.is_some() {
+            return Ok(false);
+        }
+        let session = Session::begin(self, &state).await;
+        session.check(keyspaces.iter().copied().find(|id| !session.covers(*id, false)))?;
+        repair_old_ballots_where(session, |id| keyspaces.contains(id)).await?;
+        Ok(metadata.state().ring_epoch == state.ring_epoch)
+    }
 }
 
 /// Repairs the ballots that are too old to belong to a running transaction.
 async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
+    repair_old_ballots_where(session, |_| true).await
+}
+
+async fn repair_old_ballots_where(
+    session: Session<'_>,
+    is_selected: impl Fn(&KeyspaceId) -> bool,
+) -> Result<()> {
     let Session { context, state, .. } = session;
     // The median keeps one fast clock from pushing the timestamps of a whole keyspace ahead.
     let mut clocks: Vec<i64> =
@@ -550,6 +574,7 @@ async fn repair_old_ballots_in(session: Session<'_>) -> Result<()> {
         *bound = Ballot(bound.0.min(limit));
         bound.0 > repaired
     });
+    bounds.retain(|keyspace, _| is_selected(keyspace));
     session.repair(bounds).await
 }
 
