@@ -339,6 +339,18 @@ groups:
             Search the logs for "scheduled backup failed", fix the error and run `helenus backup`.
           runbook: docs/monitoring.md#helenusbackupoverdue
 
+      - alert: HelenusBackupPartial
+        expr: |
+          max by (cluster) (helenus_backup_missing_tables) > 0
+          or sum by (cluster) (increase(helenus_backup_partial_requests_total[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A backup of cluster {{ $labels.cluster }} lacks some tables
+          description: >-
+            `helenus backup list` names them. Start or replace their replicas that are down.
+          runbook: docs/monitoring.md#helenusbackuppartial
+
       - alert: HelenusArchiveLag
         expr: helenus_backup_archive_lag_seconds > 3 * helenus_backup_archive_interval_seconds
         for: 5m

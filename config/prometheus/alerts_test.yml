@@ -390,6 +390,23 @@ tests:
         exp_samples:
           - {labels: '{cluster="a"}', value: 1}
 
+  - name: HelenusBackupPartial
+    interval: 1m
+    input_series:
+      - {series: 'helenus_backup_missing_tables{cluster="a",instance="1"}', values: 0x20}
+      - {series: 'helenus_backup_missing_tables{cluster="a",instance="2"}', values: 0x10 2x10}
+      - {series: 'helenus_backup_missing_tables{cluster="b"}', values: 0x20}
+      - {series: 'helenus_backup_partial_requests_total{cluster="b"}', values: 1x20}
+      - {series: 'helenus_backup_partial_requests_total{cluster="manual"}', values: 0x10 1x10}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: HelenusBackupPartial, exp_alerts: []}
+    promql_expr_test:
+      - eval_time: 15m
+        expr: count by (cluster) (ALERTS{alertname="HelenusBackupPartial",alertstate="firing"})
+        exp_samples:
+          - {labels: '{cluster="a"}', value: 1}
+          - {labels: '{cluster="manual"}', value: 1}
+
   - name: HelenusArchiveLag
     interval: 1m
     input_series:

@@ -40,8 +40,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use helenus_backup::{BackupError, BackupService, RestoreOptions, UndropOptions};
 pub use helenus_backup::{
-    BackupSummary, ListedBackup, ListedRemoval, PruneSummary, RemovalKind, RestoreSummary,
-    UndropSummary,
+    BackupSummary, ListedBackup, ListedRemoval, ListedWindow, PruneSummary, RemovalKind,
+    RestoreSummary, UndropSummary,
 };
 use helenus_jobs::task::Task;
 use helenus_platform::channel::bounded;
@@ -201,7 +201,8 @@ impl Session {
     /// [`ErrorKind::Storage`] if the directory cannot be written.
     pub async fn backup(&self, repository: impl AsRef<Path>) -> Result<BackupSummary> {
         let url = directory_url(repository.as_ref())?;
-        self.run_backup_task(|backups, task| async move { backups.backup(&url, &task).await }).await
+        self.run_backup_task(|backups, task| async move { backups.backup(&url, None, &task).await })
+            .await
     }
 
     /// Lists the backups in the directory `repository`, oldest first.

@@ -420,3 +420,35 @@ fn merge_that_could_undo_purged_deletes_needs_its_own_flag() {
         assert!(output.contains("deleted rows have returned if"), "{output}");
     }
 }
+
+#[tokio::test]
+async fn import_leaves_the_other_tables_restorable() {
+    let repository = TempDir::new();
+    let url = repository.path().to_str().unwrap();
+    let url_setting = format!("backup.url={url}");
+    let cluster = Cluster::start_with(1, &[&url_setting, "backup.archive_interval=200ms"]);
+    let dir = cluster.dirs[0].path();
+    let session = session(&cluster.nodes[0]).await;
+    let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
+    for keyspace in ["k", "scratch"] {
+        run(&session, &format!("CREATE KEYSPACE {keyspace} WITH replication = {replication}"))
+            .await;
+        run(&session, &format!("CREATE TABLE {keyspace}.t (a int PRIMARY KEY)")).await;
+    }
+    let output = helenus_ok(dir, &["backup", url, "--omit", "scratch"]);
+    assert!(output.contains(" omits scratch.t\n"), "{output}");
+    let name = cluster.json(&["backup", url])["name"].as_str().unwrap().to_owned();
+    let sstables = concat!(env!("CARGO_MANIFEST_DIR"), "/crates/import/fixtures/counters");
+    helenus_ok(dir, &["import", sstables, "--as", "k.imported"]);
+    run(&session, "INSERT INTO k.t (a) VALUES (1)").await;
+    let moment = now().to_string();
+    run(&session, "INSERT INTO k.t (a) VALUES (2)").await;
+
+    let restore = ["restore", url, "--backup", &name, "--at", &moment];
+    helenus_ok(dir, &[&restore[..], &["--only", "k.t", "--as", "k.copy"]].concat());
+    assert_eq!(select_ints(&session, "SELECT a FROM k.copy").await, [1]);
+    let (code, _, error) = helenus(dir, &[&restore[..], &["--replace"]].concat());
+    assert!(code == 1 && error.contains("but not for k.imported"), "{error}");
+    let listing = helenus_ok(dir, &["backup", "list", url]);
+    assert!(listing.contains("Restorable with --at and --only: "), "{listing}");
+}

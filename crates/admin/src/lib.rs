@@ -37,7 +37,7 @@ pub use cli::args::NodeArgs;
 pub use command::{Command, Filter, Reply, Scope};
 pub use commands::*;
 pub use error::{AdminError, OperationError};
-pub use helenus_backup::{RestoreOptions, UndropOptions};
+pub use helenus_backup::{KeyspaceSelection, RestoreOptions, UndropOptions};
 pub use helenus_data_dir::snapshots::ListedSnapshot;
 pub use helenus_frontend::reports::StatementSummary;
 pub use helenus_frontend::request_history::RequestSample;

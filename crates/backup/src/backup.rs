@@ -1,7 +1,7 @@
 //! Taking a backup: every live node flushes, links its SSTables and uploads those that are new, and
 //! the coordinator then writes the manifest.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use helenus_cluster::members::Member;
+use helenus_cluster::members::{Member, PARTIAL_BACKUP_LEVEL};
 use helenus_cluster::state::ClusterState;
-use helenus_cluster::transactions::TransactionPhase;
+use helenus_cluster::table_set::TableSet;
+use helenus_consensus::PaxosRepair;
 use helenus_internode::Ping;
 use helenus_jobs::task::Task;
 use helenus_platform::checksum::{Crc32, crc32};
@@ -21,18 +22,18 @@ use helenus_platform::io_budget::Work;
 use helenus_platform::runtime::BoxFuture;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
-use helenus_storage::model::Token;
+use helenus_storage::model::{KeyspaceId, Token};
 use helenus_storage::sstable::{BlockCache, SsTable, Verification, salvage};
 use helenus_storage::{JobKind, Snapshot, SnapshotFile};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::archive::window::has_transactions;
 use crate::context::{BackupContext, CATCH_UP_TIMEOUT, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
-use crate::manifest::{
-    ArchiveBase, ClockSpread, FileEntry, Manifest, NodeEntry, user_tables, with_views,
-};
+use crate::manifest::absent::{AbsentTable, list_names};
+use crate::manifest::{ArchiveBase, ClockSpread, FileEntry, Manifest, NodeEntry, user_tables};
 use crate::message::{BackupStep, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
 use crate::steps::{self, StepRunner};
@@ -72,28 +73,109 @@ pub struct BackupSummary {
     pub corrupt_files: Vec<String>,
 }
 
-/// Backs up the whole cluster to `url`, unless `task` is cancelled.
+/// The keyspaces that a backup saves.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KeyspaceSelection {
+    /// These keyspaces.
+    Only(Vec<String>),
+    /// All others.
+    Omit(Vec<String>),
+}
+
+/// What a backup is taken for.
+pub(crate) enum Purpose {
+    Regular,
+    Selective(KeyspaceSelection),
+    /// These tables lack a backup or a window. The backup fails unless it helps one of them.
+    Extra(TableSet),
+}
+
+impl Purpose {
+    fn kind(&self) -> BackupKind {
+        match self {
+            Purpose::Regular => BackupKind::Regular,
+            Purpose::Selective(_) => BackupKind::Selective,
+            Purpose::Extra(_) => BackupKind::Extra,
+        }
+    }
+
+    fn selects(&self, keyspace: &String) -> bool {
+        match self {
+            Purpose::Selective(KeyspaceSelection::Only(names)) => names.contains(keyspace),
+            Purpose::Selective(KeyspaceSelection::Omit(names)) => !names.contains(keyspace),
+            Purpose::Regular | Purpose::Extra(_) => true,
+        }
+    }
+
+    fn check_selection(&self, state: &ClusterState) -> Result<()> {
+        let Purpose::Selective(selection) = self else { return Ok(()) };
+        let (KeyspaceSelection::Only(names) | KeyspaceSelection::Omit(names)) = selection;
+        let is_unknown = |name: &&String| !state.user_keyspaces().any(|k| k.name == **name);
+        let problem = if state.feature_level < PARTIAL_BACKUP_LEVEL {
+            format!(
+                "a backup of some keyspaces needs feature level {PARTIAL_BACKUP_LEVEL}: upgrade \
+                 every node, then run `helenus finalizeupgrade`"
+            )
+        } else if let Some(name) = names.iter().find(is_unknown) {
+            format!("{name} is not the name of a keyspace that can be backed up")
+        } else if !state.user_keyspaces().any(|keyspace| self.selects(&keyspace.name)) {
+            "no keyspace is left to back up".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(BackupError::Rejected(problem))
+    }
+
+    /// Fails if an extra backup would leave all its tables absent, or in `unfinished` keyspaces.
+    fn check_useful(
+        &self,
+        state: &ClusterState,
+        manifest: &Manifest,
+        unfinished: &BTreeSet<KeyspaceId>,
+    ) -> Result<()> {
+        let Purpose::Extra(needed) = self else { return Ok(()) };
+        let mut reason = String::new();
+        for id in needed.iter() {
+            let Some(table) = state.schema.table_by_id(id) else { return Ok(()) };
+            let keyspace = state.schema.keyspace(&table.keyspace);
+            if let Some(absent) = manifest.absent.iter().find(|absent| absent.id == id.0) {
+                reason = absent.gap.clone().unwrap_or_default();
+            } else if keyspace.is_some_and(|keyspace| unfinished.contains(&keyspace.id)) {
+                reason = format!("transactions in keyspace {} are unfinished", table.keyspace);
+            } else {
+                return Ok(());
+            }
+        }
+        Err(BackupError::Rejected(format!(
+            "an extra backup would not help yet, because {reason}; see `helenus status`"
+        )))
+    }
+}
+
+/// Backs up the cluster to `url`, unless `task` is cancelled.
 pub(crate) async fn run(
     runner: &Arc<StepRunner>,
     url: &str,
-    kind: BackupKind,
+    purpose: &Purpose,
     task: &Task,
 ) -> Result<BackupSummary> {
-    runner.context.with_cancellation(task, Box::pin(coordinate(runner, url, kind, task))).await
+    runner.context.with_cancellation(task, Box::pin(coordinate(runner, url, purpose, task))).await
 }
 
 async fn coordinate(
     runner: &Arc<StepRunner>,
     url: &str,
-    kind: BackupKind,
+    purpose: &Purpose,
     task: &Task,
 ) -> Result<BackupSummary> {
     let context = &runner.context;
+    purpose.check_selection(&context.metadata.state())?;
     let store = store::open(context, url)?;
     let clock = context.clock.clone();
     let id = context.random.next_u64();
     let mut lease = Lease::create(&*store, clock, id, Holder::Backup).await?;
-    let result = coordinate_with_lease(runner, url, kind, &*store, &mut lease, task).await;
+    let result = coordinate_with_lease(runner, url, purpose, &*store, &mut lease, task).await;
     lease.release().await;
     result
 }
@@ -101,7 +183,7 @@ async fn coordinate(
 async fn coordinate_with_lease(
     runner: &Arc<StepRunner>,
     url: &str,
-    kind: BackupKind,
+    purpose: &Purpose,
     store: &dyn Store,
     lease: &mut Lease<'_>,
     task: &Task,
@@ -111,34 +193,34 @@ async fn coordinate_with_lease(
     lease.await_prunes(context, task).await?;
     let started_at = context.clock.wall_micros();
     let cluster = metadata.cluster_id();
-    let name = repository::backup_name(started_at, kind, cluster);
+    let name = repository::backup_name(started_at, purpose.kind(), cluster);
     let mut uploaded_bytes = 0;
     for _ in 0..ATTEMPTS_MAX {
         let flush = BackupStep::Flush { url: url.to_owned(), lease: lease.key.clone() };
         let members = steps::participants(&metadata.state());
         let flushed = steps::run(runner, &members, |_| flush.clone(), Some(lease), task).await?;
-        let snapshots_started_at = context.clock.wall_micros();
-        let snapshots_started_monotonic = context.clock.monotonic();
-        // The snapshots must have all of a transaction that is too old to be replayed.
-        let mut has_window = context.config.is_archiving()
-            && finish_transactions(context, kind, Duration::ZERO, task).await?;
-        let state = metadata.state();
-        let tables = user_tables(&state);
-        let mut manifest = Manifest::new(&name, started_at, cluster, &state);
-        let definitions = with_views(&state, &tables);
-        for keyspace in state.user_keyspaces() {
-            manifest.add_keyspace(&state, keyspace, &definitions);
-        }
-        manifest.set_roles(&state.roles);
-
-        // Fail before the upload if the remaining nodes cannot suffice.
         let mut skipped_nodes = flushed.failures;
         let members: Vec<Arc<Member>> = flushed.succeeded.into_iter().map(|(m, _)| m).collect();
-        manifest.nodes =
-            members.iter().map(|m| NodeEntry::new(&state, m.host_id, &tables)).collect();
-        check_coverage(&manifest, &tables, &skipped_nodes, &[])?;
+        // Leaves out, before the upload, the tables for which the remaining nodes cannot suffice.
+        let plan = |state: &ClusterState| -> Result<Manifest> {
+            let mut manifest = Manifest::new(&name, started_at, cluster, state);
+            select_tables(&mut manifest, state, purpose, &members);
+            exclude_uncovered(&mut manifest, state, &skipped_nodes, &[])?;
+            Ok(manifest)
+        };
+        let snapshots_started_at = context.clock.wall_micros();
+        let snapshots_started_monotonic = context.clock.monotonic();
+        let mut transactions = Transactions { context, unfinished: BTreeSet::new(), task };
+        // The snapshots must have all of a transaction that is too old to be replayed.
+        let state = metadata.state();
+        transactions.finish(&state, &plan(&state)?, Duration::ZERO, lease).await?;
+        let state = metadata.state();
+        let mut manifest = plan(&state)?;
+        purpose.check_useful(&state, &manifest, &transactions.unfinished)?;
 
-        let upload = BackupStep::Upload { url: url.to_owned(), epoch: state.required_epoch() };
+        let absent = Some(manifest.absent_ids()).filter(|tables| !tables.is_empty());
+        let epoch = state.required_epoch();
+        let upload = BackupStep::Upload { url: url.to_owned(), epoch, absent };
         let uploads = steps::run(runner, &members, |_| upload.clone(), Some(lease), task).await?;
         skipped_nodes.extend(uploads.failures);
         manifest.nodes.clear();
@@ -161,29 +243,56 @@ async fn coordinate_with_lease(
             metadata.wait_for_epoch(epoch, CATCH_UP_TIMEOUT).await;
             continue;
         }
-        check_coverage(&manifest, &tables, &skipped_nodes, &corrupt_files)?;
-        if has_window {
-            // The archive must have all of a transaction that the snapshots have in part.
-            let delay = (context.write_timeout)() * WRITE_TIMEOUTS_BEFORE_PAXOS_REPAIR;
-            has_window = finish_transactions(context, kind, delay, task).await?;
-        }
-        if has_window {
+        exclude_uncovered(&mut manifest, &state, &skipped_nodes, &corrupt_files)?;
+        manifest.keyspaces.retain(|keyspace, _| purpose.selects(keyspace));
+        // The archive must have all of a transaction that the snapshots have in part.
+        let delay = (context.write_timeout)() * WRITE_TIMEOUTS_BEFORE_PAXOS_REPAIR;
+        transactions.finish(&state, &manifest, delay, lease).await?;
+        purpose.check_useful(&state, &manifest, &transactions.unfinished)?;
+        if context.config.is_archiving() {
             // The erased type keeps the callers' futures within the compiler's recursion limit.
             let spread: BoxFuture<'_, ClockSpread> = Box::pin(clock_spread(context, &state));
             let spread = spread.await;
             let elapsed = context.clock.monotonic().saturating_sub(snapshots_started_monotonic);
-            let base = ArchiveBase::new(context, &state, snapshots_started_at, elapsed, spread);
+            let mut base = ArchiveBase::new(context, &state, snapshots_started_at, elapsed, spread);
+            base.unfinished_keyspaces.extend(transactions.unfinished.iter().map(|id| id.0));
             manifest.archive = Some(base);
         }
         uploaded_bytes += commit(store, lease, &manifest, task).await?;
-        for reason in &skipped_nodes {
-            tracing::warn!(backup = name, reason, "a node did not take part in the backup");
-        }
+        log_omissions(&manifest, &skipped_nodes);
         tracing::info!(backup = name, url, uploaded_bytes, "backup complete");
         let backup = ListedBackup::from(&manifest);
         return Ok(BackupSummary { backup, uploaded_bytes, skipped_nodes, corrupt_files });
     }
     Err(BackupError::ClusterChanged)
+}
+
+/// Fills a new manifest with what `purpose` selects, as if all `members` had uploaded it.
+fn select_tables(
+    manifest: &mut Manifest,
+    state: &ClusterState,
+    purpose: &Purpose,
+    members: &[Arc<Member>],
+) {
+    for table in user_tables(state).iter().filter(|table| !purpose.selects(&table.keyspace)) {
+        manifest.mark_absent(table, None);
+    }
+    manifest.define_tables(state);
+    manifest.set_roles(&state.roles);
+    let tables = manifest.present_tables(state);
+    manifest.nodes = members.iter().map(|m| NodeEntry::new(state, m.host_id, &tables)).collect();
+}
+
+fn log_omissions(manifest: &Manifest, skipped_nodes: &[String]) {
+    let backup = manifest.name.as_str();
+    for reason in skipped_nodes {
+        tracing::warn!(backup, reason, "a node did not take part in the backup");
+    }
+    let missing: Vec<String> = manifest.missing_tables().map(AbsentTable::qualified_name).collect();
+    if !missing.is_empty() {
+        let tables = list_names(&missing);
+        tracing::warn!(backup, tables, "the backup lacks tables that have too few replicas");
+    }
 }
 
 /// Compares the members' clocks with this node's.
@@ -209,51 +318,113 @@ async fn clock_spread(context: &BackupContext, state: &ClusterState) -> ClockSpr
     spread
 }
 
-/// Runs a Paxos repair after `delay`, if any table has transactions. Returns whether the backup can
-/// have a window.
+/// Completes the transactions that the snapshots of a backup may split.
+struct Transactions<'a> {
+    context: &'a BackupContext,
+    /// The keyspaces that have missed a Paxos repair, and so get no window.
+    unfinished: BTreeSet<KeyspaceId>,
+    task: &'a Task,
+}
+
+impl Transactions<'_> {
+    /// Runs a Paxos repair of the manifest's keyspaces after `delay`, if they need one for a window.
+    async fn finish(
+        &mut self,
+        state: &ClusterState,
+        manifest: &Manifest,
+        delay: Duration,
+        lease: &mut Lease<'_>,
+    ) -> Result<()> {
+        let Transactions { context, task, .. } = *self;
+        // A standalone node writes each transaction as one commit log record.
+        let Some(repair) = &context.paxos_repair else { return Ok(()) };
+        if !context.config.is_archiving() || !has_transactions(&context.metadata.state()) {
+            return Ok(());
+        }
+        let mut keyspaces = BTreeSet::new();
+        for keyspace in state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty()) {
+            if !manifest.keyspaces.contains_key(&keyspace.name) {
+                self.unfinished.insert(keyspace.id);
+            } else if !self.unfinished.contains(&keyspace.id) {
+                keyspaces.insert(keyspace.id);
+            }
+        }
+        if keyspaces.is_empty() {
+            return Ok(());
+        }
+        task.set_activity("completing unfinished transactions");
+        context.sleep(delay, task).await?;
+        let deadline = context.clock.monotonic() + PAXOS_REPAIR_TIMEOUT;
+        let mut failure = self.attempt(repair, &keyspaces).await?;
+        while failure.is_some() && context.clock.monotonic() < deadline {
+            task.set_waiting(failure.map(|error| format!("a Paxos repair: {error}")));
+            context.sleep(PAXOS_REPAIR_RETRY_DELAY, task).await?;
+            failure = self.attempt(repair, &keyspaces).await?;
+        }
+        task.set_waiting(None);
+        if failure.is_none() {
+            return Ok(());
+        }
+        for id in &keyspaces {
+            // One keyspace must not cost the others their windows.
+            if keyspaces.len() > 1 {
+                lease.renew().await?;
+                failure = self.attempt(repair, &BTreeSet::from([*id])).await?;
+            }
+            let Some(error) = &failure else { continue };
+            self.unfinished.insert(*id);
+            let keyspace = state.schema.keyspace_by_id(*id).map(|keyspace| keyspace.name.as_str());
+            tracing::warn!(
+                keyspace,
+                "the backup cannot restore a keyspace to a moment, because its unfinished \
+                 transactions could not be completed: {error}. Take another one when the cluster \
+                 is healthy"
+            );
+        }
+        Ok(())
+    }
+
+    /// Runs one Paxos repair, and returns the reason if it fails.
+    async fn attempt(
+        &self,
+        repair: &PaxosRepair,
+        keyspaces: &BTreeSet<KeyspaceId>,
+    ) -> Result<Option<String>> {
+        // The erased type keeps the callers' futures within the compiler's recursion limit.
+        let attempt: BoxFuture<'_, _> = Box::pin(repair.repair_old_ballots_of(keyspaces));
+        Ok(match self.task.unless_cancelled(attempt).await.ok_or(BackupError::Cancelled)? {
+            Ok(true) => None,
+            Ok(false) => Some("the ownership of ranges is changing".to_owned()),
+            Err(error) => Some(error.to_string()),
+        })
+    }
+}
+
+/// Leaves the tables out of `manifest` whose nodes do not intersect every write quorum.
 ///
 /// # Errors
 ///
-/// A failed repair is an error only for a backup whose sole purpose is its window.
-async fn finish_transactions(
-    context: &BackupContext,
-    kind: BackupKind,
-    delay: Duration,
-    task: &Task,
-) -> Result<bool> {
-    let state = context.metadata.state();
-    let has_transactions =
-        state.transaction_states().any(|(_, table)| table.phase != TransactionPhase::Off);
-    if !has_transactions {
-        return Ok(true);
+/// Fails if no table would remain, or if a release that knows no partial backups may read it.
+fn exclude_uncovered(
+    manifest: &mut Manifest,
+    state: &ClusterState,
+    skipped_nodes: &[String],
+    corrupt_files: &[String],
+) -> Result<()> {
+    let tables = manifest.present_tables(state);
+    let gaps: Vec<(&Arc<Table>, String)> =
+        tables.iter().filter_map(|table| Some((table, manifest.coverage_gap(table)?))).collect();
+    if gaps.is_empty() {
+        return Ok(());
     }
-    // A standalone node writes each transaction as one commit log record.
-    let Some(repair) = &context.paxos_repair else { return Ok(true) };
-    task.set_activity("completing unfinished transactions");
-    context.sleep(delay, task).await?;
-    let deadline = context.clock.monotonic() + PAXOS_REPAIR_TIMEOUT;
-    let error = loop {
-        // The erased type keeps the callers' futures within the compiler's recursion limit.
-        let attempt: BoxFuture<'_, _> = Box::pin(repair.repair_old_ballots());
-        let error = match task.unless_cancelled(attempt).await.ok_or(BackupError::Cancelled)? {
-            Ok(true) => return Ok(true),
-            Ok(false) => "the ownership of ranges is changing".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        if context.clock.monotonic() >= deadline {
-            break error;
-        }
-        context.sleep(PAXOS_REPAIR_RETRY_DELAY, task).await?;
-    };
-    let message = format!(
-        "the backup cannot be restored to a moment, because its unfinished transactions could not \
-         be completed: {error}. Take another one when the cluster is healthy"
-    );
-    if kind == BackupKind::Extra {
-        return Err(BackupError::Rejected(message));
+    if gaps.len() == tables.len() || state.feature_level < PARTIAL_BACKUP_LEVEL {
+        return check_coverage(manifest, &tables, skipped_nodes, corrupt_files);
     }
-    tracing::warn!("{message}");
-    Ok(false)
+    for (table, gap) in gaps {
+        manifest.mark_absent(table, Some(gap));
+    }
+    manifest.define_tables(state);
+    Ok(())
 }
 
 /// Checks the manifest's coverage. The error starts with the failures that caused the gap.
@@ -355,7 +526,7 @@ pub(crate) async fn flush(
     }
 }
 
-/// Snapshots every table as of the metadata at `epoch`, and uploads the new SSTables.
+/// Snapshots all but the `absent` tables as of the metadata at `epoch`, and uploads the new SSTables.
 ///
 /// The unreadable ranges of a corrupt file are marked incomplete, so that a restore takes none of
 /// this node's data in them: the lost blocks may have held tombstones.
@@ -363,11 +534,12 @@ pub(crate) async fn upload(
     context: &BackupContext,
     url: &str,
     epoch: u64,
+    absent: &TableSet,
     task: &Task,
 ) -> Result<StepOutput> {
     let store = store::open(context, url)?;
     let dir = context.temporary_dir()?;
-    let Some((mut node, files)) = snapshot(context, epoch, &dir.path, task).await? else {
+    let Some((mut node, files)) = snapshot(context, epoch, absent, &dir.path, task).await? else {
         return Ok(StepOutput::Outdated { epoch: context.metadata.epoch() });
     };
     crate::keys::publish(&*context.disk, &*store).await?;
@@ -410,6 +582,7 @@ pub(crate) async fn upload(
 async fn snapshot(
     context: &BackupContext,
     epoch: u64,
+    absent: &TableSet,
     dir: &Path,
     task: &Task,
 ) -> Result<Option<(NodeEntry, Vec<SnapshotFile>)>> {
@@ -419,7 +592,8 @@ async fn snapshot(
     if state.required_epoch() != epoch {
         return Ok(None);
     }
-    let tables = user_tables(&state);
+    let mut tables = user_tables(&state);
+    tables.retain(|table| !absent.contains(table.id));
     let mut node = NodeEntry::new(&state, metadata.host_id(), &tables);
     // A range can be lost or repaired during the snapshot, so record them before and after it.
     node.record_incomplete_ranges(engine);

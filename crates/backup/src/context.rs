@@ -42,6 +42,8 @@ pub struct BackupContext {
     /// `None` on a standalone node, which runs no Paxos rounds.
     pub paxos_repair: Option<Arc<PaxosRepair>>,
     pub task_registry: Arc<TaskRegistry>,
+    /// Returns the disk space that this node may fill before it rejects writes.
+    pub available_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
     /// Durably switches to a new counter id. Blocks on disk I/O.
     pub renew_counter_id: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
     /// Returns whether a crash, corruption or rollback may have removed acknowledged writes from the

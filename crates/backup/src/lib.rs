@@ -15,6 +15,7 @@
 //! | `restore`, `bulk_load` | Creates the schema and imports the SSTables |
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
+//! | `space` | Checks that a restore fits on every node |
 //! | `verify` | Checks the files of a source, and that its target tables are empty |
 //! | `restore_point` | Selects the backup, the schema and the archived chunks for a moment |
 //! | `replay` | Stages the chunks' mutations as SSTables, without splitting a transaction |
@@ -22,7 +23,7 @@
 //! | `auto_snapshot` | Matches the automatic snapshots of different nodes |
 //! | `source` | Opens a backup or a set of snapshots |
 //! | `repository` | Lists and prunes backups |
-//! | `archive` | Archives the commit log, and finds the moments that it can restore |
+//! | `archive` | Archives the commit log, and finds the restorable window of each table |
 //! | `steps`, `message` | Starts and polls the steps on each node |
 //! | `restore_plan` | Maps the tables of a source to those of the cluster |
 //! | `purge_check` | Rejects a merge that could undo purged deletes |
@@ -55,18 +56,20 @@ mod restore_roles;
 mod schedule;
 mod service;
 mod source;
+mod space;
 mod status;
 mod steps;
 mod store;
 mod undrop;
 mod verify;
 
-pub use backup::BackupSummary;
+pub use backup::{BackupSummary, KeyspaceSelection};
 pub use context::BackupContext;
 pub use error::BackupError;
+pub use manifest::absent::list_names;
 pub use manifest::removal::{Removal, RemovalKind};
 pub use message::SnapshotPart;
-pub use repository::{ListedBackup, PruneSummary, restorable_windows};
+pub use repository::{ListedBackup, ListedWindow, PruneSummary, restorable_windows, table_windows};
 pub use restore::RestoreSummary;
 pub use restore_plan::{RestoreOptions, check_columns};
 pub use service::BackupService;

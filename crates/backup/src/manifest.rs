@@ -8,6 +8,7 @@
 //! node.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
+pub(crate) mod absent;
 mod archive_base;
 pub(crate) mod removal;
 mod v2;
@@ -36,6 +37,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use self::absent::AbsentTable;
 pub(crate) use self::archive_base::{ArchiveBase, ClockSpread, lookback_micros};
 use self::removal::Removal;
 use crate::error::{BackupError, Result};
@@ -75,6 +77,9 @@ pub struct Manifest {
     /// Present in a backup of a cluster that archives its commit log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) archive: Option<ArchiveBase>,
+    /// The tables that a backup omits or lacks. From feature level 3.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) absent: Vec<AbsentTable>,
     /// The nodes that took part.
     pub nodes: Vec<NodeEntry>,
 }
@@ -171,6 +176,7 @@ impl Manifest {
             roles: Vec::new(),
             removal: None,
             archive: None,
+            absent: Vec::new(),
             nodes: Vec::new(),
         }
     }
@@ -253,6 +259,30 @@ impl Manifest {
         self.nodes.iter().flat_map(|node| node.complete_ranges(table).to_vec()).collect()
     }
 
+    /// Returns the files of `table` that hold data for `local`, each with its node and the ranges to
+    /// import from it.
+    ///
+    /// A range that a node lost to corruption may hold rows whose tombstone was in the lost block,
+    /// so it is imported only if no node has a complete copy.
+    pub(crate) fn needed_files(
+        &self,
+        table: &Table,
+        local: &TokenRanges,
+    ) -> Vec<(&NodeEntry, &FileEntry, TokenRanges)> {
+        let uncovered = local.difference(&self.covered_ranges(table));
+        let mut files = Vec::new();
+        for node in &self.nodes {
+            let Some(entry) = node.table(table.id) else { continue };
+            let intact = node.complete_ranges(table).intersection(local);
+            let shared = intact.union(&node.replicated_ranges(table).intersection(&uncovered));
+            for file in &entry.files {
+                let ranges = file.token_ranges().intersection(&shared);
+                files.extend((!ranges.is_empty()).then_some((node, file, ranges)));
+            }
+        }
+        files
+    }
+
     /// Decodes the definitions.
     pub fn schema(&self) -> Result<Schema> {
         let corrupt =
@@ -278,23 +308,30 @@ impl Manifest {
         Schema::new().apply_all(&changes, 0).map_err(|error| corrupt(error.to_string()))
     }
 
+    /// Describes the replicas that `table` lacks, unless its nodes intersect every write quorum.
+    pub(crate) fn coverage_gap(&self, table: &Table) -> Option<String> {
+        for required in &self.keyspaces.get(&table.keyspace)?.required_replicas {
+            let data_center = required.data_center.as_ref();
+            let nodes = self.nodes.iter();
+            let nodes = nodes.filter(|n| data_center.is_none_or(|name| n.data_center == *name));
+            let count = minimum_depth(nodes.map(|node| node.complete_ranges(table)));
+            if count < required.count {
+                let scope = data_center.map(|name| format!(" in {name}")).unwrap_or_default();
+                return Some(format!(
+                    "a range of {}.{} has {count} of {} required replicas{scope}",
+                    table.keyspace, table.name, required.count
+                ));
+            }
+        }
+        None
+    }
+
     /// Checks that, for every token of `tables`, the nodes intersect every write quorum.
     pub(crate) fn check_coverage(&self, tables: &[Arc<Table>], remedy: &str) -> Result<()> {
         let mut gaps = BTreeMap::new();
         for table in tables {
-            let keyspace = self.keyspaces.get(&table.keyspace);
-            for required in keyspace.iter().flat_map(|keyspace| &keyspace.required_replicas) {
-                let data_center = required.data_center.as_ref();
-                let nodes = self.nodes.iter();
-                let nodes = nodes.filter(|n| data_center.is_none_or(|name| n.data_center == *name));
-                let count = minimum_depth(nodes.map(|node| node.complete_ranges(table)));
-                if count < required.count {
-                    let scope = data_center.map(|name| format!(" in {name}")).unwrap_or_default();
-                    gaps.entry(&table.keyspace).or_insert(format!(
-                        "a range of {}.{} has {count} of {} required replicas{scope}",
-                        table.keyspace, table.name, required.count
-                    ));
-                }
+            if let Some(gap) = self.coverage_gap(table) {
+                gaps.entry(&table.keyspace).or_insert(gap);
             }
         }
         if gaps.is_empty() {
@@ -455,11 +492,11 @@ pub(crate) fn has_required_replicas(placement: &Placement, hosts: &BTreeSet<Host
 /// [`TokenRanges::WHOLE_RING`], as a manifest stores it.
 const WHOLE_RING: (i64, i64) = (i64::MIN, i64::MAX);
 
-fn to_stored(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
+pub(crate) fn to_stored(ranges: &[(Token, Token)]) -> Vec<(i64, i64)> {
     ranges.iter().map(|(first, last)| (first.0, last.0)).collect()
 }
 
-fn from_stored(ranges: &[(i64, i64)]) -> TokenRanges {
+pub(crate) fn from_stored(ranges: &[(i64, i64)]) -> TokenRanges {
     ranges.iter().map(|(first, last)| (Token(*first), Token(*last))).collect()
 }
 

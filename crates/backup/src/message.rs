@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use helenus_cluster::table_set::TableSet;
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Rpc, Verb};
@@ -79,6 +80,10 @@ pub(crate) enum StepOutput {
         /// The key and the error of each chunk of the archive that is missing or corrupt.
         #[cbor(n(1), default)]
         lost_chunks: Vec<(String, String)>,
+        /// The size of the mutations up to the moment in those that are intact, by table id. From
+        /// feature level 3.
+        #[n(2)]
+        archived_bytes: Option<BTreeMap<u32, u64>>,
     },
     #[n(4)]
     Loaded {
@@ -87,6 +92,14 @@ pub(crate) enum StepOutput {
     },
     #[n(5)]
     Archived,
+    #[n(6)]
+    Measured {
+        /// An estimate of the disk space that the load takes on this node.
+        #[n(0)]
+        needed_bytes: u64,
+        #[n(1)]
+        available_bytes: u64,
+    },
 }
 
 #[derive(Clone, Debug, Encode, Decode)]
@@ -105,6 +118,9 @@ pub(crate) enum BackupStep {
         url: String,
         #[n(1)]
         epoch: u64,
+        /// The tables to leave out. From feature level 3.
+        #[n(2)]
+        absent: Option<TableSet>,
     },
     #[n(2)]
     Verify(#[n(0)] VerifyStep),
@@ -113,6 +129,9 @@ pub(crate) enum BackupStep {
     /// Archives the commit log up to this time, in microseconds since the Unix epoch.
     #[n(4)]
     Archive(#[n(0)] i64),
+    /// From feature level 3.
+    #[n(5)]
+    Measure(#[n(0)] MeasureStep),
 }
 
 impl BackupStep {
@@ -123,12 +142,13 @@ impl BackupStep {
             BackupStep::Verify(_) => "verifying the source",
             BackupStep::Load(_) => "loading SSTables",
             BackupStep::Archive(_) => "archiving the latest writes",
+            BackupStep::Measure(_) => "checking the free disk space",
         }
     }
 
     /// A backup tolerates failed nodes, but a restore needs all of them.
     pub(crate) fn needs_every_node(&self) -> bool {
-        matches!(self, BackupStep::Verify(_) | BackupStep::Load(_))
+        matches!(self, BackupStep::Measure(_) | BackupStep::Verify(_) | BackupStep::Load(_))
     }
 }
 
@@ -206,6 +226,19 @@ pub(crate) struct VerifyStep {
     /// The tombstones that the tables of a merge must still have. From feature level 3.
     #[n(6)]
     pub(crate) purge_checks: Option<Vec<PurgeCheck>>,
+}
+
+/// Asks for the disk space that a load would take on a node, and for the space that it has.
+#[derive(Clone, Debug, Encode, Decode)]
+pub(crate) struct MeasureStep {
+    #[n(0)]
+    pub(crate) source: SourceId,
+    /// The ids of the source's tables, each with the size of its mutations in the archive.
+    #[n(1)]
+    pub(crate) tables: BTreeMap<u32, u64>,
+    /// The inclusive token ranges that the node would load, by the source's keyspace.
+    #[n(2)]
+    pub(crate) ranges: BTreeMap<String, Vec<(i64, i64)>>,
 }
 
 /// One node's copy of a table, of which a file is missing or corrupt.

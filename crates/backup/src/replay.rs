@@ -197,23 +197,42 @@ async fn read_chunk(
     Ok(())
 }
 
-fn validate(_: usize, _: RequestStamp, mutation: &[u8]) -> helenus_storage::Result<()> {
-    MutationRef::parse(mutation)?.validate()
+/// The outcome of [`verify`].
+#[derive(Default)]
+pub(crate) struct VerifiedChunks {
+    /// The key and the error of each chunk that is missing or corrupt.
+    pub(crate) lost: Vec<(String, String)>,
+    /// The size of the mutations up to the moment of the restore, by table id.
+    pub(crate) table_bytes: BTreeMap<u32, u64>,
 }
 
-/// Reads `chunks`, and returns the key and the error of each that is missing or corrupt.
+/// Reads and checks `chunks`.
 pub(crate) async fn verify(
     source: &RestoreSource,
     chunks: &[&Chunk],
     task: &Task,
-) -> Result<Vec<(String, String)>> {
-    let mut lost = Vec::new();
+) -> Result<VerifiedChunks> {
+    let at_micros = source.log.as_ref().map_or(i64::MAX, |log| log.at_micros);
+    let mut verified = VerifiedChunks::default();
     for chunk in chunks {
-        match read_chunk(source, chunk, task, validate).await {
+        let result = read_chunk(source, chunk, task, |_, stamp, bytes| {
+            let mutation = MutationRef::parse(bytes)?;
+            mutation.validate()?;
+            if chunk.kind == ChunkKind::Mutations && stamp.micros <= at_micros {
+                for update in mutation.tables() {
+                    *verified.table_bytes.entry(update?.table().0).or_default() +=
+                        bytes.len() as u64;
+                }
+            }
+            Ok(())
+        });
+        match result.await {
             Ok(()) => {}
-            Err(error) if error.is_lost() => lost.push((chunk.key.clone(), error.to_string())),
+            Err(error) if error.is_lost() => {
+                verified.lost.push((chunk.key.clone(), error.to_string()));
+            }
             Err(error) => return Err(error),
         }
     }
-    Ok(lost)
+    Ok(verified)
 }

@@ -10,15 +10,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::text::print_timestamp_iso;
+use helenus_cluster::table_set::TableSet;
 use helenus_gossip::ClusterId;
 use helenus_jobs::task::Task;
 use helenus_storage::Downtime;
+use helenus_storage::model::TableId;
 use serde::{Deserialize, Serialize};
 
 use crate::archive::timeline::{self, Timeline};
+use crate::archive::window::{Window, Windows};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::lease::{Holder, Lease};
+use crate::manifest::absent::AbsentTable;
 use crate::manifest::{self, Manifest, cluster_tag};
 use crate::store::{self, Store};
 
@@ -27,22 +31,32 @@ pub(crate) const SSTABLES: &str = "sstables";
 
 /// Marks the name of a [`BackupKind::Extra`].
 const EXTRA_INFIX: &str = "-extra-";
+/// Marks the name of a [`BackupKind::Selective`].
+const SELECTIVE_INFIX: &str = "-selective-";
 /// A backup or a write that is dated further ahead than this stems from a wrong clock.
 pub(crate) const CLOCK_SKEW_MICROS: i64 = 60_000_000;
 
-/// Whether a backup counts toward `backup.keep`.
+/// How a backup counts toward `backup.keep` and `backup.interval`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BackupKind {
     /// Scheduled or requested.
     Regular,
-    /// Taken to open a new restorable window. If it counted, a few restores in a row would push the
-    /// older backups out.
+    /// Requested for some keyspaces. It does not postpone a scheduled backup.
+    Selective,
+    /// Taken to open a new restorable window, or for tables that the last backup lacks. If it
+    /// counted, a few restores in a row would push the older backups out.
     Extra,
 }
 
 impl BackupKind {
     pub(crate) fn of(name: &str) -> BackupKind {
-        if name.contains(EXTRA_INFIX) { BackupKind::Extra } else { BackupKind::Regular }
+        if name.contains(EXTRA_INFIX) {
+            BackupKind::Extra
+        } else if name.contains(SELECTIVE_INFIX) {
+            BackupKind::Selective
+        } else {
+            BackupKind::Regular
+        }
     }
 }
 
@@ -61,19 +75,48 @@ pub struct ListedBackup {
     pub files: usize,
     /// Total size of the SSTables.
     pub bytes: u64,
-    /// The first moment to which it can be restored with the archive, if any, in RFC 3339 format.
+    /// The tables that it lacks, because too few of their replicas took part.
+    #[serde(default)]
+    pub missing_tables: Vec<String>,
+    /// The tables of the keyspaces that it was asked to omit.
+    #[serde(default)]
+    pub omitted_tables: Vec<String>,
+    /// The first moment to which the archive can restore all tables, if any, in RFC 3339 format.
     #[serde(default)]
     pub restorable_from: Option<String>,
     /// The last such moment.
     #[serde(default)]
     pub restorable_until: Option<String>,
+    /// The windows of the tables that can be restored to further moments.
+    #[serde(default)]
+    pub table_windows: Vec<ListedWindow>,
     /// The reason its manifest is unreadable. Only `name` is valid then.
     pub error: Option<String>,
+}
+
+/// The moments to which some tables can be restored. Times are in RFC 3339 format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListedWindow {
+    /// The tables, as `keyspace.table`.
+    pub tables: Vec<String>,
+    /// The first moment.
+    pub from: String,
+    /// The last moment.
+    pub until: String,
+}
+
+/// The names of tables, by the first and last moment of their window.
+type TablesByWindow = BTreeMap<(String, String), Vec<String>>;
+
+fn listed_windows(windows: TablesByWindow) -> Vec<ListedWindow> {
+    let listed = |((from, until), tables)| ListedWindow { tables, from, until };
+    windows.into_iter().map(listed).collect()
 }
 
 impl From<&Manifest> for ListedBackup {
     fn from(manifest: &Manifest) -> ListedBackup {
         let tables = manifest.nodes.iter().flat_map(|node| &node.tables);
+        let omitted = manifest.absent.iter().filter(|table| table.gap.is_none());
         ListedBackup {
             name: manifest.name.clone(),
             created_at: manifest.created_at(),
@@ -81,26 +124,74 @@ impl From<&Manifest> for ListedBackup {
             tables: tables.map(|table| table.id).collect::<BTreeSet<_>>().len(),
             files: manifest.files().count(),
             bytes: manifest.files().fold(0, |sum, file| sum.saturating_add(file.bytes)),
+            missing_tables: manifest.missing_tables().map(AbsentTable::qualified_name).collect(),
+            omitted_tables: omitted.map(AbsentTable::qualified_name).collect(),
             ..ListedBackup::default()
         }
     }
 }
 
-/// Merges the backups' windows where they overlap. Their times sort as text.
+impl ListedBackup {
+    fn set_windows(&mut self, windows: &Windows) {
+        let common = windows.intersection(|_| true);
+        (self.restorable_from, self.restorable_until) = common.format().unzip();
+        let mut longer = TablesByWindow::new();
+        for table in windows.tables.values() {
+            let last = table.window.last.min(table.lifetime.end.saturating_sub(1));
+            let window = Window { last, ..table.window };
+            if last > common.last
+                && last >= table.lifetime.start
+                && let Some(times) = window.format()
+            {
+                longer.entry(times).or_default().push(table.table.qualified_name());
+            }
+        }
+        self.table_windows = listed_windows(longer);
+    }
+}
+
+/// Adds a window to those of earlier backups, and merges it with the last if they overlap. Their
+/// times sort as text.
+fn add_window<'a>(windows: &mut Vec<(&'a str, &'a str)>, from: &'a str, until: &'a str) {
+    match windows.last_mut() {
+        Some((start, end)) if from <= *end => {
+            *start = from.min(start);
+            *end = until.max(end);
+        }
+        _ => windows.push((from, until)),
+    }
+}
+
+/// Returns the windows in which `backups` can restore all tables, merged where they overlap.
 pub fn restorable_windows(backups: &[ListedBackup]) -> Vec<(&str, &str)> {
-    let mut windows: Vec<(&str, &str)> = Vec::new();
+    let mut windows = Vec::new();
     for backup in backups {
         let Some(from) = backup.restorable_from.as_deref() else { continue };
         let Some(until) = backup.restorable_until.as_deref() else { continue };
-        match windows.last_mut() {
-            Some((start, end)) if from <= *end => {
-                *start = from.min(start);
-                *end = until.max(end);
-            }
-            _ => windows.push((from, until)),
-        }
+        add_window(&mut windows, from, until);
     }
     windows
+}
+
+/// Returns the merged windows of single tables that reach beyond the [`restorable_windows`].
+pub fn table_windows(backups: &[ListedBackup]) -> Vec<ListedWindow> {
+    let mut by_table = BTreeMap::<&str, Vec<(&str, &str)>>::new();
+    for window in backups.iter().flat_map(|backup| &backup.table_windows) {
+        for table in &window.tables {
+            add_window(by_table.entry(table).or_default(), &window.from, &window.until);
+        }
+    }
+    let common = restorable_windows(backups);
+    let mut longer = TablesByWindow::new();
+    for (table, windows) in by_table {
+        for (from, until) in windows {
+            if !common.iter().any(|(start, end)| *start <= from && until <= *end) {
+                let times = (from.to_owned(), until.to_owned());
+                longer.entry(times).or_default().push(table.to_owned());
+            }
+        }
+    }
+    listed_windows(longer)
 }
 
 /// The outcome of a prune.
@@ -122,7 +213,11 @@ pub struct PruneSummary {
 /// Returns a name such as `20261225T213000.123Z-9f3a01c4`. Names sort by time.
 pub(crate) fn backup_name(now_micros: i64, kind: BackupKind, cluster: ClusterId) -> String {
     let time = print_timestamp_iso(now_micros / 1000).replace(['-', ':'], "");
-    let infix = if kind == BackupKind::Extra { EXTRA_INFIX } else { "-" };
+    let infix = match kind {
+        BackupKind::Regular => "-",
+        BackupKind::Selective => SELECTIVE_INFIX,
+        BackupKind::Extra => EXTRA_INFIX,
+    };
     format!("{time}{infix}{}", cluster_tag(cluster))
 }
 
@@ -202,8 +297,9 @@ async fn describe(
     if !timelines.contains_key(cluster) {
         timelines.insert(cluster.to_owned(), Timeline::load(store, cluster, &[]).await?);
     }
-    let window = timelines[cluster].window(&manifest)?;
-    (backup.restorable_from, backup.restorable_until) = window.and_then(|w| w.format()).unzip();
+    if let Some(windows) = timelines[cluster].windows(&manifest)? {
+        backup.set_windows(&windows);
+    }
     Ok(backup)
 }
 
@@ -228,9 +324,32 @@ pub(crate) async fn prune_cluster(
     context.with_cancellation(task, Box::pin(work)).await
 }
 
-/// Keeps the newest `keep` backups of each cluster and deletes the others, then the SSTables and
-/// the part of the archive that no backup needs. With `cluster`, only the backups with that
-/// [`cluster_tag`] are deleted.
+/// The backups of one cluster that a prune has kept so far, and that count toward `backup.keep`.
+#[derive(Default)]
+struct KeptBackups {
+    count: usize,
+    /// How many of them do not contain a table that existed at their time.
+    absences: BTreeMap<TableId, usize>,
+}
+
+impl KeptBackups {
+    fn add(&mut self, manifest: &Manifest) {
+        self.count += 1;
+        for table in &manifest.absent {
+            *self.absences.entry(TableId(table.id)).or_default() += 1;
+        }
+    }
+
+    /// Returns the tables whose older backups are still needed, because of the absences.
+    fn short_tables(&self, keep: usize) -> TableSet {
+        let short = self.absences.iter().filter(|(_, absences)| self.count - **absences < keep);
+        short.map(|(table, _)| *table).collect()
+    }
+}
+
+/// Keeps the newest `keep` backups of each cluster and of each table, and deletes the others, then
+/// the SSTables and the part of the archive that no backup needs. With `cluster`, only the backups
+/// with that [`cluster_tag`] are deleted.
 async fn prune(
     store: &dyn Store,
     lease: &mut Lease<'_>,
@@ -247,13 +366,15 @@ async fn prune(
         if task.is_cancelled() { Err(BackupError::Cancelled) } else { lease.renew().await }
     };
     let mut unused = store.list(SSTABLES).await?;
-    let mut newer_counts = BTreeMap::<String, usize>::new();
+    let mut kept_backups = BTreeMap::<String, KeptBackups>::new();
     let mut oldest_manifests = BTreeMap::new();
     for name in names(store).await?.into_iter().rev() {
-        let newer_count = newer_counts.entry(cluster_of(&name).to_owned()).or_default();
+        let newer = kept_backups.entry(cluster_of(&name).to_owned()).or_default();
         let is_selected = cluster.is_none_or(|tag| tag == cluster_of(&name));
-        let is_expired = is_selected && *newer_count >= keep;
-        if is_expired && !holders.contains(&Holder::Reader(name.clone())) {
+        let is_expired =
+            is_selected && newer.count >= keep && !holders.contains(&Holder::Reader(name.clone()));
+        let short_tables = newer.short_tables(keep);
+        if is_expired && short_tables.is_empty() {
             summary.deleted_backups.insert(0, name);
             continue;
         }
@@ -263,10 +384,15 @@ async fn prune(
                 "nothing was pruned, because the files of backup {name} are unknown: {error}"
             ))
         })?;
+        let is_needed = |table: &manifest::TableEntry| short_tables.contains(TableId(table.id));
+        if is_expired && !manifest.nodes.iter().flat_map(|node| &node.tables).any(is_needed) {
+            summary.deleted_backups.insert(0, name);
+            continue;
+        }
         // A backup from a clock that was ahead must not displace those that were taken after it.
         let is_future = manifest.created_at_micros > now_micros.saturating_add(CLOCK_SKEW_MICROS);
-        if BackupKind::of(&name) == BackupKind::Regular && !is_future {
-            *newer_count += 1;
+        if BackupKind::of(&name) != BackupKind::Extra && !is_future {
+            newer.add(&manifest);
         }
         for file in manifest.files() {
             unused.remove(&file.path);
@@ -281,7 +407,7 @@ async fn prune(
         store.delete(&manifest_key(name)).await?;
     }
     // Without any manifest, the location may not be a repository, and its files may be unrelated.
-    if summary.files_deferred || newer_counts.is_empty() {
+    if summary.files_deferred || kept_backups.is_empty() {
         return Ok(summary);
     }
     task.set_total(unused.len() as u64, "files");

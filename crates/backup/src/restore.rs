@@ -29,14 +29,17 @@ use crate::config::BackupUrl;
 use crate::context::{BackupContext, catch_up, check_cancelled, micros};
 use crate::error::{BackupError, Result};
 use crate::lease::Lease;
+use crate::manifest::absent::list_names;
 use crate::manifest::{FileEntry, select_ranges};
 use crate::message::{BackupStep, CorruptCopy, LoadStep, StepOutput, VerifyStep};
 use crate::purge_check::{self, MergedCopy, PurgeCheck};
 use crate::replay::{self, TableLoad};
+use crate::repository::{self, cluster_of};
 use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
 use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
 use crate::source::RestoreSource;
+use crate::space;
 use crate::steps::{self, StepRunner};
 use crate::verify::reopen_source;
 
@@ -75,7 +78,36 @@ pub(crate) async fn coordinate(
     }
     let context = &runner.context;
     let source = RestoreSource::open(context, &options.urls, options.backup.as_deref()).await?;
+    if options.backup.is_none() {
+        check_not_absent(&source, options.only.as_deref()).await?;
+    }
     restore_source(runner, &source, options, task).await
+}
+
+/// Fails if the latest backup does not contain a selected table, and names one that does.
+async fn check_not_absent(latest: &RestoreSource, only: Option<&str>) -> Result<()> {
+    let absent = latest.manifest.absent_names(only);
+    if absent.is_empty() {
+        return Ok(());
+    }
+    let name = &latest.manifest.name;
+    let mut message = format!(
+        "the latest backup does not contain {}. Nothing was changed. To restore the tables that it \
+         has, pass --backup {name}",
+        list_names(&absent)
+    );
+    let ids = latest.manifest.absent_ids();
+    let names = repository::names(&*latest.store).await?;
+    for older in names.iter().rev().filter(|older| cluster_of(older) == cluster_of(name)) {
+        // `backup list` reports an unreadable manifest.
+        let Ok(manifest) = repository::load(&*latest.store, older).await else { continue };
+        let mut tables = manifest.nodes.iter().flat_map(|node| &node.tables);
+        if manifest.absent_names(only).is_empty() && tables.any(|t| ids.contains(TableId(t.id))) {
+            message += &format!(". For the last one that lacks none, pass --backup {older}");
+            break;
+        }
+    }
+    Err(BackupError::Rejected(message))
 }
 
 async fn restore_to_moment(
@@ -90,11 +122,10 @@ async fn restore_to_moment(
     };
     archive_recent_writes(runner, url, at_micros, task).await?;
     task.set_activity("reading the repository");
-    let name = options.backup.as_deref();
     let mut excluded = Vec::new();
     let mut warnings = Vec::new();
     loop {
-        let source = match restore_point::open(context, url, name, at_micros, &excluded).await {
+        let source = match restore_point::open(context, url, options, at_micros, &excluded).await {
             Ok(source) => source,
             Err(error) if warnings.is_empty() => return Err(error),
             Err(error) => {
@@ -201,7 +232,11 @@ impl Restore<'_> {
         let roles = self.selected_roles(&state)?;
         self.purge_checks = self.plan_purge_checks(&state, &plan);
         self.check_purges_locally()?;
-        let skipped = self.verify(&state, &plan).await?;
+        let (skipped, archived_bytes) = self.verify(&state, &plan).await?;
+        // Only the verification reveals the tables' share of the archive.
+        if !archived_bytes.is_empty() {
+            self.check_space(&state, &plan, &archived_bytes).await?;
+        }
         self.check_purges_locally()?;
         let mut warnings = self.check_remaining_copies(&plan, &skipped)?;
 
@@ -241,6 +276,11 @@ impl Restore<'_> {
         let tables = plan.targets.iter().map(|t| t.qualified_name()).collect();
         tracing::info!(source = name, bytes, "restore complete");
         warnings.extend(plan.warnings);
+        let absent = self.source.manifest.absent_names(self.options.only.as_deref());
+        if !absent.is_empty() {
+            let absent = list_names(&absent);
+            warnings.push(format!("did not restore {absent}, which the backup does not contain"));
+        }
         Ok(RestoreSummary {
             name,
             created_at,
@@ -435,12 +475,26 @@ impl Restore<'_> {
         }
     }
 
-    /// Checks the source and the target tables, without changing anything.
+    async fn check_space(
+        &mut self,
+        state: &ClusterState,
+        plan: &RestorePlan,
+        archived_bytes: &BTreeMap<u32, u64>,
+    ) -> Result<()> {
+        if self.options.skip_space_check {
+            return Ok(());
+        }
+        let steps = space::plan_steps(self.runner, state, &self.source.id, plan, archived_bytes);
+        space::check(self.runner, &steps, self.lease.as_mut(), self.task).await
+    }
+
+    /// Checks the source, the target tables and the free space, without changing anything. Returns
+    /// the corrupt copies, and the size of the archived mutations of each table.
     async fn verify(
         &mut self,
         state: &ClusterState,
         plan: &RestorePlan,
-    ) -> Result<Vec<CorruptCopy>> {
+    ) -> Result<(Vec<CorruptCopy>, BTreeMap<u32, u64>)> {
         if !self.options.partial {
             let remedy = "A snapshot holds the data of one node: pass the snapshots of the other \
                           nodes too, or accept missing rows with --partial. `helenus backup` saves \
@@ -448,6 +502,7 @@ impl Restore<'_> {
             self.source.manifest.check_coverage(&self.source.backed_up(&plan.sources), remedy)?;
         }
         let members = self.members(state)?;
+        self.check_space(state, plan, &BTreeMap::new()).await?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
         let mut empty_tables = Vec::new();
         if !self.options.force && !self.options.replace {
@@ -469,11 +524,17 @@ impl Restore<'_> {
         let outputs = results.await?.require_all()?;
         let mut corrupt = BTreeMap::new();
         let mut lost = Vec::new();
+        let mut archived = BTreeMap::<u32, u64>::new();
         for output in outputs {
-            let StepOutput::Verified { corrupt: copies, lost_chunks } = output else {
+            let StepOutput::Verified { corrupt: copies, lost_chunks, archived_bytes } = output
+            else {
                 return Err(steps::unexpected_output());
             };
             lost.extend(lost_chunks);
+            for (table, bytes) in archived_bytes.into_iter().flatten() {
+                let sum = archived.entry(table).or_default();
+                *sum = sum.saturating_add(bytes);
+            }
             for copy in copies {
                 corrupt.insert((copy.host_id.clone(), copy.table), copy);
             }
@@ -481,7 +542,7 @@ impl Restore<'_> {
         if !lost.is_empty() {
             return Err(BackupError::LostChunks(lost));
         }
-        Ok(corrupt.into_values().collect())
+        Ok((corrupt.into_values().collect(), archived))
     }
 
     /// Loads the data on every node, again if the ring changes meanwhile. Returns the bytes added.
@@ -579,8 +640,8 @@ pub(crate) async fn load(
     // The open ingests prevent any further purge.
     purge_check::run(context, step.purge_checks.as_deref().unwrap_or_default())?;
     let files: Vec<_> =
-        loads.iter().map(|l| needed_files(&source, l.original, &l.ranges)).collect();
-    let file_sizes = files.iter().flatten().map(|(file, _)| file.bytes);
+        loads.iter().map(|l| source.manifest.needed_files(l.original, &l.ranges)).collect();
+    let file_sizes = files.iter().flatten().map(|(_, file, _)| file.bytes);
     let chunk_sizes = source.chunks().iter().map(|chunk| chunk.bytes);
     task.set_total(file_sizes.chain(chunk_sizes).fold(0, u64::saturating_add), "bytes");
     if has_counters {
@@ -594,7 +655,7 @@ pub(crate) async fn load(
         let TableLoad { mapping, original, target, mut ingest, .. } = load;
         task.set_activity(target.qualified_name());
         let importer = Importer { context, source: &source, mapping, original, task };
-        for (file, ranges) in files {
+        for (_, file, ranges) in files {
             bytes += importer.import(&mut ingest, file, &ranges, &dir.path).await?;
         }
         bulk_load.withdraw_views(context).await?;
@@ -630,31 +691,6 @@ fn local_ranges(context: &BackupContext, state: &ClusterState, table: &Table) ->
     select_ranges(&placement, |replicas| {
         replicas.natural.iter().chain(&replicas.pending).any(|index| Some(*index) == local)
     })
-}
-
-/// Returns the files of `table` that hold data for `local`, each with the ranges to import from it.
-///
-/// A range that a node lost to corruption may hold rows whose tombstone was in the lost block, so
-/// it is imported only if no node has a complete copy.
-fn needed_files<'a>(
-    source: &'a RestoreSource,
-    table: &Table,
-    local: &TokenRanges,
-) -> Vec<(&'a FileEntry, TokenRanges)> {
-    let nodes = &source.manifest.nodes;
-    let complete = source.manifest.covered_ranges(table);
-    let uncovered = local.difference(&complete);
-    let mut files = Vec::new();
-    for node in nodes {
-        let Some(entry) = node.table(table.id) else { continue };
-        let intact = node.complete_ranges(table).intersection(local);
-        let shared = intact.union(&node.replicated_ranges(table).intersection(&uncovered));
-        for file in &entry.files {
-            let ranges = file.token_ranges().intersection(&shared);
-            files.extend((!ranges.is_empty()).then_some((file, ranges)));
-        }
-    }
-    files
 }
 
 struct Importer<'a> {

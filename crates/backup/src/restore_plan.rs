@@ -50,6 +50,9 @@ pub struct RestoreOptions {
     /// Accepts that rows may return whose tombstones a table has purged.
     #[serde(default)]
     pub allow_resurrection: bool,
+    /// Loads the data even if a node seems to lack the disk space.
+    #[serde(default)]
+    pub skip_space_check: bool,
 }
 
 /// The ids of a table and of its non-key columns, in the source and in the cluster.
@@ -77,6 +80,8 @@ pub(crate) struct RestorePlan {
     pub(crate) sources: Vec<Arc<Table>>,
     pub(crate) targets: Vec<Arc<Table>>,
     pub(crate) mappings: Vec<TableMapping>,
+    /// The target keyspaces, which may not exist yet, by their names in the source.
+    pub(crate) keyspaces: BTreeMap<String, Keyspace>,
     pub(crate) warnings: Vec<String>,
 }
 
@@ -161,6 +166,7 @@ impl RestorePlan {
             if options.replace && only_table.is_none() {
                 planner.warn_of_other_tables(keyspace, &target);
             }
+            planner.plan.keyspaces.insert(keyspace.name.clone(), target);
         }
         let changes = state.with_derived_changes(planner.plan.changes, random);
         let changes = changes.or_else(|error| rejected(error.message))?;

@@ -10,26 +10,32 @@ use helenus_platform::checksum::Crc32;
 use helenus_schema::Table;
 use helenus_storage::model::TableId;
 
-use crate::archive::timeline::{Chunk, Timeline, Window, apply_event, format_time};
+use crate::archive::timeline::{Chunk, Timeline, apply_event, format_time};
+use crate::archive::window::{TableWindow, Window, Windows};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::manifest::{Manifest, cluster_tag, user_tables, with_views};
+use crate::manifest::absent::{is_selected, list_names};
+use crate::manifest::{Manifest, cluster_tag};
 use crate::message::RestorePoint;
 use crate::replay;
 use crate::repository::{self, cluster_of};
+use crate::restore_plan::RestoreOptions;
 use crate::source::{ArchivedLog, RestoreSource};
 use crate::store;
 
-/// Opens the latest backup at `url` whose window contains `at_micros`, advanced to that moment.
+/// Opens the latest backup at `url` that can restore the selected tables to `at_micros`, advanced
+/// to that moment.
 ///
-/// Without a `name`, only one cluster's backups are considered: this one's, if there are any.
+/// Unless `options` name a backup, only one cluster's are considered: this one's, if there are any.
+/// A backup that is named may lack some of the tables.
 pub(crate) async fn open(
     context: &BackupContext,
     url: &str,
-    name: Option<&str>,
+    options: &RestoreOptions,
     at_micros: i64,
     excluded: &[String],
 ) -> Result<RestoreSource> {
+    let name = options.backup.as_deref();
     let store = store::open(context, url)?;
     let mut names = repository::names(&*store).await?;
     if names.is_empty() {
@@ -55,6 +61,7 @@ pub(crate) async fn open(
     };
     let timeline = &Timeline::load(&*store, cluster, excluded).await?;
     let mut windows = Vec::new();
+    let mut obstacle = None;
     for name in names.iter().rev().filter(|name| cluster_of(name) == cluster) {
         let manifest = match repository::load(&*store, name).await {
             Ok(manifest) => manifest,
@@ -66,8 +73,16 @@ pub(crate) async fn open(
         };
         // This precedes the window, which ends at the first event that this release cannot decode.
         check_level(timeline, &manifest, at_micros, context.metadata.state().feature_level)?;
-        let Some(window) = timeline.window(&manifest)? else { continue };
-        if !(window.first..=window.last).contains(&at_micros) {
+        let Some(all) = timeline.windows(&manifest)? else { continue };
+        let absent = manifest.absent_ids();
+        let is_restored = |TableWindow { table, lifetime, .. }: &TableWindow| {
+            lifetime.contains(&at_micros)
+                && is_selected(options.only.as_deref(), &table.keyspace, &table.name)
+                && (options.backup.is_none() || !absent.contains(table.id))
+        };
+        let window = all.intersection(is_restored);
+        if !window.contains(at_micros) {
+            obstacle = obstacle.or_else(|| describe_obstacle(name, &all, is_restored, at_micros));
             windows.push(window);
             continue;
         }
@@ -79,9 +94,10 @@ pub(crate) async fn open(
         return Ok(source);
     }
     let mut message = format!(
-        "cannot restore {url} to {}: {}. Nothing was changed",
+        "cannot restore {url} to {}: {}. {}Nothing was changed",
         format_time(at_micros),
-        unrestorable_reason(at_micros, &windows)
+        unrestorable_reason(at_micros, &windows),
+        obstacle.unwrap_or_default()
     );
     if clusters.len() > 1 {
         message += ". To use a backup of another cluster, name it with --backup";
@@ -111,6 +127,27 @@ fn check_level(
         }
     }
     Ok(())
+}
+
+/// Names the tables that keep the backup `name` from restoring a moment that it has for others.
+fn describe_obstacle(
+    name: &str,
+    windows: &Windows,
+    is_restored: impl Fn(&TableWindow) -> bool,
+    at_micros: i64,
+) -> Option<String> {
+    let existing = windows.tables.values().filter(|table| table.lifetime.contains(&at_micros));
+    let (restorable, mut others): (Vec<&TableWindow>, Vec<&TableWindow>) =
+        existing.partition(|table| table.window.contains(at_micros));
+    others.retain(|table| is_restored(table));
+    let first = others.first().filter(|_| !restorable.is_empty())?;
+    let names: Vec<String> = others.iter().map(|other| other.table.qualified_name()).collect();
+    Some(format!(
+        "Backup {name} has that moment, but not for {} ({}: {}); select other tables with --only. ",
+        list_names(&names),
+        first.table.qualified_name(),
+        first.cause
+    ))
 }
 
 /// Describes a moment that none of `windows` contains.
@@ -193,7 +230,7 @@ impl RestoreSource {
             "bytes",
         );
         task.set_completed(0);
-        let lost = replay::verify(self, &chunks, task).await?;
+        let lost = replay::verify(self, &chunks, task).await?.lost;
         let Some((_, error)) = lost.first() else { return Ok(()) };
         Err(BackupError::Rejected(format!(
             "{error}. The backup itself is intact, but its archive has {} unreadable chunks. Delete \
@@ -247,7 +284,8 @@ impl RestoreSource {
     }
 
     /// Returns those of `tables` that need SSTables. The archive alone holds a table that was
-    /// created or truncated after the backup.
+    /// created or truncated after the backup. An absent table has no definition, and is never among
+    /// them.
     pub(crate) fn backed_up(&self, tables: &[Arc<Table>]) -> Vec<Arc<Table>> {
         let is_backed_up = |table: &&Arc<Table>| {
             self.log.is_none() || self.manifest.nodes.iter().any(|n| n.table(table.id).is_some())
@@ -258,10 +296,8 @@ impl RestoreSource {
 
 fn advance_manifest(manifest: &mut Manifest, state: &ClusterState, base_epoch: u64) {
     let backed_up = std::mem::take(&mut manifest.keyspaces);
-    let tables = with_views(state, &user_tables(state));
-    for keyspace in state.user_keyspaces() {
-        manifest.add_keyspace(state, keyspace, &tables);
-    }
+    manifest.absent.retain(|table| state.schema.table_by_id(TableId(table.id)).is_some());
+    manifest.define_tables(state);
     // The SSTables were replicated as at the time of the backup.
     for (name, original) in backed_up {
         if let Some(entry) = manifest.keyspaces.get_mut(&name) {

@@ -2,12 +2,17 @@
 //!
 //! The live member with the lowest host id takes them, preferably one with a healthy disk. The
 //! repository records when the last one was taken, so the schedule survives restarts and a change of
-//! that member. It also takes an extra backup when the restorable window has closed.
+//! that member. It also takes an extra backup for a table whose restorable window has closed, or
+//! that the latest backup lacks, once that table has its quorums.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::members::MemberState;
+use helenus_cluster::placement::SharedPlacements;
+use helenus_cluster::table_set::TableSet;
+use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
@@ -15,11 +20,11 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 
 use crate::archive::Archiver;
 use crate::archive::timeline::Timeline;
-use crate::backup;
+use crate::backup::{self, Purpose};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::manifest::cluster_tag;
-use crate::repository::{self, BackupKind, cluster_of};
+use crate::manifest::{Manifest, cluster_tag, has_required_replicas, user_tables};
+use crate::repository::{self, BackupKind, CLOCK_SKEW_MICROS, cluster_of};
 use crate::steps::{RESTORE_STEP, StepRunner};
 use crate::store;
 
@@ -38,7 +43,8 @@ pub(crate) struct Schedule {
     archiver: Arc<Archiver>,
     last_success: Arc<Gauge>,
     failures: Arc<Counter>,
-    /// The name and start time of this cluster's latest backup.
+    missing_tables: Arc<Gauge>,
+    /// The name and start time of this cluster's latest regular backup.
     latest: Option<(String, i64)>,
     next_check_at: Duration,
     next_window_check_at: Duration,
@@ -63,6 +69,11 @@ impl Schedule {
             failures: registry.counter(
                 "helenus_backup_failures_total",
                 "Scheduled backups or prunes that failed.",
+                Vec::new(),
+            ),
+            missing_tables: registry.gauge(
+                "helenus_backup_missing_tables",
+                "Tables that the latest backup at backup.url lacks. Use the maximum over all nodes.",
                 Vec::new(),
             ),
             latest: None,
@@ -109,7 +120,10 @@ impl Schedule {
         let started_at = match &self.latest {
             Some((cached, started_at)) if *cached == name => *started_at,
             _ => match repository::load(&*store, &name).await {
-                Ok(manifest) => manifest.created_at_micros,
+                Ok(manifest) => {
+                    self.report_missing_tables(&manifest);
+                    manifest.created_at_micros
+                }
                 Err(error) => {
                     tracing::warn!(%error, "cannot read the latest backup, taking another");
                     return Ok(None);
@@ -120,6 +134,70 @@ impl Schedule {
         self.last_success.set(started_at / 1_000_000);
         let age = context.clock.wall_micros().saturating_sub(started_at);
         Ok(Some(Duration::from_micros(age.unsigned_abs())))
+    }
+
+    fn report_missing_tables(&self, manifest: &Manifest) {
+        self.missing_tables.set(manifest.missing_tables().count() as i64);
+    }
+
+    /// Takes an extra backup if that can help a table that the latest one lacks, or that the archive
+    /// cannot advance any further. Returns the time after which to check again.
+    async fn back_up_if_needed(&self) -> Result<Duration> {
+        let context = &self.runner.context;
+        let config = &context.config;
+        let mut delay =
+            if config.is_archiving() { config.archive_interval } else { CHECK_INTERVAL };
+        let cluster = cluster_tag(context.metadata.cluster_id());
+        let store = store::open(context, &config.url)?;
+        let names = repository::names(&*store).await?;
+        // What was archived while the clocks were ahead says nothing about the present.
+        let now_micros = context.clock.wall_micros();
+        let is_counted = |name: &&String| {
+            cluster_of(name) == cluster
+                && BackupKind::of(name) != BackupKind::Selective
+                && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
+        };
+        let Some(name) = names.iter().rfind(is_counted) else { return Ok(delay) };
+        let manifest = match repository::load(&*store, name).await {
+            Ok(manifest) => Some(manifest),
+            Err(error) if error.is_lost() => None,
+            Err(error) => return Err(error),
+        };
+        let mut needed = TableSet::default();
+        let mut windows = None;
+        if let Some(manifest) = &manifest {
+            self.report_missing_tables(manifest);
+            needed = manifest.absent_ids();
+            if config.is_archiving() {
+                let mut timeline = Timeline::load(&*store, &cluster, &[]).await?;
+                let now_micros = context.clock.wall_micros();
+                timeline.discard_rounds_after(now_micros.saturating_add(CLOCK_SKEW_MICROS));
+                windows = timeline.windows(manifest)?;
+            }
+        }
+        if let Some(windows) = &windows {
+            let closed = windows.tables.values().filter(|table| table.window.is_closed);
+            needed.insert_all(&closed.map(|closed| closed.table.id).collect());
+        }
+        if config.is_archiving() && windows.as_ref().is_none_or(|all| all.shared.is_closed) {
+            let tables = user_tables(&context.metadata.state());
+            needed.insert_all(&tables.iter().map(|table| table.id).collect());
+        }
+        let needed = needed.difference(&tables_without_quorums(context));
+        if needed.is_empty() {
+            if windows.is_some_and(|all| all.shared.first <= all.shared.last) {
+                delay *= ROUNDS_PER_WINDOW_CHECK;
+            }
+            return Ok(delay);
+        }
+        let url = &config.url;
+        let reason =
+            if config.is_archiving() { "to open a new window" } else { "for missing tables" };
+        let task = context.task_registry.start("backup", format!("{reason}, to {url}"));
+        let result = backup::run(&self.runner, url, &Purpose::Extra(needed), &task).await;
+        let result = result.and_then(|summary| Ok(serde_json::to_value(summary)?));
+        task.finish(result.as_ref().cloned().map_err(ToString::to_string));
+        result.map(|_| delay)
     }
 }
 
@@ -133,11 +211,13 @@ impl Job for Schedule {
         let state = context.metadata.state();
         // A new, empty cluster must not hide the backup that it is about to be restored from.
         let has_tables = state.user_keyspaces().any(|keyspace| !keyspace.tables.is_empty());
-        if !has_tables
-            || !is_scheduler(context)
-            || is_restoring(context)
-            || !self.archiver.is_warm(context)
-        {
+        if !has_tables || !is_scheduler(context) {
+            // Only the scheduler keeps the metric current.
+            self.missing_tables.set(0);
+            self.latest = None;
+            return Ok(Next::After(POLL_INTERVAL));
+        }
+        if is_restoring(context) || !self.archiver.is_warm(context) {
             return Ok(Next::After(POLL_INTERVAL));
         }
         let now = context.clock.monotonic();
@@ -146,13 +226,13 @@ impl Job for Schedule {
             self.next_check_at = now + due_in.min(CHECK_INTERVAL);
         }
         let has_loaded = state.repair_reset_epoch != self.checked_load_epoch;
-        if context.config.is_archiving() && (has_loaded || now >= self.next_window_check_at) {
+        let may_need_backup = context.config.is_archiving() || self.missing_tables.get() > 0;
+        if may_need_backup && (has_loaded || now >= self.next_window_check_at) {
             self.checked_load_epoch = state.repair_reset_epoch;
             if has_loaded {
                 self.archiver.catch_up(context, context.clock.wall_micros(), CHECK_INTERVAL).await;
             }
-            let rounds = reopen_window(&runner).await?;
-            self.next_window_check_at = now + context.config.archive_interval * rounds;
+            self.next_window_check_at = now + self.back_up_if_needed().await?;
         }
         Ok(Next::After(POLL_INTERVAL))
     }
@@ -176,37 +256,19 @@ fn is_restoring(context: &BackupContext) -> bool {
     tasks.iter().any(|task| task.kind == RESTORE_STEP && !task.state.is_finished())
 }
 
-/// Takes an extra backup if the archive cannot advance the latest one any further. Returns the
-/// number of rounds after which to check again.
-async fn reopen_window(runner: &Arc<StepRunner>) -> Result<u32> {
-    let context = &runner.context;
-    let url = &context.config.url;
-    let cluster = cluster_tag(context.metadata.cluster_id());
-    let store = store::open(context, url)?;
-    let names = repository::names(&*store).await?;
-    // What was archived while the clocks were ahead says nothing about the present.
-    let now_micros = context.clock.wall_micros();
-    let is_counted = |name: &&String| {
-        cluster_of(name) == cluster
-            && !repository::is_in_future(name, now_micros, context.metadata.cluster_id())
-    };
-    let Some(name) = names.iter().rfind(is_counted) else { return Ok(1) };
-    let mut timeline = Timeline::load(&*store, &cluster, &[]).await?;
-    let latest_micros = context.clock.wall_micros().saturating_add(repository::CLOCK_SKEW_MICROS);
-    timeline.discard_rounds_after(latest_micros);
-    let window = match repository::load(&*store, name).await {
-        Ok(manifest) => timeline.window(&manifest)?,
-        Err(error) if error.is_lost() => None,
-        Err(error) => return Err(error),
-    };
-    if let Some(window) = window.filter(|window| !window.is_closed) {
-        return Ok(if window.first <= window.last { ROUNDS_PER_WINDOW_CHECK } else { 1 });
+/// Returns the tables of which too few replicas are up for a backup.
+fn tables_without_quorums(context: &BackupContext) -> TableSet {
+    let state = context.metadata.state();
+    let hosts = state.members.active().map(|member| member.host_id);
+    let live: BTreeSet<HostId> = hosts.filter(|host| context.is_up(host)).collect();
+    let mut placements = SharedPlacements::new(&state, HostId::NIL);
+    let mut tables = TableSet::default();
+    for keyspace in state.user_keyspaces() {
+        if !has_required_replicas(&placements.get(keyspace), &live) {
+            tables.insert_all(&keyspace.tables.values().map(|table| table.id).collect());
+        }
     }
-    let task = context.task_registry.start("backup", format!("to open a new window, to {url}"));
-    let result = backup::run(runner, url, BackupKind::Extra, &task).await;
-    let result = result.and_then(|summary| Ok(serde_json::to_value(summary)?));
-    task.finish(result.as_ref().cloned().map_err(ToString::to_string));
-    result.map(|_| 1)
+    tables
 }
 
 fn is_scheduler(context: &BackupContext) -> bool {
@@ -223,7 +285,7 @@ async fn back_up_and_prune(
     task: &Task,
 ) -> Result<serde_json::Value> {
     let config = &runner.context.config;
-    let summary = backup::run(runner, &config.url, BackupKind::Regular, task).await?;
+    let summary = backup::run(runner, &config.url, &Purpose::Regular, task).await?;
     task.set_activity("pruning");
     repository::prune_cluster(&runner.context, &config.url, config.keep, Some(cluster), task)
         .await?;

@@ -5,21 +5,22 @@ use std::time::Duration;
 
 use helenus_internode::VerbRegistry;
 use helenus_jobs::task::Task;
-use helenus_telemetry::Registry;
+use helenus_telemetry::{Counter, Registry};
 use parking_lot::Mutex;
 
 use crate::archive::Archiver;
-use crate::backup::{self, BackupSummary};
+use crate::backup::{self, BackupSummary, KeyspaceSelection, Purpose};
 use crate::bulk_load::BulkLoads;
 use crate::context::BackupContext;
 use crate::error::Result;
 use crate::member_source;
 use crate::member_store;
 use crate::message::{BackupStep, SnapshotPart, StepOutput};
-use crate::repository::{self, BackupKind, ListedBackup, PruneSummary};
+use crate::repository::{self, ListedBackup, PruneSummary};
 use crate::restore::{self, RestoreSummary};
 use crate::restore_plan::RestoreOptions;
 use crate::schedule::Schedule;
+use crate::space;
 use crate::status::{RepositoryStatus, StatusCache};
 use crate::steps::{StepExecutor, StepRunner};
 use crate::store;
@@ -40,6 +41,7 @@ pub struct BackupService {
     loads: Arc<BulkLoads>,
     schedule: Schedule,
     status: Arc<Mutex<StatusCache>>,
+    partial_requests: Arc<Counter>,
 }
 
 impl BackupService {
@@ -55,7 +57,13 @@ impl BackupService {
         });
         let runner = Arc::new(StepRunner::new(context, executor));
         let schedule = Schedule::new(runner.clone(), archiver.clone(), registry);
-        Arc::new(BackupService { runner, archiver, loads, schedule, status: Arc::default() })
+        let partial_requests = registry.counter(
+            "helenus_backup_partial_requests_total",
+            "Backups that were requested on this node and lack a table with too few replicas.",
+            Vec::new(),
+        );
+        let status = Arc::default();
+        Arc::new(BackupService { runner, archiver, loads, schedule, status, partial_requests })
     }
 
     /// Returns the node's services, with which an import prepares a snapshot to restore.
@@ -100,14 +108,25 @@ impl BackupService {
         member_store::register_verbs(&self.runner, verbs);
     }
 
-    /// Backs up the whole cluster to the repository at `url`.
+    /// Backs up the cluster, or the keyspaces of `selection`, to the repository at `url`.
+    ///
+    /// The backup lacks a table unless the nodes that upload it intersect every write quorum.
     ///
     /// # Errors
     ///
-    /// Fails, without creating a backup, unless the nodes that upload their data intersect every
-    /// write quorum.
-    pub async fn backup(&self, url: &str, task: &Task) -> Result<BackupSummary> {
-        backup::run(&self.runner, url, BackupKind::Regular, task).await
+    /// Fails, without creating a backup, if it would lack all tables, or any below feature level 3.
+    pub async fn backup(
+        &self,
+        url: &str,
+        selection: Option<KeyspaceSelection>,
+        task: &Task,
+    ) -> Result<BackupSummary> {
+        let purpose = selection.map_or(Purpose::Regular, Purpose::Selective);
+        let summary = backup::run(&self.runner, url, &purpose, task).await?;
+        if !summary.backup.missing_tables.is_empty() {
+            self.partial_requests.increment();
+        }
+        Ok(summary)
     }
 
     /// Loads a backup or a set of snapshots into this cluster.
@@ -209,7 +228,8 @@ impl BackupService {
         context.with_cancellation(task, crate::keys::rewrap(&*context.disk, &*store)).await
     }
 
-    /// Deletes all but the newest `keep` backups of each cluster, and the files that are then unused.
+    /// Deletes all but the newest `keep` backups of each cluster and of each table, and the files
+    /// that are then unused.
     ///
     /// # Errors
     ///
@@ -233,7 +253,10 @@ async fn execute(
             backup::flush(context, &url, &lease, task).await?;
             Ok(StepOutput::Flushed)
         }
-        BackupStep::Upload { url, epoch } => backup::upload(context, &url, epoch, task).await,
+        BackupStep::Upload { url, epoch, absent } => {
+            backup::upload(context, &url, epoch, &absent.unwrap_or_default(), task).await
+        }
+        BackupStep::Measure(step) => space::measure(context, &step).await,
         BackupStep::Verify(step) => verify::verify(context, &step, task).await,
         BackupStep::Archive(until_micros) => {
             archiver.catch_up(context, until_micros, REQUESTED_ARCHIVE_TIMEOUT).await;

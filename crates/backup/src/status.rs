@@ -33,7 +33,10 @@ pub struct RepositoryStatus {
     pub last_backup: Option<String>,
     /// The time at which it began.
     pub last_backup_at: Option<String>,
-    /// The first and last moment of each restorable window, oldest first.
+    /// Number of tables that it lacks, because they had too few replicas.
+    #[serde(default)]
+    pub missing_tables: usize,
+    /// The first and last moment of each window in which all tables are restorable, oldest first.
     pub windows: Vec<(String, String)>,
 }
 
@@ -85,6 +88,7 @@ impl StatusCache {
         };
         status.last_backup = backups.last().map(|backup| backup.name.clone());
         status.last_backup_at = backups.last().map(|backup| backup.created_at.clone());
+        status.missing_tables = backups.last().map_or(0, |backup| backup.missing_tables.len());
         let windows = restorable_windows(&backups).into_iter();
         status.windows = windows.map(|(from, until)| (from.to_owned(), until.to_owned())).collect();
         let delay = now.saturating_sub(started_at) * REFRESH_DELAY_FACTOR;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use helenus_cluster::members::PARTIAL_BACKUP_LEVEL;
 use helenus_jobs::task::Task;
 use helenus_storage::model::{LogPosition, TableId};
 
@@ -77,7 +78,7 @@ pub(crate) async fn verify(
     let chunks: Vec<_> = source.chunks().iter().skip(index).step_by(count.max(1)).collect();
     let sizes = files.iter().map(|(_, _, file)| file.bytes).chain(chunks.iter().map(|c| c.bytes));
     task.set_total(sizes.fold(0, u64::saturating_add), "bytes");
-    let lost_chunks = replay::verify(&source, &chunks, task).await?;
+    let verified = replay::verify(&source, &chunks, task).await?;
     let mut corrupt = Vec::new();
     for (host_id, table, file) in files {
         if let Err(error) = source.verify_file(context, file, task).await {
@@ -97,7 +98,9 @@ pub(crate) async fn verify(
     }
     // The verification may have taken hours.
     purge_check::run(context, purge_checks)?;
-    Ok(StepOutput::Verified { corrupt, lost_chunks })
+    let is_reported = state.feature_level >= PARTIAL_BACKUP_LEVEL;
+    let archived_bytes = is_reported.then_some(verified.table_bytes);
+    Ok(StepOutput::Verified { corrupt, lost_chunks: verified.lost, archived_bytes })
 }
 
 /// Verifies a whole backup on this node.
@@ -109,7 +112,9 @@ pub(crate) async fn verify_backup(
 ) -> Result<ListedBackup> {
     let context = &runner.context;
     let source = RestoreSource::open(context, &[url.to_owned()], name.as_deref()).await?;
-    let tables: Vec<_> = source.manifest.schema()?.tables().values().cloned().collect();
+    let mut tables: Vec<_> = source.manifest.schema()?.tables().values().cloned().collect();
+    // A backup has only the definition of a view.
+    tables.retain(|table| !table.is_view());
     source.manifest.check_coverage(&tables, "It can only be restored with --partial")?;
     let step = BackupStep::Verify(VerifyStep {
         source: source.id.clone(),

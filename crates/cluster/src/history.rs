@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use helenus_storage::model::TableId;
 use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
@@ -32,9 +33,13 @@ pub struct HistoryEvent {
 }
 
 impl HistoryEvent {
-    /// Returns whether the event starts or ends a load of data that bypasses the commit log.
-    pub fn is_bulk_load(&self) -> bool {
-        self.changes.iter().any(|change| matches!(change, Change::ResetRepairHistory { .. }))
+    /// Iterates over the tables for which the event starts or ends a load of data that bypasses the
+    /// commit log.
+    pub fn loaded_tables(&self) -> impl Iterator<Item = TableId> + '_ {
+        self.changes.iter().filter_map(|change| match change {
+            Change::ResetRepairHistory { table } => Some(*table),
+            _ => None,
+        })
     }
 
     /// Returns the feature level that the event activates, if any.

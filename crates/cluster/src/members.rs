@@ -27,6 +27,8 @@ pub const TRANSACTIONS_LEVEL: u32 = 3;
 pub const EXTENDED_CQL_LEVEL: u32 = 3;
 /// The feature level that records the [provenance](crate::provenance) of tables.
 pub const PROVENANCE_LEVEL: u32 = 3;
+/// The feature level from which a backup can lack tables, and a restore asks for free space.
+pub const PARTIAL_BACKUP_LEVEL: u32 = 3;
 /// The feature level from which a Paxos vote or commit can ask for a replica's disk reserve.
 pub const DISK_RESERVE_LEVEL: u32 = 3;
 /// Maximum number of voters in the metadata Raft group. Other members are learners.

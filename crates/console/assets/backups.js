@@ -9,13 +9,13 @@ const dateTime = (time) => format.dateTime(Date.parse(time));
 const secondsBetween = (from, until) => format.seconds(Math.max(0, Date.parse(until) - Date.parse(from)) / 1000);
 const fact = (label, value, note) => h('div.fact', muted(label), h('strong', value), muted(note));
 
-function facts({ checked_at: checkedAt, last_backup: name, last_backup_at: at, windows }) {
+function facts({ checked_at: checkedAt, last_backup: name, last_backup_at: at, missing_tables: missing, windows }) {
   const [from, until] = windows.at(-1) ?? [];
   const earlier = windows.length > 1
     && `; ${format.plural(windows.length - 1, 'earlier window')} since ${dateTime(windows[0][0])}`;
   return h('div.facts',
     name
-      ? fact('Last backup', dateTime(at), name)
+      ? fact('Last backup', dateTime(at), missing ? `${name}, which lacks ${format.plural(missing, 'table')}` : name)
       : fact('Last backup', 'None yet', 'The first one starts once the cluster has a table'),
     from
       ? fact('Restorable window', `${dateTime(from)} to ${dateTime(until)}`,

@@ -889,6 +889,7 @@ impl NodeBuilder {
         let coordinator = self.paxos.coordinator.clone();
         let counter_store = store.clone();
         let run_store = store.clone();
+        let available_bytes = store.available_bytes.clone();
         let backup_context = BackupContext {
             cluster: self.cluster_context(),
             config: config.backup.clone(),
@@ -901,6 +902,7 @@ impl NodeBuilder {
             metadata: store.metadata.clone(),
             paxos_repair: self.replication.as_ref().map(|r| r.paxos_repair.clone()),
             task_registry: store.task_registry.clone(),
+            available_bytes: Box::new(move || available_bytes.load(Ordering::Relaxed)),
             renew_counter_id: Box::new(move || {
                 counter_store.renew_counter_id().map_err(|error| error.to_string())
             }),

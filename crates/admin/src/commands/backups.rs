@@ -9,9 +9,9 @@ use clap::Args;
 use helenus_auth::audit::Category;
 use helenus_backup::config::BackupUrl;
 use helenus_backup::{
-    BackupError, BackupSummary, ListedBackup, ListedRemoval, PruneSummary, RemovalList,
-    RepositoryStatus, RestoreOptions, RestoreSummary, UndropOptions, UndropSummary,
-    restorable_windows,
+    BackupError, BackupSummary, KeyspaceSelection, ListedBackup, ListedRemoval, PruneSummary,
+    RemovalList, RepositoryStatus, RestoreOptions, RestoreSummary, UndropOptions, UndropSummary,
+    list_names, restorable_windows, table_windows,
 };
 use helenus_node::managed::ManagedServices;
 use helenus_platform::clock::{Clock, RealClock};
@@ -30,6 +30,8 @@ use crate::error::Result;
 pub enum BackupAction {
     /// Backs up the cluster.
     Create,
+    /// Backs up some keyspaces.
+    Select(KeyspaceSelection),
     /// Lists the backups.
     List,
     /// Checks every file of a backup.
@@ -79,7 +81,7 @@ impl Command for Backup {
         // Checked before the URL is logged.
         BackupUrl::parse(&url).map_err(BackupError::InvalidUrl)?;
         let kind = match action {
-            BackupAction::Create => "backup",
+            BackupAction::Create | BackupAction::Select(_) => "backup",
             BackupAction::List => "backup list",
             BackupAction::Verify { .. } => "backup verify",
             BackupAction::Prune { .. } => "backup prune",
@@ -88,7 +90,12 @@ impl Command for Backup {
         let default_keep = node.config.backup.keep;
         spawn_task(node, kind, url.clone(), |_, task| async move {
             Ok(match action {
-                BackupAction::Create => BackupOutput::Created(backups.backup(&url, &task).await?),
+                BackupAction::Create => {
+                    BackupOutput::Created(backups.backup(&url, None, &task).await?)
+                }
+                BackupAction::Select(selection) => {
+                    BackupOutput::Created(backups.backup(&url, Some(selection), &task).await?)
+                }
                 BackupAction::List => BackupOutput::Listed(backups.list(&url, &task).await?),
                 BackupAction::Verify { name } => {
                     BackupOutput::Verified(backups.verify(&url, name, &task).await?)
@@ -121,12 +128,27 @@ pub(crate) struct BackupArgs {
     /// Repository: s3://BUCKET/PREFIX or a shared directory
     #[arg(required = true)]
     url: Option<String>,
+    /// Back up only these keyspaces, separated by commas
+    #[arg(long, value_name = "KEYSPACE", value_delimiter = ',')]
+    only: Vec<String>,
+    /// Back up all keyspaces but these, separated by commas
+    #[arg(long, value_name = "KEYSPACE", value_delimiter = ',', conflicts_with = "only")]
+    omit: Vec<String>,
 }
 
 impl Invoke for BackupArgs {
     fn invoke(self, node: &NodeArgs) -> Result<(), String> {
         let (url, action) = match self.command {
-            None => (self.url.unwrap_or_default(), BackupAction::Create),
+            None => {
+                let action = if !self.only.is_empty() {
+                    BackupAction::Select(KeyspaceSelection::Only(self.only))
+                } else if !self.omit.is_empty() {
+                    BackupAction::Select(KeyspaceSelection::Omit(self.omit))
+                } else {
+                    BackupAction::Create
+                };
+                (self.url.unwrap_or_default(), action)
+            }
             Some(RepositoryCommand::List(repository)) => (repository.url, BackupAction::List),
             Some(RepositoryCommand::Verify { repository, backup }) => {
                 (repository.url, BackupAction::Verify { name: backup })
@@ -231,6 +253,9 @@ pub(crate) struct RestoreArgs {
     /// Also restore the roles and their permissions; existing roles keep their passwords
     #[arg(long, conflicts_with = "only")]
     roles: bool,
+    /// Load the data even if a node seems to lack the disk space
+    #[arg(long)]
+    skip_space_check: bool,
 }
 
 impl Invoke for RestoreArgs {
@@ -248,6 +273,7 @@ impl Invoke for RestoreArgs {
             at_micros: self.at,
             replace: self.replace,
             allow_resurrection: self.allow_resurrection,
+            skip_space_check: self.skip_space_check,
         };
         node.execute(Restore(options))
     }
@@ -372,12 +398,14 @@ impl Command for ListRemovals {
 const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every node \
     can write at the same path. Each node uploads the SSTables that the repository lacks, using \
     its own AWS_* environment variables. The backup contains every write that was acknowledged at \
-    QUORUM or LOCAL_QUORUM before it began; it fails if too many nodes are down to guarantee that.\
-    \n\nExamples:\n  helenus backup s3://backups/production\n  helenus backup list /mnt/backups\n  \
+    QUORUM or LOCAL_QUORUM before it began. If too many nodes are down to guarantee that for a \
+    table, the backup lacks that table and names it.\
+    \n\nExamples:\n  helenus backup s3://backups/production\n  helenus backup /mnt/backups --omit \
+    scratch,cache\n  helenus backup list /mnt/backups\n  \
     helenus backup verify /mnt/backups\n  helenus backup prune /mnt/backups --keep 7";
 
-const RESTORE_HELP: &str = "Every needed file is verified before anything changes. \
-    Missing keyspaces, types and tables are created, and every node must be up. Instead of a \
+const RESTORE_HELP: &str = "The needed files and the free disk space are checked before anything \
+    changes. Missing keyspaces, types and tables are created, and every node must be up. Instead of a \
     backup URL, pass the snapshot directories of enough nodes to cover the ring.\n\nExamples:\n  \
     helenus restore s3://backups/production\n  helenus restore /mnt/backups --at -10m --only \
     shop.orders --replace\n  helenus restore /mnt/backups --only shop.orders \
@@ -385,7 +413,7 @@ const RESTORE_HELP: &str = "Every needed file is verified before anything change
 
 #[derive(Debug, clap::Subcommand)]
 enum RepositoryCommand {
-    /// List the backups in a repository, oldest first, and the restorable window
+    /// List the backups in a repository, oldest first, and the restorable windows
     List(RepositoryArgs),
     /// Read every file of a backup and check its checksum
     Verify {
@@ -455,11 +483,30 @@ fn contents(backup: &ListedBackup) -> String {
     format!("{tables} from {nodes}, {} in {}", format_size(*bytes), counted(*files, "SSTable"))
 }
 
+/// Names the tables that a backup does not contain.
+fn write_absent_tables(out: Out<'_>, backup: &ListedBackup) -> io::Result<()> {
+    let ListedBackup { name, missing_tables, omitted_tables, .. } = backup;
+    if !omitted_tables.is_empty() {
+        writeln!(out, "Backup {name} omits {}", list_names(omitted_tables))?;
+    }
+    if !missing_tables.is_empty() {
+        let tables = list_names(missing_tables);
+        writeln!(
+            out,
+            "Warning: backup {name} lacks {tables}, of which too few replicas took part"
+        )?;
+    }
+    Ok(())
+}
+
 fn write_backup(out: Out<'_>, summary: BackupSummary, url: &str) -> io::Result<()> {
     writeln!(out, "Created backup {}: {}", summary.backup.name, contents(&summary.backup))?;
     writeln!(out, "Uploaded {} to {url}", format_size(summary.uploaded_bytes))?;
+    write_absent_tables(out, &summary.backup)?;
+    let is_whole = summary.backup.missing_tables.is_empty();
+    let outcome = if is_whole { "used other replicas for" } else { "found" };
     for error in &summary.corrupt_files {
-        writeln!(out, "Warning: used other replicas for a corrupt SSTable on {error}")?;
+        writeln!(out, "Warning: {outcome} a corrupt SSTable on {error}")?;
     }
     summary.skipped_nodes.iter().try_for_each(|node| writeln!(out, "Warning: skipped {node}"))
 }
@@ -477,6 +524,7 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
         rows.push(row);
     }
     write_columns(out, &rows)?;
+    backups.iter().try_for_each(|backup| write_absent_tables(out, backup))?;
     let mut clusters = BTreeMap::<&str, Vec<ListedBackup>>::new();
     for backup in &backups {
         let cluster = backup.name.rsplit('-').next().unwrap_or_default();
@@ -488,13 +536,18 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
         for (from, until) in restorable_windows(backups) {
             writeln!(out, "Restorable with --at{scope}: {from} to {until}")?;
         }
+        for window in table_windows(backups) {
+            let (from, until, tables) = (window.from, window.until, list_names(&window.tables));
+            writeln!(out, "Restorable with --at and --only{scope}: {from} to {until}: {tables}")?;
+        }
     }
     let mut errors = backups.iter().filter_map(|backup| backup.error.as_ref());
     errors.try_for_each(|error| writeln!(out, "Warning: {error}"))
 }
 
 fn write_backup_verify(out: Out<'_>, backup: ListedBackup) -> io::Result<()> {
-    writeln!(out, "Backup {} is intact: {}", backup.name, contents(&backup))
+    writeln!(out, "Backup {} is intact: {}", backup.name, contents(&backup))?;
+    write_absent_tables(out, &backup)
 }
 
 fn write_backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()> {

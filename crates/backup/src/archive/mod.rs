@@ -6,12 +6,14 @@
 //! | `archiver` | Uploads this node's mutations and the metadata history, in rounds |
 //! | `chunk`, `object` | The names and the envelope of the objects |
 //! | `proposal` | The archived locks and decisions of transactions |
-//! | `timeline` | Reads what a repository holds, finds the restorable windows, and prunes |
+//! | `timeline` | Reads what a repository holds, and prunes it |
+//! | `window` | Finds the moments to which each table can be restored |
 
 pub(crate) mod archiver;
 pub(crate) mod chunk;
 pub(crate) mod object;
 pub(crate) mod proposal;
 pub(crate) mod timeline;
+pub(crate) mod window;
 
 pub(crate) use archiver::Archiver;

@@ -1,47 +1,23 @@
-//! One cluster's part of a repository's archive, and the moments that it can restore.
-//!
-//! A moment is *covered* if the nodes that have archived it intersect every write quorum. A backup's
-//! *window* starts when it has finished. It ends a write timeout before the first moment that is not
-//! covered, or earlier at a bulk load or a break in the history.
+//! One cluster's part of a repository's archive: the rounds of each node, and the metadata history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use cql_lite::types::text::print_timestamp_iso;
 use helenus_cluster::history::HistoryEvent;
-use helenus_cluster::placement::SharedPlacements;
 use helenus_cluster::state::ClusterState;
 use helenus_encoding as encoding;
-use helenus_gossip::HostId;
 
 use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName};
 use super::object;
 use crate::error::{BackupError, Result};
-use crate::manifest::{ArchiveBase, Manifest, has_required_replicas, lookback_micros};
+use crate::manifest::{ArchiveBase, Manifest};
 use crate::store::Store;
 
 const UNARCHIVED_LOOKBACK_MICROS: i64 = 3_600_000_000;
 
-/// The moments to which one backup can be restored, in microseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Window {
-    pub(crate) first: i64,
-    /// Inclusive. It precedes `first` if the window is empty.
-    pub(crate) last: i64,
-    /// Whether the archive has continued after a break, so that only a new backup helps.
-    pub(crate) is_closed: bool,
-}
-
 /// Formats a time in microseconds since the Unix epoch, rounded down to a millisecond.
 pub(crate) fn format_time(micros: i64) -> String {
     print_timestamp_iso(micros.div_euclid(1000))
-}
-
-impl Window {
-    /// Returns the first and last restorable millisecond, unless there is none.
-    pub(crate) fn format(&self) -> Option<(String, String)> {
-        let first = self.first.saturating_add(999).div_euclid(1000) * 1000;
-        (first <= self.last).then(|| (format_time(first), format_time(self.last)))
-    }
 }
 
 /// One object with mutations or proposals.
@@ -68,9 +44,9 @@ pub(crate) struct Timeline {
     /// By host id, oldest first.
     pub(crate) rounds: BTreeMap<String, Vec<Round>>,
     /// The disjoint, ascending, half-open intervals that each host has archived.
-    intervals: BTreeMap<String, Vec<(i64, i64)>>,
+    pub(super) intervals: BTreeMap<String, Vec<(i64, i64)>>,
     /// The ends of all those intervals. Only there can a moment stop being covered.
-    interval_ends: BTreeSet<i64>,
+    pub(super) interval_ends: BTreeSet<i64>,
     /// By epoch and time.
     events: BTreeMap<(u64, i64), HistoryEvent>,
 }
@@ -191,39 +167,8 @@ impl Timeline {
         events
     }
 
-    /// Returns the window of a backup of this cluster, unless it was taken without an archive.
-    pub(crate) fn window(&self, manifest: &Manifest) -> Result<Option<Window>> {
-        let Some(base) = &manifest.archive else { return Ok(None) };
-        let events = self.events_after(base);
-        let mut state = base.state(&manifest.name)?;
-        let mut covered_until = base.replay_from_micros();
-        let mut gap = None;
-        for event in &events {
-            let time = event.wall_micros.max(covered_until);
-            gap = gap.or_else(|| self.first_gap(&state, covered_until, time));
-            match apply_event(&state, event) {
-                Ok(next_state) => state = next_state,
-                // An event from after a rollback need not apply.
-                Err(_) if gap.is_some() => break,
-                Err(error) => return Err(error),
-            }
-            covered_until = time;
-        }
-        let gap = gap.or_else(|| self.first_gap(&state, covered_until, i64::MAX));
-        let gap = gap.unwrap_or(covered_until);
-
-        let bulk_load = events.iter().find(|event| event.is_bulk_load());
-        let ends =
-            [bulk_load.map(|event| event.wall_micros), self.history_break(base, state.epoch)];
-        let history_end = ends.into_iter().flatten().min();
-        let end = gap.saturating_sub(base.write_timeout_micros);
-        let end = end.min(history_end.unwrap_or(i64::MAX));
-        let is_closed = history_end.is_some() || self.has_resumed(&state, gap, base);
-        Ok(Some(Window { first: base.finished_at_micros, last: end.saturating_sub(1), is_closed }))
-    }
-
     /// If an event after `epoch` is missing, returns a time at which it had not happened yet.
-    fn history_break(&self, base: &ArchiveBase, epoch: u64) -> Option<i64> {
+    pub(super) fn history_break(&self, base: &ArchiveBase, epoch: u64) -> Option<i64> {
         let mut is_broken = self.events_above(base, epoch).next().is_some();
         let is_ahead =
             |round: &Round| round.epoch > epoch && round.until >= base.replay_from_micros();
@@ -236,47 +181,6 @@ impl Timeline {
             }
         }
         is_broken.then(|| times.into_iter().min().unwrap_or(i64::MIN))
-    }
-
-    /// Returns whether the archive is covered again after `gap`, for long enough that a backup like
-    /// `base` would have a window.
-    fn has_resumed(&self, state: &ClusterState, gap: i64, base: &ArchiveBase) -> bool {
-        let mut later_ends = self.interval_ends.range(gap.saturating_add(1)..).rev();
-        let Some(latest) = later_ends.find(|end| self.is_covered(state, **end - 1)) else {
-            return false;
-        };
-        let start = latest.saturating_sub(lookback_micros(base.write_timeout_micros));
-        start >= gap && self.first_gap(state, start, *latest).is_none()
-    }
-
-    /// Returns the first moment in `start..end` that is not covered.
-    fn first_gap(&self, state: &ClusterState, start: i64, end: i64) -> Option<i64> {
-        if start >= end {
-            return None;
-        }
-        let mut candidates =
-            [start].into_iter().chain(self.interval_ends.range(start..end).copied());
-        candidates.find(|moment| !self.is_covered(state, *moment))
-    }
-
-    fn is_covered(&self, state: &ClusterState, moment: i64) -> bool {
-        let has_archived = |host: &HostId| {
-            let Some(intervals) = self.intervals.get(&host.to_string()) else { return false };
-            let index = intervals.partition_point(|(_, end)| *end <= moment);
-            intervals.get(index).is_some_and(|(start, _)| *start <= moment)
-        };
-        let members = state.ring.members();
-        let archived: BTreeSet<HostId> =
-            members.iter().map(|member| member.host_id).filter(has_archived).collect();
-        if archived.is_empty() {
-            return false;
-        }
-        if archived.len() == members.len() {
-            return true;
-        }
-        let mut placements = SharedPlacements::new(state, HostId::NIL);
-        let mut keyspaces = state.user_keyspaces().filter(|keyspace| !keyspace.tables.is_empty());
-        keyspaces.all(|keyspace| has_required_replicas(&placements.get(keyspace), &archived))
     }
 }
 

@@ -1,5 +1,6 @@
 //! The part of a manifest from which a restore continues with the commit log archive.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cql_lite::types::text::{hex, parse_hex};
@@ -40,6 +41,10 @@ pub(crate) struct ArchiveBase {
     /// A time after every node's snapshot, by every member's clock. The window opens then.
     pub(crate) finished_at_micros: i64,
     pub(crate) write_timeout_micros: i64,
+    /// The ids of the keyspaces that have no window, because their snapshots may split a
+    /// transaction. From feature level 3.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) unfinished_keyspaces: BTreeSet<u32>,
 }
 
 impl ArchiveBase {
@@ -60,6 +65,7 @@ impl ArchiveBase {
             started_at_micros: started_at_micros.saturating_sub(spread.lag_micros),
             finished_at_micros: now_micros.saturating_add(spread.lead_micros),
             write_timeout_micros: micros((context.write_timeout)()),
+            unfinished_keyspaces: BTreeSet::new(),
         }
     }
 

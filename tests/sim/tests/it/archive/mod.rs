@@ -2,6 +2,7 @@
 
 mod random;
 mod scripted;
+mod tables;
 mod transactions;
 
 use std::path::{Path, PathBuf};
@@ -70,6 +71,20 @@ fn windows(cluster: &SimCluster, node: usize) -> Vec<(i64, i64)> {
         }
     }
     windows
+}
+
+/// Returns the last moment to which some backup can restore `table`.
+fn last_moment_of(cluster: &SimCluster, node: usize, table: &str) -> i64 {
+    let mut ends = Vec::new();
+    for backup in list(cluster, node) {
+        ends.extend(parse_time(&backup["restorable_until"]));
+        for window in backup["table_windows"].as_array().unwrap() {
+            if window["tables"].as_array().unwrap().contains(&table.into()) {
+                ends.extend(parse_time(&window["until"]));
+            }
+        }
+    }
+    ends.into_iter().max().unwrap()
 }
 
 /// Runs the cluster until the present moment is restorable.

@@ -14,8 +14,8 @@ use helenus_sim::{Client, SimCluster};
 use parking_lot::Mutex;
 
 use super::{
-    ARCHIVE_INTERVAL, await_window, chunks, enable_archive, integer, now, restore_copy, select,
-    start, windows,
+    ARCHIVE_INTERVAL, await_window, chunks, enable_archive, integer, last_moment_of, now,
+    restore_copy, select, start, windows,
 };
 use crate::seeds;
 
@@ -32,6 +32,8 @@ enum Kind {
     /// Reads the row of the operation with this index, which may cause a read repair.
     Read(i64),
     Batch,
+    /// A batch that also writes the keyspace with one replica.
+    MixedBatch,
     Increment,
     /// Adds a link to this chain, on the condition that the link before it is the last.
     Append(u64),
@@ -50,6 +52,8 @@ struct Scenario {
     repository: FaultyDisk,
     /// The nodes that are or will be members again.
     members: Vec<usize>,
+    /// Whether the keyspace `single` exists.
+    has_single: bool,
     operations: Arc<Mutex<Vec<Operation>>>,
     idle_clients: Arc<Mutex<BTreeMap<usize, Client>>>,
 }
@@ -67,8 +71,11 @@ async fn execute(client: &mut Client, kind: Kind, id: i64) -> Option<bool> {
         Kind::Delete(row) => format!("DELETE FROM k.rows USING TIMESTAMP 2 WHERE id = {row}"),
         Kind::Read(row) => format!("SELECT id FROM k.rows WHERE id = {row}"),
         Kind::Increment => "UPDATE k.counters SET n = n + 1 WHERE id = 0".to_owned(),
-        Kind::Batch => {
+        Kind::Batch | Kind::MixedBatch => {
             let mut cql = "BEGIN BATCH ".to_owned();
+            if kind == Kind::MixedBatch {
+                cql += &format!("INSERT INTO single.rows (id) VALUES ({id}); ");
+            }
             for part in 0..BATCH_PARTITIONS {
                 cql += &format!("INSERT INTO k.batches (id, part) VALUES ({id}, {part}); ");
             }
@@ -119,7 +126,14 @@ impl Scenario {
         );
         let members = cluster.nodes().collect();
         let operations = Arc::default();
-        Scenario { cluster, repository, members, operations, idle_clients: Arc::default() }
+        Scenario {
+            cluster,
+            repository,
+            members,
+            has_single: false,
+            operations,
+            idle_clients: Arc::default(),
+        }
     }
 
     fn below(&self, bound: u64) -> u64 {
@@ -142,6 +156,7 @@ impl Scenario {
             0 | 1 => Kind::Insert,
             2 => Kind::Delete(recent),
             3 => Kind::Read(recent),
+            4 if self.has_single => Kind::MixedBatch,
             4 | 5 => Kind::Batch,
             6 => Kind::Append(self.below(CHAINS)),
             _ => Kind::Increment,
@@ -282,6 +297,31 @@ impl Scenario {
         }
         self.inject_transient_fault();
         let (first, last) = self.assert_window_is_current(self.members[0]);
+        self.choose_moments(first, last)
+    }
+
+    /// Like [`Scenario::run`], but loses a keyspace for good. The moments are around that loss.
+    fn run_and_lose_a_keyspace(mut self) -> (Vec<Operation>, Vec<i64>) {
+        self.cluster.create_keyspace("single", 1);
+        self.cluster.ddl("CREATE TABLE single.rows (id int PRIMARY KEY)");
+        self.has_single = true;
+        self.work(2);
+        await_window(&self.cluster, 0);
+        self.inject_transient_fault();
+        let node = self.random_member();
+        let first = now(&self.cluster);
+        self.load(node);
+        self.load(node);
+        self.cluster.destroy(node);
+        self.members.retain(|member| *member != node);
+        self.work(8);
+        let last = last_moment_of(&self.cluster, self.members[0], "k.batches");
+        assert!(last > first + 3_000_000, "{first}, {last}");
+        assert!(last_moment_of(&self.cluster, self.members[0], "single.rows") < first);
+        self.choose_moments(first, last)
+    }
+
+    fn choose_moments(&self, first: i64, last: i64) -> (Vec<Operation>, Vec<i64>) {
         let operations = self.operations.lock().clone();
         let mut moments = vec![last];
         while moments.len() < RESTORES {
@@ -321,7 +361,7 @@ fn find_violations(
                 rows.contains(&id) || may_be_deleted && may_appear
             }
             Kind::Delete(row) => may_appear && !rows.contains(&row),
-            Kind::Batch => {
+            Kind::Batch | Kind::MixedBatch => {
                 let parts = batches.iter().filter(|row| row[0] == id).count() as i64;
                 if parts != 0 && parts != BATCH_PARTITIONS {
                     violations.push(format!("batch {id} is split: {operation:?}"));
@@ -357,11 +397,13 @@ fn find_violations(
     violations
 }
 
+type Workload = fn(Scenario) -> (Vec<Operation>, Vec<i64>);
+
 /// Runs one seed, lets `tamper` change the repository, and restores it into a new cluster.
-fn run(seed: u64, tamper: impl FnOnce(&FaultyDisk)) -> Vec<String> {
+fn run(seed: u64, workload: Workload, tamper: impl FnOnce(&FaultyDisk)) -> Vec<String> {
     let scenario = Scenario::start(seed);
     let repository = scenario.repository.clone();
-    let (operations, moments) = scenario.run();
+    let (operations, moments) = workload(scenario);
     let acknowledged = operations.iter().filter(|o| o.acknowledged_at.is_some()).count();
     assert!(acknowledged * 2 > operations.len(), "only {acknowledged} operations succeeded");
     tamper(&repository);
@@ -377,23 +419,31 @@ fn run(seed: u64, tamper: impl FnOnce(&FaultyDisk)) -> Vec<String> {
     violations
 }
 
+fn check_seeds(workload: Workload) {
+    let mut failures = Vec::new();
+    for seed in seeds(2) {
+        match std::panic::catch_unwind(|| run(seed, workload, |_| {})) {
+            Ok(violations) if violations.is_empty() => {}
+            Ok(violations) => failures.push(format!("seed {seed}: {violations:#?}")),
+            Err(_) => failures.push(format!("seed {seed} panicked")),
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
 #[test]
 fn restore_to_a_random_moment_has_exactly_the_earlier_writes() {
-    let mut failed_seeds = Vec::new();
-    for seed in seeds(2) {
-        match std::panic::catch_unwind(|| run(seed, |_| {})) {
-            Ok(violations) if violations.is_empty() => continue,
-            Ok(violations) => println!("seed {seed}: {violations:#?}"),
-            Err(_) => println!("seed {seed} panicked"),
-        }
-        failed_seeds.push(seed);
-    }
-    assert_eq!(failed_seeds, [0; 0]);
+    check_seeds(Scenario::run);
+}
+
+#[test]
+fn restore_beside_a_lost_keyspace_has_exactly_the_earlier_writes() {
+    check_seeds(Scenario::run_and_lose_a_keyspace);
 }
 
 #[test]
 fn checker_detects_a_gap_that_the_archive_hides() {
-    let violations = run(0, |repository| {
+    let violations = run(0, Scenario::run, |repository| {
         // The rounds stay complete, but their names claim that they are empty.
         for path in chunks(repository) {
             let name = path.file_name().unwrap().to_str().unwrap();

@@ -16,7 +16,10 @@ use super::{
 use crate::node::flush;
 
 /// Starts a cluster with the table `k.t` and an open window.
-fn start_archiving(nodes: usize, configure: impl Fn(&mut Config)) -> (SimCluster, FaultyDisk) {
+pub(super) fn start_archiving(
+    nodes: usize,
+    configure: impl Fn(&mut Config),
+) -> (SimCluster, FaultyDisk) {
     let repository = FaultyDisk::new(1);
     let cluster = start(1, nodes, &repository, |config| {
         enable_archive(config);
@@ -30,16 +33,16 @@ fn start_archiving(nodes: usize, configure: impl Fn(&mut Config)) -> (SimCluster
 }
 
 #[track_caller]
-fn run(cluster: &SimCluster, cql: &str) {
+pub(super) fn run(cluster: &SimCluster, cql: &str) {
     cluster.execute(0, cql, Quorum).unwrap();
 }
 
-fn insert(cluster: &SimCluster, key: i64) {
+pub(super) fn insert(cluster: &SimCluster, key: i64) {
     run(cluster, &format!("INSERT INTO k.t (a, v) VALUES ({key}, {key})"));
 }
 
 /// Returns a moment after all earlier requests and before all later ones.
-fn moment(cluster: &SimCluster) -> i64 {
+pub(super) fn moment(cluster: &SimCluster) -> i64 {
     cluster.run_for(Duration::from_millis(5));
     let moment = now(cluster);
     cluster.run_for(Duration::from_millis(5));
@@ -47,7 +50,7 @@ fn moment(cluster: &SimCluster) -> i64 {
 }
 
 #[track_caller]
-fn keys(cluster: &SimCluster, table: &str) -> Vec<i64> {
+pub(super) fn keys(cluster: &SimCluster, table: &str) -> Vec<i64> {
     select(cluster, &format!("SELECT a FROM {table}")).concat()
 }
 
@@ -56,7 +59,7 @@ fn replace(cluster: &SimCluster, micros: i64) -> Result<Value, String> {
 }
 
 #[track_caller]
-fn assert_fails(result: Result<Value, String>, expected: &str) {
+pub(super) fn assert_fails(result: Result<Value, String>, expected: &str) {
     let error = result.unwrap_err();
     assert!(error.contains(expected), "{error}");
 }

@@ -6,13 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
-use helenus_admin::{Backup, BackupAction, DisableHandoff, Restore, RestoreOptions, Snapshot};
+use helenus_admin::{
+    Backup, BackupAction, DisableHandoff, KeyspaceSelection, Restore, RestoreOptions, Snapshot,
+};
 use helenus_fault_injection::InjectedFault;
 use helenus_node::config::Config;
 use helenus_platform::disk::{Disk, MemoryDisk};
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::corruption::await_recovery;
 use super::{compact, flush, sstable};
@@ -428,7 +430,9 @@ fn interrupted_restore_fails_and_can_be_repeated() {
     let cluster = start(13, 3, &shared_disk());
     populate(&cluster, 3);
     backup(&cluster).unwrap();
+    slow_down_steps(&cluster);
     let result = cluster.spawn(cluster.admin_request(0, Restore(renamed("k", "copy")).into()));
+    cluster.run_until("the load", || step_count(&cluster, 0, "loading SSTables") > 0);
     cluster.disk(2).set_full(true);
     cluster.run_until("the restore", || result.get().is_some());
     assert_fails(result.get().unwrap().clone(), "repeat the command with --force");
@@ -571,6 +575,188 @@ fn corrupt_object_is_replaced_instead_of_reused() {
         let name = listed["name"].as_str().map(str::to_owned);
         cluster.admin(0, command(BackupAction::Verify { name })).unwrap();
     }
+}
+
+fn has_keyspace(cluster: &SimCluster, name: &str) -> bool {
+    cluster.node(0).metadata().schema().keyspace(name).is_some()
+}
+
+/// Creates `k.t` with three replicas, and `single.t` with one.
+fn populate_two_keyspaces(cluster: &SimCluster) {
+    populate(cluster, 3);
+    cluster.create_keyspace("single", 1);
+    cluster.ddl("CREATE TABLE single.t (a int PRIMARY KEY)");
+    (0..20).for_each(|key| run(cluster, &format!("INSERT INTO single.t (a) VALUES ({key})")));
+}
+
+fn name_of(backup: &Value) -> String {
+    backup["name"].as_str().unwrap().to_owned()
+}
+
+/// Returns the highest value of a metric on the running nodes.
+fn metric(cluster: &SimCluster, name: &str) -> u64 {
+    let value = |text: String| text.lines().find_map(|l| l.strip_prefix(name)?.trim().parse().ok());
+    let nodes = cluster.machines.iter().filter_map(|machine| machine.node());
+    nodes.map(|node| value(node.metrics_registry().render()).unwrap()).max().unwrap()
+}
+
+#[test]
+fn partial_backup_names_what_it_lacks_and_restores_no_empty_table() {
+    let shared = shared_disk();
+    let source = start(30, 3, &shared);
+    populate_two_keyspaces(&source);
+    let complete = name_of(&backup(&source).unwrap());
+    take_down(&source, 2);
+    insert(&source, 100..110);
+    let mut partial = Vec::new();
+    for _ in 0..3 {
+        let summary = backup(&source).unwrap();
+        assert_eq!(summary["missing_tables"], json!(["single.t"]), "{summary}");
+        partial.push(name_of(&summary));
+    }
+    assert_eq!(metric(&source, "helenus_backup_partial_requests_total"), 3);
+    source.admin(0, command(BackupAction::Verify { name: None })).unwrap();
+    let prune = command(BackupAction::Prune { keep: NonZeroUsize::new(1) });
+    assert_eq!(source.admin(0, prune).unwrap()["deleted_backups"], json!(partial[..2]));
+    drop(source);
+
+    let target = start(31, 1, &shared);
+    assert_fails(restore(&target, options()), "the latest backup does not contain single.t");
+    assert_fails(restore(&target, renamed("single", "copy")), &format!("--backup {complete}"));
+    assert!(!has_keyspace(&target, "k"));
+    let named = RestoreOptions { backup: partial.pop(), ..options() };
+    let only = Some("single.t".into());
+    assert_fails(
+        restore(&target, RestoreOptions { only, ..named.clone() }),
+        "not contain single.t",
+    );
+    let summary = restore(&target, named).unwrap();
+    assert!(summary["warnings"].to_string().contains("did not restore single.t"), "{summary}");
+    assert!(count(&target, "k.t") == 110 && !has_keyspace(&target, "single"));
+    restore(&target, RestoreOptions { backup: Some(complete), ..renamed("single", "copy") })
+        .unwrap();
+    assert_eq!(count(&target, "copy.t"), 20);
+}
+
+#[test]
+fn corrupt_table_does_not_stop_the_backup_of_its_keyspace() {
+    let cluster = start(32, 1, &shared_disk());
+    populate(&cluster, 1);
+    cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY, v int)");
+    cluster.ddl(
+        "CREATE MATERIALIZED VIEW k.by_v AS SELECT * FROM k.u WHERE v IS NOT NULL AND a IS NOT \
+         NULL PRIMARY KEY (v, a)",
+    );
+    flush(&cluster, 0);
+    let (path, bytes) = sstable(&cluster, 0, "t");
+    cluster.disk(0).flip_bit(&path, bytes * 2).unwrap();
+    let summary = backup(&cluster).unwrap();
+    assert_eq!(summary["missing_tables"], json!(["k.t"]), "{summary}");
+    cluster.admin(0, command(BackupAction::Verify { name: None })).unwrap();
+    let options = RestoreOptions { backup: Some(name_of(&summary)), ..renamed("k", "copy") };
+    assert_eq!(restore(&cluster, options).unwrap()["tables"], json!(["copy.u"]));
+}
+
+#[test]
+fn scheduled_backup_reports_its_missing_tables_until_an_extra_one_has_them() {
+    const MISSING: &str = "helenus_backup_missing_tables";
+    let cluster = start_with(33, 3, &shared_disk(), |_, config| {
+        config.backup.url = URL.into();
+        config.backup.interval = Duration::from_secs(400);
+        config.backup.archive_interval = Duration::ZERO;
+    });
+    populate_two_keyspaces(&cluster);
+    cluster.run_for(Duration::from_secs(10));
+    cluster.stop(2);
+    cluster.run_for(Duration::from_secs(420));
+    assert_eq!((metric(&cluster, MISSING), list(&cluster, 0).len()), (1, 2));
+    assert_eq!(metric(&cluster, "helenus_backup_failures_total"), 0);
+    cluster.start(2);
+    cluster.run_for(Duration::from_secs(150));
+    let backups = list(&cluster, 0);
+    assert!(backups.len() == 3 && name_of(&backups[2]).contains("-extra-"), "{backups:?}");
+    assert_eq!(metric(&cluster, MISSING), 0);
+}
+
+#[test]
+fn backup_selects_and_omits_keyspaces() {
+    let shared = shared_disk();
+    let cluster = start(34, 3, &shared);
+    populate_two_keyspaces(&cluster);
+    let select = |selection| cluster.admin(0, command(BackupAction::Select(selection)));
+    let names = |names: &[&str]| Vec::from_iter(names.iter().map(ToString::to_string));
+    assert_fails(select(KeyspaceSelection::Omit(names(&["typo"]))), "typo is not the name of");
+    assert_fails(select(KeyspaceSelection::Omit(names(&["k", "single"]))), "no keyspace is left");
+
+    let first = select(KeyspaceSelection::Only(names(&["single"]))).unwrap();
+    assert_eq!((&first["omitted_tables"], &first["tables"]), (&json!(["k.t"]), &json!(1)));
+    assert_eq!(first["files"], files(&*shared, "/shared/backups/sstables").len());
+    let second = select(KeyspaceSelection::Omit(names(&["single"]))).unwrap();
+    assert_eq!(second["omitted_tables"], json!(["single.t"]));
+    assert_eq!(metric(&cluster, "helenus_backup_partial_requests_total"), 0);
+    let prune = || cluster.admin(0, command(BackupAction::Prune { keep: NonZeroUsize::new(1) }));
+    assert_eq!(prune().unwrap()["deleted_backups"], json!([]));
+
+    restore(&cluster, renamed("k", "copy")).unwrap();
+    assert_eq!(count(&cluster, "copy.t"), 100);
+    assert_fails(restore(&cluster, renamed("single", "other")), &name_of(&first));
+    backup(&cluster).unwrap();
+    assert_eq!(prune().unwrap()["deleted_backups"], json!([first["name"], second["name"]]));
+}
+
+#[test]
+fn restore_that_does_not_fit_changes_nothing() {
+    let shared = shared_disk();
+    let source = start(35, 3, &shared);
+    source.create_keyspace("k", 3);
+    source
+        .ddl("CREATE TABLE k.t (a int PRIMARY KEY, v text) WITH compression = {'enabled': false}");
+    for key in 0..100 {
+        run(&source, &format!("INSERT INTO k.t (a, v) VALUES ({key}, '{key:02000}')"));
+    }
+    source.run_for(Duration::from_secs(1));
+    let backup_bytes = backup(&source).unwrap()["bytes"].as_u64().unwrap();
+    drop(source);
+
+    let target = start_with(36, 3, &shared, |node, config| {
+        if node == 2 {
+            config.set("guardrails.data_disk_usage_max_disk_size", "450KiB").unwrap();
+        }
+    });
+    populate(&target, 3);
+    target.run_for(Duration::from_secs(5));
+    let epoch = target.node(0).metadata().state().schema.epoch;
+    let replace = RestoreOptions { replace: true, ..options() };
+    let error = restore(&target, replace).unwrap_err();
+    let size = helenus_config::units::format_rounded_size(backup_bytes);
+    assert!(error.starts_with(&format!("node {}:", target.ip(2))), "{error}");
+    assert!(error.contains(&format!("needs about {size} of disk space, but has")), "{error}");
+    assert_eq!(error.matches("needs about").count(), 1, "{error}");
+    assert_eq!(
+        (target.node(0).metadata().state().schema.epoch, count(&target, "k.t")),
+        (epoch, 100)
+    );
+
+    // With one replica, the node receives only a third.
+    restore(&target, RestoreOptions { replication_factor: Some(1), ..renamed("k", "one") })
+        .unwrap();
+    restore(&target, RestoreOptions { skip_space_check: true, ..renamed("k", "all") }).unwrap();
+}
+
+#[test]
+fn frozen_node_does_not_delay_the_cancellation_of_a_backup() {
+    let shared = shared_disk();
+    let cluster = slow_cluster(37, &shared);
+    let started = cluster.admin_detached(0, command(BackupAction::Create)).unwrap();
+    let id = serde_json::from_value(started["task"].clone()).unwrap();
+    cluster.run_until("snapshots", || cluster.nodes().all(|node| has_snapshots(&cluster, node)));
+    cluster.partition(&[2]);
+    cluster.run_for(Duration::from_millis(600));
+    let node = cluster.node(0);
+    node.task_registry().cancel(id).unwrap();
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(node.task_registry().get(id).unwrap().state.to_string(), "cancelled");
+    assert!(files(&*shared, "/shared/backups/leases").is_empty());
 }
 
 const REJECTION: &str = "deleted rows could return to k.t";

@@ -1,0 +1,127 @@
+//! Rejects a restore that would not fit on a node, before it changes anything.
+//!
+//! A node stores the copies of all backed-up replicas of its ranges until compaction merges them.
+//! The estimate assumes that a file's data is spread evenly over its tokens.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use helenus_cluster::members::{Member, PARTIAL_BACKUP_LEVEL};
+use helenus_cluster::placement::{NodeIndex, Placement};
+use helenus_cluster::state::ClusterState;
+use helenus_config::units::format_rounded_size;
+use helenus_gossip::HostId;
+use helenus_jobs::task::Task;
+use helenus_storage::model::{TableId, TokenRanges};
+
+use crate::context::BackupContext;
+use crate::error::{BackupError, Result};
+use crate::lease::Lease;
+use crate::manifest::{from_stored, select_ranges, to_stored};
+use crate::message::{BackupStep, MeasureStep, SourceId, StepOutput};
+use crate::restore_plan::RestorePlan;
+use crate::steps::{self, StepRunner};
+use crate::verify::reopen_source;
+
+/// Returns the step of each member that can be asked. Below its feature level, that is this node.
+pub(crate) fn plan_steps(
+    runner: &StepRunner,
+    state: &ClusterState,
+    source: &SourceId,
+    plan: &RestorePlan,
+    archived_bytes: &BTreeMap<u32, u64>,
+) -> Vec<(Arc<Member>, MeasureStep)> {
+    let mut members = steps::participants(state);
+    if state.feature_level < PARTIAL_BACKUP_LEVEL {
+        members.retain(|member| member.host_id == runner.context.metadata.host_id());
+    }
+    let ids = plan.sources.iter().map(|table| table.id.0);
+    let tables = ids.map(|id| (id, archived_bytes.get(&id).copied().unwrap_or(0))).collect();
+    let step = MeasureStep { source: source.clone(), tables, ranges: BTreeMap::new() };
+    let mut steps: Vec<_> = members.into_iter().map(|member| (member, step.clone())).collect();
+    for (name, keyspace) in &plan.keyspaces {
+        let placement = Placement::new(state, keyspace, &HostId::NIL);
+        for (member, step) in &mut steps {
+            let is_member = |index: &NodeIndex| {
+                placement.node(*index).is_some_and(|node| node.host_id == member.host_id)
+            };
+            let ranges = select_ranges(&placement, |replicas| {
+                replicas.natural.iter().chain(&replicas.pending).any(is_member)
+            });
+            step.ranges.insert(name.clone(), to_stored(&ranges));
+        }
+    }
+    steps
+}
+
+/// Runs `planned`, and fails with the sizes of each node that lacks space.
+pub(crate) async fn check(
+    runner: &Arc<StepRunner>,
+    planned: &[(Arc<Member>, MeasureStep)],
+    lease: Option<&mut Lease<'_>>,
+    task: &Task,
+) -> Result<()> {
+    if planned.is_empty() {
+        return Ok(());
+    }
+    let members: Vec<Arc<Member>> = planned.iter().map(|(member, _)| member.clone()).collect();
+    let step = |index: usize| BackupStep::Measure(planned[index].1.clone());
+    let outputs = steps::run(runner, &members, step, lease, task).await?.require_all()?;
+    let mut shortages = Vec::new();
+    for (member, output) in members.iter().zip(outputs) {
+        let StepOutput::Measured { needed_bytes, available_bytes } = output else {
+            return Err(steps::unexpected_output());
+        };
+        if needed_bytes > available_bytes {
+            shortages.push(format!(
+                "{} needs about {} of disk space, but has {}",
+                steps::address(member),
+                format_rounded_size(needed_bytes),
+                format_rounded_size(available_bytes)
+            ));
+        }
+    }
+    if shortages.is_empty() {
+        return Ok(());
+    }
+    // Only `helenus restore` has that flag.
+    let has_flag = planned.iter().all(|(_, step)| step.source.members.is_none());
+    let flag = if has_flag { ". If the estimate is too high, pass --skip-space-check" } else { "" };
+    Err(BackupError::Rejected(format!(
+        "{}\nNothing was changed. Free some space, for example with `helenus clearsnapshot`, add \
+         nodes, or load fewer tables at a time{flag}",
+        shortages.join("\n")
+    )))
+}
+
+/// Returns the part of `bytes` that falls on `part`, if they are spread evenly over `whole`.
+fn share(bytes: u64, part: &TokenRanges, whole: &TokenRanges) -> u64 {
+    let share = u128::from(bytes).saturating_mul(part.width()).div_ceil(whole.width().max(1));
+    u64::try_from(share).unwrap_or(u64::MAX)
+}
+
+/// Estimates the space that a load takes on this node. Blocks on disk I/O.
+pub(crate) async fn measure(context: &BackupContext, step: &MeasureStep) -> Result<StepOutput> {
+    let source = reopen_source(context, &step.source).await?;
+    let schema = source.manifest.schema()?;
+    let whole_ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
+    let mut loaded_bytes = 0_u64;
+    // A remote file is downloaded whole, one at a time.
+    let mut download_bytes = 0;
+    for (id, archived_bytes) in &step.tables {
+        let table = schema.table_by_id(TableId(*id)).ok_or(BackupError::ClusterChanged)?;
+        let local = from_stored(step.ranges.get(&table.keyspace).map_or(&[], Vec::as_slice));
+        loaded_bytes = loaded_bytes.saturating_add(share(*archived_bytes, &local, &whole_ring));
+        for (node, file, ranges) in source.manifest.needed_files(table, &local) {
+            let held = file.token_ranges().intersection(&node.replicated_ranges(table));
+            loaded_bytes = loaded_bytes.saturating_add(share(file.bytes, &ranges, &held));
+            if source.store.local_path(&file.path).is_none() {
+                download_bytes = file.bytes.max(download_bytes);
+            }
+        }
+    }
+    Ok(StepOutput::Measured {
+        needed_bytes: loaded_bytes.saturating_add(download_bytes),
+        available_bytes: (context.available_bytes)().min(context.engine.available_disk_bytes()),
+    })
+}
