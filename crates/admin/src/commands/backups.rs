@@ -405,8 +405,9 @@ const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every 
     helenus backup verify /mnt/backups\n  helenus backup prune /mnt/backups --keep 7";
 
 const RESTORE_HELP: &str = "The needed files and the free disk space are checked before anything \
-    changes. Missing keyspaces, types and tables are created, and every node must be up. Instead of a \
-    backup URL, pass the snapshot directories of enough nodes to cover the ring.\n\nExamples:\n  \
+    changes. Missing keyspaces, types and tables are created, and every node must be up. Instead \
+    of a backup URL, pass the snapshot directories of enough nodes to cover the ring.\
+    \n\nExamples:\n  \
     helenus restore s3://backups/production\n  helenus restore /mnt/backups --at -10m --only \
     shop.orders --replace\n  helenus restore /mnt/backups --only shop.orders \
     --as shop.old_orders\n  helenus restore ./helenus-data/snapshots/before-upgrade";

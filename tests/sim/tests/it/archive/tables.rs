@@ -204,7 +204,8 @@ fn window_ends_where_the_archive_may_lack_a_decision() {
 #[test]
 fn archived_writes_count_toward_the_space_of_a_restore() {
     let (cluster, repository) = start_archiving(1, |_| {});
-    cluster.ddl("CREATE TABLE k.large (a int PRIMARY KEY, v text)");
+    let options = "compression = {'enabled': false}";
+    cluster.ddl(&format!("CREATE TABLE k.large (a int PRIMARY KEY, v text) WITH {options}"));
     for key in 0..40 {
         run(&cluster, &format!("INSERT INTO k.large (a, v) VALUES ({key}, '{key:025000}')"));
     }
