@@ -379,11 +379,19 @@ async fn prune(
             continue;
         }
         proceed().await?;
-        let manifest = load(store, &name).await.map_err(|error| {
-            BackupError::Rejected(format!(
-                "nothing was pruned, because the files of backup {name} are unknown: {error}"
-            ))
-        })?;
+        let manifest = match load(store, &name).await {
+            Ok(manifest) => manifest,
+            // No table can be restored from it.
+            Err(error) if is_expired && error.is_lost() => {
+                summary.deleted_backups.insert(0, name);
+                continue;
+            }
+            Err(error) => {
+                return Err(BackupError::Rejected(format!(
+                    "nothing was pruned, because the files of backup {name} are unknown: {error}"
+                )));
+            }
+        };
         let is_needed = |table: &manifest::TableEntry| short_tables.contains(TableId(table.id));
         if is_expired && !manifest.nodes.iter().flat_map(|node| &node.tables).any(is_needed) {
             summary.deleted_backups.insert(0, name);

@@ -36,7 +36,8 @@ pub struct RestoreOptions {
     pub replication_factor: Option<usize>,
     /// Merges into tables that are not empty.
     pub force: bool,
-    /// Accepts a source whose intact replicas do not intersect every write quorum.
+    /// Accepts a source whose intact replicas do not intersect every write quorum, and a moment at
+    /// which the archive may have only a part of an unfinished logged batch.
     pub partial: bool,
     /// Also adds the backup's roles and their permissions. Existing roles keep their options.
     #[serde(default)]

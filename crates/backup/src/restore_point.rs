@@ -23,6 +23,10 @@ use crate::restore_plan::RestoreOptions;
 use crate::source::{ArchivedLog, RestoreSource};
 use crate::store;
 
+const MISSING_BATCHLOG: &str = "The archive has every acknowledged write up to that moment, but the \
+    nodes that have not archived it may hold the only copies of an unfinished logged batch. Start \
+    them, or pass --partial to accept a part of such a batch. ";
+
 /// Opens the latest backup at `url` that can restore the selected tables to `at_micros`, advanced
 /// to that moment.
 ///
@@ -59,7 +63,7 @@ pub(crate) async fn open(
             )));
         }
     };
-    let timeline = &Timeline::load(&*store, cluster, excluded).await?;
+    let mut timeline = Timeline::load(&*store, cluster, excluded).await?;
     let mut windows = Vec::new();
     let mut obstacle = None;
     for name in names.iter().rev().filter(|name| cluster_of(name) == cluster) {
@@ -72,7 +76,8 @@ pub(crate) async fn open(
             Err(error) => return Err(error),
         };
         // This precedes the window, which ends at the first event that this release cannot decode.
-        check_level(timeline, &manifest, at_micros, context.metadata.state().feature_level)?;
+        check_level(&timeline, &manifest, at_micros, context.metadata.state().feature_level)?;
+        timeline.accepts_partial_batches = options.partial;
         let Some(all) = timeline.windows(&manifest)? else { continue };
         let absent = manifest.absent_ids();
         let is_restored = |TableWindow { table, lifetime, .. }: &TableWindow| {
@@ -83,12 +88,17 @@ pub(crate) async fn open(
         let window = all.intersection(is_restored);
         if !window.contains(at_micros) {
             obstacle = obstacle.or_else(|| describe_obstacle(name, &all, is_restored, at_micros));
+            timeline.accepts_partial_batches = true;
+            let relaxed = timeline.windows(&manifest)?;
+            if relaxed.is_some_and(|all| all.intersection(is_restored).contains(at_micros)) {
+                obstacle = Some(MISSING_BATCHLOG.to_owned());
+            }
             windows.push(window);
             continue;
         }
         let mut source = RestoreSource::open(context, &[url.to_owned()], Some(name)).await?;
-        let mut point = RestorePoint::new(timeline, &source.manifest, at_micros, excluded);
-        source.advance(timeline, &point)?;
+        let mut point = RestorePoint::new(&timeline, &source.manifest, at_micros, excluded);
+        source.advance(&timeline, &point)?;
         point.fingerprint = source.chunk_fingerprint();
         source.id.point = Some(point);
         return Ok(source);

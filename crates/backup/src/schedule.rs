@@ -183,6 +183,10 @@ impl Schedule {
             let tables = user_tables(&context.metadata.state());
             needed.insert_all(&tables.iter().map(|table| table.id).collect());
         }
+        // If no further node can take part, the cause is corruption, which would recur.
+        if let Some(manifest) = manifest.filter(|manifest| has_all_live_nodes(context, manifest)) {
+            needed = needed.difference(&manifest.absent_ids());
+        }
         let needed = needed.difference(&tables_without_quorums(context));
         if needed.is_empty() {
             if windows.is_some_and(|all| all.shared.first <= all.shared.last) {
@@ -254,6 +258,13 @@ impl Job for Schedule {
 fn is_restoring(context: &BackupContext) -> bool {
     let tasks = context.task_registry.list();
     tasks.iter().any(|task| task.kind == RESTORE_STEP && !task.state.is_finished())
+}
+
+fn has_all_live_nodes(context: &BackupContext, manifest: &Manifest) -> bool {
+    let state = context.metadata.state();
+    let hosts = state.ring.members().iter().map(|member| member.host_id);
+    let mut live = hosts.filter(|host| context.is_up(host));
+    live.all(|host| manifest.nodes.iter().any(|node| node.host_id == host.to_string()))
 }
 
 /// Returns the tables of which too few replicas are up for a backup.

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::context::BackupContext;
 use crate::error::Result;
 use crate::manifest::cluster_tag;
-use crate::repository::{self, ListedBackup, cluster_of, restorable_windows};
+use crate::repository::{self, BackupKind, ListedBackup, cluster_of, restorable_windows};
 use crate::steps::StepRunner;
 use crate::store;
 
@@ -86,9 +86,12 @@ impl StatusCache {
                 return;
             }
         };
-        status.last_backup = backups.last().map(|backup| backup.name.clone());
-        status.last_backup_at = backups.last().map(|backup| backup.created_at.clone());
-        status.missing_tables = backups.last().map_or(0, |backup| backup.missing_tables.len());
+        let is_whole =
+            |backup: &&ListedBackup| BackupKind::of(&backup.name) != BackupKind::Selective;
+        let last = backups.iter().rfind(is_whole);
+        status.last_backup = last.map(|backup| backup.name.clone());
+        status.last_backup_at = last.map(|backup| backup.created_at.clone());
+        status.missing_tables = last.map_or(0, |backup| backup.missing_tables.len());
         let windows = restorable_windows(&backups).into_iter();
         status.windows = windows.map(|(from, until)| (from.to_owned(), until.to_owned())).collect();
         let delay = now.saturating_sub(started_at) * REFRESH_DELAY_FACTOR;

@@ -49,6 +49,8 @@ pub(crate) struct Timeline {
     pub(super) interval_ends: BTreeSet<i64>,
     /// By epoch and time.
     events: BTreeMap<(u64, i64), HistoryEvent>,
+    /// Whether a window may include moments at which the archive may lack a batchlog entry.
+    pub(crate) accepts_partial_batches: bool,
 }
 
 /// Splits a key into its directory below the cluster's, and its name.

@@ -266,7 +266,9 @@ impl Timeline {
             let ring: BTreeSet<HostId> = state.ring.members().iter().map(|m| m.host_id).collect();
             let archived: BTreeSet<HostId> =
                 ring.iter().copied().filter(|host| self.has_archived(host, moment)).collect();
-            if archived.is_empty() || self.may_lack_batches(state, &ring, moment) {
+            let may_split_batch =
+                !self.accepts_partial_batches && self.may_lack_batches(state, &ring, moment);
+            if archived.is_empty() || may_split_batch {
                 gaps.shared = Some(moment);
             } else if archived.len() < ring.len() {
                 for keyspace in uncovered_keyspaces(state, altered, &archived) {

@@ -182,6 +182,27 @@ fn window_ends_where_the_archive_may_lack_a_logged_batch() {
     assert!((second_loss - 5_000_000..second_loss).contains(&last), "{last}, {second_loss}");
 }
 
+#[test]
+fn partial_restore_passes_the_loss_of_the_batchlog() {
+    let (cluster, repository) = start_archiving(5, |_| {});
+    let replication = "{'class': 'SimpleStrategy', 'replication_factor': 5}";
+    cluster.ddl(&format!("CREATE KEYSPACE wide WITH replication = {replication}"));
+    cluster.ddl("CREATE TABLE wide.t (a int PRIMARY KEY)");
+    cluster.destroy(3);
+    cluster.destroy(4);
+    wait(&cluster, 10);
+    run(&cluster, "INSERT INTO wide.t (a) VALUES (1)");
+    let mut options = RestoreOptions { only: Some("wide".into()), ..at(now(&cluster)) };
+    wait(&cluster, 10);
+    drop(cluster);
+    let target = start(2, 1, &repository, |_| {});
+    let error = target.admin(0, Restore(options.clone())).unwrap_err();
+    assert!(error.contains("pass --partial"), "{error}");
+    options.partial = true;
+    target.admin(0, Restore(options)).unwrap();
+    assert_eq!(keys(&target, "wide.t"), [1]);
+}
+
 /// A transaction from before the change may have its decision in `other`, and a lock in `k`.
 #[test]
 fn window_ends_where_the_archive_may_lack_a_decision() {
