@@ -18,7 +18,7 @@ use super::window::TimeWindowStrategy;
 use crate::engine::{CompactionState, EngineInner, Table, TableView, TrustedClock};
 use crate::error::Error;
 use crate::manifest::Manifest;
-use crate::model::{SsTableId, Token};
+use crate::model::{RepairTimes, SsTableId, Token};
 use crate::options::{Options, StrategyOptions};
 use crate::sstable::SsTable;
 
@@ -419,8 +419,13 @@ impl<'a> CompactionPlanner<'a> {
     /// purged.
     fn gc_before(&self, file: &SsTable) -> i64 {
         let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(file);
+        self.gc_before_in_range(file, token_min, token_max)
+    }
+
+    /// Like [`Self::gc_before`], for the part of the file in an inclusive token range.
+    fn gc_before_in_range(&self, file: &SsTable, first: Token, last: Token) -> i64 {
         let time = self.purge_clock.now();
-        let repaired_before = self.table.settled_before(token_min, token_max, &time);
+        let repaired_before = self.table.settled_before(first, last, &time);
         // A repair covers a whole file that predates it, including cells that expire later.
         if i64::from(file.header().written_at) < repaired_before {
             return self.past_grace_before();
@@ -510,18 +515,40 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Returns the fraction of a file's contents that are purgeable tombstones.
     pub(crate) fn purgeable_ratio(&self, sstable: &SsTable) -> f64 {
-        let stats = sstable.stats();
-        let gc_before = self.gc_before(sstable);
-        if !has_live_data(sstable, gc_before) {
-            return 1.0;
+        let ratio = ratio_dropped_before(sstable, self.gc_before(sstable));
+        if ratio >= ratio_dropped_before(sstable, self.past_grace_before()) {
+            return ratio;
         }
-        let total = if stats.max_local_deletion_time == i64::MAX {
-            stats.cells + stats.rows + stats.markers + stats.partition_deletions
-        } else {
-            stats.drop_times.total()
-        };
-        (stats.drop_times.count_before(gc_before) as f64 / total.max(1) as f64).min(1.0)
+        // Some ranges wait for a repair, as those of a dead replica do. The others still count, on
+        // the assumption that tombstones are spread evenly over the replicated tokens.
+        let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(sstable);
+        let mut purgeable_width = 0.0;
+        let mut total_width = 0.0;
+        for (first, last, time) in self.table.repairs.times().iter() {
+            let (first, last) = (first.max(token_min), last.min(token_max));
+            if first <= last && time != RepairTimes::NOT_REQUIRED {
+                let width = last.0.abs_diff(first.0) as f64 + 1.0;
+                let gc_before = self.gc_before_in_range(sstable, first, last);
+                purgeable_width += width * ratio_dropped_before(sstable, gc_before);
+                total_width += width;
+            }
+        }
+        if total_width > 0.0 { purgeable_width / total_width } else { ratio }
     }
+}
+
+/// Returns the fraction of a file's contents that was deleted or had expired before `seconds`.
+fn ratio_dropped_before(sstable: &SsTable, seconds: i64) -> f64 {
+    let stats = sstable.stats();
+    if !has_live_data(sstable, seconds) {
+        return 1.0;
+    }
+    let total = if stats.max_local_deletion_time == i64::MAX {
+        stats.cells + stats.rows + stats.markers + stats.partition_deletions
+    } else {
+        stats.drop_times.total()
+    };
+    (stats.drop_times.count_before(seconds) as f64 / total.max(1) as f64).min(1.0)
 }
 
 /// Describes an SSTable for a compaction strategy, leaving `purgeable` at zero.

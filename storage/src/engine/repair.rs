@@ -149,7 +149,7 @@ impl RepairTracker {
         self.coverage.load().late.repair_started_at
     }
 
-    pub(super) fn times(&self) -> Arc<RepairTimes> {
+    pub(crate) fn times(&self) -> Arc<RepairTimes> {
         self.coverage.load().times.clone()
     }
 
