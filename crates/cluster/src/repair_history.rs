@@ -7,20 +7,24 @@
 //!
 //! Tables that are repaired together share one record per range, and ranges share their sets of
 //! tables. Memory and snapshots therefore grow with ranges plus tables, not with their product.
+//! Adjacent records with equal values merge, so a range that is recorded in parts with one time
+//! ends up with one record.
 
 mod range_records;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use helenus_gossip::HostId;
 use helenus_platform::murmur3;
 use helenus_schema::{Schema, Table};
-use helenus_storage::model::{RepairTimes, TableId, Token};
+use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
 use self::range_records::RangeRecords;
 use super::change::Change;
+use super::placement::Placement;
+use super::state::ClusterState;
 use super::table_set::TableSet;
 
 /// A repair that compared all data.
@@ -42,6 +46,54 @@ impl FullRepair {
     }
 }
 
+/// Returns the tokens of a keyspace in which a repair that was planned in `old` may still be
+/// recorded in `new`: those that have had the same replicas throughout.
+///
+/// If the ring has changed, a range with a pending replica in either state is left out. That replica
+/// may have streamed from one that the repair had not reached yet.
+pub fn unmoved_ranges(
+    old: &ClusterState,
+    new: &ClusterState,
+    keyspace: KeyspaceId,
+    local_host: &HostId,
+) -> TokenRanges {
+    if old.ring_epoch == new.ring_epoch {
+        return TokenRanges::new(&[TokenRanges::WHOLE_RING]);
+    }
+    // After two ownership changes, a replica may have lost a range and regained it.
+    if new.previous_ownership_epoch > old.epoch {
+        return TokenRanges::default();
+    }
+    let new_ranges = settled_ranges(new, keyspace, local_host);
+    let mut unmoved = Vec::new();
+    for (replicas, old_tokens) in settled_ranges(old, keyspace, local_host) {
+        let Some(new_tokens) = new_ranges.get(&replicas) else { continue };
+        let common = TokenRanges::new(&old_tokens).intersection(&TokenRanges::new(new_tokens));
+        unmoved.extend_from_slice(&common);
+    }
+    TokenRanges::new(&unmoved)
+}
+
+/// Returns the ranges that no replica has yet to stream, by their natural replicas.
+fn settled_ranges(
+    state: &ClusterState,
+    keyspace: KeyspaceId,
+    local_host: &HostId,
+) -> BTreeMap<BTreeSet<HostId>, Vec<(Token, Token)>> {
+    let mut ranges: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let Some(keyspace) = state.schema.keyspace_by_id(keyspace) else { return ranges };
+    let placement = Placement::new(state, keyspace, local_host);
+    for range in placement.ranges() {
+        let replicas = &range.replicas;
+        if replicas.streaming_targets().next().is_none() && replicas.suspended.is_empty() {
+            let nodes = replicas.natural.iter().filter_map(|index| placement.node(*index));
+            let hosts: BTreeSet<HostId> = nodes.map(|node| node.host_id).collect();
+            ranges.entry(hosts).or_default().extend(range.tokens());
+        }
+    }
+    ranges
+}
+
 /// The recorded repairs of all tables. Times are in seconds since the Unix epoch, and token ranges
 /// are inclusive.
 #[derive(Clone, Debug, Default)]
@@ -58,6 +110,17 @@ impl RepairHistory {
     pub fn repaired_at(&self, table: TableId, first: Token, last: Token) -> Option<i64> {
         let oldest = self.times.values(table, (first, last)).map(|(.., time)| time).min()?;
         oldest.filter(|time| *time != RepairTimes::NEVER)
+    }
+
+    /// Divides a range wherever the table's records may change, and returns each piece with its
+    /// last full repair.
+    pub fn pieces(
+        &self,
+        table: TableId,
+        tokens: (Token, Token),
+    ) -> impl Iterator<Item = (Token, Token, Option<FullRepair>)> {
+        let pieces = self.times.values(table, tokens);
+        pieces.flat_map(move |(first, last, _)| self.full_repairs.values(table, (first, last)))
     }
 
     /// Divides `tables` into non-empty groups that have the same times throughout `tokens`.

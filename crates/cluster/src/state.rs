@@ -67,6 +67,8 @@ pub struct ClusterState {
     /// The epoch of the last ownership change. Reads whose replicas were selected at an earlier
     /// epoch may target former replicas.
     pub ownership_epoch: u64,
+    /// An upper bound for the epoch of the ownership change before the last one. It is not encoded.
+    pub(crate) previous_ownership_epoch: u64,
     /// The ownership transition in progress, until enough previous replicas have observed the
     /// change.
     pub transition: Option<Arc<OwnershipTransition>>,
@@ -131,6 +133,7 @@ impl ClusterState {
             feature_release: None,
             ring_epoch: 0,
             ownership_epoch: 0,
+            previous_ownership_epoch: 0,
             transition: None,
             previous_replication: Arc::default(),
             streamed_epochs: Arc::default(),
@@ -571,6 +574,7 @@ impl ClusterState {
             }
         };
         if owners_changed || !completed_keyspaces.is_empty() {
+            new_state.previous_ownership_epoch = self.ownership_epoch;
             (new_state.ownership_epoch, transition.start_epoch) =
                 (new_state.epoch, new_state.epoch);
         }
@@ -758,6 +762,7 @@ impl ClusterState {
         state.streamed_epochs = Arc::new(encoded.streamed_epochs);
         state.ring_epoch = encoded.ring_epoch;
         state.ownership_epoch = encoded.ownership_epoch;
+        state.previous_ownership_epoch = encoded.ownership_epoch;
         state.transition = encoded.transition.map(Arc::new);
         state.views = ViewStates::new(encoded.views.unwrap_or_default());
         state.view_builds = Arc::new(encoded.view_builds.unwrap_or_default());
