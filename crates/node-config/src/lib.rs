@@ -109,6 +109,9 @@ config_section! {
         encryption: EncryptionConfig => Nested,
         /// The `[audit]` section.
         audit: AuditConfig => Nested,
+        /// The bytes that a repair compares between two records of its progress. Tests lower it. It
+        /// is not a configuration key.
+        repair_part_size: u64 = 1 << 30 => NoKey,
         /// The `[guardrails]` section.
         guardrails: GuardrailConfig => MutableNested,
         /// The highest feature level that the node supports. Tests lower it to imitate an older

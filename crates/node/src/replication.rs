@@ -114,6 +114,7 @@ impl Replication {
             disk: platform.disk.clone(),
             registry,
             generation: store.identity.get().gossip_generation,
+            part_bytes: config.repair_part_size,
         };
         let repair = RepairService::open(repair_context, config.repair.clone())
             .map_err(|error| OpenError::Cluster(error.to_string()))?;

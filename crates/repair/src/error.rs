@@ -25,11 +25,11 @@ pub enum RepairError {
     #[error("replica {0} is up but does not respond: check its disk and its link to this node")]
     ReplicaUnresponsive(String),
     #[error(
-        "cannot repair {table}: replica {peer} {reason}; restart, replace or remove it, or use \
-         --force to synchronize the live replicas only"
+        "cannot repair all ranges of {table}: {faults}; restart, replace or remove it, or use \
+         --force to synchronize the live replicas only. The ranges of other replicas are complete"
     )]
-    ReplicaRequired { table: String, peer: String, reason: &'static str },
-    #[error("the token ring changed during the repair: run it again")]
+    ReplicaRequired { table: String, faults: String },
+    #[error("the token ring changed during the repair")]
     RingChanged,
     #[error("the table was dropped during the repair")]
     TableDropped,
@@ -42,7 +42,7 @@ pub enum RepairError {
          the directory aside, keep it, and start the node, which then replaces its former self"
     )]
     StaleDirectory { local: u64, recorded: u64 },
-    #[error("replica {0} restarted during the repair: run it again")]
+    #[error("replica {0} restarted, so the latest part of the repair was not recorded")]
     ReplicaRestarted(String),
     #[error("repair request to {peer} failed: {source}")]
     Request { peer: String, source: RequestError },

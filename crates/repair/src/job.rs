@@ -1,4 +1,7 @@
 //! Divides tables into repair jobs: batches of tables in token ranges that share their replicas.
+//!
+//! A job with more than about a gigabyte has one table and one range. It is compared and recorded
+//! in *parts* of that size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,14 +11,11 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_schema::Keyspace;
-use helenus_storage::model::{TableId, Token};
+use helenus_storage::model::{TableId, Token, TokenRanges};
 
 use super::RepairService;
 use super::message::ITEMS_MAX;
 
-/// Limits the size of a job's tables, so that a failure loses little work. A larger table gets
-/// one job per token range.
-const JOB_BYTES_MAX: u64 = 1 << 30;
 const JOB_TABLES_MAX: usize = 4096;
 
 /// Which data a repair compares.
@@ -105,6 +105,38 @@ impl RepairJob {
         tables
     }
 
+    /// Divides a job of one table into *sections*: jobs whose tokens need the same kind of repair,
+    /// since the same time. They differ after an interrupted repair, and what that did not reach
+    /// comes first.
+    ///
+    /// Also returns the time of the newest full repair that is still valid for any of them.
+    pub(super) fn sections(
+        &self,
+        service: &RepairService,
+        state: &ClusterState,
+    ) -> (Vec<RepairJob>, Option<i64>) {
+        let table = self.oldest_table();
+        let mut groups: BTreeMap<(Option<i64>, bool), Vec<Tokens>> = BTreeMap::new();
+        let mut fully_repaired_at = None;
+        let pieces = self.tokens.iter().flat_map(|range| state.repairs.pieces(table, *range));
+        for (first, last, full_repair) in pieces {
+            let piece = RepairJob { tokens: vec![(first, last)], ..self.clone() };
+            let is_incremental = piece.tables_needing_full_repair(service, state).is_empty();
+            if is_incremental {
+                fully_repaired_at = fully_repaired_at.max(full_repair.map(|full| full.repaired_at));
+            }
+            let group = groups.entry((piece.repaired_at(state), is_incremental)).or_default();
+            group.push((first, last));
+        }
+        let mut sections = Vec::new();
+        for tokens in groups.values() {
+            for tokens in TokenRanges::new(tokens).chunks(ITEMS_MAX) {
+                sections.push(RepairJob { tokens: tokens.to_vec(), ..self.clone() });
+            }
+        }
+        (sections, fully_repaired_at)
+    }
+
     /// Names the tables for a message.
     pub(super) fn describe(&self, state: &ClusterState) -> String {
         let table = state.schema.table_by_id(self.oldest_table());
@@ -160,7 +192,7 @@ pub(super) fn jobs(
         let bytes = service.table_bytes(table);
         match batches.last_mut() {
             Some((batch, total))
-                if batch.len() < JOB_TABLES_MAX && *total + bytes <= JOB_BYTES_MAX =>
+                if batch.len() < JOB_TABLES_MAX && *total + bytes <= service.part_bytes =>
             {
                 batch.push(table);
                 *total += bytes;
@@ -171,7 +203,7 @@ pub(super) fn jobs(
     let mut jobs = Vec::new();
     for (batch, bytes) in batches {
         let tables = TableSet::from_iter(batch);
-        let ranges_per_job = if bytes > JOB_BYTES_MAX { 1 } else { ITEMS_MAX };
+        let ranges_per_job = if bytes > service.part_bytes { 1 } else { ITEMS_MAX };
         for (replicas, tokens) in &groups {
             for tokens in tokens.chunks(ranges_per_job) {
                 jobs.push(RepairJob {
@@ -183,6 +215,30 @@ pub(super) fn jobs(
         }
     }
     jobs
+}
+
+/// Returns the parts of `ranges` that lie within `tokens`.
+pub(super) fn clip(ranges: &[ReplicatedRange], tokens: &TokenRanges) -> Vec<ReplicatedRange> {
+    let mut clipped = Vec::new();
+    for range in ranges {
+        let limits = tokens.overlapping(range.tokens).iter();
+        let parts = limits.filter_map(|limit| intersection(*limit, range.tokens));
+        clipped.extend(parts.map(|tokens| ReplicatedRange { tokens, ..range.clone() }));
+    }
+    clipped
+}
+
+/// Divides a range into parts of at most `width` tokens, which must be positive.
+pub(super) fn divide((mut first, last): Tokens, width: u64) -> Vec<Tokens> {
+    let mut parts = Vec::new();
+    loop {
+        let end = Token(first.0.saturating_add_unsigned(width - 1)).min(last);
+        parts.push((first, end));
+        if end == last {
+            return parts;
+        }
+        first = Token(end.0 + 1);
+    }
 }
 
 pub(super) fn intersection(first: Tokens, second: Tokens) -> Option<Tokens> {
@@ -210,6 +266,13 @@ mod tests {
 
     fn tokens(ranges: &[(i64, i64)]) -> Vec<Tokens> {
         ranges.iter().map(|(first, last)| (Token(*first), Token(*last))).collect()
+    }
+
+    #[test]
+    fn parts_cover_their_range() {
+        assert_eq!(divide((Token(1), Token(7)), 3), tokens(&[(1, 3), (4, 6), (7, 7)]));
+        let halves = tokens(&[(i64::MIN, -1), (0, i64::MAX)]);
+        assert_eq!(divide(TokenRanges::WHOLE_RING, 1 << 63), halves);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! | `comparison` | The coordinating replica's Merkle comparison, full or incremental |
 //! | `participant` | The requests that every replica serves |
 //! | `session` | Runs jobs (`job`) and records them in the repair history |
+//! | `requested` | Plans the jobs of `helenus repair` |
 //! | `scheduler` | Decides which jobs are due |
 //! | `availability` | Decides which replicas can take part |
 //! | `missed_writes` | Reports replicas whose hints were lost |
@@ -25,9 +26,11 @@ mod job;
 mod message;
 mod missed_writes;
 mod participant;
+mod requested;
 mod scheduler;
 mod session;
 mod state_file;
+mod table_ranges;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -44,7 +47,6 @@ use helenus_coordinator::hints::Hints;
 use helenus_gossip::HostId;
 use helenus_internode::{Encoded, Internode, Payload, Rpc, Target};
 use helenus_jobs::task::{Task, TaskRegistry};
-use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::clock::Clock;
 use helenus_platform::disk::Disk;
 use helenus_platform::pool::BlockingPool;
@@ -62,11 +64,11 @@ use self::availability::UnresponsivePeers;
 use self::comparison::{Comparison, Mode};
 pub use self::error::RepairError;
 use self::error::Result;
-use self::job::{RepairJob, RepairKind, ReplicatedRange, Tokens, intersection, replicated_ranges};
+use self::job::{RepairKind, Tokens, replicated_ranges};
 use self::message::{ExchangeSequences, Header, Request, Response};
 pub use self::message::{RepairRequest, RepairResponse};
+use self::requested::RequestedRepair;
 use self::scheduler::Scheduler;
-use self::session::RepairSession;
 use self::state_file::RepairStateFile;
 use crate::config::RepairConfig;
 
@@ -105,7 +107,7 @@ pub struct RepairScope {
     pub is_preview: bool,
 }
 
-/// The result of a repair. Each token range counts once per table.
+/// The result of a repair. Each token range, or each part of a large one, counts once per table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RepairSummary {
     /// Whether the repair only measured the differences.
@@ -178,6 +180,8 @@ pub struct RepairContext<'a> {
     pub data_dir: &'a Path,
     /// A number that differs in every run of this node.
     pub generation: u64,
+    /// The approximate bytes that a repair compares between two records of its progress.
+    pub part_bytes: u64,
 }
 
 struct RepairMetrics {
@@ -209,6 +213,7 @@ pub struct RepairService {
     task_registry: Arc<TaskRegistry>,
     config: RepairConfig,
     generation: u64,
+    part_bytes: u64,
     // Internally synchronized.
     metrics: RepairMetrics,
     pool: BlockingPool,
@@ -220,46 +225,6 @@ pub struct RepairService {
     sequence_reported: Signal,
     first_seen: Mutex<BTreeMap<TableId, FirstSeen>>,
     unresponsive: UnresponsivePeers,
-}
-
-/// A repair that an operator or another service has requested.
-struct RequestedRepair<'a> {
-    service: &'a RepairService,
-    scope: &'a RepairScope,
-    session: RepairSession<'a>,
-    remaining: &'a [RepairJob],
-}
-
-impl Job for RequestedRepair<'_> {
-    type Error = RepairError;
-    const KIND: &'static str = "repair";
-
-    async fn step(&mut self, _: &Task) -> Result<Next> {
-        let Some(job) = self.remaining.split_off_first() else { return Ok(Next::Done) };
-        let hosts = self.service.participants(self.scope, job);
-        if let Err(error) = self.session.repair(job, &hosts).await {
-            // The failure may have revealed a replica that `force` omits.
-            let fewer = self.service.participants(self.scope, job);
-            if fewer.len() >= hosts.len() {
-                return Err(error);
-            }
-            self.session.repair(job, &fewer).await?;
-        }
-        // A cancellation after the last job must not fail a complete repair.
-        Ok(if self.remaining.is_empty() { Next::Done } else { Next::Step })
-    }
-
-    fn on_failure(&mut self, _: &RepairError) -> Retry {
-        Retry::Never
-    }
-
-    fn is_checkpoint_due(&self, elapsed: Duration) -> bool {
-        self.session.is_commit_due(elapsed)
-    }
-
-    async fn checkpoint(&mut self, _: &Task) -> Result<()> {
-        self.session.commit().await
-    }
 }
 
 impl RepairService {
@@ -287,6 +252,7 @@ impl RepairService {
             task_registry,
             config,
             generation: context.generation,
+            part_bytes: context.part_bytes,
             metrics: RepairMetrics::new(context.registry),
             pool,
             running_work: RwLock::new(()),
@@ -322,69 +288,23 @@ impl RepairService {
         self.pool.close();
     }
 
-    /// Repairs the ranges in `scope` and records those for which all replicas took part.
+    /// Repairs the ranges in `scope` and records those for which all replicas took part. It
+    /// continues with the new ranges if the ring changes.
     ///
     /// # Errors
     ///
-    /// Fails if a replica is down, unless `scope` omits it, and at the first job that fails. The
-    /// jobs completed until then are still recorded.
+    /// Fails after the other ranges if a replica is down, unless `scope` omits it. Any other failure
+    /// ends the repair. The work completed until then is still recorded.
     pub async fn repair(
         self: &Arc<Self>,
         scope: &RepairScope,
         task: &Task,
     ) -> Result<RepairSummary> {
-        let state = self.metadata().state();
-        let mut jobs = Vec::new();
-        let selected: TableSet = scope.tables.iter().map(|table| table.id).collect();
-        for keyspace in state.user_keyspaces() {
-            let ranges = self.select_ranges(replicated_ranges(self, &state, keyspace), scope);
-            let tables: TableSet = keyspace.stored_tables().map(|table| table.id).collect();
-            jobs.extend(job::jobs(self, &tables.intersection(&selected), &ranges));
-        }
-        for job in &jobs {
-            for host in self.participants(scope, job) {
-                if let Some(reason) = self.lasting_fault(&host) {
-                    let table = job.describe(&state);
-                    let peer = self.describe(&host);
-                    return Err(RepairError::ReplicaRequired { table, peer, reason });
-                }
-            }
-        }
-        let mode = if scope.is_preview { Mode::Preview } else { Mode::Synchronize };
-        let kind = if scope.is_full { RepairKind::Full } else { RepairKind::Incremental };
-        let session = RepairSession::new(self, state, task, &jobs, mode, kind, None);
-        let mut repair = RequestedRepair { service: self, scope, session, remaining: &jobs };
+        let mut repair = RequestedRepair::new(self, scope, task);
         let outcome = helenus_jobs::run(&mut repair, task, &self.cluster.tasks, self.clock()).await;
         let is_stopping = self.cluster.tasks.is_stopping();
         let interruption = if is_stopping { RepairError::Stopping } else { RepairError::Cancelled };
-        repair.session.finish(outcome.unwrap_or(Err(interruption)))
-    }
-
-    fn participants(&self, scope: &RepairScope, job: &RepairJob) -> BTreeSet<HostId> {
-        let is_selected = |host: &HostId| {
-            scope.hosts.as_ref().is_none_or(|hosts| hosts.contains(host))
-                && (!scope.force || self.is_available(host))
-        };
-        let replicas = job.replicas.iter().copied();
-        replicas.filter(|host| *host == self.host_id() || is_selected(host)).collect()
-    }
-
-    fn select_ranges(
-        &self,
-        ranges: Vec<ReplicatedRange>,
-        scope: &RepairScope,
-    ) -> Vec<ReplicatedRange> {
-        let (start, end) = scope.token_range.unwrap_or((i64::MAX, i64::MAX));
-        let limits = job::unwrap_range(start, end);
-        let mut selected = Vec::new();
-        for range in ranges {
-            let rank = range.natural.iter().position(|host| *host == self.host_id());
-            if rank.is_some_and(|rank| rank == 0 || !scope.primary_only) {
-                let parts = limits.iter().filter_map(|limit| intersection(*limit, range.tokens));
-                selected.extend(parts.map(|tokens| ReplicatedRange { tokens, ..range.clone() }));
-            }
-        }
-        selected
+        repair.finish(outcome.unwrap_or(Err(interruption)))
     }
 
     /// Compares all local data with each source and fetches the spans that differ.

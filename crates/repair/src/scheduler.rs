@@ -3,7 +3,7 @@
 //! The first available natural replica of a range coordinates its repair, so nodes need no leases.
 //! If none is available, the first whose only fault is a full disk does.
 //! Each node runs one throttled session at a time. Due times derive from the replicated repair
-//! history, so a restart neither loses nor repeats work.
+//! history, so a restart or a ring change repeats at most the part that was being compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +20,12 @@ use helenus_platform::backoff::Backoff;
 use helenus_platform::io_budget::Work;
 use helenus_platform::signal::wait_for;
 use helenus_schema::Table;
-use helenus_storage::model::Token;
 
-use super::RepairService;
 use super::comparison::Mode;
 use super::error::{RepairError, Result};
-use super::job::{RepairJob, RepairKind, jobs, replicated_ranges};
+use super::job::{RepairJob, RepairKind, Tokens, jobs, replicated_ranges};
 use super::session::RepairSession;
+use super::{RepairService, RepairSummary};
 
 const PLAN_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// A plan visits every table, so this bounds its share of the CPU while the metadata keeps changing.
@@ -49,11 +48,13 @@ const ASSUMED_THROUGHPUT: u64 = Work::OverdueRepair.rate_min().unwrap();
 const FIRST_REPAIR_DELAY: Duration = Duration::from_secs(600);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 const BLOCKED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// A session starts no job after this time, so that urgent work waits for no long session.
+const SESSION_TIME: Duration = Duration::from_secs(60);
 
-type JobKey = (TableSet, Token);
+type JobKey = (TableSet, Vec<Tokens>, BTreeSet<HostId>);
 
 fn job_key(job: &RepairJob) -> JobKey {
-    (job.tables.clone(), job.tokens.first().map_or(Token(i64::MIN), |(first, _)| *first))
+    (job.tables.clone(), job.tokens.clone(), job.replicas.clone())
 }
 
 fn departed_members(state: &ClusterState) -> Vec<HostId> {
@@ -91,12 +92,19 @@ struct Plan {
     next_due_in: Option<Duration>,
 }
 
+/// A period in which due repairs cannot run.
+struct Blockage {
+    /// Shows the reason. An operator may dismiss it until the next warning.
+    task: Option<Task>,
+    /// Monotonic.
+    next_warning: Duration,
+}
+
 pub(super) struct Scheduler<'a> {
     service: &'a Arc<RepairService>,
-    /// Valid for `ring_epoch`. A job whose tables change starts afresh.
+    /// A job whose tables, ranges or replicas change starts afresh.
     history: BTreeMap<JobKey, JobHistory>,
-    ring_epoch: u64,
-    next_warning: Duration,
+    blockage: Option<Blockage>,
     /// Those of the last plan.
     inputs: PlanInputs,
 }
@@ -136,14 +144,18 @@ impl Job for Scheduler<'_> {
             service.cluster.liveness_signal(),
             &service.unresponsive.changed,
         ];
-        wait_for(signals, || (self.inputs() != self.inputs).then_some(())).await;
+        let changed = wait_for(signals, || (self.inputs() != self.inputs).then_some(()));
+        match self.blockage.as_ref().and_then(|blockage| blockage.task.as_ref()) {
+            Some(task) => task.unless_cancelled(changed).await.unwrap_or(()),
+            None => changed.await,
+        }
     }
 }
 
 impl<'a> Scheduler<'a> {
     pub(super) fn new(service: &'a Arc<RepairService>) -> Scheduler<'a> {
-        let (history, ring_epoch, next_warning, inputs) = Default::default();
-        Scheduler { service, history, ring_epoch, next_warning, inputs }
+        let (history, blockage, inputs) = Default::default();
+        Scheduler { service, history, blockage, inputs }
     }
 
     fn now(&self) -> Duration {
@@ -161,9 +173,6 @@ impl<'a> Scheduler<'a> {
 
     fn plan(&mut self, state: &Arc<ClusterState>) -> Plan {
         let service = self.service;
-        if std::mem::replace(&mut self.ring_epoch, state.ring_epoch) != state.ring_epoch {
-            self.history.clear();
-        }
         let jobs = self.coordinated_jobs(state);
         let keys: BTreeSet<JobKey> = jobs.iter().map(|(job, _)| job_key(job)).collect();
         self.history.retain(|key, _| keys.contains(key));
@@ -194,10 +203,11 @@ impl<'a> Scheduler<'a> {
             }
             candidates.push((due_in, can_join, job));
         }
-        self.warn_if_blocked(&blockers);
         candidates.sort_by(|first, second| first.0.total_cmp(&second.0));
-        let Some((earliest, ..)) = candidates.first() else { return Plan::default() };
         let can_record = service.metadata().raft_status().leader.is_some();
+        let is_due = candidates.first().is_some_and(|(due_in, ..)| *due_in <= 0.0);
+        self.report_blockage(&blockers, is_due && !can_record);
+        let Some((earliest, ..)) = candidates.first() else { return Plan::default() };
         if *earliest > 0.0 || !can_record || service.engine().is_drained() {
             let next_due_in = (*earliest > 0.0).then(|| Duration::try_from_secs_f64(*earliest));
             return Plan { jobs: Vec::new(), next_due_in: next_due_in.and_then(|wait| wait.ok()) };
@@ -290,23 +300,54 @@ impl<'a> Scheduler<'a> {
         })
     }
 
-    fn warn_if_blocked(&mut self, blockers: &BTreeMap<HostId, String>) {
-        if blockers.is_empty() || self.now() < self.next_warning {
+    /// Shows and logs what due repairs wait for. `blockers` has a table for each down replica.
+    fn report_blockage(&mut self, blockers: &BTreeMap<HostId, String>, lacks_leader: bool) {
+        let service = self.service;
+        let now = self.now();
+        let mut reasons = Vec::new();
+        for host in blockers.keys() {
+            let peer = service.describe(host);
+            let fault = service.unavailability(host).unwrap_or("was unavailable");
+            reasons.push(format!("replica {peer} {fault}: restart, replace or remove it"));
+        }
+        if lacks_leader {
+            reasons.push("the metadata log has no leader: start a majority of its voters".into());
+        }
+        if reasons.is_empty() {
+            let Some(blockage) = self.blockage.take() else { return };
+            tracing::info!("scheduled repair is no longer blocked");
+            if let Some(task) = blockage.task {
+                task.finish(Ok(serde_json::json!(RepairSummary::default())));
+            }
             return;
         }
-        self.next_warning = self.now() + BLOCKED_WARNING_INTERVAL;
-        for (host, table) in blockers {
-            tracing::warn!(
-                peer = self.service.describe(host),
-                reason = self.service.unavailability(host),
-                table,
-                "a down replica blocks repair, and therefore tombstone purging: restart, replace \
-                 or remove it"
-            );
+        let blockage = self.blockage.get_or_insert(Blockage { task: None, next_warning: now });
+        if now >= blockage.next_warning {
+            blockage.next_warning = now + BLOCKED_WARNING_INTERVAL;
+            let start = || service.task_registry.start(Self::KIND, "blocked ranges".to_owned());
+            blockage.task.get_or_insert_with(start);
+            if blockers.is_empty() {
+                tracing::info!("scheduled repair waits for a leader of the metadata log");
+            }
+            for (host, table) in blockers {
+                tracing::warn!(
+                    peer = service.describe(host),
+                    reason = service.unavailability(host),
+                    table,
+                    "a down replica blocks repair, and therefore tombstone purging: restart, \
+                     replace or remove it"
+                );
+            }
+        }
+        if let Some(task) = blockage.task.take_if(|task| task.is_cancelled()) {
+            task.finish(Err(RepairError::Cancelled.to_string()));
+        }
+        if let Some(task) = &blockage.task {
+            task.set_waiting(Some(reasons.join("; ")));
         }
     }
 
-    /// Runs jobs until their first commit, so that urgent work waits for no long session.
+    /// Runs jobs for about [`SESSION_TIME`], and always finishes the one that it has begun.
     async fn run_session(&mut self, state: &Arc<ClusterState>, jobs: &[RepairJob]) {
         let service = self.service;
         let mut tables = TableSet::default();
@@ -316,15 +357,10 @@ impl<'a> Scheduler<'a> {
         let noun = if tables.len() == 1 { "table" } else { "tables" };
         let task = service.task_registry.start(Self::KIND, format!("{} {noun}", tables.len()));
         let throughput = Some(service.config.throughput).filter(|rate| *rate > 0);
-        let mut session = RepairSession::new(
-            service,
-            state.clone(),
-            &task,
-            jobs,
-            Mode::Synchronize,
-            RepairKind::Incremental,
-            throughput,
-        );
+        let mut session =
+            RepairSession::new(service, state.clone(), &task, Mode::Synchronize, throughput);
+        session.set_plan(state.clone(), jobs);
+        session.stop_for_returning_replicas();
         let started_at = self.now();
         let mut runs = Vec::new();
         let mut failure = None;
@@ -336,9 +372,10 @@ impl<'a> Scheduler<'a> {
             if !live.contains(&service.host_id()) {
                 break;
             }
-            let mut result = session.repair(job, &live).await;
+            let mut result = session.repair(job, &live, RepairKind::Incremental).await;
             // A full replica must not keep the others from exchanging missed writes.
             if result.is_err()
+                && !session.is_outdated()
                 && available != live
                 && available.len() > 1
                 && available.contains(&service.host_id())
@@ -346,14 +383,18 @@ impl<'a> Scheduler<'a> {
             {
                 failure = failure.or(result.err());
                 live = available;
-                result = session.repair(job, &live).await;
+                result = session.repair(job, &live, RepairKind::Incremental).await;
+            }
+            // That is no failure: the next plan continues where this one has stopped.
+            if matches!(result, Err(RepairError::RingChanged)) {
+                session.warn_of_ring_change();
+                break;
             }
             let is_success = matches!(result, Ok(true));
             runs.push((job, live, start..self.now(), is_success));
             failure = failure.or(result.err());
-            let is_outdated = service.metadata().ring_epoch() != state.ring_epoch;
-            if session.is_commit_due(self.now() - started_at) || task.is_cancelled() || is_outdated
-            {
+            let is_over = self.now() - started_at >= SESSION_TIME;
+            if is_over || task.is_cancelled() || session.is_outdated() {
                 break;
             }
         }
@@ -361,7 +402,7 @@ impl<'a> Scheduler<'a> {
         for (job, live, times, is_success) in runs {
             let now = self.now();
             let history = self.history.entry(job_key(job)).or_default();
-            if is_success && committed.is_ok() {
+            if is_success && !session.has_lost_jobs() {
                 history.backoff.reset();
                 // On a busy cluster, a job takes days and consists mostly of pauses already.
                 let idle_max = service.config.interval.max(RETRY_DELAY_MAX);

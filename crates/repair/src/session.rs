@@ -7,8 +7,12 @@
 //! commit    one metadata log entry records all jobs since the previous one
 //! ```
 //!
-//! A job is recorded only if all its replicas took part and none restarted, the ring is unchanged,
-//! and no table was restored meanwhile. Tables that were truncated are left out.
+//! A job is recorded only if all its replicas took part and none restarted, and no table was
+//! restored meanwhile. Tables that were truncated and ranges that have moved are left out.
+//!
+//! A large job is compared in parts, with commits between them. All parts are recorded with the
+//! time of the job's first `Prepare`, so their records merge into one. An earlier time is always
+//! safe, because it promises less.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,21 +20,22 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use helenus_cluster::change::Change;
-use helenus_cluster::repair_history::FullRepair;
+use helenus_cluster::repair_history::{FullRepair, unmoved_ranges};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::table_set::TableSet;
 use helenus_gossip::HostId;
 use helenus_jobs::task::Task;
 use helenus_schema::Table;
 use helenus_storage::UnrepairedData;
-use helenus_storage::model::TokenRanges;
+use helenus_storage::model::{KeyspaceId, TokenRanges};
 use parking_lot::Mutex;
 
 use super::comparison::{Comparison, Mode};
 use super::error::{RepairError, Result};
-use super::job::{RepairJob, RepairKind, Tokens};
+use super::job::{RepairJob, RepairKind, Tokens, divide};
 use super::message::{Prepare, Prepared, Request, Response};
 use super::participant::{INCOMPLETE_RANGE, PENDING_CLEANUP};
+use super::table_ranges::TableRanges;
 use super::{RepairService, RepairSummary};
 
 /// Completed jobs are recorded at least this often, so that a failure loses little work.
@@ -47,8 +52,24 @@ struct CompletedJob {
     full_tables: TableSet,
     tokens: Vec<Tokens>,
     started_at: i64,
+    /// The time to record for the full repair, which is at most `started_at`.
+    fully_repaired_at: i64,
+    /// The kind that was requested.
+    kind: RepairKind,
     /// Each replica's generation when the job started.
     generations: Vec<(HostId, u64)>,
+}
+
+/// A job, or a section of one, for which all participants have answered `Prepare`.
+struct PreparedJob {
+    request: Prepare,
+    replicas: Vec<(HostId, Prepared)>,
+    // As in `CompletedJob`.
+    started_at: i64,
+    fully_repaired_at: i64,
+    kind: RepairKind,
+    /// Whether it is compared in parts, which the task's progress does not count.
+    has_parts: bool,
 }
 
 pub(super) struct RepairSession<'a> {
@@ -58,9 +79,15 @@ pub(super) struct RepairSession<'a> {
     task: &'a Task,
     mode: Mode,
     throughput: Option<u64>,
-    /// An incremental session still repairs in full where that is required.
-    kind: RepairKind,
+    stops_for_returning_replicas: bool,
     completed: Vec<CompletedJob>,
+    /// The monotonic time of the last commit or the start, and the `work_bytes` until then.
+    last_commit: (Duration, u64),
+    has_lost_jobs: bool,
+    /// The ranges that are recorded, or that were compared and cannot be recorded.
+    finished: TableRanges,
+    /// The ranges that a requested full repair has recorded, also in earlier attempts.
+    full_progress: TableRanges,
     tables: TableSet,
     summary: Mutex<RepairSummary>,
 }
@@ -70,15 +97,9 @@ impl<'a> RepairSession<'a> {
         service: &'a Arc<RepairService>,
         state: Arc<ClusterState>,
         task: &'a Task,
-        jobs: &[RepairJob],
         mode: Mode,
-        kind: RepairKind,
         throughput: Option<u64>,
     ) -> RepairSession<'a> {
-        task.set_total(
-            jobs.iter().map(|job| range_count(&job.tables, &job.tokens)).sum(),
-            "ranges",
-        );
         let summary = RepairSummary { is_preview: mode == Mode::Preview, ..Default::default() };
         RepairSession {
             service,
@@ -86,43 +107,164 @@ impl<'a> RepairSession<'a> {
             task,
             mode,
             throughput,
-            kind,
+            stops_for_returning_replicas: false,
             completed: Vec::new(),
+            last_commit: (service.clock().monotonic(), 0),
+            has_lost_jobs: false,
+            finished: TableRanges::default(),
+            full_progress: TableRanges::default(),
             tables: TableSet::default(),
             summary: Mutex::new(summary),
         }
     }
 
-    /// Repairs a job among `participants`, which include this node. Returns `false` if it skipped
-    /// any range.
+    /// Announces the jobs that follow, which were planned from `state`.
+    pub(super) fn set_plan<'j>(
+        &mut self,
+        state: Arc<ClusterState>,
+        jobs: impl IntoIterator<Item = &'j RepairJob>,
+    ) {
+        assert!(self.completed.is_empty(), "completed jobs are valid only for their own plan");
+        self.state = state;
+        let ranges = jobs.into_iter().map(|job| range_count(&job.tables, &job.tokens));
+        self.task.set_completed(0);
+        self.task.set_total(ranges.sum(), "ranges");
+    }
+
+    /// Makes a large job that omits replicas stop once all are available. It compares all data and
+    /// records nothing, so it would only delay a repair that does better.
+    pub(super) fn stop_for_returning_replicas(&mut self) {
+        self.stops_for_returning_replicas = true;
+    }
+
+    /// Takes over the ranges that an earlier attempt at a full repair has recorded.
+    pub(super) fn resume_full_repair(&mut self, progress: TableRanges) {
+        if !progress.is_empty() {
+            let warning = "continued an unfinished full repair, and compared only the new data of \
+                           the ranges that it had completed";
+            self.warn(warning.to_owned());
+        }
+        self.full_progress = progress;
+    }
+
+    pub(super) fn finished(&self) -> &TableRanges {
+        &self.finished
+    }
+
+    pub(super) fn full_progress(&self) -> &TableRanges {
+        &self.full_progress
+    }
+
+    /// Returns whether a commit has failed, or has left out ranges that had moved.
+    pub(super) fn has_lost_jobs(&self) -> bool {
+        self.has_lost_jobs
+    }
+
+    /// Returns whether the ring has changed since the jobs were planned.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.service.metadata().ring_epoch() != self.state.ring_epoch
+    }
+
+    /// Repairs a job among `participants`, which include this node, and commits whenever that is
+    /// due. An incremental repair is still full where that is required. Returns `false` if it
+    /// skipped any range.
+    ///
+    /// Fails with [`RepairError::RingChanged`] if the session [is outdated](Self::is_outdated).
     pub(super) async fn repair(
         &mut self,
         job: &RepairJob,
         participants: &BTreeSet<HostId>,
+        kind: RepairKind,
     ) -> Result<bool> {
-        let service = self.service;
-        let state = self.state.clone();
-        self.task.set_activity(job.describe(&state));
+        self.task.set_activity(job.describe(&self.state));
         for absent in job.replicas.difference(participants) {
-            let peer = service.describe(absent);
+            let peer = self.service.describe(absent);
             self.warn(format!("{peer} did not take part, so its ranges do not count as repaired"));
         }
         if participants.len() < 2 {
-            self.skip(range_count(&job.tables, &job.tokens));
+            self.skip_job(job);
             return Ok(false);
         }
-        let request = self.prepare_request(job, participants);
-        let replicas = self.prepare(&request, participants).await;
-        let replicas = replicas.map_err(|error| self.in_table(job.describe(&state), error))?;
+        // An absent replica may be the only one that knows of a late write.
+        let kind = if *participants == job.replicas { kind } else { RepairKind::Full };
+        match self.repair_job(job, participants, kind).await {
+            // A ring change also fails streams and the requests to former replicas.
+            Err(error) if error.is_retryable() && self.is_outdated() => {
+                tracing::debug!(%error, "a ring change has interrupted a repair");
+                Err(RepairError::RingChanged)
+            }
+            result => result,
+        }
+    }
+
+    async fn repair_job(
+        &mut self,
+        job: &RepairJob,
+        participants: &BTreeSet<HostId>,
+        kind: RepairKind,
+    ) -> Result<bool> {
+        let Some(width) = self.part_width(job).await? else {
+            let prepared = self.prepare(job, participants, kind).await?;
+            return self.repair_ranges(&prepared, &job.tokens).await;
+        };
+        let (sections, fully_repaired_at) = match kind {
+            RepairKind::Full => (vec![job.clone()], None),
+            RepairKind::Incremental => job.sections(self.service, &self.state),
+        };
+        let mut started_at = i64::MAX;
+        let mut is_complete = true;
+        for section in &sections {
+            let mut prepared = self.prepare(section, participants, kind).await?;
+            // Equal times let the records of the sections merge again.
+            started_at = started_at.min(prepared.started_at);
+            prepared.started_at = started_at;
+            prepared.fully_repaired_at = started_at.min(fully_repaired_at.unwrap_or(i64::MAX));
+            prepared.has_parts = true;
+            for part in section.tokens.iter().flat_map(|range| divide(*range, width)) {
+                if self.stops_for_returning_replicas
+                    && *participants != job.replicas
+                    && job.replicas.iter().all(|host| self.service.is_available(host))
+                {
+                    return Ok(false);
+                }
+                is_complete &= self.repair_ranges(&prepared, &[part]).await?;
+            }
+        }
+        self.task.advance(1);
+        Ok(is_complete)
+    }
+
+    /// Returns the number of tokens in each part of a job, or `None` if it is too small to divide.
+    async fn part_width(&self, job: &RepairJob) -> Result<Option<u64>> {
+        let service = self.service;
+        let table = job.oldest_table();
+        let [(first, last)] = job.tokens[..] else { return Ok(None) };
+        if job.tables.len() > 1 || service.table_bytes(table) <= service.part_bytes {
+            return Ok(None);
+        }
+        let estimates = service.run_blocking(move |service| {
+            Ok(service.engine().size_estimates(table, &[first, last]))
+        });
+        let estimates = service.unless_cancelled(self.task, estimates).await?;
+        let Some([low, high]) = estimates.as_deref() else { return Ok(None) };
+        let count = ((high.bytes - low.bytes) / service.part_bytes as f64).ceil() as u64;
+        Ok((count > 1).then(|| last.0.abs_diff(first.0) / count + 1))
+    }
+
+    /// Repairs `tokens`, which lie within the prepared job. Returns `false` if it skipped any.
+    async fn repair_ranges(&mut self, job: &PreparedJob, tokens: &[Tokens]) -> Result<bool> {
+        let service = self.service;
+        let state = self.state.clone();
+        let PreparedJob { request, replicas, .. } = job;
         let reported: TableSet =
             replicas.iter().flat_map(|(_, replica)| replica.tables.keys().copied()).collect();
-        let unchanged = job.tables.difference(&reported);
-        self.task.advance(range_count(&unchanged, &job.tokens));
-        let mut repaired = BTreeMap::from([(job.tokens.clone(), unchanged)]);
+        let unchanged = request.tables.difference(&reported);
+        self.advance(job, range_count(&unchanged, tokens));
+        let mut repaired = BTreeMap::from([(tokens.to_vec(), unchanged)]);
         let mut failure = None;
-        for id in job.tables.intersection(&reported).iter() {
+        for id in request.tables.intersection(&reported).iter() {
             let Some(table) = state.schema.table_by_id(id) else { continue };
-            match self.repair_table(table, &request, &replicas).await {
+            match self.repair_table(table, job, tokens).await {
                 Ok(tokens) => repaired.entry(tokens).or_default().insert(id),
                 Err(_) if service.metadata().schema().table_by_id(id).is_none() => {
                     self.warn(format!("{} was dropped during the repair", table.qualified_name()));
@@ -131,7 +273,7 @@ impl<'a> RepairSession<'a> {
                     // A fault of one table must not block the tables after it.
                     let error = self.in_table(table.qualified_name(), error);
                     let can_continue = error.is_retryable()
-                        && participants.iter().all(|host| service.can_take_part(host));
+                        && replicas.iter().all(|(host, _)| service.can_take_part(host));
                     failure.get_or_insert(error);
                     if !can_continue {
                         break;
@@ -139,30 +281,51 @@ impl<'a> RepairSession<'a> {
                 }
             }
         }
-        let is_complete = repaired.get(&job.tokens) == Some(&job.tables);
+        let is_complete = repaired.get(tokens) == Some(&request.tables);
         for (tokens, tables) in repaired {
-            self.complete(tables, tokens, &request, &replicas);
+            self.complete(job, tables, tokens);
         }
-        failure.map_or(Ok(is_complete), Err)
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        if self.is_commit_due() {
+            self.commit().await?;
+        }
+        Ok(is_complete)
     }
 
-    fn prepare_request(&self, job: &RepairJob, participants: &BTreeSet<HostId>) -> Prepare {
-        let has_all_replicas = *participants == job.replicas;
-        // An absent replica may be the only one that knows of a late write.
-        let full_tables = if has_all_replicas && self.kind == RepairKind::Incremental {
+    async fn prepare(
+        &self,
+        job: &RepairJob,
+        participants: &BTreeSet<HostId>,
+        kind: RepairKind,
+    ) -> Result<PreparedJob> {
+        let full_tables = if kind == RepairKind::Incremental {
             job.tables_needing_full_repair(self.service, &self.state)
         } else {
             job.tables.clone()
         };
-        Prepare {
+        let request = Prepare {
             tables: job.tables.clone(),
             full_tables,
             tokens: job.tokens.clone(),
-            will_record: has_all_replicas && self.mode == Mode::Synchronize,
-        }
+            will_record: *participants == job.replicas && self.mode == Mode::Synchronize,
+        };
+        let replicas = self.prepare_replicas(&request, participants).await;
+        let replicas = replicas.map_err(|error| self.in_table(job.describe(&self.state), error))?;
+        let started_at = replicas.iter().map(|(_, replica)| replica.started_at).min();
+        let started_at = started_at.unwrap_or(i64::MIN);
+        Ok(PreparedJob {
+            request,
+            replicas,
+            started_at,
+            fully_repaired_at: started_at,
+            kind,
+            has_parts: false,
+        })
     }
 
-    async fn prepare(
+    async fn prepare_replicas(
         &self,
         request: &Prepare,
         hosts: &BTreeSet<HostId>,
@@ -181,11 +344,12 @@ impl<'a> RepairSession<'a> {
     async fn repair_table(
         &self,
         table: &Table,
-        request: &Prepare,
-        replicas: &[(HostId, Prepared)],
+        job: &PreparedJob,
+        all_tokens: &[Tokens],
     ) -> Result<Vec<Tokens>> {
         let service = self.service;
-        let mut tokens = request.tokens.clone();
+        let PreparedJob { request, replicas, .. } = job;
+        let mut tokens = all_tokens.to_vec();
         let mut unrepaired = UnrepairedData::default();
         for (host, replica) in replicas {
             let Some(prepared) = replica.tables.get(&table.id) else { continue };
@@ -204,7 +368,9 @@ impl<'a> RepairSession<'a> {
                 self.warn(format!("skipped ranges of {name}: on {peer}, {reason}"));
             }
         }
-        self.skip((request.tokens.len() - tokens.len()) as u64);
+        let skipped = (all_tokens.len() - tokens.len()) as u64;
+        self.summary.lock().ranges_skipped += skipped;
+        self.advance(job, skipped);
         let hosts = replicas.iter().map(|(host, _)| *host);
         let peers: Vec<HostId> = hosts.filter(|host| *host != service.host_id()).collect();
         let is_full = request.full_tables.contains(table.id);
@@ -221,18 +387,13 @@ impl<'a> RepairSession<'a> {
             throughput: self.throughput,
             summary: &self.summary,
         };
-        comparison.run_unrepaired(&tokens, &unrepaired, |count| self.task.advance(count)).await?;
+        comparison.run_unrepaired(&tokens, &unrepaired, |count| self.advance(job, count)).await?;
         Ok(tokens)
     }
 
     /// Counts ranges whose replicas are synchronized, and queues them for the next commit.
-    fn complete(
-        &mut self,
-        tables: TableSet,
-        tokens: Vec<Tokens>,
-        request: &Prepare,
-        replicas: &[(HostId, Prepared)],
-    ) {
+    fn complete(&mut self, job: &PreparedJob, tables: TableSet, tokens: Vec<Tokens>) {
+        let PreparedJob { request, replicas, .. } = job;
         if tables.is_empty() || tokens.is_empty() {
             return;
         }
@@ -242,19 +403,29 @@ impl<'a> RepairSession<'a> {
         summary.ranges_full += range_count(&full_tables, &tokens);
         self.tables.insert_all(&tables);
         if request.will_record {
-            let started_at = replicas.iter().map(|(_, replica)| replica.started_at).min();
             let generations = replicas.iter().map(|(host, replica)| (*host, replica.generation));
             self.completed.push(CompletedJob {
                 tables,
                 full_tables,
                 tokens,
-                started_at: started_at.unwrap_or(i64::MIN),
+                started_at: job.started_at,
+                fully_repaired_at: job.fully_repaired_at,
+                kind: job.kind,
                 generations: generations.collect(),
             });
+        } else {
+            self.finished.insert(&tables, &tokens);
         }
     }
 
-    fn skip(&self, ranges: u64) {
+    fn advance(&self, job: &PreparedJob, ranges: u64) {
+        if !job.has_parts {
+            self.task.advance(ranges);
+        }
+    }
+
+    pub(super) fn skip_job(&self, job: &RepairJob) {
+        let ranges = range_count(&job.tables, &job.tokens);
         self.summary.lock().ranges_skipped += ranges;
         self.task.advance(ranges);
     }
@@ -274,48 +445,99 @@ impl<'a> RepairSession<'a> {
         }
     }
 
-    /// Returns whether to commit now, `elapsed` after the last commit or the start.
-    pub(super) fn is_commit_due(&self, elapsed: Duration) -> bool {
-        elapsed >= COMMIT_INTERVAL
+    pub(super) fn warn_of_ring_change(&self) {
+        self.warn("the token ring changed, so the unfinished ranges were planned again".to_owned());
+    }
+
+    /// Returns the bytes that the session has read on this node or transferred.
+    fn work_bytes(&self) -> u64 {
+        let summary = self.summary.lock();
+        summary.bytes_read + summary.bytes_transferred
+    }
+
+    fn is_commit_due(&self) -> bool {
+        let (committed_at, committed_bytes) = self.last_commit;
+        // Parts are somewhat smaller than their limit.
+        self.work_bytes() - committed_bytes >= self.service.part_bytes / 2
+            || self.service.clock().monotonic() >= committed_at + COMMIT_INTERVAL
             || self.completed.iter().map(|job| job.tokens.len()).sum::<usize>() >= COMMIT_RANGES_MAX
     }
 
     /// Records the completed jobs. If a replica fails, the jobs of the others are still recorded.
     pub(super) async fn commit(&mut self) -> Result<()> {
-        let service = self.service;
-        let mut jobs = std::mem::take(&mut self.completed);
+        let jobs = std::mem::take(&mut self.completed);
         if jobs.is_empty() {
             return Ok(());
         }
         self.task.set_activity("recording the repair");
+        let result = self.record(jobs).await;
+        self.has_lost_jobs |= result.is_err();
+        self.last_commit = (self.service.clock().monotonic(), self.work_bytes());
+        result
+    }
+
+    async fn record(&mut self, mut jobs: Vec<CompletedJob>) -> Result<()> {
+        let service = self.service;
         let (sequences, failure) = self.finish_replicas(&mut jobs).await?;
         let total_ranges = |jobs: &[CompletedJob]| -> u64 {
             jobs.iter().map(|job| range_count(&job.tables, &job.tokens)).sum()
         };
-        let mut recorded_ranges = 0;
+        let mut recorded = Vec::new();
+        let mut is_truncated = false;
+        let mut has_moved = false;
         let plan = |current: &ClusterState| {
-            if current.ring_epoch != self.state.ring_epoch {
-                return Err(RepairError::RingChanged);
-            }
             let truncations = current.truncations().filter(|(_, epoch)| *epoch > self.state.epoch);
             let truncated: TableSet = truncations.map(|(table, _)| table).collect();
-            let mut valid_jobs = jobs.clone();
-            for job in &mut valid_jobs {
+            recorded.clone_from(&jobs);
+            for job in &mut recorded {
                 job.tables = job.tables.difference(&truncated);
                 job.full_tables = job.full_tables.difference(&truncated);
             }
-            valid_jobs.retain(|job| {
+            recorded.retain(|job| {
                 !job.tables.is_empty() && current.repair_reset_epoch <= self.state.epoch
             });
-            recorded_ranges = total_ranges(&valid_jobs);
-            Ok(history_changes(&valid_jobs, &sequences))
+            is_truncated = total_ranges(&recorded) < total_ranges(&jobs);
+            has_moved = self.remove_moved_ranges(&mut recorded, current);
+            Ok::<_, RepairError>(history_changes(&recorded, &sequences))
         };
         service.cluster.tasks.unless_stopped(service.metadata().change(plan)).await??;
-        self.summary.lock().ranges_recorded += recorded_ranges;
-        if recorded_ranges < total_ranges(&jobs) {
+        self.summary.get_mut().ranges_recorded += total_ranges(&recorded);
+        self.has_lost_jobs |= has_moved;
+        if is_truncated {
             self.warn("a table was truncated or restored, so some ranges were not recorded".into());
         }
+        for job in &recorded {
+            self.finished.insert(&job.tables, &job.tokens);
+        }
+        recorded.retain(|job| job.kind == RepairKind::Full);
+        for job in &recorded {
+            self.full_progress.insert(&job.tables, &job.tokens);
+        }
+        if !recorded.is_empty() {
+            service.save_checkpoint(&self.full_progress).await?;
+        }
         failure.map_or(Ok(()), Err)
+    }
+
+    /// Removes the tokens whose replicas have changed since the plan. Returns whether there were any.
+    fn remove_moved_ranges(&self, jobs: &mut Vec<CompletedJob>, current: &ClusterState) -> bool {
+        let schema = &self.state.schema;
+        let local_host = self.service.host_id();
+        let mut unmoved: BTreeMap<KeyspaceId, TokenRanges> = BTreeMap::new();
+        let mut has_moved = false;
+        for job in jobs.iter_mut() {
+            let table = job.tables.first().and_then(|id| schema.table_by_id(id));
+            let keyspace = table.and_then(|table| schema.keyspace(&table.keyspace));
+            let id = keyspace.unwrap_or_else(|| unreachable!("a job has a table of its plan")).id;
+            let find_unmoved = || unmoved_ranges(&self.state, current, id, &local_host);
+            let unmoved = unmoved.entry(id).or_insert_with(find_unmoved);
+            if !job.tokens.iter().all(|range| unmoved.covers(*range)) {
+                job.tokens = unmoved.intersection(&TokenRanges::new(&job.tokens)).to_vec();
+                has_moved = true;
+            }
+        }
+        jobs.retain(|job| !job.tokens.is_empty());
+        has_moved
     }
 
     /// Makes the jobs durable on their replicas, and removes the jobs for which that fails. Returns
@@ -395,6 +617,7 @@ fn history_changes(jobs: &[CompletedJob], sequences: &BTreeMap<HostId, u64>) -> 
         group.tables.insert_all(&job.tables);
         group.full_tables.insert_all(&job.full_tables);
         group.started_at = group.started_at.min(job.started_at);
+        group.fully_repaired_at = group.fully_repaired_at.min(job.fully_repaired_at);
     }
     let mut times: BTreeMap<TableSet, Vec<_>> = BTreeMap::new();
     let mut full_repairs: BTreeMap<TableSet, Vec<_>> = BTreeMap::new();
@@ -403,7 +626,7 @@ fn history_changes(jobs: &[CompletedJob], sequences: &BTreeMap<HostId, u64>) -> 
         times.entry(job.tables).or_default().extend(ranges);
         if !job.full_tables.is_empty() {
             let replicas = job.generations.iter().map(|(host, _)| *host).collect();
-            let repair = FullRepair::new(job.started_at, &replicas);
+            let repair = FullRepair::new(job.fully_repaired_at, &replicas);
             let ranges = tokens.iter().map(|&(first, last)| (first, last, repair));
             full_repairs.entry(job.full_tables).or_default().extend(ranges);
         }

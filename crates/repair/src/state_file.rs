@@ -11,6 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use helenus_cluster::table_set::TableSet;
 use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_platform::checksum::crc32;
@@ -20,6 +21,7 @@ use minicbor::{Decode, Encode};
 use parking_lot::Mutex;
 
 use super::error::{RepairError, Result};
+use super::job::Tokens;
 
 const FILE_NAME: &str = "REPAIR";
 const HEADER: &[u8; 6] = b"HMRP\x02\x00";
@@ -33,6 +35,20 @@ pub(crate) struct LocalRepairState {
     /// Members that have missed writes, until the metadata log records that.
     #[n(1)]
     pub(super) unreported: BTreeSet<HostId>,
+    /// The progress of the latest requested full repair, until it succeeds. From feature level 3.
+    #[n(2)]
+    pub(super) full_repair: Option<FullRepairCheckpoint>,
+}
+
+/// The ranges that a requested full repair has recorded. It only saves work: whether an incremental
+/// repair of them is enough is decided from the repair history.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub(super) struct FullRepairCheckpoint {
+    /// Seconds since the Unix epoch.
+    #[n(0)]
+    pub(super) saved_at: i64,
+    #[n(1)]
+    pub(super) ranges: Vec<(TableSet, Vec<Tokens>)>,
 }
 
 pub(super) struct RepairStateFile {
@@ -59,6 +75,10 @@ impl RepairStateFile {
 
     pub(super) fn sequence(&self) -> u64 {
         self.state.lock().sequence
+    }
+
+    pub(super) fn full_repair(&self) -> Option<FullRepairCheckpoint> {
+        self.state.lock().full_repair.clone()
     }
 
     /// Durably applies `change` and returns the new state. Blocks on disk I/O if anything changed.
@@ -117,11 +137,16 @@ fn decode(bytes: &[u8]) -> std::result::Result<LocalRepairState, CodecError> {
 
 #[cfg(test)]
 mod tests {
+    use helenus_storage::model::{TableId, Token};
+
     use super::*;
 
     #[test]
     fn state_round_trips_and_corruption_is_detected() {
-        let state = LocalRepairState { sequence: 9, unreported: [HostId([3; 16])].into() };
+        let ranges = vec![(TableSet::from_iter([TableId(5)]), vec![(Token(-1), Token(1))])];
+        let full_repair = Some(FullRepairCheckpoint { saved_at: 7, ranges });
+        let unreported = [HostId([3; 16])].into();
+        let state = LocalRepairState { sequence: 9, unreported, full_repair };
         let bytes = encode(&state);
         assert_eq!(decode(&bytes), Ok(state));
         for index in 0..bytes.len() {
@@ -133,7 +158,7 @@ mod tests {
 
     #[test]
     fn file_is_pinned() {
-        let state = LocalRepairState { sequence: 9, unreported: BTreeSet::new() };
+        let state = LocalRepairState { sequence: 9, ..LocalRepairState::default() };
         assert_eq!(encode(&state), b"HMRP\x02\x00\x82\x09\x80\x03\x36\x14\x2d");
     }
 }
