@@ -227,6 +227,9 @@ impl Mix {
         config.cluster.replace_delay = Duration::from_secs(2);
         config.views.sweep_delay = Duration::from_secs(1);
         config.repair.interval = Duration::from_secs(5);
+        // From recording most ranges in several parts, to repairing all tables in one job.
+        let part_sizes = [2 << 10, 16 << 10, config.repair_part_size];
+        config.repair_part_size = part_sizes[(options.seed / 3 % 3) as usize];
         // The automatic purge delay is then 16 s.
         config.compaction.purge_delay = None;
         config.clock.max_offset = Duration::from_secs(1);

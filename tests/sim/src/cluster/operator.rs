@@ -457,10 +457,9 @@ impl Simulation {
         };
         let subject = match disruption.trigger {
             Trigger::Repair => find_node(|node| {
-                let mut tasks = node.task_registry().counts().into_iter();
-                tasks.any(|((kind, state), count)| {
-                    is_repair(kind) && !state.is_finished() && count > 0
-                })
+                let tasks = node.task_registry().list();
+                let mut running = tasks.iter().filter(|task| !task.state.is_finished());
+                running.any(|task| is_repair(&task.kind) && task.description != "blocked ranges")
             }),
             Trigger::Phase(phase) => {
                 let state = self.newest_state()?;

@@ -2,6 +2,7 @@
 
 mod busy;
 mod incremental;
+mod progress;
 
 use std::ops::Range;
 use std::path::Path;
