@@ -161,7 +161,7 @@ impl Placement {
     }
 
     /// Caps the requirement at the number of natural and pending replicas.
-    fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
+    pub fn cap_to_replicas(&self, block_for: BlockFor, replicas: &Replicas) -> BlockFor {
         let write_targets = || {
             let targets = replicas.natural.iter().chain(&replicas.pending);
             targets.filter_map(|node_index| self.node(*node_index))

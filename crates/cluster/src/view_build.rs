@@ -4,6 +4,10 @@
 //! ones. Each member scans its own token ranges and records them here. A scan is identified by the
 //! epoch at which it started, so progress from before a restart of the scan does not count.
 //!
+//! A scan needs only a quorum. Before it goes without some replica of a range, it records the range
+//! as *omitted*: a row that only that replica holds may then lack its pointer. A *refill* scans such
+//! ranges again, from all their replicas.
+//!
 //! Rows that bypass the write path have no pointers. A member therefore records a [`BulkLoad`]
 //! before it ingests such rows. The views of those tables are unbuilt from then on, and their fill
 //! starts when the last load has ended.
@@ -25,10 +29,16 @@ use crate::table_set::TableSet;
 const TOKEN_COUNT: f64 = (1_u128 << 64) as f64;
 
 /// The state of a new view, whose fill starts with its creation.
-static NEW_VIEW: ViewBuild =
-    ViewBuild { is_built: false, fill: ViewScan::new(0), sweep: None, lost_files: BTreeMap::new() };
+static NEW_VIEW: ViewBuild = ViewBuild {
+    is_built: false,
+    fill: ViewScan::new(0),
+    sweep: None,
+    lost_files: BTreeMap::new(),
+    omitted: Vec::new(),
+    refill: None,
+};
 
-/// The two scans that maintain a view.
+/// The scans that maintain a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum ScanKind {
@@ -38,6 +48,14 @@ pub enum ScanKind {
     /// Scans the view and deletes the pointers that match no row.
     #[n(1)]
     Sweep,
+    /// A fill of the ranges in which another scan has omitted a replica. It omits none.
+    #[n(2)]
+    Refill,
+}
+
+impl ScanKind {
+    /// Every kind.
+    pub const ALL: [ScanKind; 3] = [ScanKind::Fill, ScanKind::Sweep, ScanKind::Refill];
 }
 
 /// The progress of a fill or sweep, or one member's addition to it.
@@ -92,6 +110,11 @@ impl ViewScan {
         TokenRanges::new(&self.tokens)
     }
 
+    /// Returns the tokens that are not finished.
+    pub fn unfinished(&self) -> TokenRanges {
+        TokenRanges::new(&[TokenRanges::WHOLE_RING]).difference(&self.finished())
+    }
+
     /// Adds the ranges and counts of `other`.
     pub fn add(&mut self, other: &ViewScan) {
         self.tokens = self.finished().union(&other.finished()).to_vec();
@@ -113,6 +136,11 @@ pub struct ViewBuild {
     sweep: Option<ViewScan>,
     #[n(3)]
     lost_files: BTreeMap<HostId, u64>,
+    #[n(4)]
+    omitted: Vec<(Token, Token)>,
+    /// The ranges that need no refill count as finished.
+    #[n(5)]
+    refill: Option<ViewScan>,
 }
 
 impl ViewBuild {
@@ -132,12 +160,26 @@ impl ViewBuild {
         &self.fill
     }
 
-    /// Returns the running or last scan of `kind`, or `None` if the view was never swept.
+    /// Returns the running or last scan of `kind`, or `None` if there has been none.
     pub fn scan(&self, kind: ScanKind) -> Option<&ViewScan> {
         match kind {
             ScanKind::Fill => Some(&self.fill),
             ScanKind::Sweep => self.sweep.as_ref(),
+            ScanKind::Refill => self.refill.as_ref(),
         }
+    }
+
+    /// Returns the base table's tokens that were scanned without a replica, and whose refill has not
+    /// started.
+    pub fn omitted(&self) -> TokenRanges {
+        TokenRanges::new(&self.omitted)
+    }
+
+    /// Returns the base table's tokens in which a row that no quorum has acknowledged may lack its
+    /// pointer: those that are omitted, and the rest of a running refill.
+    pub fn awaiting_refill(&self) -> TokenRanges {
+        let unfinished = self.refill.as_ref().map(ViewScan::unfinished);
+        self.omitted().union(&unfinished.unwrap_or_default())
     }
 
     /// Returns the count of the member's last [`BuildChange::FilesLost`], or 0.
@@ -163,6 +205,14 @@ pub struct BulkLoad {
     /// The tables that receive rows, whether or not they have views yet.
     #[n(2)]
     pub tables: TableSet,
+}
+
+impl BulkLoad {
+    /// Describes the load to someone who waits for it. The text completes "waiting for …".
+    pub fn describe(&self, state: &ClusterState) -> String {
+        let node = state.address_of(&self.host);
+        format!("a restore or import on node {node}; see `helenus tasks` there")
+    }
 }
 
 /// A change to the build state of views. Those that no longer exist are ignored.
@@ -209,6 +259,26 @@ pub enum BuildChange {
         /// The number of files of both tables that the member has ever quarantined.
         #[n(2)]
         count: u64,
+    },
+    /// A scan is about to act on base rows that it has not read from all their replicas.
+    #[n(5)]
+    OmitReplicas {
+        /// Views of one keyspace.
+        #[n(0)]
+        views: Vec<TableId>,
+        /// The inclusive ranges of those rows.
+        #[n(1)]
+        tokens: Vec<(Token, Token)>,
+    },
+    /// Moves omitted ranges to the refill, which keeps its recorded progress elsewhere.
+    #[n(6)]
+    StartRefill {
+        /// Views of one keyspace.
+        #[n(0)]
+        views: Vec<TableId>,
+        /// Inclusive ranges whose replicas are all present. Those not omitted are ignored.
+        #[n(1)]
+        tokens: Vec<(Token, Token)>,
     },
 }
 
@@ -308,7 +378,39 @@ impl ClusterState {
                     build.lost_files.insert(*host, *count);
                 }
             }
+            BuildChange::OmitReplicas { views, tokens } => {
+                let tokens = TokenRanges::new(tokens);
+                for view in views {
+                    if let Some(build) = self.view_build_mut(*view) {
+                        build.omitted = build.omitted().union(&tokens).to_vec();
+                    }
+                }
+            }
+            BuildChange::StartRefill { views, tokens } => {
+                let tokens = TokenRanges::new(tokens);
+                for view in views {
+                    self.start_refill(*view, &tokens);
+                }
+            }
         }
+    }
+
+    /// The ranges stop being omitted now, and not when they are finished. A scan that finds its
+    /// omission recorded thus knows that the refill will follow its fence.
+    fn start_refill(&mut self, view: TableId, tokens: &TokenRanges) {
+        let epoch = self.epoch;
+        let Some(build) = self.view_build_mut(view) else { return };
+        let added = build.omitted().intersection(tokens);
+        if added.is_empty() {
+            return;
+        }
+        build.omitted = build.omitted().difference(&added).to_vec();
+        let finished = match &build.refill {
+            Some(refill) => refill.finished(),
+            None => TokenRanges::new(&[TokenRanges::WHOLE_RING]),
+        };
+        let tokens = finished.difference(&added).to_vec();
+        build.refill = Some(ViewScan { tokens, ..ViewScan::new(epoch) });
     }
 
     fn view_build_mut(&mut self, view: TableId) -> Option<&mut ViewBuild> {
@@ -323,6 +425,7 @@ impl ClusterState {
         match kind {
             ScanKind::Fill => build.fill = scan,
             ScanKind::Sweep => build.sweep = Some(scan),
+            ScanKind::Refill => build.refill = Some(scan),
         }
     }
 
@@ -342,6 +445,7 @@ impl ClusterState {
         let scan = match kind {
             ScanKind::Fill => Some(&mut build.fill),
             ScanKind::Sweep => build.sweep.as_mut(),
+            ScanKind::Refill => build.refill.as_mut(),
         };
         if let Some(scan) = scan.filter(|scan| scan.start_epoch == progress.start_epoch) {
             scan.add(progress);

@@ -2,8 +2,8 @@
 //!
 //! A write stores its view pointers before its base rows. A *fence* bounds the time between the two:
 //! a replica that has applied it rejects the base rows of writes whose pointers were planned before
-//! it. After a fence, a read of the base table at `ALL` therefore sees every write whose pointer is
-//! older than [`ViewState::fence_micros`].
+//! it. After a fence, a read of the base table therefore sees every write whose pointer is older
+//! than [`ViewState::fence_micros`], unless the replicas that it reads never accept that write.
 //!
 //! Creating a view is a fence, and so is truncating it or its base table.
 

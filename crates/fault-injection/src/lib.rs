@@ -62,6 +62,8 @@ pub enum InjectedFault {
     BaseRowBeforePointer,
     /// The sweep of a view deletes pointers that are newer than its fence.
     SweepBeforeFence,
+    /// A view that was scanned without a replica is not filled again when the replica returns.
+    SkipViewRefill,
     /// A transaction gets no promise for the partitions that it only reads, and does not validate
     /// them. That allows write skew.
     TransactionSkipsReadSet,

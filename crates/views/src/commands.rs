@@ -1,5 +1,6 @@
 //! The operator's commands: the status of a view, and a fill or sweep on request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
@@ -55,7 +56,9 @@ pub struct ViewStatus {
     pub build: ScanStatus,
     /// The running or last sweep.
     pub sweep: Option<ScanStatus>,
-    /// What a running build or sweep is waiting for.
+    /// Whether some ranges were scanned without a replica, and have not been filled again.
+    pub awaits_refill: bool,
+    /// What a running build or sweep, or else a refill, is waiting for.
     pub waiting: Option<String>,
 }
 
@@ -64,23 +67,30 @@ impl ViewService {
     pub fn status(&self, view: &Table) -> ViewStatus {
         let state = self.context.metadata.state();
         let build = state.view_build(view.id);
-        let is_scanning =
-            build.running(ScanKind::Fill).or(build.running(ScanKind::Sweep)).is_some();
         ViewStatus {
             keyspace: view.keyspace.clone(),
             view: view.name.clone(),
             is_built: build.is_built(),
             build: build.fill().into(),
             sweep: build.scan(ScanKind::Sweep).map(ScanStatus::from),
-            waiting: self.blocker(view.id).filter(|_| is_scanning),
+            awaits_refill: !build.awaiting_refill().is_empty(),
+            waiting: ScanKind::ALL
+                .into_iter()
+                .find_map(|kind| self.obstacle(&state, view.id, kind)),
         }
     }
 
-    fn blocker(&self, view: TableId) -> Option<String> {
-        match self.plan_step(view) {
-            Err(ViewError::Blocked(reason)) => Some(reason),
-            _ => None,
+    /// Returns what keeps the scan of `kind` from finishing, if it has anything left to do.
+    fn obstacle(&self, state: &Arc<ClusterState>, view: TableId, kind: ScanKind) -> Option<String> {
+        let build = state.view_build(view);
+        let tokens = match kind {
+            ScanKind::Fill | ScanKind::Sweep => build.scan(kind)?.unfinished(),
+            ScanKind::Refill => build.awaiting_refill(),
+        };
+        if tokens.is_empty() {
+            return None;
         }
+        self.context.coordinator.view_scan_obstacle(state, view, kind, &tokens)
     }
 
     /// Starts a fill, or a fence and a sweep, and waits until all nodes have finished it. A built
@@ -112,7 +122,7 @@ impl ViewService {
             if scan.is_complete() {
                 return Ok(scan.into());
             }
-            task.set_waiting(self.blocker(view));
+            task.set_waiting(self.obstacle(&state, view, kind));
             let changed = context.tasks.runtime().timeout(LIVENESS_INTERVAL, changed);
             task.unless_cancelled(changed).await.ok_or(ViewError::Detached)?;
         }

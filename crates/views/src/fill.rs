@@ -1,4 +1,4 @@
-//! A step of a fill: reads a page of base rows from all replicas, and writes their pointers.
+//! A step of a fill: reads a page of base rows from the live replicas, and writes their pointers.
 
 use std::sync::Arc;
 use std::task::Poll;
@@ -26,8 +26,8 @@ const PAGE_BYTES_MAX: usize = 256 << 10;
 impl ViewScanStep<'_> {
     /// Writes the pointers of the next base rows in `partitions`.
     ///
-    /// The read repairs the replicas, so none keeps an older version of a row that would need
-    /// another pointer.
+    /// The read repairs the replicas that it uses, so no quorum returns an older version of a row,
+    /// which would need another pointer.
     pub(crate) async fn fill(
         &self,
         partitions: Partitions,
@@ -35,12 +35,15 @@ impl ViewScanStep<'_> {
     ) -> Result<StepOutcome> {
         let context = &self.service.context;
         let view = &self.mapping.view;
+        if self.replicas.omitted().overlaps(partitions.token_bounds()) {
+            self.record_omission().await?;
+        }
         let (page, next) = self.read_base_rows(partitions, from).await?;
         let fence = self.state.view_state(view.id).ok_or(ViewError::Dropped)?;
         let timestamp = fence.pointer_timestamp(context.clock.wall_micros());
         let mut mutations = Vec::with_capacity(page.keys.len());
         for key in &page.keys {
-            mutations.push(pointer_mutation(self.keyspace, view.id, key, timestamp));
+            mutations.push(pointer_mutation(self.replicas.keyspace, view.id, key, timestamp));
         }
         self.write(&mutations).await?;
         self.check_ring()?;
@@ -65,7 +68,7 @@ impl ViewScanStep<'_> {
         let step_bytes = context.replica.engine().io_budget().step_bytes();
         let rows_max = PAGE_ROWS_MAX.min(step_bytes / ROW_COST_BYTES);
         let params = ReadParams {
-            consistency: self.consistency,
+            consistency: self.replicas.read_consistency(),
             speculative_retry: &base.options.speculative_retry,
             read_repair: ReadRepair::Blocking,
             resume_point: from.map(ViewPosition::resume_point),
@@ -73,8 +76,7 @@ impl ViewScanStep<'_> {
             yield_per_page: false,
             deferred: false,
         };
-        let read =
-            coordinator.read_existing_replicas(&self.request, self.keyspace, command, params)?;
+        let read = coordinator.read_for_scan(&self.request, &self.replicas, command, params)?;
         let pause_at = coordinator.clock.monotonic() + read.timeout(coordinator) / 2;
         let page = BasePage::new(self.mapping.clone(), rows_max);
         let request = &self.request;

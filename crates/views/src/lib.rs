@@ -3,7 +3,7 @@
 //! A *fill* scans a base table and writes the pointers of its rows. The first one builds the view. A
 //! *sweep* scans a view and deletes its stale pointers. Both are recorded in the metadata log
 //! ([`helenus_cluster::view_build`]), and every node scans the ranges of which it is the first
-//! replica.
+//! live replica. A *refill* makes up for the replicas that a scan has omitted.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
@@ -12,6 +12,7 @@
 //! | `scan` | Runs this node's part of a fill or sweep, and records its progress |
 //! | `step` | The preconditions, pacing and writes of one bounded step |
 //! | `fill`, `sweep` | What a step of each scan does |
+//! | `refill` | Records that a scan omits replicas, and starts the refill when they are back |
 //! | `commands` | The operator's commands |
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
@@ -20,6 +21,7 @@ pub mod config;
 mod error;
 mod fill;
 mod metrics;
+mod refill;
 mod scan;
 mod schedule;
 mod service;

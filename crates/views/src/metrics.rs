@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use helenus_cluster::metadata::Metadata;
+use helenus_cluster::view_build::ViewBuild;
 use helenus_telemetry::{Counter, MetricKind, Registry};
 
 pub(crate) struct UpkeepMetrics {
@@ -14,17 +15,25 @@ pub(crate) struct UpkeepMetrics {
 
 impl UpkeepMetrics {
     pub(crate) fn new(registry: &Registry, metadata: &Arc<Metadata>) -> UpkeepMetrics {
-        let metadata = Arc::downgrade(metadata);
-        registry.callback(
-            "helenus_view_builds_pending",
-            "Materialized views that cannot be read, because they are not built yet.",
-            MetricKind::Gauge,
-            move || {
+        let count_views = |name, help, is_counted: fn(&ViewBuild) -> bool| {
+            let metadata = Arc::downgrade(metadata);
+            registry.callback(name, help, MetricKind::Gauge, move || {
                 let Some(metadata) = metadata.upgrade() else { return Vec::new() };
                 let state = metadata.state();
-                let unbuilt = state.schema.views().filter(|v| !state.view_build(v.id).is_built());
-                vec![(Vec::new(), unbuilt.count() as f64)]
-            },
+                let views =
+                    state.schema.views().filter(|view| is_counted(state.view_build(view.id)));
+                vec![(Vec::new(), views.count() as f64)]
+            });
+        };
+        count_views(
+            "helenus_view_builds_pending",
+            "Materialized views that cannot be read, because they are not built yet.",
+            |build| !build.is_built(),
+        );
+        count_views(
+            "helenus_view_refills_pending",
+            "Materialized views that were scanned without a replica, and are not filled again yet.",
+            |build| !build.awaiting_refill().is_empty(),
         );
         let counter = |name, help| registry.counter(name, help, Vec::new());
         UpkeepMetrics {

@@ -1,10 +1,11 @@
-//! Runs this node's part of a fill or sweep: the unfinished ranges of which it is the first replica.
+//! Runs this node's part of a scan: the unfinished ranges of which it is the first live replica.
+//!
+//! Nodes that disagree on who is up may both scan a range, which is harmless.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use helenus_cluster::change::Change;
-use helenus_cluster::placement::PlacedRange;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind, ViewScan};
 use helenus_coordinator::views::ViewPosition;
@@ -12,7 +13,7 @@ use helenus_jobs::task::Task;
 use helenus_jobs::{Job, Next, Retry};
 use helenus_platform::backoff::Backoff;
 use helenus_storage::Partitions;
-use helenus_storage::model::{PartitionBound, TableId, Token, TokenRanges};
+use helenus_storage::model::{PartitionBound, TableId, Token};
 use serde_json::Value;
 
 use crate::error::{Result, ViewError};
@@ -27,15 +28,6 @@ const CANCELLED_PAUSE: Duration = Duration::from_secs(60);
 pub(crate) const PERCENT: u64 = 100;
 
 impl ViewService {
-    /// Returns the ranges of a view's keyspace of which this node is the first replica.
-    fn primary_ranges(&self, state: &Arc<ClusterState>, view: TableId) -> TokenRanges {
-        let Ok((_, placement)) = self.placement(state, view) else { return TokenRanges::default() };
-        let Some(local) = placement.local_index() else { return TokenRanges::default() };
-        let mut ranges = placement.ranges();
-        ranges.retain(|range| range.replicas.natural.first() == Some(&local));
-        ranges.iter().filter_map(PlacedRange::tokens).collect()
-    }
-
     /// Returns whether `scan` has ranges left for this node.
     pub(crate) fn has_work(
         &self,
@@ -43,7 +35,8 @@ impl ViewService {
         view: TableId,
         scan: &ViewScan,
     ) -> bool {
-        !self.primary_ranges(state, view).difference(&scan.finished()).is_empty()
+        let Ok(replicas) = self.replicas(state, view) else { return false };
+        !replicas.assigned().difference(&scan.finished()).is_empty()
     }
 
     /// Runs this node's part of the scan that started at `start_epoch`, as a task. Returns once
@@ -54,6 +47,7 @@ impl ViewService {
         let task_kind = match kind {
             ScanKind::Fill => "view build",
             ScanKind::Sweep => "view sweep",
+            ScanKind::Refill => "view refill",
         };
         let task = context.task_registry.start(task_kind, name);
         task.set_total(PERCENT, "percent");
@@ -62,7 +56,6 @@ impl ViewService {
             service: self,
             view,
             kind,
-            primary: self.primary_ranges(&state, view),
             state,
             from: None,
             unrecorded: ViewScan::new(start_epoch),
@@ -83,8 +76,7 @@ struct LocalScan<'a> {
     service: &'a ViewService,
     view: TableId,
     kind: ScanKind,
-    /// The ranges to scan, and the state from whose ring they derive.
-    primary: TokenRanges,
+    /// A state with the ring in which `from` was reached.
     state: Arc<ClusterState>,
     /// The place at which to continue, within the first unfinished token.
     from: Option<ViewPosition>,
@@ -98,6 +90,7 @@ struct LocalScan<'a> {
 impl Job for LocalScan<'_> {
     type Error = ViewError;
     const KIND: &'static str = "view scan";
+    const QUIET_PERIOD: Duration = Duration::from_secs(10);
 
     async fn step(&mut self, task: &Task) -> Result<Next> {
         let metadata = &self.service.context.metadata;
@@ -105,20 +98,31 @@ impl Job for LocalScan<'_> {
         let state = metadata.state();
         let Some(recorded) = self.recorded(&state) else { return Ok(Next::Done) };
         let finished = recorded.finished().union(&self.unrecorded.finished());
+        let has_unrecorded = finished != recorded.finished();
+        let replicas = self.service.replicas(&state, self.view)?;
         if !has_same_ring(&self.state, &state) {
-            self.primary = self.service.primary_ranges(&state, self.view);
             self.state = state;
             self.from = None;
         }
-        let remaining = self.primary.difference(&finished);
-        let Some(&range) = remaining.first() else {
+        let assigned = replicas.assigned();
+        let remaining = assigned.difference(&finished);
+        let Some(&first) = remaining.first() else {
             task.set_completed(PERCENT);
             return Ok(Next::Done);
         };
-        let fraction = 1.0 - remaining.width() as f64 / self.primary.width() as f64;
+        let fraction = 1.0 - remaining.width() as f64 / assigned.width() as f64;
         task.set_completed((fraction * PERCENT as f64) as u64);
-        self.scan_range(range).await?;
-        Ok(Next::Step)
+        // If no range is available, the step for the first one reports what it waits for.
+        let available = remaining.difference(replicas.unavailable(self.kind));
+        let result = self.scan_range(available.first().copied().unwrap_or(first)).await;
+        // The wait may be long, and the runner records nothing after an error.
+        if has_unrecorded && let Err(ViewError::Blocked(reason)) = &result {
+            task.set_waiting(Some(reason.clone()));
+            if let Err(error) = self.record().await {
+                self.service.report_failure(Some(self.view), &error);
+            }
+        }
+        result.map(|()| Next::Step)
     }
 
     async fn changed(&self) {
@@ -130,7 +134,10 @@ impl Job for LocalScan<'_> {
     }
 
     fn on_failure(&mut self, error: &ViewError) -> Retry {
-        // The scans of all views share one limit on warnings.
+        if matches!(error, ViewError::Blocked(_)) {
+            return Retry::Failed;
+        }
+        // The scans of all views share one limit on warnings about failures.
         self.service.report_failure(Some(self.view), error);
         Retry::Expected
     }
@@ -154,7 +161,7 @@ impl LocalScan<'_> {
 
     /// Scans the next part of the first unfinished range.
     async fn scan_range(&mut self, (first, last): (Token, Token)) -> Result<()> {
-        // The place is void if a former first replica has recorded its token meanwhile.
+        // The place is void if another replica has recorded its token meanwhile.
         let from = self.from.as_ref().filter(|from| from.partition.token == first);
         let start = first.0.checked_sub(1).map(Token);
         let start = start.map_or(PartitionBound::Min, PartitionBound::After);

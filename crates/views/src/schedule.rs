@@ -236,6 +236,7 @@ impl Schedule {
         let is_due = |view: TableId, tracker: &Tracker| match kind {
             ScanKind::Fill => tracker.needs_fill(state.view_build(view), config, clock),
             ScanKind::Sweep => tracker.needs_sweep(state.view_build(view), config, clock),
+            ScanKind::Refill => false,
         };
         let due = self.trackers.iter().filter(|(view, tracker)| is_due(**view, tracker));
         due.map(|(view, _)| *view).collect()

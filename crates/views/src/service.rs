@@ -166,7 +166,7 @@ impl ViewService {
         }
         for view in state.schema.views() {
             let build = state.view_build(view.id);
-            let scans = [build.fill()].into_iter().chain(build.scan(ScanKind::Sweep));
+            let scans = ScanKind::ALL.into_iter().filter_map(|kind| build.scan(kind));
             // The fence is the only record of a sweep of single partitions. It never decreases, so
             // every restart requests a fill until the clock has passed it.
             let fenced_at = state.view_state(view.id).map(|fence| fence.fence_micros);
@@ -179,7 +179,7 @@ impl ViewService {
 
     fn start_scan_jobs<'a>(&'a self, state: &Arc<ClusterState>, jobs: &mut RunningJobs<'a>) {
         for view in state.schema.views() {
-            for kind in [ScanKind::Fill, ScanKind::Sweep] {
+            for kind in ScanKind::ALL {
                 let Some(scan) = state.view_build(view.id).running(kind) else { continue };
                 let job = JobId::Scan(view.id, kind, scan.start_epoch);
                 if !jobs.running.contains(&job) && self.has_work(state, view.id, scan) {
@@ -209,7 +209,7 @@ impl ViewService {
     fn plan_scans(&self, state: &ClusterState) -> Vec<Change> {
         let ViewContext { config, clock, metadata, .. } = &self.context;
         let schedule = self.schedule.lock();
-        let mut changes = Vec::new();
+        let mut changes = self.plan_refills(state);
         if self.must_refill.load(Ordering::Relaxed) {
             changes.extend(state.refill_views());
         }

@@ -1,20 +1,19 @@
 //! What the bounded steps of fills and sweeps have in common: preconditions, pacing and writes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cql_lite::wire::{Consistency, WriteType};
-use helenus_cluster::placement::Placement;
+use cql_lite::wire::{ErrorKind, WriteType};
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
 use helenus_coordinator::WriteOptions;
-use helenus_coordinator::views::ViewPosition;
+use helenus_coordinator::views::{ScanReplicas, ViewPosition};
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::io_budget::Work;
 use helenus_request::context::RequestContext;
+use helenus_request::error::Error;
 use helenus_schema::ViewMapping;
-use helenus_storage::model::{KeyspaceId, LogPosition, TableId};
+use helenus_storage::model::{LogPosition, TableId, TokenRanges};
 use helenus_storage::{Downtime, Partitions};
 
 use crate::error::{Result, ViewError};
@@ -36,70 +35,45 @@ pub(crate) struct ViewScanStep<'a> {
     pub(crate) service: &'a ViewService,
     pub(crate) state: Arc<ClusterState>,
     pub(crate) mapping: Arc<ViewMapping>,
-    pub(crate) keyspace: KeyspaceId,
-    /// The level that reaches every replica that exists.
-    pub(crate) consistency: Consistency,
+    pub(crate) replicas: Arc<ScanReplicas>,
     pub(crate) request: RequestContext,
 }
 
 impl ViewService {
-    /// Returns the keyspace of a view and its replicas.
-    pub(crate) fn placement(
+    /// Returns the replicas that a scan of `view` can use now.
+    pub(crate) fn replicas(
         &self,
         state: &Arc<ClusterState>,
         view: TableId,
-    ) -> Result<(KeyspaceId, Arc<Placement>)> {
+    ) -> Result<ScanReplicas> {
         let table = state.schema.table_by_id(view).ok_or(ViewError::Dropped)?;
         let keyspace = state.schema.keyspace(&table.keyspace).ok_or(ViewError::Dropped)?;
-        Ok((keyspace.id, self.context.locator.placement(state, keyspace.id)?))
+        Ok(ScanReplicas::new(&self.context.locator, state, keyspace.id)?)
     }
 
-    /// Plans a step against the latest state.
+    /// Plans a step that scans `partitions`, against the latest state.
     ///
     /// # Errors
     ///
-    /// [`ViewError::Blocked`] unless every replica can take part, and the replicas are stable.
-    pub(crate) fn plan_step(&self, view: TableId) -> Result<ViewScanStep<'_>> {
+    /// [`ViewError::Blocked`] if they lack the replicas for a scan of `kind`, or during a bulk load.
+    pub(crate) fn plan_step(
+        &self,
+        view: TableId,
+        kind: ScanKind,
+        partitions: &Partitions,
+    ) -> Result<ViewScanStep<'_>> {
         let state = self.context.metadata.state();
         let mapping = state.schema.view_mapping(view).ok_or(ViewError::Dropped)?.clone();
-        let (keyspace, placement) = self.placement(&state, view)?;
         if let Some(load) = state.bulk_load_of(mapping.base.id) {
-            let node = state.address_of(&load.host);
-            return Err(ViewError::Blocked(format!("a restore or import on node {node}")));
+            return Err(ViewError::Blocked(load.describe(&state)));
         }
-        if state.ring != state.pending_ring
-            || state.transition.is_some()
-            || state.previous_replication.contains_key(&keyspace)
-        {
-            let reason = "a range movement; see `helenus operations`";
-            return Err(ViewError::Blocked(reason.to_owned()));
+        let replicas = Arc::new(self.replicas(&state, view)?);
+        let tokens = TokenRanges::new(&[partitions.token_bounds()]);
+        if let Some(reason) = replicas.obstacle(kind, &tokens) {
+            return Err(ViewError::Blocked(reason));
         }
-        let down = self.down_replicas(&placement);
-        if !down.is_empty() {
-            return Err(ViewError::Blocked(format!("replicas that are down: {}", down.join(", "))));
-        }
-        // A single node has no peers, with which to run a replicated read or write.
-        let has_one_replica = placement.replicas(0).natural.len() == 1;
-        let consistency = if has_one_replica { Consistency::One } else { Consistency::All };
         let request = RequestContext::new(self.context.clock.wall_micros());
-        Ok(ViewScanStep { service: self, state, mapping, keyspace, consistency, request })
-    }
-
-    /// Returns the addresses of the keyspace's replicas that are down.
-    fn down_replicas(&self, placement: &Placement) -> Vec<String> {
-        let locator = &self.context.locator;
-        if placement.nodes.iter().all(|node| locator.is_member_up(&node.host_id)) {
-            return Vec::new();
-        }
-        let mut down = BTreeSet::new();
-        for range in placement.ranges() {
-            for node in placement.resolve_nodes(&range.replicas.natural) {
-                if !locator.is_member_up(&node.host_id) {
-                    down.insert(node.target.address.ip());
-                }
-            }
-        }
-        down.iter().map(ToString::to_string).collect()
+        Ok(ViewScanStep { service: self, state, mapping, replicas, request })
     }
 
     /// Runs the step of `partitions` that follows `from`, and then pauses. `steps_done` counts the
@@ -121,9 +95,9 @@ impl ViewService {
         let turn = if is_build { &self.build_turn } else { &self.upkeep_turn };
         let _permit = turn.acquire().await;
         let started_at = context.clock.monotonic();
-        let step = self.plan_step(view)?;
+        let step = self.plan_step(view, kind, &partitions)?;
         let outcome = match kind {
-            ScanKind::Fill => step.fill(partitions, from).await?,
+            ScanKind::Fill | ScanKind::Refill => step.fill(partitions, from).await?,
             ScanKind::Sweep => step.sweep(partitions, from).await?,
         };
         let pause = context.replica.engine().io_budget().charge(Work::Views, started_at, 0);
@@ -158,7 +132,7 @@ impl ViewScanStep<'_> {
         Ok(())
     }
 
-    /// Writes mutations of the view to all its replicas, and waits until the local ones are durable.
+    /// Writes mutations of the view to its live replicas, and waits until the local ones are durable.
     pub(crate) async fn write(&self, mutations: &[Vec<u8>]) -> Result<()> {
         let context = &self.service.context;
         // The rest is room for the stamps and the framing.
@@ -177,13 +151,23 @@ impl ViewScanStep<'_> {
             let write_type = WriteType::UnloggedBatch;
             let options = WriteOptions {
                 is_capped_to_replicas: true,
-                ..WriteOptions::new(self.consistency, write_type, records.len())
+                ..WriteOptions::new(self.replicas.write_consistency(), write_type, records.len())
             };
             let epoch = self.state.required_epoch();
-            let write = context.coordinator.write(&self.request, &records, epoch, options)?;
+            let write = context.coordinator.write(&self.request, &records, epoch, options);
+            let write = write.map_err(|error| self.explain(error))?;
             position = position.max(write.outcome().await?.unwrap_or(LogPosition::START));
         }
         Ok(context.replica.wait_until_durable(position).await?)
+    }
+
+    /// Names the nodes because of which a write is unavailable. Pointers can be in any range.
+    fn explain(&self, error: Error) -> ViewError {
+        let ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
+        match (&*error.kind, self.replicas.obstacle(ScanKind::Fill, &ring)) {
+            (ErrorKind::Unavailable { .. }, Some(reason)) => ViewError::Blocked(reason),
+            _ => error.into(),
+        }
     }
 }
 

@@ -24,18 +24,17 @@ impl ViewScanStep<'_> {
     /// Deletes the stale ones among the next pointers in `partitions`.
     ///
     /// The write of a pointer that is older than the fence is either visible to the read of its base
-    /// row, or will be rejected. The pointer is deleted at its own timestamp, which is lower than
-    /// that of any later pointer.
+    /// row, or will be rejected by a quorum. The pointer is deleted at its own timestamp, which is
+    /// lower than that of any later pointer, including one that a refill writes.
     pub(crate) async fn sweep(
         &self,
         partitions: Partitions,
         from: Option<&ViewPosition>,
     ) -> Result<StepOutcome> {
         let coordinator = &self.service.context.coordinator;
-        let ViewScanStep { request, mapping, consistency, .. } = self;
+        let ViewScanStep { request, mapping, replicas, .. } = self;
         let view = mapping.view.id;
-        let reader =
-            SweepReader { coordinator, context: request, mapping, consistency: *consistency };
+        let reader = SweepReader { coordinator, context: request, mapping, replicas };
         let page = reader.read_pointers(partitions, from).await?;
         let pointer_count = page.pointers.len() as u64;
         let fence_micros = self.fence_micros()?;
@@ -44,16 +43,22 @@ impl ViewScanStep<'_> {
         }
         let mut candidates = page.pointers;
         candidates.retain(|pointer| pointer.timestamp < fence_micros);
-        let has_newer_pointers = (candidates.len() as u64) < pointer_count;
+        let unavailable = replicas.unavailable(ScanKind::Sweep);
+        candidates.retain(|pointer| !unavailable.contains(pointer.base_token()));
+        let has_unchecked_pointers = (candidates.len() as u64) < pointer_count;
 
         let now = self.ttl_now();
         let stale = reader.find_stale_pointers(candidates, now).await?;
         self.check_ring()?;
+        let omitted = replicas.omitted();
+        if stale.pointers.iter().any(|pointer| omitted.contains(pointer.base_token())) {
+            self.record_omission().await?;
+        }
         let mut deletions = Vec::with_capacity(stale.pointers.len());
         for pointer in &stale.pointers {
             let partition = pointer.partition.key.to_vec();
             let key = RowKey { partition, clustering: pointer.position.to_vec() };
-            deletions.push(pointer_deletion(self.keyspace, view, &key, pointer.timestamp));
+            deletions.push(pointer_deletion(replicas.keyspace, view, &key, pointer.timestamp));
         }
         self.write(&deletions).await?;
 
@@ -62,7 +67,7 @@ impl ViewScanStep<'_> {
         let counts = ViewScan {
             live_pointers: pointer_count - discarded,
             discarded,
-            needs_another: has_newer_pointers || stale.others_may_expire,
+            needs_another: has_unchecked_pointers || stale.others_may_expire,
             ..ViewScan::new(0)
         };
         Ok(StepOutcome { counts, next: page.next })
@@ -107,7 +112,9 @@ impl ViewService {
     /// Sweeps the partitions that reads have reported. One that fails is reported again.
     pub(crate) async fn sweep_partitions(&self, mut partitions: Vec<(TableId, PartitionKey)>) {
         let context = &self.context;
-        partitions.retain(|(view, _)| self.plan_step(*view).is_ok());
+        partitions.retain(|(view, key)| {
+            self.plan_step(*view, ScanKind::Sweep, &Partitions::Single(key.clone())).is_ok()
+        });
         let views: BTreeSet<TableId> = partitions.iter().map(|(view, _)| *view).collect();
         if let Err(error) = self.await_fence(&views).await {
             self.report_failure(None, &error);

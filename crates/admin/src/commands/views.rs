@@ -111,8 +111,8 @@ impl Command for RebuildView {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Rarely needed: a view is rebuilt automatically after the loss of a replica. \
-    It stays readable meanwhile. Every replica must be up.\n\nExample:\n  helenus rebuildview \
-    shop.orders_by_status"
+    It stays readable meanwhile. Each range needs a quorum in every data center.\n\nExample:\n  \
+    helenus rebuildview shop.orders_by_status"
 )]
 pub(crate) struct RebuildViewArgs {
     #[command(flatten)]
@@ -148,8 +148,8 @@ impl Command for SweepView {
 #[derive(Debug, Args)]
 #[command(
     after_help = "Rarely needed: views are swept automatically. Stale pointers cost space and \
-    time, but never change a result. Every replica must be up.\n\nExample:\n  helenus \
-    sweepview shop.orders_by_status"
+    time, but never change a result. Each range needs a quorum in every data center.\n\n\
+    Example:\n  helenus sweepview shop.orders_by_status"
 )]
 pub(crate) struct SweepViewArgs {
     #[command(flatten)]
@@ -214,6 +214,9 @@ fn write_status(out: Out<'_>, status: &ViewStatus) -> io::Result<()> {
     }
     if let Some(sweep) = status.sweep.as_ref().filter(|sweep| !sweep.is_complete) {
         writeln!(out, "  sweeping: {}% done", percent(sweep))?;
+    }
+    if status.awaits_refill {
+        writeln!(out, "  some ranges were scanned without a replica, and will be filled again")?;
     }
     if let Some(reason) = &status.waiting {
         writeln!(out, "  waiting for {reason}")?;

@@ -21,6 +21,7 @@ use super::{
     ReadParams, ReadReplica, ReadServices, ReplicaCandidates, ReplicaRank, SpeculativeRetryPolicy,
     Subread,
 };
+use crate::views::ScanReplicas;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_request::error::{Error, Result};
@@ -64,8 +65,6 @@ struct PlanOptions {
     prefer_local: bool,
     /// Whether a range read gives up all spare replicas but one in order to send fewer requests.
     merge_ranges: bool,
-    /// The responses required, in place of those of the consistency level.
-    responses: Option<usize>,
 }
 
 /// Consecutive partitions that are read from the same nodes.
@@ -198,7 +197,7 @@ impl ReadPlanner {
             return Ok(None);
         }
         let prefer_local = is_speculation_disabled(params.speculative_retry);
-        let options = PlanOptions { prefer_local, merge_ranges: false, responses: None };
+        let options = PlanOptions { prefer_local, merge_ranges: false };
         let subreads = self.plan_subreads(&placement, params.consistency, command, options)?;
         let has_spare =
             |subread: &Subread| subread.contacts.replicas.len() > subread.contacts.block_for;
@@ -206,23 +205,32 @@ impl ReadPlanner {
         Ok(subreads.iter().any(has_spare).then_some(ReadPlan { keyspace, subreads, epoch }))
     }
 
-    /// Plans a read of every replica, if the keyspace has fewer than its replication factor.
-    pub(super) fn plan_existing_replicas(
-        &self,
-        keyspace: KeyspaceId,
-        command: &ReadCommand,
-    ) -> Result<Option<ReadPlan>> {
-        let state = self.metadata.state();
-        let placement = self.locator.placement(&state, keyspace)?;
-        // Every token has the same number of replicas.
-        let replicas = placement.replicas(0).natural.len();
-        if replicas == 0 || replicas >= placement.replication_factor() {
-            return Ok(None);
+    /// Plans a read that needs the response of each replica that `scan` has chosen.
+    pub(super) fn plan_view_scan(&self, scan: &ScanReplicas, command: &ReadCommand) -> ReadPlan {
+        let placement = &scan.placement;
+        let mut groups = ReplicaGroups::new();
+        if let Partitions::Range { start, end } = &command.partitions {
+            for range in placement.ranges() {
+                let Some((start, end)) = intersect(&range, start, end) else { continue };
+                let nodes = scan.readers(&range.replicas);
+                groups.push(ReplicaGroup { partitions: Partitions::Range { start, end }, nodes });
+            }
         }
-        let responses = Some(replicas);
-        let options = PlanOptions { prefer_local: false, merge_ranges: false, responses };
-        let subreads = self.plan_subreads(&placement, Consistency::All, command, options)?;
-        Ok(Some(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
+        for key in command.partitions.keys() {
+            add_key(&mut groups, key, scan.readers(placement.replicas(key.token.0)));
+        }
+        let now = self.clock.monotonic();
+        let rank = |node: &ReplicaNode| self.replica_rank(node, now);
+        let to_subread = |group: ReplicaGroup| {
+            let affinity = affinity_key(&group.partitions);
+            let block_for = BlockFor::Any(group.nodes.len());
+            Subread {
+                command: command.for_partitions(group.partitions),
+                contacts: order_candidates(placement, &block_for, group.nodes, affinity, &rank),
+            }
+        };
+        let subreads = groups.into_iter().map(to_subread).collect();
+        ReadPlan { keyspace: scan.keyspace, subreads, epoch: scan.epoch }
     }
 
     /// Selects the replicas of a read. Only the executor records trace events.
@@ -285,7 +293,7 @@ impl ReadPlanner {
         if is_all_local && !is_incomplete && !is_impaired() {
             return Ok(Route::Local);
         }
-        let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete, responses: None };
+        let options = PlanOptions { prefer_local, merge_ranges: !is_incomplete };
         let subreads = self.plan_subreads(&placement, consistency, command, options)?;
         Ok(Route::Replicas(ReadPlan { keyspace, subreads, epoch: state.required_epoch() }))
     }
@@ -296,9 +304,9 @@ impl ReadPlanner {
         placement: &Placement,
         consistency: Consistency,
         command: &ReadCommand,
-        PlanOptions { prefer_local, merge_ranges, responses }: PlanOptions,
+        PlanOptions { prefer_local, merge_ranges }: PlanOptions,
     ) -> Result<Vec<Subread>> {
-        let block_for = responses.map_or_else(|| placement.block_for(consistency), BlockFor::Any);
+        let block_for = placement.block_for(consistency);
         let groups = match &command.partitions {
             Partitions::Single(key) => {
                 self.group_keys(placement, &block_for, consistency, std::slice::from_ref(key))?
@@ -406,23 +414,7 @@ impl ReadPlanner {
     ) -> Result<ReplicaGroups> {
         let mut groups = ReplicaGroups::new();
         for key in keys {
-            let mut nodes = self.live_replicas(placement, block_for, consistency, key)?;
-            nodes.sort_unstable();
-            let last = groups.last_mut().filter(|group| {
-                group.nodes == nodes && group.partitions.keys().len() < SUBREAD_KEYS_MAX
-            });
-            match last {
-                Some(ReplicaGroup { partitions: Partitions::Many(keys), .. }) => {
-                    keys.push(key.clone())
-                }
-                Some(ReplicaGroup { partitions, .. }) => {
-                    let keys = partitions.keys().iter().chain([key]).cloned().collect();
-                    *partitions = Partitions::Many(keys);
-                }
-                None => {
-                    groups.push(ReplicaGroup { partitions: Partitions::Single(key.clone()), nodes })
-                }
-            }
+            add_key(&mut groups, key, self.live_replicas(placement, block_for, consistency, key)?);
         }
         Ok(groups)
     }
@@ -497,11 +489,28 @@ impl ReadPlanner {
         let state = self.metadata.state();
         let placement = self.locator.placement(&state, keyspace)?;
         let mut subreads = Vec::new();
-        let options = PlanOptions { prefer_local: false, merge_ranges: false, responses: None };
+        let options = PlanOptions { prefer_local: false, merge_ranges: false };
         for command in &commands {
             subreads.extend(self.plan_subreads(&placement, consistency, command, options)?);
         }
         Ok(ReadPlan { keyspace, subreads, epoch: state.required_epoch() })
+    }
+}
+
+/// Adds `key` to the last group if that is read from the same `nodes`, or else to a new one.
+#[inline]
+fn add_key(groups: &mut ReplicaGroups, key: &PartitionKey, mut nodes: NodeIndexes) {
+    nodes.sort_unstable();
+    let last = groups
+        .last_mut()
+        .filter(|group| group.nodes == nodes && group.partitions.keys().len() < SUBREAD_KEYS_MAX);
+    match last {
+        Some(ReplicaGroup { partitions: Partitions::Many(keys), .. }) => keys.push(key.clone()),
+        Some(ReplicaGroup { partitions, .. }) => {
+            let keys = partitions.keys().iter().chain([key]).cloned().collect();
+            *partitions = Partitions::Many(keys);
+        }
+        None => groups.push(ReplicaGroup { partitions: Partitions::Single(key.clone()), nodes }),
     }
 }
 

@@ -24,6 +24,7 @@ use super::replicated::ReplicatedRead;
 use super::{ReadReplica, ReplicaCandidates, Subread};
 use crate::requests::Coordinator;
 use crate::selection::SelectedRows;
+use crate::views::ScanReplicas;
 
 /// The size of a replica page for an expensive request, which evaluates a whole page without
 /// yielding.
@@ -475,27 +476,28 @@ impl Coordinator {
         })
     }
 
-    /// Like [`Self::read`], but `ALL` needs only the replicas that exist, even if the replication
-    /// factor is higher.
+    /// Like [`Self::read`], but from exactly the replicas that `scan` has chosen. `command` must
+    /// avoid its [unavailable](ScanReplicas::unavailable) tokens, and `params` must have its
+    /// [level](ScanReplicas::read_consistency).
     ///
     /// # Errors
     ///
-    /// Fails if too few replicas of some partition are up. Such a read also fails if the ring changes.
-    pub fn read_existing_replicas(
+    /// Fails if one of those replicas fails. After a change of the ring, it needs all replicas.
+    pub fn read_for_scan(
         self: &Arc<Self>,
         context: &RequestContext,
-        keyspace: KeyspaceId,
+        scan: &ScanReplicas,
         command: ReadCommand,
         params: ReadParams<'_>,
     ) -> Result<Read> {
         let consistency = params.consistency;
-        if consistency == Consistency::All
-            && let Some(plan) = self.read_planner.plan_existing_replicas(keyspace, &command)?
-        {
-            let read = ReplicatedRead::new(self, context, &command, &params, plan)?.start(&command);
-            return Ok(Read::from_async(keyspace, consistency, command, read));
+        debug_assert_eq!(consistency, scan.read_consistency());
+        if consistency == Consistency::One {
+            return self.read(context, scan.keyspace, command, params);
         }
-        self.read(context, keyspace, command, params)
+        let plan = self.read_planner.plan_view_scan(scan, &command);
+        let read = ReplicatedRead::new(self, context, &command, &params, plan)?.start(&command);
+        Ok(Read::from_async(scan.keyspace, consistency, command, read))
     }
 
     /// Like [`Self::read`], but always contacts replicas. With `first_pages`, it continues the read

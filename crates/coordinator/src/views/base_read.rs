@@ -155,7 +155,7 @@ impl BaseRows {
         };
 
         // A sweep's row holds only a value that is also in its pointer's key.
-        if self.bytes >= BUFFER_BYTES_MAX && !self.reader.is_sweep {
+        if self.bytes >= BUFFER_BYTES_MAX && self.reader.sweep_replicas.is_none() {
             self.has_overflowed = true;
             return Ok(Flow::Stop);
         }

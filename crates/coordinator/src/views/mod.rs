@@ -6,11 +6,13 @@ mod pointer_read;
 pub(crate) mod pointers;
 mod read;
 mod reader;
+mod scan_replicas;
 mod stale_partitions;
 mod sweep_reads;
 
 pub use pointer_read::{Pointer, ViewPosition};
 pub use pointers::{pointer_deletion, pointer_mutation};
 pub use reader::ViewReadMetrics;
+pub use scan_replicas::ScanReplicas;
 pub use stale_partitions::StalePartitions;
 pub use sweep_reads::{PointerPage, StalePointers, SweepReader};

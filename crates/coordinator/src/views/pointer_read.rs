@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{PartitionKey, RowRef, Slice};
+use helenus_storage::model::{PartitionKey, RowRef, Slice, Token};
 use helenus_storage::read::RowKey;
 use helenus_storage::{Budget, Flow, ReadCommand, ReadStatus, Sink};
 
@@ -31,6 +31,13 @@ pub struct Pointer {
     pub(super) base: RowKey,
     /// Whether the read's per-partition limit ended the partition here.
     pub(super) is_at_limit: bool,
+}
+
+impl Pointer {
+    /// Returns the token of the base row.
+    pub fn base_token(&self) -> Token {
+        self.base.partition.token
+    }
 }
 
 /// The place in a view after which a read continues. No pointer need exist there.

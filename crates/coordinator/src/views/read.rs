@@ -14,18 +14,23 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use helenus_cluster::state::ClusterState;
+use helenus_cluster::view_build::ScanKind;
 use helenus_platform::memory::MemoryPermit;
 use helenus_platform::runtime::block_in_place;
 use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
-use helenus_storage::model::{KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, TableId, Token};
+use helenus_storage::model::{
+    KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, TableId, Token, TokenRanges,
+};
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
 use super::aliases::KeyAliases;
 use super::base_read::{BaseRows, ResolvedPointer};
 use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
+use super::scan_replicas::ScanReplicas;
 use crate::read::{AsyncRead, Caller, Read, ReadParams, ReadProgress, SerialReader, is_finished};
 use crate::requests::Coordinator;
 
@@ -114,7 +119,7 @@ impl Coordinator {
             consistency: params.consistency,
             read_repair: params.read_repair,
             serial_reader: params.consistency.is_serial().then(|| serial_reader.clone() as _),
-            is_sweep: false,
+            sweep_replicas: None,
         };
         let aliases = KeyAliases::translate(mapping, &mut command.partitions)?;
         let view = Box::new(ViewRead::new(reader, aliases, &command, &params));
@@ -139,11 +144,32 @@ impl Coordinator {
             return Ok(());
         }
         let percent = (build.progress() * 100.0).floor();
+        let obstacle =
+            self.view_scan_obstacle(&state, view, ScanKind::Fill, &build.fill().unfinished());
+        let waiting = obstacle.map(|reason| format!(" It is waiting for {reason}."));
         Err(Error::invalid(format!(
-            "Materialized view {}.{} is not built yet: its build is {percent}% complete. Query it \
+            "Materialized view {}.{} is not built yet: its build is {percent}% complete.{} Query it \
              again once `helenus viewbuildstatus` shows that it is built.",
-            mapping.view.keyspace, mapping.view.name
+            mapping.view.keyspace,
+            mapping.view.name,
+            waiting.unwrap_or_default()
         )))
+    }
+
+    /// Returns what keeps a view's scan from covering `tokens`, as [`ScanReplicas::obstacle`] does.
+    pub fn view_scan_obstacle(
+        &self,
+        state: &Arc<ClusterState>,
+        view: TableId,
+        kind: ScanKind,
+        tokens: &TokenRanges,
+    ) -> Option<String> {
+        let mapping = state.schema.view_mapping(view)?;
+        if let Some(load) = state.bulk_load_of(mapping.base.id) {
+            return Some(load.describe(state));
+        }
+        let keyspace = state.schema.keyspace(&mapping.view.keyspace)?.id;
+        ScanReplicas::new(&self.locator, state, keyspace).ok()?.obstacle(kind, tokens)
     }
 }
 

@@ -11,6 +11,7 @@ use helenus_storage::model::KeyspaceId;
 use helenus_storage::{Budget, ReadCommand, ReadStatus, Sink};
 use helenus_telemetry::{Counter, Registry};
 
+use super::scan_replicas::ScanReplicas;
 use crate::read::{Read, ReadParams, SerialReader};
 use crate::requests::Coordinator;
 
@@ -51,16 +52,16 @@ pub(super) struct ViewReader {
     pub(super) serial_reader: Option<Arc<dyn SerialReader>>,
     /// Whether stale replicas of the pointers are updated.
     pub(super) read_repair: ReadRepair,
-    /// Whether the reads serve a sweep rather than a client.
-    pub(super) is_sweep: bool,
+    /// Present if the reads serve a sweep rather than a client.
+    pub(super) sweep_replicas: Option<Arc<ScanReplicas>>,
 }
 
 impl ViewReader {
     /// Plans a read of the view's pointers or of its base table.
     pub(super) fn read(&self, command: ReadCommand, params: ReadParams<'_>) -> Result<Read> {
         let ViewReader { coordinator, request, keyspace, .. } = self;
-        if self.is_sweep {
-            return coordinator.read_existing_replicas(request, *keyspace, command, params);
+        if let Some(replicas) = &self.sweep_replicas {
+            return coordinator.read_for_scan(request, replicas, command, params);
         }
         if params.consistency.is_serial()
             && let Some(reader) = &self.serial_reader
@@ -73,7 +74,7 @@ impl ViewReader {
     /// Returns whether stale replicas of the base rows are updated. For a client's non-serial read,
     /// the option of either the view or its table prevents that.
     pub(super) fn base_read_repair(&self) -> ReadRepair {
-        if self.is_sweep || self.read_repair == ReadRepair::None {
+        if self.sweep_replicas.is_some() || self.read_repair == ReadRepair::None {
             return self.read_repair;
         }
         self.mapping.base.options.read_repair.at(self.consistency)

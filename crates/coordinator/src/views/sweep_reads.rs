@@ -1,12 +1,10 @@
 //! The reads with which a sweep finds stale pointers. They also work on a view that is not built.
-//! `ALL` means the replicas that exist, as in [`Coordinator::read_existing_replicas`].
 
 use std::sync::Arc;
 use std::task::Poll;
 
-use cql_lite::wire::Consistency;
 use helenus_request::context::RequestContext;
-use helenus_request::error::{Error, Result};
+use helenus_request::error::Result;
 use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, RowRef};
 use helenus_storage::{Partitions, ReadCommand, ReadStatus};
@@ -14,6 +12,7 @@ use helenus_storage::{Partitions, ReadCommand, ReadStatus};
 use super::base_read::BaseRows;
 use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
+use super::scan_replicas::ScanReplicas;
 use crate::requests::Coordinator;
 
 /// A page of a view's pointers.
@@ -50,7 +49,7 @@ pub struct SweepReader<'a> {
     pub coordinator: &'a Arc<Coordinator>,
     pub context: &'a RequestContext,
     pub mapping: &'a Arc<ViewMapping>,
-    pub consistency: Consistency,
+    pub replicas: &'a Arc<ScanReplicas>,
 }
 
 impl SweepReader<'_> {
@@ -66,7 +65,7 @@ impl SweepReader<'_> {
         from: Option<&ViewPosition>,
     ) -> Result<PointerPage> {
         let SweepReader { coordinator, context, mapping, .. } = self;
-        let reader = self.view_reader()?;
+        let reader = self.view_reader();
         let now = context.timestamp_micros.div_euclid(1_000_000);
         let command = ReadCommand::new(mapping.view.id, partitions, now);
         let timeout = coordinator.read_timeout(&command);
@@ -98,8 +97,8 @@ impl SweepReader<'_> {
     /// Returns those `pointers` of one [`PointerPage`] whose base row does not match at `now`, in
     /// seconds since the Unix epoch.
     ///
-    /// Whatever the table's `read_repair` option, the base rows are on enough
-    /// replicas for `consistency` when this returns. This node's copy is durable.
+    /// Whatever the table's `read_repair` option, the base rows are on all the
+    /// chosen replicas when this returns. This node's copy is durable.
     ///
     /// # Errors
     ///
@@ -114,7 +113,7 @@ impl SweepReader<'_> {
         if pointers.is_empty() {
             return Ok(stale);
         }
-        let reader = self.view_reader()?;
+        let reader = self.view_reader();
         let mut command = ReadCommand::new(mapping.view.id, Partitions::Many(Vec::new()), now);
         command.columns = ColumnSet::new([]);
         let (read, rows) = BaseRows::plan(&reader, pointers.into_iter(), &command, false)?;
@@ -135,22 +134,17 @@ impl SweepReader<'_> {
         Ok(stale)
     }
 
-    fn view_reader(self) -> Result<Arc<ViewReader>> {
-        let SweepReader { context, mapping, consistency, .. } = self;
-        let schema = self.coordinator.metadata.schema();
-        let name = &mapping.view.keyspace;
-        let Some(keyspace) = schema.keyspace(name) else {
-            return Err(Error::invalid(format!("Keyspace {name} no longer exists")));
-        };
-        Ok(Arc::new(ViewReader {
-            coordinator: Arc::clone(self.coordinator),
+    fn view_reader(self) -> Arc<ViewReader> {
+        let SweepReader { coordinator, context, mapping, replicas } = self;
+        Arc::new(ViewReader {
+            coordinator: Arc::clone(coordinator),
             request: context.clone(),
             mapping: Arc::clone(mapping),
-            keyspace: keyspace.id,
-            consistency,
+            keyspace: replicas.keyspace,
+            consistency: replicas.read_consistency(),
             read_repair: ReadRepair::Blocking,
             serial_reader: None,
-            is_sweep: true,
-        }))
+            sweep_replicas: Some(Arc::clone(replicas)),
+        })
     }
 }

@@ -46,9 +46,8 @@ fn is_local(placement: &Placement, token: Token, consistency: Consistency) -> bo
 impl WritePlan {
     /// Requires all natural and pending replicas instead of more responses than they can give.
     pub(super) fn cap_to_replicas(&mut self) {
-        let replicas = self.replicas.natural.len() + self.replicas.pending.len();
-        if replicas > 0 && self.block_for.total() > replicas {
-            self.block_for = BlockFor::Any(replicas);
+        if !self.replicas.natural.is_empty() || !self.replicas.pending.is_empty() {
+            self.block_for = self.placement.cap_to_replicas(self.block_for.clone(), &self.replicas);
         }
     }
 

@@ -4,6 +4,9 @@
 //! that was acknowledged, or that a read of the base table returned. A read may see any version from
 //! the floor at its start onwards. Without a write in flight that is one version, so the result is
 //! exact. A write with an unknown outcome is in flight until it is returned or superseded.
+//!
+//! While a view awaits a refill, it promises only acknowledged writes. The rows that it must return
+//! then follow from the newest acknowledged versions, and those that it may return from the floors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -113,12 +116,17 @@ struct Version {
 struct Cell {
     versions: BTreeMap<Timestamp, Version>,
     floor: Timestamp,
+    /// The newest acknowledged version. It is at most `floor`.
+    acknowledged: Timestamp,
 }
 
 /// The state of the model at the start of a read.
 pub(super) struct ReadStart {
     truncations: u64,
     floors: Vec<Timestamp>,
+    acknowledged: Vec<Timestamp>,
+    /// Whether the view that is read has awaited a refill at any time during the read.
+    pub(super) awaits_refill: bool,
 }
 
 /// The oracle of [`Workload::Views`](super::Workload::Views).
@@ -139,7 +147,8 @@ pub(crate) struct ViewModel {
 impl Default for ViewModel {
     fn default() -> Self {
         let unwritten = Version { value: None, expires_at: i32::MAX };
-        let new_cell = |_| Cell { versions: BTreeMap::from([(0, unwritten)]), floor: 0 };
+        let new_cell =
+            |_| Cell { versions: BTreeMap::from([(0, unwritten)]), floor: 0, acknowledged: 0 };
         ViewModel {
             cells: all_rows().flat_map(|_| Column::ALL).map(new_cell).collect(),
             acknowledged: BTreeSet::new(),
@@ -183,6 +192,10 @@ impl ViewModel {
         if truncations == self.truncations {
             for &(row, column, _) in &write.cells {
                 self.raise_floor(row, column, write.timestamp);
+                let cell = &mut self.cells[cell_index(row, column)];
+                if cell.versions.contains_key(&write.timestamp) {
+                    cell.acknowledged = cell.acknowledged.max(write.timestamp);
+                }
             }
         }
     }
@@ -209,12 +222,14 @@ impl ViewModel {
         for cell in &mut self.cells {
             cell.versions.retain(|timestamp, _| !removed.contains(timestamp));
             cell.floor = 0;
+            cell.acknowledged = 0;
         }
     }
 
     pub(super) fn begin_read(&self) -> ReadStart {
         let floors = self.cells.iter().map(|cell| cell.floor).collect();
-        ReadStart { truncations: self.truncations, floors }
+        let acknowledged = self.cells.iter().map(|cell| cell.acknowledged).collect();
+        ReadStart { truncations: self.truncations, floors, acknowledged, awaits_refill: false }
     }
 
     /// Checks a read of partition `p`, and requires later reads to return nothing older.
@@ -237,7 +252,7 @@ impl ViewModel {
                 observed.push((Column::Marker, rows.contains_key(&row).then_some(0)));
             }
             for (column, value) in observed {
-                let candidates = self.candidates(start, now, row, column);
+                let candidates = self.candidates(&start.floors, now, row, column);
                 let Some((timestamp, _)) = candidates.iter().find(|(_, other)| *other == value)
                 else {
                     return Err(format!("{column:?} of {row:?} is {value:?}, not {candidates:?}"));
@@ -268,19 +283,22 @@ impl ViewModel {
         }
         let mut unexplained = rows.clone();
         let mut required_count = 0;
+        let promised = if start.awaits_refill { &start.acknowledged } else { &start.floors };
         for row in all_rows() {
-            let cells = Column::ALL.map(|column| self.candidates(start, now, row, column));
+            let cells = Column::ALL.map(|column| self.candidates(&start.floors, now, row, column));
+            let promised = Column::ALL.map(|column| self.candidates(promised, now, row, column));
             let [_, keys, values] = &cells;
+            let [_, promised_keys, _] = &promised;
             for partition in partitions.clone() {
                 let (is_allowed, is_required) = match shape {
                     Shape::ByColumn => {
                         let is_match = |(_, key): &Candidate| *key == Some(partition);
-                        (keys.iter().any(is_match), keys.iter().all(is_match))
+                        (keys.iter().any(is_match), promised_keys.iter().all(is_match))
                     }
                     Shape::Permuted if partition == row.1 && partition > 0 => {
                         let is_live = |(_, value): &Candidate| value.is_some();
                         let may_be_live = cells.iter().flatten().any(is_live);
-                        (may_be_live, cells.iter().any(|cell| cell.iter().all(is_live)))
+                        (may_be_live, promised.iter().any(|cell| cell.iter().all(is_live)))
                     }
                     Shape::Permuted => (false, false),
                 };
@@ -300,6 +318,7 @@ impl ViewModel {
             return Err(format!("view rows outside the query: {unexplained:?}"));
         }
         self.count("view reads checked", 1);
+        self.count("view reads before a refill", u64::from(start.awaits_refill));
         self.count("view rows required", required_count);
         Ok(())
     }
@@ -318,14 +337,14 @@ impl ViewModel {
     /// Returns the values that a read may see, oldest first.
     fn candidates(
         &self,
-        start: &ReadStart,
+        floors: &[Timestamp],
         now: &Range<i32>,
         row: RowId,
         column: Column,
     ) -> Vec<Candidate> {
         let index = cell_index(row, column);
         let mut candidates = Vec::new();
-        for (timestamp, version) in self.cells[index].versions.range(start.floors[index]..) {
+        for (timestamp, version) in self.cells[index].versions.range(floors[index]..) {
             if now.start < version.expires_at {
                 candidates.push((*timestamp, version.value));
             }

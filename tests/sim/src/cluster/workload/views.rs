@@ -296,9 +296,11 @@ impl ClientTask {
         shape: Shape,
         partition: Option<u64>,
     ) -> Result<(), QueryError> {
-        let start = locked(&self.context.oracle).views.begin_read();
+        let mut start = locked(&self.context.oracle).views.begin_read();
+        let refill = self.last_refill(name);
         let now = self.read_time();
         let rows = self.fetch_view(name, shape, partition, now).await?;
+        start.awaits_refill = refill.is_none() || self.last_refill(name) != refill;
         let now = now..self.read_time();
         let partitions: Range<u64> = partition.map_or(shape.partitions(), |key| key..key + 1);
         let outcome =

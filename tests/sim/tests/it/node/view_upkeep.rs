@@ -170,7 +170,8 @@ fn upkeep_reaches_every_replica_if_the_factor_exceeds_the_nodes() {
 
 #[test]
 fn build_names_a_down_replica_and_resumes_after_a_crash() {
-    let cluster = start(3, 3);
+    // With two replicas, a quorum needs both.
+    let cluster = start(3, 2);
     set_delay(&cluster, 2, Duration::from_millis(350));
     cluster.ddl(CREATE_VIEW);
     let progress = || {
@@ -182,7 +183,9 @@ fn build_names_a_down_replica_and_resumes_after_a_crash() {
     cluster.run_for(Duration::from_secs(15));
     let stalled = status(&cluster, 0);
     assert!(!stalled.is_built && stalled.build.live_pointers > 0, "{stalled:?}");
-    assert_eq!(stalled.waiting, Some(format!("replicas that are down: {}", cluster.ip(2))));
+    let reason =
+        format!("replicas that are down: {}; start, replace or remove them", cluster.ip(2));
+    assert_eq!(stalled.waiting, Some(reason));
     let tasks = cluster.node(0).task_registry().list();
     assert!(tasks.iter().any(|task| task.kind == "view build" && task.waiting == stalled.waiting));
     assert!(cluster.execute(0, "SELECT * FROM k.v", Quorum).is_err());

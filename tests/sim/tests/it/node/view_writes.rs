@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions, WriteType};
@@ -9,7 +10,7 @@ use helenus_admin::{SweepView, ViewName};
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
 use helenus_coordinator::WriteOptions;
-use helenus_coordinator::views::{SweepReader, pointer_deletion};
+use helenus_coordinator::views::{ScanReplicas, SweepReader, pointer_deletion};
 use helenus_fault_injection::InjectedFault;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
@@ -110,12 +111,9 @@ impl Script {
             let coordinator = &node.services().coordinator;
             let context = RequestContext::new(micros);
             let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-            let reader = SweepReader {
-                coordinator,
-                context: &context,
-                mapping,
-                consistency: Consistency::All,
-            };
+            let replicas =
+                &Arc::new(ScanReplicas::new(&coordinator.locator, &state, keyspace).unwrap());
+            let reader = SweepReader { coordinator, context: &context, mapping, replicas };
             let page = reader.read_pointers(all, None);
             let mut pointers = page.await.unwrap().pointers;
             pointers.retain(|pointer| pointer.timestamp < micros);

@@ -199,15 +199,17 @@ fn stale_pointers_give_short_pages_or_a_timeout() {
 #[test]
 fn unbuilt_view_reports_its_progress() {
     let cluster = SimCluster::new(46, 3).start_all();
-    create_tables(&cluster, 3);
+    create_tables(&cluster, 2);
     insert(&cluster, "1, 1, 1, 1, null, null");
-    // The build needs every replica.
+    // The build needs a quorum, which is both replicas.
     cluster.stop(2);
     cluster.ddl(CREATE_VIEW);
     for cql in ["SELECT * FROM k.v WHERE g = 1", "SELECT count(*) FROM k.v"] {
         let error = cluster.execute(0, cql, Consistency::One).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Invalid, "{error:?}");
-        assert!(error.message.contains("k.v is not built yet: its build is 0%"), "{error:?}");
+        assert!(error.message.contains("k.v is not built yet: its build is "), "{error:?}");
+        let reason = format!("waiting for replicas that are down: {}; start,", cluster.ip(2));
+        assert!(error.message.contains(&reason), "{error:?}");
     }
     cluster.start(2);
     cluster.await_serving([2]);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_admin::{SweepView, ViewName};
+use helenus_cluster::view_build::ScanKind;
 use helenus_node::Node;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
@@ -85,14 +86,29 @@ fn stored_pointers(node: &Node, name: &str) -> Result<BTreeSet<(u64, RowId)>, St
 }
 
 impl ClientTask {
+    /// Returns the start epoch of a view's last refill, 0 if it has had none, or `None` while it
+    /// awaits one. Between two equal epochs, the view has awaited none.
+    pub(super) fn last_refill(&self, name: &str) -> Option<u64> {
+        let nodes = self.context.nodes.iter().filter_map(|node| node.node());
+        let state = nodes.map(|node| node.metadata().state()).max_by_key(|state| state.epoch)?;
+        let Some(view) = state.schema.table("sim", name) else { return Some(0) };
+        let build = state.view_build(view.id);
+        let epoch = build.scan(ScanKind::Refill).map_or(0, |refill| refill.start_epoch);
+        build.awaiting_refill().is_empty().then_some(epoch)
+    }
+
     /// Compares a view with the base table. An error means that the comparison must be repeated.
     async fn compare_view(&mut self, name: &str, shape: Shape) -> Result<(), String> {
+        let refill = self.last_refill(name).ok_or(format!("{name} is not filled again"))?;
         let now = self.read_time();
         let base = self.fetch_base("", Consistency::All, now).await.map_err(|e| e.to_string())?;
         let view = self.fetch_view(name, shape, None, now).await.map_err(|e| e.to_string())?;
         let later = self.fetch_base("", Consistency::All, now).await.map_err(|e| e.to_string())?;
         if later != base {
             return Err("the base table is still changing".to_owned());
+        }
+        if self.last_refill(name) != Some(refill) {
+            return Err(format!("a scan of {name} has omitted a replica"));
         }
         let outcome = match shape.project(&base) {
             expected if expected == view => Ok(()),
