@@ -128,6 +128,19 @@ pub enum Change {
         #[n(1)]
         ballot: i64,
     },
+    /// Like [`Change::PaxosRepaired`], for some ranges of the keyspace. Needs feature level 3.
+    #[n(24)]
+    PaxosRangesRepaired {
+        /// The keyspace.
+        #[n(0)]
+        keyspace: KeyspaceId,
+        /// The inclusive bound, in microseconds since the Unix epoch.
+        #[n(1)]
+        ballot: i64,
+        /// The repaired token ranges, inclusive.
+        #[n(2)]
+        tokens: Vec<(Token, Token)>,
+    },
     /// Marks a table as never repaired, because it has received data that no repair has seen.
     #[n(14)]
     ResetRepairHistory {

@@ -188,6 +188,9 @@ fn describe_change(change: &Change, emit: &mut dyn FnMut(&str)) {
         Change::PaxosRepaired { keyspace, ballot } => {
             emit(&format!("    Paxos repair of keyspace {} up to ballot {ballot}", keyspace.0));
         }
+        Change::PaxosRangesRepaired { keyspace, ballot, tokens } => {
+            emit(&format!("    Paxos repair of {keyspace:?} up to ballot {ballot} in {tokens:?}"));
+        }
         Change::RepairSequence { host, sequence } => {
             emit(&format!("    member {host} has repair sequence number {sequence}"));
         }

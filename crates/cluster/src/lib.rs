@@ -30,6 +30,7 @@ pub mod placement;
 pub mod provenance;
 pub mod quorums;
 pub mod raft;
+pub mod range_ballots;
 pub mod repair_history;
 mod replica_node;
 pub mod replica_repairs;

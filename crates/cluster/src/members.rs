@@ -23,6 +23,8 @@ pub const ENCRYPTION_LEVEL: u32 = 2;
 pub const VIEWS_LEVEL: u32 = 3;
 /// The feature level from which tables can be transactional.
 pub const TRANSACTIONS_LEVEL: u32 = 3;
+/// The feature level from which a Paxos repair can cover only some ranges of a keyspace.
+pub const PAXOS_RANGES_LEVEL: u32 = 3;
 /// The feature level of compact tables, composite types, and the CQL of Cassandra 6 and ScyllaDB.
 pub const EXTENDED_CQL_LEVEL: u32 = 3;
 /// The feature level that records the [provenance](crate::provenance) of tables.

@@ -9,7 +9,7 @@ use helenus_encoding as encoding;
 use helenus_gossip::HostId;
 use helenus_platform::random::Random;
 use helenus_request::error::Error;
-use helenus_storage::model::{KeyspaceId, TableId};
+use helenus_storage::model::{KeyspaceId, TableId, Token, TokenRanges};
 use helenus_storage::persistent_map::PersistentMap;
 use minicbor::{Decode, Encode};
 
@@ -24,6 +24,7 @@ use super::operation::Operations;
 use super::ownership_transition::{OPTION_BYTES_MAX, OwnershipTransition, Replication};
 use super::provenance::Provenance;
 use super::raft::Entry;
+use super::range_ballots::RangeBallots;
 use super::repair_history::RepairHistory;
 use super::replica_repairs::ReplicaRepairs;
 use super::ring::Ring;
@@ -104,8 +105,8 @@ pub struct ClusterState {
     pub(crate) transactions: TransactionStates,
     /// Where the data of each table came from.
     pub(crate) provenances: Arc<PersistentMap<TableId, Provenance>>,
-    /// The bound of each keyspace's last Paxos repair.
-    paxos_repairs: Arc<BTreeMap<KeyspaceId, i64>>,
+    /// The bound of the last Paxos repair of each keyspace's ranges.
+    paxos_repairs: Arc<BTreeMap<KeyspaceId, RangeBallots>>,
     /// The epoch of each table's last truncation.
     truncation_epochs: Arc<PersistentMap<TableId, u64>>,
     /// Oldest first.
@@ -290,7 +291,25 @@ impl ClusterState {
 
     /// Returns the ballot up to which all Paxos rounds of a keyspace are resolved, or 0.
     pub fn paxos_repaired(&self, keyspace: KeyspaceId) -> i64 {
-        self.paxos_repairs.get(&keyspace).copied().unwrap_or(0)
+        self.paxos_repairs.get(&keyspace).map_or(0, RangeBallots::lowest)
+    }
+
+    /// Returns the ballot up to which the Paxos rounds of one token are resolved, or 0.
+    #[inline]
+    pub fn paxos_repaired_at(&self, keyspace: KeyspaceId, token: Token) -> i64 {
+        self.paxos_repairs.get(&keyspace).map_or(0, |bounds| bounds.at(token))
+    }
+
+    /// Returns [`Self::paxos_repaired_at`] for all tokens of a keyspace.
+    pub fn paxos_bounds(&self, keyspace: KeyspaceId) -> RangeBallots {
+        self.paxos_repairs.get(&keyspace).cloned().unwrap_or_default()
+    }
+
+    fn raise_paxos_bounds(&mut self, keyspace: KeyspaceId, ballot: i64, tokens: &[(Token, Token)]) {
+        if self.schema.keyspace_by_id(keyspace).is_some() {
+            let bounds = Arc::make_mut(&mut self.paxos_repairs).entry(keyspace).or_default();
+            bounds.raise(tokens, ballot);
+        }
     }
 
     /// Returns whether a Paxos repair may have been recorded, or a keyspace dropped, since `earlier`.
@@ -482,11 +501,11 @@ impl ClusterState {
                 Change::RepairSequence { host, sequence } => {
                     Arc::make_mut(&mut new_state.replica_repairs).record_sequence(*host, *sequence);
                 }
-                Change::PaxosRepaired { keyspace, .. }
-                    if new_state.schema.keyspace_by_id(*keyspace).is_none() => {}
                 Change::PaxosRepaired { keyspace, ballot } => {
-                    let bound = new_state.paxos_repaired(*keyspace).max(*ballot);
-                    Arc::make_mut(&mut new_state.paxos_repairs).insert(*keyspace, bound);
+                    new_state.raise_paxos_bounds(*keyspace, *ballot, &[TokenRanges::WHOLE_RING]);
+                }
+                Change::PaxosRangesRepaired { keyspace, ballot, tokens } => {
+                    new_state.raise_paxos_bounds(*keyspace, *ballot, tokens);
                 }
                 Change::MasterKey { .. } | Change::DataKeys(_) => {}
                 Change::ViewBuild(_) | Change::Transactions(_) | Change::LoadCopy { .. } => {}
@@ -708,10 +727,12 @@ impl ClusterState {
         changes.extend(self.repairs.as_changes());
         changes.extend(self.replica_repairs.as_changes());
         changes.extend(self.encryption.as_changes());
-        let paxos_repairs = self.paxos_repairs.iter();
-        changes.extend(
-            paxos_repairs.map(|(&keyspace, &ballot)| Change::PaxosRepaired { keyspace, ballot }),
-        );
+        for (&keyspace, bounds) in self.paxos_repairs.iter() {
+            changes.push(Change::PaxosRepaired { keyspace, ballot: bounds.lowest() });
+            for (ballot, tokens) in bounds.by_ballot().into_iter().skip(1) {
+                changes.push(Change::PaxosRangesRepaired { keyspace, ballot, tokens });
+            }
+        }
         changes.extend(self.lost_members.iter().map(|host| Change::MemberLost { host: *host }));
         changes.push(self.required_level().into());
         let provenances: BTreeMap<TableId, Provenance> =

@@ -154,7 +154,7 @@ impl Paxos {
             let state = self.coordinator.metadata.borrow_state();
             if state.epoch == epoch && !is_sole_replica {
                 // Only the bounds can have changed since the first check.
-                store.bounds(&state, partition.keyspace).floor
+                store.bounds_at(&state, partition.keyspace, partition.key.token).floor
             } else {
                 self.check_voter(request)?.0.floor
             }
@@ -201,7 +201,7 @@ impl Paxos {
         else {
             return Err(Outdated::Truncated(placement_epoch).into());
         };
-        let mut bounds = self.store.bounds(&state, partition.keyspace);
+        let mut bounds = self.store.bounds_at(&state, partition.keyspace, partition.key.token);
         let is_sole_replica = placement.has_or_had_one_replica();
         if is_sole_replica {
             bounds.floor = self.store.sole_replica_floor(&bounds, partition.key.token);
@@ -303,7 +303,10 @@ impl Paxos {
         if !self.reservations.admit(key, host, None, || self.coordinator.clock.monotonic()) {
             return false;
         }
-        self.store.bounds(&state, partition.keyspace).oldest_unrepaired().is_none()
+        self.store
+            .bounds_at(&state, partition.keyspace, partition.key.token)
+            .oldest_unrepaired()
+            .is_none()
             || matches!(
                 store::load(&self.coordinator.replica, partition, false),
                 Ok(Some((stored, _))) if stored.highest() == Ballot::NONE
@@ -321,7 +324,7 @@ impl Paxos {
         let state = self.coordinator.metadata.state();
         let mut floor = Ballot::NONE;
         for partition in partitions {
-            let bounds = store.bounds(&state, partition.keyspace);
+            let bounds = store.bounds_at(&state, partition.keyspace, partition.key.token);
             floor = floor.max(store.sole_replica_floor(&bounds, partition.key.token));
         }
         let timestamp = floor.next().max(Ballot(self.coordinator.timestamps.next_from(earliest)));

@@ -10,8 +10,10 @@
 //! commit    one metadata log entry records the bound, and every member purges up to it
 //! ```
 //!
-//! The members that take part must intersect every quorum. Then one of them holds each value that
-//! was chosen below the bound, and no further one can be chosen there.
+//! The members that take part must intersect every quorum of a range. Then one of them holds each
+//! value that was chosen below the bound, and no further one can be chosen there. The bound is
+//! recorded for each such range in which all rounds have succeeded. Below feature level 3, it is
+//! recorded for all ranges of a keyspace or for none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -22,20 +24,23 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use helenus_cluster::change::Change;
 use helenus_cluster::error::MetadataError;
-use helenus_cluster::placement::{NodeIndex, Placement, Replicas, ReplicationFactors};
+use helenus_cluster::members::PAXOS_RANGES_LEVEL;
+use helenus_cluster::placement::{NodeIndex, PlacedRange, Placement, Replicas, ReplicationFactors};
 use helenus_cluster::raft::Role;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Partition;
+#[cfg(feature = "fault-injection")]
+use helenus_fault_injection::InjectedFault;
 use helenus_gossip::HostId;
 use helenus_internode::{BASE_LEVEL, Failure, Rpc, Verb, VerbRegistry};
-use helenus_jobs::task::Task;
+use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next};
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::wait_for;
 use helenus_replica::{ClusterContext, ReplicaError, failure, paxos_table};
 use helenus_request::error::ErrorKind;
 use helenus_storage::JobKind;
-use helenus_storage::model::{KeyspaceId, PartitionKey, Token};
+use helenus_storage::model::{KeyspaceId, PartitionKey, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
 use crate::{Ballot, Paxos, Scope, intersects_quorums};
@@ -44,6 +49,8 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 const SKEW_WARNING_SECONDS: i64 = 60;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A long repair records the ranges that it has finished this often.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// Limits of one Resolve request.
 const PAGE_ROWS_MAX: usize = 20_000;
 const PAGE_ROUNDS_MAX: usize = 512;
@@ -65,6 +72,9 @@ pub(crate) struct Request {
     /// The end of the previous page.
     #[n(3)]
     after: Option<PartitionKey>,
+    /// The inclusive ranges to resolve, from feature level 3. `None` selects all.
+    #[n(4)]
+    tokens: Option<BTreeMap<KeyspaceId, Vec<(Token, Token)>>>,
 }
 
 impl Rpc for Request {
@@ -92,6 +102,9 @@ pub(crate) struct Response {
     /// The end of this page, unless it is the last.
     #[n(5)]
     last_key: Option<PartitionKey>,
+    /// The tokens of the rounds behind `unavailable` and `failed`, if the request has ranges.
+    #[n(6)]
+    failed_tokens: Option<BTreeMap<KeyspaceId, Vec<Token>>>,
 }
 
 type Result<T, E = PaxosRepairError> = std::result::Result<T, E>;
@@ -122,6 +135,26 @@ impl PaxosRepairError {
             Self::Metadata(error) => error.is_retryable(),
         }
     }
+
+    /// Describes what the periodic repair waits for, and the remedy.
+    fn describe_wait(&self) -> String {
+        let list = |nodes: &[SocketAddr]| {
+            nodes.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(", ")
+        };
+        let reason = match self {
+            Self::NoQuorum { keyspace, unavailable } => format!(
+                "{}, which some ranges of keyspace {keyspace} need: start or remove each node",
+                list(unavailable)
+            ),
+            Self::Unfinished { keyspace, nodes } => format!(
+                "{} to finish the rounds of keyspace {keyspace}: look for a fault of disks or \
+                 links in `helenus status` and the logs",
+                list(nodes)
+            ),
+            Self::Metadata(error) => format!("the metadata log: {error}"),
+        };
+        format!("{reason}. Until then, some Paxos state cannot be purged")
+    }
 }
 
 /// Runs Paxos repairs, takes part in those of other nodes, and purges the repaired state.
@@ -129,6 +162,7 @@ impl PaxosRepairError {
 pub struct PaxosRepair {
     pub cluster: ClusterContext,
     pub paxos: Arc<Paxos>,
+    pub task_registry: Arc<TaskRegistry>,
 }
 
 async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, ReplicaError> {
@@ -150,7 +184,11 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
     }
     let paxos = context.paxos.clone();
     let locator = context.cluster.locator.clone();
+    response.failed_tokens = request.tokens.as_ref().map(|_| BTreeMap::new());
     let scan = move || {
+        let selected = request.tokens.iter().flatten();
+        let selected: BTreeMap<KeyspaceId, TokenRanges> =
+            selected.map(|(keyspace, ranges)| (*keyspace, TokenRanges::new(ranges))).collect();
         let mut rounds = Vec::new();
         let mut rows = 0;
         let end = paxos.store.scan(request.after, |key, table, stored| {
@@ -158,10 +196,11 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
                 state.schema.table_by_id(table).and_then(|t| state.schema.keyspace(&t.keyspace));
             if let Some((&keyspace, bound)) =
                 keyspace.and_then(|k| request.bounds.get_key_value(&k.id))
+                && selected.get(&keyspace).is_none_or(|tokens| tokens.contains(key.token))
                 && let Ok(placement) = locator.placement(&state, keyspace)
                 && let Some(scope) = stored
                     .unresolved_round(*bound, || !is_stable(&placement, key.token, &request.absent))
-                && is_voter(&placement, key.token)
+                && is_voter(placement.replicas(key.token.0), placement.local_index())
             {
                 rounds.push((Partition { keyspace, table, key: key.clone() }, scope, *bound));
             }
@@ -175,29 +214,52 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
     // The commits that the scan saw must survive a power loss.
     context.cluster.replica.wait_until_durable(position).await?;
     let run_round = |(partition, scope, bound): (Partition, Scope, Ballot)| async move {
-        (partition.keyspace, context.paxos.resolve(partition, scope, bound).await)
+        (
+            partition.keyspace,
+            partition.key.token,
+            context.paxos.resolve(partition, scope, bound).await,
+        )
     };
     let rounds: Vec<_> = rounds.into_iter().map(run_round).collect();
     let mut rounds = futures_util::stream::iter(rounds).buffer_unordered(CONCURRENT_ROUNDS_MAX);
-    while let Some((keyspace, result)) = rounds.next().await {
+    while let Some((keyspace, token, result)) = rounds.next().await {
         let Err(error) = result else { continue };
         tracing::debug!(%error, "a round of a Paxos repair failed");
         match *error.kind {
             ErrorKind::Unavailable { .. } => response.unavailable.insert(keyspace),
             _ => response.failed.insert(keyspace),
         };
+        if let Some(tokens) = &mut response.failed_tokens {
+            tokens.entry(keyspace).or_default().push(token);
+        }
     }
     Ok(Response { last_key, ..response })
 }
 
-/// Returns whether this node votes for `token`. The state of a former replica is irrelevant.
-fn is_voter(placement: &Placement, token: Token) -> bool {
-    let replicas = placement.replicas(token.0);
-    replicas
-        .natural
-        .iter()
-        .chain(&replicas.pending)
-        .any(|index| Some(*index) == placement.local_index())
+/// Returns whether `node` votes for a range. The state of a former replica is irrelevant.
+fn is_voter(replicas: &Replicas, node: Option<NodeIndex>) -> bool {
+    replicas.natural.iter().chain(&replicas.pending).any(|index| Some(*index) == node)
+}
+
+fn whole_ring() -> TokenRanges {
+    TokenRanges::new(&[TokenRanges::WHOLE_RING])
+}
+
+fn select_ranges(placement: &Placement, is_selected: impl Fn(&PlacedRange) -> bool) -> TokenRanges {
+    let ranges = placement.ranges();
+    ranges.iter().filter(|range| is_selected(range)).filter_map(PlacedRange::tokens).collect()
+}
+
+/// Returns the ranges for which `host` votes.
+fn voted_ranges(placement: &Placement, host: HostId) -> TokenRanges {
+    let index = placement.nodes.iter().position(|node| node.host_id == host);
+    let index = index.and_then(|index| NodeIndex::try_from(index).ok());
+    select_ranges(placement, |range| is_voter(&range.replicas, index))
+}
+
+/// Returns the ranges whose replicas the ownership transition changes.
+fn moved_ranges(placement: &Placement) -> TokenRanges {
+    select_ranges(placement, |range| range.replicas.previous.is_some())
 }
 
 /// Returns whether the replicas of `token` are not changing, and all take part in the repair.
@@ -207,6 +269,42 @@ fn is_stable(placement: &Placement, token: Token, absent: &BTreeSet<HostId>) -> 
     replicas.pending.is_empty()
         && replicas.previous.is_none()
         && !natural.any(|node| absent.contains(&node.host_id))
+}
+
+/// A keyspace that a [`Session`] repairs.
+struct Target {
+    bound: Ballot,
+    placement: Arc<Placement>,
+    /// The tokens whose bound is still lower.
+    unrepaired: TokenRanges,
+    /// Those of them whose quorums the participants intersect. It only shrinks, so that it stays
+    /// within what the members were asked for on earlier pages.
+    remaining: TokenRanges,
+}
+
+type Targets = BTreeMap<KeyspaceId, Target>;
+
+/// The progress of one member, which resolves its partitions in token order.
+#[derive(Default)]
+struct MemberScan {
+    /// The end of the last page.
+    after: Option<PartitionKey>,
+    is_done: bool,
+    /// The ranges in which a round has failed.
+    failed: BTreeMap<KeyspaceId, TokenRanges>,
+}
+
+impl MemberScan {
+    /// Returns the tokens of a keyspace for which the member `host` may have unresolved rounds.
+    fn unfinished(&self, host: HostId, keyspace: KeyspaceId, placement: &Placement) -> TokenRanges {
+        let failed = self.failed.get(&keyspace).cloned().unwrap_or_default();
+        if self.is_done {
+            return failed;
+        }
+        let first = self.after.as_ref().map_or(Token(i64::MIN), |key| key.token);
+        let unscanned = TokenRanges::new(&[(first, Token(i64::MAX))]);
+        failed.union(&unscanned.intersection(&voted_ranges(placement, host)))
+    }
 }
 
 /// One attempt of the leader.
@@ -272,20 +370,48 @@ impl<'a> Session<'a> {
         ceilings
     }
 
-    /// Returns whether the participants intersect every quorum of a keyspace, globally and in each
-    /// data center. With `only_moved`, considers only the quorums that the transition changes.
+    fn records_ranges(&self) -> bool {
+        self.state.feature_level >= PAXOS_RANGES_LEVEL
+    }
+
+    /// Returns the tokens that cannot be recorded while `tokens` are unfinished.
+    fn held_back_by(&self, tokens: TokenRanges) -> TokenRanges {
+        if self.records_ranges() || tokens.is_empty() { tokens } else { whole_ring() }
+    }
+
+    /// Returns the tokens for which the operator accepts losing the state of members that are down.
+    fn forced_ranges(&self, placement: &Placement) -> TokenRanges {
+        if !self.is_forced {
+            return TokenRanges::default();
+        }
+        if self.records_ranges() { moved_ranges(placement) } else { whole_ring() }
+    }
+
+    /// Returns whether no range of a keyspace is [uncovered](Self::uncovered).
     fn covers(&self, keyspace: KeyspaceId, only_moved: bool) -> bool {
-        let Ok(placement) = self.context.cluster.locator.placement(self.state, keyspace) else {
-            return true;
-        };
+        let placement = self.context.cluster.locator.placement(self.state, keyspace).ok();
+        placement
+            .is_none_or(|placement| self.uncovered(keyspace, &placement, only_moved).is_empty())
+    }
+
+    /// Returns the ranges with a quorum that the participants do not intersect, globally or in a
+    /// data center. With `only_moved`, considers only the quorums that the transition changes.
+    fn uncovered(
+        &self,
+        keyspace: KeyspaceId,
+        placement: &Placement,
+        only_moved: bool,
+    ) -> TokenRanges {
+        let forced = self.forced_ranges(placement);
         let group_is_covered = |factor: usize,
                                 replicas: &[NodeIndex],
-                                data_center: Option<&String>| {
+                                data_center: Option<&String>,
+                                is_forced: bool| {
             let mut nodes = placement.resolve_nodes(replicas);
             nodes.retain(|node| {
                 data_center.is_none_or(|name| node.data_center == *name)
                     && !self.state.members.is_being_removed(&node.host_id)
-                    && (!self.is_forced || self.context.cluster.is_up(&node.host_id))
+                    && (!is_forced || self.context.cluster.is_up(&node.host_id))
             });
             let statuses = || nodes.iter().filter_map(|node| self.participants.get(&node.host_id));
             let complete = statuses().filter(|status| !status.incomplete.contains(&keyspace));
@@ -293,7 +419,7 @@ impl<'a> Session<'a> {
             statuses().count() == nodes.len()
                 || intersects_quorums(factor, nodes.len(), complete.count())
         };
-        let range_is_covered = |range: &Arc<Replicas>| {
+        let range_is_covered = |range: &Replicas, is_forced: bool| {
             let current = Some((&placement.factors, &range.natural)).filter(|_| !only_moved);
             let previous =
                 range.previous.as_ref().map(|nodes| (placement.factors_before_transition(), nodes));
@@ -310,105 +436,208 @@ impl<'a> Session<'a> {
                 })
             };
             current.into_iter().chain(previous).all(|(factors, nodes)| {
-                group_is_covered(factors.total(), nodes, None)
+                group_is_covered(factors.total(), nodes, None, is_forced)
                     && match factors {
                         ReplicationFactors::Global(_) => true,
                         ReplicationFactors::PerDataCenter(factors) => {
                             factors.iter().all(|(name, factor)| {
                                 only_moved && !has_moved(name)
-                                    || group_is_covered(*factor, nodes, Some(name))
+                                    || group_is_covered(*factor, nodes, Some(name), is_forced)
                             })
                         }
                     }
             })
         };
-        placement.ranges().iter().all(|range| range_is_covered(&range.replicas))
+        select_ranges(placement, |range| {
+            let is_forced = range.tokens().is_some_and(|tokens| forced.covers(tokens));
+            !range_is_covered(&range.replicas, is_forced)
+        })
     }
 
-    /// Has one member resolve all its partitions. Returns the keyspaces in which a round failed, or
-    /// `None` if the member failed.
-    async fn resolve_on(&self, host: HostId, mut request: Request) -> Option<BTreeSet<KeyspaceId>> {
-        let mut failed = BTreeSet::new();
-        loop {
-            let response = self.call(host, &request).await?;
+    /// Returns the request for the next page of `scan`. It has no bounds if nothing is left to do.
+    fn page_request(&self, targets: &Targets, scan: &MemberScan) -> Request {
+        let mut bounds = KeyspaceBallots::new();
+        let mut tokens = BTreeMap::new();
+        for (keyspace, target) in targets {
+            let failed = scan.failed.get(keyspace).cloned().unwrap_or_default();
+            let ranges = target.remaining.difference(&failed);
+            if !ranges.is_empty() {
+                bounds.insert(*keyspace, target.bound);
+                tokens.insert(*keyspace, ranges.to_vec());
+            }
+        }
+        let is_absent = |host: &HostId| {
+            self.participants.get(host).is_none_or(|status| !status.incomplete.is_empty())
+        };
+        let hosts = self.state.members.active().map(|member| member.host_id);
+        Request {
+            epoch: self.state.required_epoch(),
+            bounds,
+            absent: hosts.filter(is_absent).collect(),
+            after: scan.after.clone(),
+            tokens: self.records_ranges().then_some(tokens),
+        }
+    }
+
+    /// Returns the ranges of a keyspace that the failed rounds of a page hold back.
+    ///
+    /// The round for a decision fails unless it can commit every secondary, and the round for a lock
+    /// unless it can resolve the primary. That keeps a bound from passing half a transaction.
+    fn failed_ranges(
+        &self,
+        keyspace: KeyspaceId,
+        placement: &Placement,
+        page: &Response,
+    ) -> TokenRanges {
+        #[cfg(feature = "fault-injection")]
+        if InjectedFault::PaxosBoundPassesOpenDecision.is_active() {
+            return TokenRanges::default();
+        }
+        if !page.failed.contains(&keyspace) && !page.unavailable.contains(&keyspace) {
+            return TokenRanges::default();
+        }
+        let tokens = match page.failed_tokens.as_ref().and_then(|tokens| tokens.get(&keyspace)) {
+            Some(tokens) => tokens.iter().map(|token| (*token, *token)).collect(),
+            None => whole_ring(),
+        };
+        // Whole ranges keep the metadata small.
+        let failed = select_ranges(placement, |range| {
+            range.tokens().is_some_and(|range| tokens.overlaps(range))
+        });
+        // With a member that has lost state, a round needs every replica.
+        let has_lost_state =
+            self.participants.values().any(|status| status.incomplete.contains(&keyspace));
+        if page.failed.contains(&keyspace) && !has_lost_state {
+            return failed;
+        }
+        let abandoned = failed.intersection(&self.forced_ranges(placement));
+        if !abandoned.is_empty() {
+            tracing::warn!("forced operation: unfinished lightweight transactions may be lost");
+        }
+        failed.difference(&abandoned)
+    }
+
+    /// Has one member continue its `scan` until it is done or the monotonic `deadline` has passed.
+    /// Returns `None` if the member failed.
+    async fn resolve_on(
+        &self,
+        host: HostId,
+        mut scan: MemberScan,
+        targets: &Targets,
+        deadline: Duration,
+    ) -> Option<MemberScan> {
+        while !scan.is_done && self.context.cluster.clock.monotonic() < deadline {
+            let request = self.page_request(targets, &scan);
+            if request.bounds.is_empty() {
+                scan.is_done = true;
+                break;
+            }
+            let page = self.call(host, &request).await?;
             // A member that loses state during the repair must not count toward it.
-            if !response.incomplete.is_subset(&self.participants.get(&host)?.incomplete) {
+            if !page.incomplete.is_subset(&self.participants.get(&host)?.incomplete) {
                 return None;
             }
-            // With a member that has lost state, a round needs every replica.
-            let has_lost_state = |keyspace: &KeyspaceId| {
-                self.participants.values().any(|status| status.incomplete.contains(keyspace))
-            };
-            for keyspace in response.failed.union(&response.unavailable) {
-                if self.is_forced
-                    && (!response.failed.contains(keyspace) || has_lost_state(keyspace))
-                {
-                    tracing::warn!(
-                        "forced operation: unfinished lightweight transactions may be lost"
-                    );
-                } else {
-                    request.bounds.remove(keyspace);
-                    failed.insert(*keyspace);
+            for (keyspace, target) in targets {
+                let ranges = self.failed_ranges(*keyspace, &target.placement, &page);
+                if !ranges.is_empty() {
+                    let failed = scan.failed.entry(*keyspace).or_default();
+                    *failed = failed.union(&ranges);
                 }
             }
-            request.after = response.last_key;
-            if request.after.is_none() || request.bounds.is_empty() {
-                return Some(failed);
-            }
+            scan.is_done = page.last_key.is_none();
+            scan.after = page.last_key;
         }
+        Some(scan)
     }
 
-    /// Repairs each keyspace up to its bound, and records those for which that succeeds.
-    async fn repair(mut self, requested: KeyspaceBallots) -> Result<()> {
-        let mut bounds = requested.clone();
+    /// Removes the ranges that all their members have resolved from `targets`, and returns the
+    /// changes that record them.
+    fn take_finished(
+        &self,
+        targets: &mut Targets,
+        scans: &BTreeMap<HostId, MemberScan>,
+    ) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for (&keyspace, target) in targets {
+            let mut finished = target.remaining.clone();
+            for (host, scan) in scans {
+                let unfinished = scan.unfinished(*host, keyspace, &target.placement);
+                finished = finished.difference(&self.held_back_by(unfinished));
+            }
+            let ballot = target.bound.0;
+            if finished.covers(TokenRanges::WHOLE_RING) {
+                changes.push(Change::PaxosRepaired { keyspace, ballot });
+            } else if !finished.is_empty() {
+                assert!(self.records_ranges(), "older releases know only the bounds of keyspaces");
+                let tokens = finished.to_vec();
+                changes.push(Change::PaxosRangesRepaired { keyspace, ballot, tokens });
+            }
+            target.unrepaired = target.unrepaired.difference(&finished);
+            target.remaining = target.remaining.difference(&finished);
+        }
+        changes
+    }
+
+    /// Repairs each keyspace up to its bound, and records the ranges for which that succeeds.
+    ///
+    /// Fails if any range remains or, in an ownership transition, any that has moved. If the ring
+    /// changes, it records nothing further, but may succeed.
+    async fn repair(mut self, bounds: KeyspaceBallots) -> Result<()> {
+        let cluster = &self.context.cluster;
+        let mut targets = Targets::new();
+        for (keyspace, bound) in bounds {
+            let Ok(placement) = cluster.locator.placement(self.state, keyspace) else { continue };
+            let unrepaired = self.state.paxos_bounds(keyspace).below(bound.0);
+            let remaining = unrepaired.clone();
+            targets.insert(keyspace, Target { bound, placement, unrepaired, remaining });
+        }
+        let mut scans = BTreeMap::<HostId, MemberScan>::new();
         loop {
-            bounds.retain(|keyspace, _| self.covers(*keyspace, false));
-            if bounds.is_empty() {
-                break;
+            for (keyspace, target) in &mut targets {
+                let uncovered = self.uncovered(*keyspace, &target.placement, false);
+                target.remaining = target.remaining.difference(&self.held_back_by(uncovered));
             }
-            let is_absent = |host: &HostId| {
-                self.participants.get(host).is_none_or(|status| !status.incomplete.is_empty())
-            };
-            let absent = self
-                .state
-                .members
-                .active()
-                .map(|member| member.host_id)
-                .filter(is_absent)
-                .collect();
-            let request = Request {
-                epoch: self.state.required_epoch(),
-                bounds: bounds.clone(),
-                absent,
-                after: None,
-            };
+            let deadline = cluster.clock.monotonic() + CHECKPOINT_INTERVAL;
             let hosts: Vec<HostId> = self.participants.keys().copied().collect();
-            let results =
-                join_all(hosts.iter().map(|host| self.resolve_on(*host, request.clone()))).await;
-            if results.iter().all(Option::is_some) {
-                for (host, failed) in hosts.iter().zip(results.into_iter().flatten()) {
-                    bounds.retain(|keyspace, _| !failed.contains(keyspace));
-                    if !failed.is_empty() {
-                        self.failed_hosts.insert(*host);
-                    }
+            let mut requests = Vec::with_capacity(hosts.len());
+            for host in &hosts {
+                let scan = scans.remove(host).unwrap_or_default();
+                requests.push(self.resolve_on(*host, scan, &targets, deadline));
+            }
+            let results = join_all(requests).await;
+            let has_lost_member = results.iter().any(Option::is_none);
+            for (host, scan) in hosts.into_iter().zip(results) {
+                if scan.is_none() {
+                    self.participants.remove(&host);
                 }
+                scans.insert(host, scan.unwrap_or_default());
+            }
+            let changes = self.take_finished(&mut targets, &scans);
+            if !changes.is_empty() {
+                cluster
+                    .commit_if_ring_unchanged(self.state.ring_epoch, |_| changes.clone())
+                    .await?;
+                self.context.paxos.metrics.repairs.increment();
+            }
+            if has_lost_member {
+                // The others have relied on it in the ranges that they share, and must start those over.
+                scans.clear();
+            } else if scans.values().all(|scan| scan.is_done) {
                 break;
             }
-            // The others have relied on the failed members, so they must start over without them.
-            for (host, _) in hosts.iter().zip(results).filter(|(_, result)| result.is_none()) {
-                self.participants.remove(host);
+            if cluster.metadata().state().ring_epoch != self.state.ring_epoch {
+                return Ok(());
             }
         }
-        if !bounds.is_empty() {
-            let change = |(keyspace, bound): (&KeyspaceId, &Ballot)| Change::PaxosRepaired {
-                keyspace: *keyspace,
-                ballot: bound.0,
-            };
-            let changes = |_: &ClusterState| bounds.iter().map(change).collect();
-            self.context.cluster.commit_if_ring_unchanged(self.state.ring_epoch, changes).await?;
-            self.context.paxos.metrics.repairs.increment();
-        }
-        self.check(requested.into_keys().find(|keyspace| !bounds.contains_key(keyspace)))
+        scans.retain(|_, scan| !scan.failed.is_empty());
+        self.failed_hosts.extend(scans.into_keys());
+        let is_incomplete = |target: &Target| {
+            let is_in_transition = self.state.transition.is_some();
+            let required =
+                if is_in_transition { moved_ranges(&target.placement) } else { whole_ring() };
+            !target.unrepaired.intersection(&required).is_empty()
+        };
+        self.check(targets.iter().find(|(_, target)| is_incomplete(target)).map(|(id, _)| *id))
     }
 
     fn check_all_covered(&self, only_moved: bool) -> Result<()> {
@@ -453,7 +682,7 @@ impl PaxosRepair {
         let context = self.clone();
         let repair = Box::pin(async move {
             context.cluster.tasks.runtime().sleep(REPAIR_INTERVAL).await;
-            context.cluster.run_job(PeriodicRepair(&context)).await;
+            context.cluster.run_job(PeriodicRepair { context: &context, wait: None }).await;
         });
         tasks.spawn("Paxos repair", tasks.cancel_on_stop(repair));
         let context = self.clone();
@@ -464,23 +693,22 @@ impl PaxosRepair {
         tasks.spawn_worker("helenus-paxos", tasks.cancel_on_stop(purge));
     }
 
-    /// Repairs every ballot that was used before the ownership transition in `state`.
+    /// Repairs every ballot that was used before the ownership transition in `state`, at least in
+    /// the ranges that it moves.
     ///
     /// A member reports its ceiling only after it has applied the ownership change, and from then
     /// on rejects the rounds that were planned without the new replicas.
     ///
     /// # Errors
     ///
-    /// Fails if a keyspace has too few live replicas, or the metadata has no majority.
+    /// Fails if such a range has too few live replicas, or the metadata has no majority.
     pub async fn repair_before_transition_ends(&self, state: &Arc<ClusterState>) -> Result<()> {
         let session = Session::begin(self, state).await;
         session.check_all_covered(true)?;
         let mut bounds = session.ceilings();
         bounds.retain(|keyspace, _| {
             let placement = self.cluster.locator.placement(state, *keyspace);
-            placement.is_ok_and(|placement| {
-                placement.ranges().iter().any(|range| range.replicas.previous.is_some())
-            })
+            placement.is_ok_and(|placement| !moved_ranges(&placement).is_empty())
         });
         let now = self.cluster.clock.wall_micros();
         let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
@@ -562,24 +790,51 @@ async fn repair_old_ballots_where(
     let Some(now) = clocks.get(clocks.len().saturating_sub(1) / 2) else { return Ok(()) };
     let write_timeout = context.paxos.coordinator.longest_timeouts().write;
     let age = i64::try_from((write_timeout * 2).as_micros()).unwrap_or(i64::MAX);
-    let mut bounds = session.ceilings();
-    bounds.retain(|keyspace, bound| {
-        let repaired = state.paxos_repaired(*keyspace);
+    let ceilings = session.ceilings();
+    let mut bounds = KeyspaceBallots::new();
+    for keyspace in state.user_keyspaces().map(|keyspace| keyspace.id) {
+        let repaired = state.paxos_bounds(keyspace);
+        let highest = repaired.highest();
         // Once a transition has repaired ballots from the future, all new ones exceed those.
-        let limit = if repaired > now.saturating_add(age) {
-            repaired.saturating_add(REPAIR_INTERVAL.as_micros() as i64)
+        let limit = if highest > now.saturating_add(age) {
+            highest.saturating_add(REPAIR_INTERVAL.as_micros() as i64)
         } else {
             now.saturating_sub(age)
         };
-        *bound = Ballot(bound.0.min(limit));
-        bound.0 > repaired
-    });
+        let ceiling = ceilings.get(&keyspace).copied().unwrap_or_default();
+        // The ranges that lag catch up with the others, so that the keyspace has one bound again.
+        let bound = ceiling.0.min(limit).max(highest);
+        if bound > repaired.lowest() {
+            bounds.insert(keyspace, Ballot(bound));
+        }
+    }
     bounds.retain(|keyspace, _| is_selected(keyspace));
     session.repair(bounds).await
 }
 
 /// Repairs old ballots while this node is the metadata leader.
-struct PeriodicRepair<'a>(&'a PaxosRepair);
+struct PeriodicRepair<'a> {
+    context: &'a PaxosRepair,
+    /// Shows operators what the repair is waiting for. Exists only while it is.
+    wait: Option<Task>,
+}
+
+impl PeriodicRepair<'_> {
+    fn report_wait(&mut self, reason: Option<&str>) {
+        let Some(reason) = reason else {
+            if let Some(task) = self.wait.take() {
+                tracing::info!("Paxos repair is no longer waiting on this node");
+                task.finish(Ok(serde_json::Value::Null));
+            }
+            return;
+        };
+        if self.wait.is_none() {
+            tracing::info!("Paxos repair is waiting for {reason}");
+        }
+        let start = || self.context.task_registry.start(Self::KIND, "of lagging ranges".to_owned());
+        self.wait.get_or_insert_with(start).set_waiting(Some(reason.to_owned()));
+    }
+}
 
 impl Job for PeriodicRepair<'_> {
     type Error = String;
@@ -587,13 +842,18 @@ impl Job for PeriodicRepair<'_> {
     const QUIET_PERIOD: Duration = Duration::from_secs(300);
 
     async fn step(&mut self, _: &Task) -> Result<Next, String> {
-        let metadata = self.0.cluster.metadata();
+        let metadata = self.context.cluster.metadata();
         let state = metadata.state();
+        let mut reason = None;
         if metadata.raft_status().role == Role::Leader && state.transition.is_none() {
-            let result = repair_old_ballots_in(Session::begin(self.0, &state).await).await;
-            result.map_err(|e| format!("Paxos state cannot be purged and grows on disk: {e}"))?;
+            let result = repair_old_ballots_in(Session::begin(self.context, &state).await).await;
+            reason = result.err().map(|error| error.describe_wait());
         }
-        Ok(Next::After(REPAIR_INTERVAL))
+        self.report_wait(reason.as_deref());
+        match reason {
+            Some(reason) => Err(format!("waiting for {reason}")),
+            None => Ok(Next::After(REPAIR_INTERVAL)),
+        }
     }
 
     fn backoff(&self) -> Backoff {
@@ -614,11 +874,18 @@ impl Job for Purge<'_> {
     const QUIET_PERIOD: Duration = Duration::from_secs(300);
 
     async fn step(&mut self, _: &Task) -> Result<Next, ReplicaError> {
-        let PaxosRepair { cluster, paxos } = self.context;
+        let PaxosRepair { cluster, paxos, .. } = self.context;
         let engine = cluster.replica.engine();
         self.state = cluster.metadata().state();
         paxos.store.recover_from_corruption(cluster.clock.wall_micros()).await?;
-        if paxos.store.purge(&cluster.metadata().state()).await? {
+        let own_ranges = |keyspace| {
+            let metadata = cluster.metadata();
+            let placement = cluster.locator.placement(&metadata.state(), keyspace);
+            placement
+                .map(|placement| voted_ranges(&placement, metadata.host_id()))
+                .unwrap_or_default()
+        };
+        if paxos.store.purge(&cluster.metadata().state(), own_ranges).await? {
             let table = Some(paxos_table::TABLE);
             let position = engine.flush(table).map_err(ReplicaError::Write)?;
             let signals = [engine.work_signal(JobKind::Flush), engine.progress_signal()];
@@ -654,7 +921,9 @@ mod tests {
         let ballots =
             KeyspaceBallots::from([(KeyspaceId(4), Ballot(9)), (KeyspaceId(5), Ballot(1))]);
         let absent = BTreeSet::from([HostId([7; 16])]);
-        let request = Request { epoch: 3, bounds: ballots.clone(), absent, after: key.clone() };
+        let tokens = Some([(KeyspaceId(4), vec![(Token(1), Token(2))])].into());
+        let request =
+            Request { epoch: 3, bounds: ballots.clone(), absent, after: key.clone(), tokens };
         assert_eq!(decode(&encode(&request)), Ok(request));
         let incomplete = [KeyspaceId(4)].into();
         let failed = [KeyspaceId(5)].into();
@@ -665,6 +934,7 @@ mod tests {
             unavailable: BTreeSet::new(),
             failed,
             last_key: key,
+            failed_tokens: Some([(KeyspaceId(5), vec![Token(-4)])].into()),
         };
         assert_eq!(decode(&encode(&response)), Ok(response));
         assert!(decode::<Request>(&[0x83, 0, 0xBA, 0x7F, 0xFF, 0xFF, 0xFF]).is_err());

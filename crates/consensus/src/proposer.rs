@@ -397,14 +397,19 @@ impl Proposer {
 
     /// Returns the lowest ballot that the next prepare may use.
     pub(super) fn next_ballot(&self) -> Ballot {
-        let repaired =
-            self.paxos.coordinator.metadata.state().paxos_repaired(self.partition.keyspace);
-        let highest = self.highest.max(self.repaired).max(Ballot(repaired));
+        let recorded = self.recorded_bound(&self.paxos.coordinator.metadata.borrow_state());
+        let highest = self.highest.max(self.repaired).max(recorded);
         let mut now = Ballot(self.paxos.coordinator.clock.wall_micros());
         if self.kind == TransactionKind::Repair {
             now = self.repair_time(now, highest);
         }
         Ballot(now.max(highest.next()).0.saturating_add(self.extra_timestamps))
+    }
+
+    /// Returns the bound of the partition's last Paxos repair in `state`.
+    #[inline]
+    pub(super) fn recorded_bound(&self, state: &ClusterState) -> Ballot {
+        Ballot(state.paxos_repaired_at(self.partition.keyspace, self.partition.key.token))
     }
 
     /// Returns the time from which a repair takes its ballot.
@@ -426,8 +431,7 @@ impl Proposer {
         command: Option<ReplicaCommand>,
     ) -> Attempt<Prepared> {
         let electorate = self.electorate()?;
-        let recorded = Ballot(electorate.state.paxos_repaired(self.partition.keyspace));
-        let repaired = recorded.max(self.repaired);
+        let repaired = self.recorded_bound(&electorate.state).max(self.repaired);
         let phase = match ballot {
             None => Phase::Probe(command),
             Some(ballot) => Phase::Prepare(ballot, command),

@@ -119,12 +119,12 @@ impl Proposer {
         if is_dropped || state.truncated_at(partition.table) > decision.write_epoch {
             return Ok(());
         }
-        // Each keyspace has its own repairs. One that has passed the lock has committed it, and its
+        let proposer = self.for_partition(partition);
+        // Each range has its own repairs. One that has passed the lock has committed it, and its
         // replicas may since have purged the tombstones that shadow the mutation.
-        if Ballot(state.paxos_repaired(partition.keyspace)) >= decision.origin {
+        if proposer.recorded_bound(&state) >= decision.origin {
             return Ok(());
         }
-        let proposer = self.for_partition(partition);
         let quorum = proposer.run_round(&proposer.electorate()?, Phase::Probe(None)).await?;
         if quorum.reports.iter().any(|(_, report)| report.repaired >= decision.origin) {
             return Ok(());

@@ -2,12 +2,15 @@
 //! each keyspace.
 //!
 //! A Paxos repair raises a keyspace's floor, resolves all rounds up to it, and records it in the
-//! metadata log. Only then are the rows up to that bound purged.
+//! metadata log for the ranges in which that has succeeded. Only then are their rows up to that
+//! bound purged.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
+use helenus_cluster::range_ballots::RangeBallots;
 use helenus_cluster::state::ClusterState;
 use helenus_coordinator::Partition;
 use helenus_platform::clock::Clock;
@@ -16,7 +19,7 @@ use helenus_replica::paxos_table::{self, Ballot, Column, TABLE};
 use helenus_replica::{LocalReplica, ReplicaError, ReplicaWrite, WriteSpace, local_tables};
 use helenus_storage::model::{
     ColumnDrop, DroppedColumns, Entry, KeyspaceId, LogPosition, MutationRef, PartitionBound,
-    PartitionKey, PositionRange, RowRef, Slice, TableId, Token, position,
+    PartitionKey, PositionRange, RowRef, Slice, TableId, Token, TokenRanges, position,
 };
 use helenus_storage::{
     Budget, Cursor, Flow, Partitions, ReadCommand, ReadStatus, SalvageMode, Sink, TableOptions,
@@ -24,7 +27,7 @@ use helenus_storage::{
 use parking_lot::RwLock;
 
 use crate::message::{AcceptorState, Proposal};
-use crate::tombstone_holds::TombstoneHolds;
+use crate::tombstone_holds::{RepairProgress, TombstoneHolds};
 
 /// Distance by which the ceiling is stored ahead of the highest ballot, so that few votes write it.
 const CEILING_AHEAD_MICROS: i64 = 10_000;
@@ -35,10 +38,16 @@ const UNRECORDED_LEAD_MAX_MICROS: i64 = 1_000_000;
 const LOCAL_TIMESTAMP_STRIPES: usize = 1024;
 /// The bounds are stored like the state of a partition that no user table has.
 const BOUNDS_TABLE: TableId = TABLE;
+/// Rows are deleted one by one once a keyspace's lowest bound has not moved for this long. A range
+/// that has only missed one repair catches up sooner, and purging then needs no writes.
+const DELETION_DELAY: Duration = Duration::from_secs(15);
+const DELETION_PAGE_ROWS_MAX: usize = 1024;
+/// The oldest timestamp of a range in which no value may still be committed.
+pub(super) const NO_VALUE: i64 = i64::MAX;
 
 type Result<T> = std::result::Result<T, ReplicaError>;
 
-/// The ballots that bound a keyspace's Paxos state on one node.
+/// The ballots that bound the Paxos state of a keyspace, or of one of its tokens, on one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Bounds {
     /// No ballot that this node has voted for or written with is higher.
@@ -67,22 +76,125 @@ impl Bounds {
         (self.ceiling > self.repaired).then_some(self.oldest)
     }
 
-    /// Returns the deletion time, in seconds, from which a tombstone may shadow such a value.
-    pub fn earliest_needed_tombstone(&self) -> Option<i64> {
-        self.oldest_unrepaired().map(earliest_shadowing_seconds)
-    }
-
     fn raise(&mut self, column: Column, ballot: Ballot) {
         let bound = match column {
             Column::Ceiling => &mut self.ceiling,
             Column::Floor => &mut self.floor,
             Column::Repaired => &mut self.repaired,
             Column::Lost => &mut self.lost,
-            Column::Promised | Column::Accepted | Column::Committed => return,
+            Column::Promised | Column::Accepted | Column::Committed | Column::RepairedRanges => {
+                return;
+            }
         };
         *bound = ballot.max(*bound);
         self.floor = self.floor.max(self.repaired);
         self.ceiling = self.ceiling.max(self.lost);
+    }
+}
+
+/// The bounds of a keyspace and of its ranges.
+#[derive(Clone, Default)]
+struct KeyspaceBounds {
+    /// The bounds that hold for every token.
+    common: Bounds,
+    /// Set while Paxos repairs have got further in some ranges than in others.
+    ranges: Option<RangeBounds>,
+    /// The timestamp of the last [`Column::RepairedRanges`] cell.
+    ranges_version: Ballot,
+}
+
+#[derive(Clone)]
+struct RangeBounds {
+    /// Raises [`Bounds::repaired`].
+    repaired: RangeBallots,
+    /// Raises [`Bounds::oldest`].
+    oldest: RangeBallots,
+    /// The monotonic time since which the lowest bound has not moved.
+    lagging_since: Duration,
+    /// Whether rows up to `repaired` may remain.
+    has_obsolete_rows: bool,
+}
+
+impl KeyspaceBounds {
+    #[inline]
+    fn at(&self, token: Token) -> Bounds {
+        let mut bounds = self.common;
+        if let Some(ranges) = &self.ranges {
+            bounds.raise(Column::Repaired, Ballot(ranges.repaired.at(token)));
+            bounds.oldest = bounds.oldest.max(Ballot(ranges.oldest.at(token)));
+        }
+        bounds
+    }
+
+    fn repaired(&self) -> RangeBallots {
+        let common = RangeBallots::uniform(self.common.repaired.0);
+        let Some(ranges) = &self.ranges else { return common };
+        ranges.repaired.combine(&common, i64::max)
+    }
+
+    fn oldest(&self) -> RangeBallots {
+        let common = RangeBallots::uniform(self.common.oldest.0);
+        let Some(ranges) = &self.ranges else { return common };
+        ranges.oldest.combine(&common, i64::max)
+    }
+
+    /// Returns [`Bounds::oldest_unrepaired`] or [`NO_VALUE`] for each token, given its bound.
+    fn oldest_unrepaired(&self, repaired: &RangeBallots) -> RangeBallots {
+        let ceiling = self.common.ceiling.0;
+        let unrepaired = |bound, oldest| if ceiling > bound { oldest } else { NO_VALUE };
+        repaired.combine(&self.oldest(), unrepaired)
+    }
+
+    /// Records that a value with timestamp `origin` may still be committed on `token`.
+    fn lower_oldest(&mut self, token: Token, origin: Ballot) {
+        let oldest = self.common.oldest_unrepaired();
+        self.common.oldest = oldest.map_or(origin, |oldest| oldest.min(origin));
+        if let Some(ranges) = &mut self.ranges {
+            let range = ranges.oldest.range_of(token);
+            ranges.oldest.lower(range, origin.0);
+        }
+    }
+
+    /// Takes over the `repaired` bounds, which are durable and replace the `previous` ones.
+    fn advance(&mut self, previous: &RangeBallots, repaired: RangeBallots, now: Duration) {
+        // A repair may have proposed a value again, which keeps it until its range's next repair.
+        let settled = repaired.combine(previous, |new, old| if new > old { old } else { 0 });
+        let oldest = self.oldest().combine(&settled, i64::max);
+        self.common.oldest = Ballot(oldest.lowest());
+        let earlier = self.ranges.take().filter(|_| repaired.lowest() == previous.lowest());
+        if !repaired.is_uniform() {
+            let lagging_since = earlier.map_or(now, |ranges| ranges.lagging_since);
+            self.ranges =
+                Some(RangeBounds { repaired, oldest, lagging_since, has_obsolete_rows: true });
+        }
+    }
+
+    /// Loads a cell of the row that stores the bounds.
+    fn load(
+        &mut self,
+        column: Column,
+        ballot: Ballot,
+        value: &[u8],
+        now: Duration,
+    ) -> helenus_storage::Result<()> {
+        self.common.raise(column, ballot);
+        if column != Column::RepairedRanges {
+            return Ok(());
+        }
+        self.ranges_version = ballot;
+        let groups: BTreeMap<i64, Vec<(Token, Token)>> = helenus_encoding::decode(value)
+            .map_err(|_| Reader::new(value).error("Paxos bounds of ranges"))?;
+        let mut repaired = RangeBallots::default();
+        for (bound, tokens) in groups {
+            repaired.raise(&tokens, bound);
+        }
+        // The cell outlives its use, and follows the keyspace's bound in the row.
+        if repaired.highest() > self.common.repaired.0 {
+            let oldest = repaired.clone();
+            self.ranges =
+                Some(RangeBounds { repaired, oldest, lagging_since: now, has_obsolete_rows: true });
+        }
+        Ok(())
     }
 }
 
@@ -252,7 +364,8 @@ impl<F: FnMut(&PartitionKey, TableId, &[u8]) -> Result<bool>> Sink for RowVisito
 /// The Paxos state of this node.
 pub struct PaxosStore {
     replica: LocalReplica,
-    bounds: RwLock<BTreeMap<KeyspaceId, Bounds>>,
+    clock: Arc<dyn Clock>,
+    bounds: RwLock<BTreeMap<KeyspaceId, KeyspaceBounds>>,
     /// The highest timestamp that the fast path of a sole replica has written, striped by token.
     local_timestamps: Vec<AtomicI64>,
     /// A `lost` bound for all keyspaces, including those that this node does not know yet.
@@ -300,17 +413,18 @@ impl PaxosStore {
         let now_micros = clock.wall_micros();
         let local_timestamps = (0..LOCAL_TIMESTAMP_STRIPES).map(|_| AtomicI64::new(0)).collect();
         let store = PaxosStore {
-            holds: TombstoneHolds::new(replica.engine().clone(), clock),
+            holds: TombstoneHolds::new(replica.engine().clone(), clock.clone()),
             replica,
+            clock,
             bounds: RwLock::default(),
             local_timestamps,
             distrusted: AtomicI64::new(Ballot::NONE.0),
         };
-        let mut all = BTreeMap::<KeyspaceId, Bounds>::new();
+        let mut all = BTreeMap::<KeyspaceId, KeyspaceBounds>::new();
         let result = store.visit(Partitions::Single(bounds_key()), |_, _, row| {
-            for_each_cell(row, |keyspace, column, ballot, _| {
-                all.entry(keyspace).or_default().raise(column, ballot);
-                Ok(())
+            for_each_cell(row, |keyspace, column, ballot, value| {
+                let now = store.clock.monotonic();
+                all.entry(keyspace).or_default().load(column, ballot, value, now)
             })?;
             Ok(true)
         });
@@ -319,11 +433,11 @@ impl PaxosStore {
         }
         if result.is_err() || !store.replica.engine().log_corruption().is_empty() {
             for keyspace in store.replicated_keyspaces() {
-                let bounds = all.entry(keyspace).or_default();
+                let bounds = &mut all.entry(keyspace).or_default().common;
                 bounds.raise(Column::Lost, lost_bound(bounds, now_micros));
             }
         }
-        for bounds in all.values_mut() {
+        for KeyspaceBounds { common: bounds, .. } in all.values_mut() {
             (bounds.oldest, bounds.initial_ceiling) = (bounds.repaired, bounds.ceiling);
         }
         *store.bounds.write() = all;
@@ -334,15 +448,20 @@ impl PaxosStore {
     /// Call it before compactions start.
     pub fn hold_tombstones_of_earlier_votes(&self) {
         for (table, keyspace) in self.replica.engine().table_keyspaces() {
-            let bounds = self.stored_bounds(keyspace);
+            let bounds = self.stored(keyspace).common;
             if let Some(oldest) = bounds.oldest_unrepaired() {
-                self.holds.add(keyspace, table, oldest, bounds.ceiling);
+                self.holds.add(keyspace, table, Token(i64::MIN), oldest, bounds.ceiling);
             }
         }
     }
 
-    fn stored_bounds(&self, keyspace: KeyspaceId) -> Bounds {
-        self.bounds.read().get(&keyspace).copied().unwrap_or_default()
+    fn stored(&self, keyspace: KeyspaceId) -> KeyspaceBounds {
+        self.bounds.read().get(&keyspace).cloned().unwrap_or_default()
+    }
+
+    #[inline]
+    fn stored_at(&self, keyspace: KeyspaceId, token: Token) -> Bounds {
+        self.bounds.read().get(&keyspace).map(|stored| stored.at(token)).unwrap_or_default()
     }
 
     fn replicated_keyspaces(&self) -> Vec<KeyspaceId> {
@@ -352,12 +471,39 @@ impl PaxosStore {
         user.map(|keyspace| keyspace.id).collect()
     }
 
-    /// Returns the bounds of a keyspace, including the repair that `state` records.
+    /// Returns the bounds that hold for a whole keyspace, including the repairs that `state`
+    /// records. Votes need [`Self::bounds_at`], because some ranges may be purged further.
     pub fn bounds(&self, state: &ClusterState, keyspace: KeyspaceId) -> Bounds {
-        let mut bounds = self.stored_bounds(keyspace);
-        bounds.raise(Column::Repaired, Ballot(state.paxos_repaired(keyspace)));
+        self.with_repair(self.stored(keyspace).common, state.paxos_repaired(keyspace))
+    }
+
+    /// Returns the bounds of one token, including the repairs that `state` records.
+    #[inline]
+    pub fn bounds_at(&self, state: &ClusterState, keyspace: KeyspaceId, token: Token) -> Bounds {
+        self.with_repair(self.stored_at(keyspace, token), state.paxos_repaired_at(keyspace, token))
+    }
+
+    #[inline]
+    fn with_repair(&self, mut bounds: Bounds, recorded: i64) -> Bounds {
+        bounds.raise(Column::Repaired, Ballot(recorded));
         bounds.raise(Column::Lost, Ballot(self.distrusted.load(Ordering::SeqCst)));
         bounds
+    }
+
+    /// Returns the deletion time, in seconds, from which a tombstone in the inclusive ranges `tokens`
+    /// may shadow a value that can still be committed from this node's state, if there is one.
+    pub fn earliest_needed_tombstone(
+        &self,
+        state: &ClusterState,
+        keyspace: KeyspaceId,
+        tokens: &[(Token, Token)],
+    ) -> Option<i64> {
+        let mut stored = self.stored(keyspace);
+        stored.common = self.with_repair(stored.common, state.paxos_repaired(keyspace));
+        let repaired = stored.repaired().combine(&state.paxos_bounds(keyspace), i64::max);
+        let unrepaired = stored.oldest_unrepaired(&repaired);
+        let oldest = tokens.iter().map(|range| unrepaired.lowest_in(*range)).min()?;
+        (oldest != NO_VALUE).then(|| earliest_shadowing_seconds(Ballot(oldest)))
     }
 
     fn write(
@@ -391,23 +537,39 @@ impl PaxosStore {
         let mutation = paxos_table::mutation(key.as_ref(), BOUNDS_TABLE, id, ballot, &[]);
         let position = self.write(mutation, space)?;
         // Publish it only now, so that a write that relies on it follows it in the commit log.
-        self.bounds.write().entry(keyspace).or_default().raise(column, ballot);
+        self.bounds.write().entry(keyspace).or_default().common.raise(column, ballot);
         Ok(position)
+    }
+
+    /// Stores the bounds of a keyspace's ranges, also on a full disk. The caller must submit the
+    /// returned position.
+    fn store_ranges(&self, keyspace: KeyspaceId, repaired: &RangeBallots) -> Result<LogPosition> {
+        let version = {
+            let mut all = self.bounds.write();
+            let version = &mut all.entry(keyspace).or_default().ranges_version;
+            // Following the bounds, it soon exceeds a version that a corrupt file has hidden.
+            *version = version.next().max(Ballot(repaired.highest()));
+            *version
+        };
+        let key = bounds_key();
+        let id = Column::RepairedRanges.id(keyspace);
+        let value = helenus_encoding::encode(&repaired.by_ballot());
+        let mutation = paxos_table::mutation(key.as_ref(), BOUNDS_TABLE, id, version, &value);
+        self.write(mutation, WriteSpace::Reserve)
     }
 
     /// Extends the bounds to include `ballot`, and a value with timestamp `origin`.
     fn extend(
         &self,
-        keyspace: KeyspaceId,
+        partition: &Partition,
         ballot: Ballot,
         origin: Ballot,
         space: WriteSpace,
     ) -> Result<()> {
-        let bounds = self.stored_bounds(keyspace);
+        let (keyspace, token) = (partition.keyspace, partition.key.token);
+        let bounds = self.stored_at(keyspace, token);
         if bounds.oldest_unrepaired().is_none_or(|oldest| origin < oldest) {
-            let mut all = self.bounds.write();
-            let bounds = all.entry(keyspace).or_default();
-            bounds.oldest = bounds.oldest_unrepaired().map_or(origin, |oldest| oldest.min(origin));
+            self.bounds.write().entry(keyspace).or_default().lower_oldest(token, origin);
         }
         if ballot > bounds.ceiling {
             let ceiling = Ballot(ballot.0.saturating_add(CEILING_AHEAD_MICROS));
@@ -425,8 +587,8 @@ impl PaxosStore {
         space: WriteSpace,
     ) -> Result<LogPosition> {
         let Partition { keyspace, table, key } = partition;
-        self.extend(*keyspace, ballot, ballot, space)?;
-        self.holds.add(*keyspace, *table, ballot, ballot);
+        self.extend(partition, ballot, ballot, space)?;
+        self.holds.add(*keyspace, *table, key.token, ballot, ballot);
         let column = Column::Promised.id(*keyspace);
         let value = [scope as u8];
         self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value), space)
@@ -443,8 +605,8 @@ impl PaxosStore {
         now_micros: i64,
     ) -> Result<LogPosition> {
         let Partition { keyspace, table, key } = partition;
-        self.extend(*keyspace, ballot, proposal.origin, space)?;
-        self.holds.add(*keyspace, *table, proposal.origin, ballot);
+        self.extend(partition, ballot, proposal.origin, space)?;
+        self.holds.add(*keyspace, *table, key.token, proposal.origin, ballot);
         let value = encode_accepted(scope, proposal, now_micros);
         let column = Column::Accepted.id(*keyspace);
         self.write(paxos_table::mutation(key.as_ref(), *table, column, ballot, &value), space)
@@ -467,7 +629,7 @@ impl PaxosStore {
         timestamp: Ballot,
     ) -> Result<()> {
         self.local_timestamp(partition.key.token).fetch_max(timestamp.0, Ordering::SeqCst);
-        self.extend(partition.keyspace, timestamp, timestamp, WriteSpace::Free)
+        self.extend(partition, timestamp, timestamp, WriteSpace::Free)
     }
 
     /// Durably rejects all further votes with ballots up to `floor`.
@@ -513,11 +675,18 @@ impl PaxosStore {
 
     /// Hides the state that the repairs in `state` have made obsolete, and that of dropped
     /// keyspaces. Returns whether there is any new such state, which a compaction then removes.
+    /// Blocks on disk I/O.
+    ///
+    /// `voted_ranges` returns the ranges of a keyspace for which this node votes at that moment.
     ///
     /// # Errors
     ///
-    /// Fails if the engine rejects the change.
-    pub async fn purge(&self, state: &ClusterState) -> Result<bool> {
+    /// Fails if the table cannot be read, or the engine rejects a change.
+    pub(super) async fn purge(
+        &self,
+        state: &ClusterState,
+        voted_ranges: impl Fn(KeyspaceId) -> TokenRanges,
+    ) -> Result<bool> {
         let (stored, mut drops, mut has_changed) = (self.bounds.read().clone(), Vec::new(), false);
         let mut keyspaces = self.replicated_keyspaces();
         let existing = std::collections::BTreeSet::from_iter(keyspaces.iter().copied());
@@ -525,31 +694,112 @@ impl PaxosStore {
         for keyspace in keyspaces {
             let is_dropped =
                 !existing.contains(&keyspace) && keyspace < state.schema.next_keyspace_id();
-            let previous = stored.get(&keyspace).map_or(Ballot::NONE, |bounds| bounds.repaired);
-            let repaired =
-                if is_dropped { Ballot(i64::MAX) } else { self.bounds(state, keyspace).repaired };
-            if repaired > previous {
+            let previous = stored.get(&keyspace).map(KeyspaceBounds::repaired).unwrap_or_default();
+            let repaired = if is_dropped {
+                RangeBallots::uniform(i64::MAX)
+            } else {
+                previous.combine(&state.paxos_bounds(keyspace), i64::max)
+            };
+            let lowest = repaired.lowest();
+            has_changed |= lowest > previous.lowest();
+            if repaired != previous {
                 // After a restart, the metadata may briefly be older than what was purged.
-                let position = self.raise(keyspace, Column::Repaired, repaired)?;
+                let mut position = self.raise(keyspace, Column::Repaired, Ballot(lowest))?;
+                if !repaired.is_uniform() {
+                    position = self.store_ranges(keyspace, &repaired)?;
+                }
                 self.replica.wait_until_durable(position).await?;
-                // The repair may have proposed a value again, which keeps it until the next one.
-                let mut all = self.bounds.write();
-                let oldest = &mut all.entry(keyspace).or_default().oldest;
-                *oldest = previous.max(*oldest);
-                has_changed = true;
+                let now = self.clock.monotonic();
+                self.bounds.write().entry(keyspace).or_default().advance(&previous, repaired, now);
             }
             let columns = if is_dropped { &Column::ALL[..] } else { &Column::ALL[..3] };
             drops.extend(columns.iter().map(|column| ColumnDrop {
                 column: column.id(keyspace),
-                timestamp: repaired.0,
+                timestamp: lowest,
                 is_readded: true,
             }));
         }
-        self.holds.release(|keyspace| self.stored_bounds(keyspace));
+        self.holds.release(|keyspace| {
+            let stored = self.stored(keyspace);
+            let repaired = stored.repaired();
+            let mut oldest = stored.oldest_unrepaired(&repaired);
+            if !repaired.is_uniform() {
+                // An SSTable spans the ranges of other nodes, whose bounds must not hold it back.
+                let others = RangeBallots::split(&voted_ranges(keyspace), 0, NO_VALUE);
+                oldest = oldest.combine(&others, i64::max);
+            }
+            RepairProgress { repaired, oldest }
+        });
         let (.., options) = local_tables::PAXOS.engine_table();
         let options = TableOptions { dropped_columns: DroppedColumns::new(drops), ..options };
         self.replica.engine().alter_table(TABLE, options).map_err(ReplicaError::Write)?;
-        Ok(has_changed)
+        Ok(self.delete_obsolete_rows().await? || has_changed)
+    }
+
+    /// Deletes the state of the ranges that are ahead of their keyspace's lowest bound, which a
+    /// dropped column cannot hide. Returns whether there was any.
+    async fn delete_obsolete_rows(&self) -> Result<bool> {
+        let now = self.clock.monotonic();
+        let mut due = BTreeMap::new();
+        for (keyspace, stored) in self.bounds.read().iter() {
+            if let Some(ranges) = &stored.ranges
+                && ranges.has_obsolete_rows
+                && now >= ranges.lagging_since + DELETION_DELAY
+            {
+                due.insert(*keyspace, ranges.repaired.clone());
+            }
+        }
+        let mut has_deleted = false;
+        let mut next = (!due.is_empty()).then_some(PartitionBound::Min);
+        while let Some(start) = next {
+            let mut rows = Vec::new();
+            let partitions = Partitions::Range { start, end: PartitionBound::Max };
+            let (last_key, _) = self.visit(partitions, |key, table, row| {
+                let mut obsolete_up_to = None;
+                for_each_cell(row, |keyspace, _, ballot, _| {
+                    let bound = due.get(&keyspace).map(|bounds| Ballot(bounds.at(key.token)));
+                    obsolete_up_to = obsolete_up_to.or(bound.filter(|bound| ballot <= *bound));
+                    Ok(())
+                })?;
+                if let Some(bound) = obsolete_up_to.filter(|_| table != BOUNDS_TABLE) {
+                    rows.push((key.clone(), table, bound));
+                }
+                Ok(rows.len() < DELETION_PAGE_ROWS_MAX)
+            })?;
+            has_deleted |= !rows.is_empty();
+            self.delete_rows(rows).await?;
+            next = last_key.map(PartitionBound::AfterKey);
+        }
+        for (keyspace, stored) in self.bounds.write().iter_mut() {
+            if let Some(ranges) = &mut stored.ranges {
+                ranges.has_obsolete_rows &= !due.contains_key(keyspace);
+            }
+        }
+        Ok(has_deleted)
+    }
+
+    async fn delete_rows(&self, rows: Vec<(PartitionKey, TableId, Ballot)>) -> Result<()> {
+        let mut position = LogPosition::START;
+        for (key, table, bound) in rows {
+            loop {
+                let space_freed = self.replica.space_freed();
+                let deletion = paxos_table::deletion(key.as_ref(), table, bound);
+                match self.write(deletion, WriteSpace::Reserve) {
+                    Ok(written) => {
+                        position = written;
+                        break;
+                    }
+                    Err(error) => {
+                        self.replica.submit(position);
+                        if !error.is_memtable_full() {
+                            return Err(error);
+                        }
+                        space_freed.await;
+                    }
+                }
+            }
+        }
+        self.replica.wait_until_durable(position).await
     }
 
     /// Treats all votes up to now as possibly forgotten, until a Paxos repair has covered them.
@@ -586,6 +836,9 @@ impl PaxosStore {
             if lost > bounds.repaired {
                 self.raise(keyspace, Column::Lost, lost)?;
                 self.raise(keyspace, Column::Repaired, bounds.repaired)?;
+                if let Some(ranges) = self.stored(keyspace).ranges {
+                    self.store_ranges(keyspace, &ranges.repaired)?;
+                }
                 self.raise_floor(keyspace, bounds.floor).await?;
             }
         }

@@ -2,20 +2,21 @@
 //!
 //! Until then, any proposer may commit the value again, with its original timestamp. A range with
 //! one replica needs no data repair, so nothing else would keep its tombstones. A table on which this
-//! node has not voted is not affected.
+//! node has not voted is not affected, and a range without a quorum does not affect the others.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use helenus_cluster::range_ballots::RangeBallots;
 #[cfg(feature = "fault-injection")]
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_replica::paxos_table::Ballot;
 use helenus_storage::Engine;
-use helenus_storage::model::{KeyspaceId, TableId};
+use helenus_storage::model::{KeyspaceId, RepairTimes, TableId, Token};
 use parking_lot::RwLock;
 
-use crate::store::{Bounds, earliest_shadowing_seconds};
+use crate::store::{NO_VALUE, earliest_shadowing_seconds};
 
 /// Distance by which [`Hold::newest`] is put ahead of a ballot, so that few votes change it.
 const NEWEST_AHEAD_MICROS: i64 = 1_000_000;
@@ -23,12 +24,53 @@ const NEWEST_AHEAD_MICROS: i64 = 1_000_000;
 /// The votes of this node on one table that no Paxos repair has covered.
 struct Hold {
     keyspace: KeyspaceId,
-    /// No value has a lower timestamp.
-    oldest: Ballot,
+    /// No value has a lower timestamp. [`NO_VALUE`] where nothing is held.
+    oldest: RangeBallots,
     /// No vote has a higher ballot.
     newest: Ballot,
-    /// The earliest deletion time that is kept, in seconds.
-    seconds: i64,
+    /// Like `oldest`, but no later than the time at which it was set. Ballots can be ahead of every
+    /// clock, and deletion times cannot.
+    since: RangeBallots,
+}
+
+impl Hold {
+    fn advance(&mut self, RepairProgress { repaired, oldest }: &RepairProgress, now_micros: i64) {
+        const UNCHANGED: i64 = i64::MIN;
+        let newest = self.newest.0;
+        let needed = repaired
+            .combine(oldest, |bound, oldest| if newest <= bound { NO_VALUE } else { oldest });
+        let since = needed.combine(&self.oldest, |needed, held| match needed {
+            NO_VALUE => NO_VALUE,
+            _ if needed > held => needed.min(now_micros),
+            _ => UNCHANGED,
+        });
+        self.since =
+            self.since.combine(&since, |old, new| if new == UNCHANGED { old } else { new });
+        self.oldest = self.oldest.combine(&needed, i64::max);
+        if repaired.is_uniform() {
+            // Votes need no search from now on.
+            self.oldest = RangeBallots::uniform(self.oldest.lowest());
+            self.since = RangeBallots::uniform(self.since.lowest());
+        }
+    }
+
+    /// Returns the earliest deletion times that are kept.
+    fn deletion_times(&self) -> RepairTimes {
+        let held = self.since.ranges().into_iter().filter(|(.., since)| *since != NO_VALUE);
+        RepairTimes::from_ranges(
+            held.map(|(first, last, since)| {
+                (first, last, earliest_shadowing_seconds(Ballot(since)))
+            }),
+        )
+    }
+}
+
+/// What the Paxos repairs of a keyspace have achieved on this node.
+pub(super) struct RepairProgress {
+    /// The bounds as they are stored, so that a restart cannot undo a repair.
+    pub(super) repaired: RangeBallots,
+    /// No value that may still be committed has a lower timestamp.
+    pub(super) oldest: RangeBallots,
 }
 
 pub(super) struct TombstoneHolds {
@@ -42,57 +84,50 @@ impl TombstoneHolds {
         TombstoneHolds { engine, clock, tables: RwLock::default() }
     }
 
-    /// Covers a vote with `ballot` on a value with timestamp `origin`. The keyspace's ceiling must
-    /// already include it.
-    pub(super) fn add(&self, keyspace: KeyspaceId, table: TableId, origin: Ballot, ballot: Ballot) {
+    /// Covers a vote on `token` with `ballot`, for a value with timestamp `origin`. The keyspace's
+    /// ceiling must already include it. A table's first vote holds all its tokens until the next
+    /// [`Self::release`].
+    pub(super) fn add(
+        &self,
+        keyspace: KeyspaceId,
+        table: TableId,
+        token: Token,
+        origin: Ballot,
+        ballot: Ballot,
+    ) {
         #[cfg(feature = "fault-injection")]
         if InjectedFault::SoleReplicaIgnoresPaxosBound.is_active() {
             return;
         }
-        let covers_vote = |hold: &Hold| hold.oldest <= origin && ballot <= hold.newest;
+        let covers_vote = |hold: &Hold| hold.oldest.at(token) <= origin.0 && ballot <= hold.newest;
         if self.tables.read().get(&table).is_some_and(covers_vote) {
             return;
         }
         let newest = Ballot(ballot.0.saturating_add(NEWEST_AHEAD_MICROS));
-        let seconds = self.seconds_for(origin);
+        let since = origin.0.min(self.clock.wall_micros());
         let mut tables = self.tables.write();
+        let none = || RangeBallots::uniform(NO_VALUE);
         let hold =
-            tables.entry(table).or_insert(Hold { keyspace, oldest: origin, newest, seconds });
-        hold.oldest = hold.oldest.min(origin);
+            tables.entry(table).or_insert(Hold { keyspace, oldest: none(), newest, since: none() });
+        // Lowering a whole range keeps the number of ranges bounded.
+        let range = hold.oldest.range_of(token);
+        hold.oldest.lower(range, origin.0);
+        hold.since.lower(range, since);
         hold.newest = hold.newest.max(newest);
-        hold.seconds = hold.seconds.min(seconds);
-        self.engine.hold_tombstones(table, Some(hold.seconds));
+        self.engine.hold_tombstones(table, hold.deletion_times());
     }
 
-    /// Ends or advances the holds after a repair. `bounds` returns those of a keyspace as they are
-    /// stored, so that a restart cannot undo the repair.
-    pub(super) fn release(&self, bounds: impl Fn(KeyspaceId) -> Bounds) {
+    /// Ends or advances the holds after a repair. No vote is added while `progress` runs, so it
+    /// sees the bounds and the ring of every vote that the holds cover.
+    pub(super) fn release(&self, progress: impl Fn(KeyspaceId) -> RepairProgress) {
         let mut tables = self.tables.write();
-        let mut released = Vec::new();
+        let mut keyspaces = BTreeMap::new();
         for (table, hold) in tables.iter_mut() {
-            let bounds = bounds(hold.keyspace);
-            if hold.newest <= bounds.repaired {
-                released.push(*table);
-                continue;
-            }
-            match bounds.oldest_unrepaired() {
-                None => released.push(*table),
-                Some(oldest) if oldest > hold.oldest => {
-                    hold.oldest = oldest;
-                    hold.seconds = self.seconds_for(oldest);
-                    self.engine.hold_tombstones(*table, Some(hold.seconds));
-                }
-                Some(_) => {}
-            }
+            let keyspace = hold.keyspace;
+            let progress = keyspaces.entry(keyspace).or_insert_with(|| progress(keyspace));
+            hold.advance(progress, self.clock.wall_micros());
+            self.engine.hold_tombstones(*table, hold.deletion_times());
         }
-        for table in released {
-            tables.remove(&table);
-            self.engine.hold_tombstones(table, None);
-        }
-    }
-
-    fn seconds_for(&self, timestamp: Ballot) -> i64 {
-        // Ballots can be ahead of every clock, and deletion times cannot.
-        earliest_shadowing_seconds(timestamp.min(Ballot(self.clock.wall_micros())))
+        tables.retain(|_, hold| hold.oldest.lowest() != NO_VALUE);
     }
 }

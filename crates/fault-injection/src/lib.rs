@@ -77,6 +77,8 @@ pub enum InjectedFault {
     AcceptDelayedWrite,
     /// The only replica of a range purges tombstones without waiting for unfinished Paxos rounds.
     SoleReplicaIgnoresPaxosBound,
+    /// A Paxos repair records a range although it could not commit the secondaries of a decision.
+    PaxosBoundPassesOpenDecision,
     /// A restore merges old rows into a table that may have purged their tombstones.
     MergeOverPurgedTombstones,
     /// The sweep of a view expires rows by the node's clock instead of the guarded purge time.

@@ -104,8 +104,8 @@ impl Replication {
         let repair_context = RepairContext {
             data_dir: &config.data_dir,
             cluster: topology.clone(),
-            paxos_tombstone_bound: Box::new(move |state, keyspace| {
-                repair_paxos.store.bounds(state, keyspace).earliest_needed_tombstone()
+            paxos_tombstone_bound: Box::new(move |state, keyspace, tokens| {
+                repair_paxos.store.earliest_needed_tombstone(state, keyspace, tokens)
             }),
             internode: internode.clone(),
             hints: hints.clone(),
@@ -118,7 +118,11 @@ impl Replication {
         };
         let repair = RepairService::open(repair_context, config.repair.clone())
             .map_err(|error| OpenError::Cluster(error.to_string()))?;
-        let paxos_repair = Arc::new(PaxosRepair { cluster: topology, paxos: paxos.clone() });
+        let paxos_repair = Arc::new(PaxosRepair {
+            cluster: topology,
+            paxos: paxos.clone(),
+            task_registry: store.task_registry.clone(),
+        });
         let range_movements = RangeMovementDriver::new(
             config.cluster.range_movement.clone(),
             paxos_repair.clone(),

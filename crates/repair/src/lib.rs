@@ -161,9 +161,10 @@ pub struct RepairAge {
     pub ranges_never_repaired: u64,
 }
 
-/// Returns the deletion time, in seconds, from which a tombstone of the keyspace may shadow a Paxos
-/// value that can still be committed again, or `None` if there is no such value.
-pub type PaxosTombstoneBound = Box<dyn Fn(&ClusterState, KeyspaceId) -> Option<i64> + Send + Sync>;
+/// Returns the deletion time, in seconds, from which a tombstone in some inclusive ranges of a keyspace
+/// may shadow a Paxos value that can still be committed again, or `None` if there is no such value.
+pub type PaxosTombstoneBound =
+    Box<dyn Fn(&ClusterState, KeyspaceId, &[(Token, Token)]) -> Option<i64> + Send + Sync>;
 
 /// Dependencies of the [`RepairService`].
 #[expect(missing_docs, reason = "the types describe the fields")]

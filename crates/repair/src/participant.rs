@@ -208,7 +208,9 @@ impl RepairService {
         // A Paxos value may be committed again until a Paxos repair covers it. The tombstones that
         // shadow it must stay until then.
         for keyspace in keyspaces.into_iter().filter_map(|name| state.schema.keyspace(name)) {
-            if let Some(seconds) = (self.paxos_tombstone_bound)(&state, keyspace.id) {
+            if let Some(seconds) =
+                (self.paxos_tombstone_bound)(&state, keyspace.id, &request.tokens)
+            {
                 started_at = started_at.min(seconds);
             }
         }

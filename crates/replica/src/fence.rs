@@ -135,7 +135,7 @@ impl ReplicaWrite<'_> {
         parsed.any(|mutation| {
             // A delayed commit at a repaired ballot is redundant, or is that of a `LOCAL_SERIAL`
             // value which another data center's has superseded.
-            let repaired = state.paxos_repaired(mutation.keyspace());
+            let repaired = state.paxos_repaired_at(mutation.keyspace(), mutation.key().token);
             let is_ordered = self.paxos_ballot.is_some_and(|ballot| ballot.0 > repaired);
             let mut tables = mutation.tables().flatten().map(|update| update.table());
             !is_ordered && tables.any(|table| state.is_sealed_against(table, self.write_epoch))

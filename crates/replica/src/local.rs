@@ -205,7 +205,8 @@ impl LocalReplica {
             return None;
         }
         let purge_guard = self.engine.begin_ingest(table).ok()?;
-        let repaired = self.metadata.state().paxos_repaired(mutation.keyspace());
+        let token = mutation.key().token;
+        let repaired = self.metadata.state().paxos_repaired_at(mutation.keyspace(), token);
         (ballot.0 > repaired).then_some(purge_guard)
     }
 

@@ -7,8 +7,8 @@
 
 use helenus_storage::Result;
 use helenus_storage::model::{
-    Cell, ColumnId, KeyspaceId, MutationBuilder, MutationRef, PartitionKeyRef, RowBuilder, TableId,
-    position,
+    Cell, ColumnId, Deletion, KeyspaceId, MutationBuilder, MutationRef, PartitionKeyRef,
+    RowBuilder, TableId, position,
 };
 use minicbor::{Decode, Encode};
 
@@ -59,11 +59,14 @@ pub enum Column {
     Repaired,
     /// State with ballots up to this one may have been lost to corruption.
     Lost,
+    /// Like [`Column::Repaired`], for each range. The bounds are the cell's value, and its timestamp
+    /// only orders the versions.
+    RepairedRanges,
 }
 
 impl Column {
     /// All columns, in id order.
-    pub const ALL: [Column; 7] = [
+    pub const ALL: [Column; 8] = [
         Column::Promised,
         Column::Accepted,
         Column::Committed,
@@ -71,6 +74,7 @@ impl Column {
         Column::Floor,
         Column::Repaired,
         Column::Lost,
+        Column::RepairedRanges,
     ];
 
     /// Returns the id of this column for `keyspace`.
@@ -112,6 +116,18 @@ pub fn mutation(
     MutationBuilder::single_row(KEYSPACE, key, TABLE, &row_position(table), &row)
 }
 
+/// Builds the mutation that deletes the cells up to `ballot` in the row for `key` and `table`.
+///
+/// # Errors
+///
+/// Never fails in practice, since the row has no values.
+pub fn deletion(key: PartitionKeyRef<'_>, table: TableId, ballot: Ballot) -> Result<Vec<u8>> {
+    let mut row = RowBuilder::new();
+    // With this deletion time, the next compaction purges the tombstone too.
+    row.deletion(Deletion::new(ballot.0, 0));
+    MutationBuilder::single_row(KEYSPACE, key, TABLE, &row_position(table), &row.finish()?)
+}
+
 /// Builds the mutation that records `committed`, the value accepted at `ballot`, as applied.
 pub(crate) fn commit_marker(committed: &[u8], ballot: Ballot) -> Result<Vec<u8>> {
     let committed = MutationRef::parse(committed)?;
@@ -134,6 +150,7 @@ mod tests {
         let columns = [Promised, Accepted, Committed, Ceiling, Floor, Repaired, Lost];
         let ids = columns.map(|column| column.id(KeyspaceId(3)).0);
         assert_eq!(ids, [24, 25, 26, 27, 28, 29, 30]);
+        assert_eq!(Column::RepairedRanges.id(KeyspaceId(3)).0, 31);
 
         let key = PartitionKeyRef { token: Token(-5), key: b"key" };
         let mut row = RowBuilder::new();

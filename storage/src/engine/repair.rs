@@ -40,6 +40,8 @@ pub(crate) struct RepairTracker {
     started_at: AtomicI64,
     coverage: ArcSwap<Coverage>,
     /// Set by [`Engine::hold_tombstones`].
+    held: ArcSwap<RepairTimes>,
+    /// The earliest time in `held`.
     held_from: AtomicI64,
     update_lock: Mutex<()>,
     /// The coverage before each unsettled repair, with the monotonic time at which that settles.
@@ -100,7 +102,8 @@ impl RepairTracker {
         RepairTracker {
             started_at: AtomicI64::new(START_UNKNOWN),
             coverage: ArcSwap::from_pointee(Coverage { times: Arc::default(), late }),
-            held_from: AtomicI64::new(i64::MAX),
+            held: ArcSwap::from_pointee(RepairTimes::uniform(RepairTimes::NOT_REQUIRED)),
+            held_from: AtomicI64::new(RepairTimes::NOT_REQUIRED),
             update_lock: Mutex::new(()),
             unsettled: Mutex::default(),
         }
@@ -166,12 +169,14 @@ impl RepairTracker {
 impl Table {
     /// Returns the deletion time below which the range's tombstones need no further repair.
     pub(crate) fn repaired_before(&self, first: Token, last: Token) -> i64 {
-        if self.options.load().compaction.only_purge_repaired {
-            let held_from = self.repairs.held_from.load(Ordering::SeqCst);
-            self.repairs.covered_before(first, last).min(held_from)
-        } else {
-            i64::MAX
+        if !self.options.load().compaction.only_purge_repaired {
+            return i64::MAX;
         }
+        let covered_before = self.repairs.covered_before(first, last);
+        if covered_before <= self.repairs.held_from.load(Ordering::SeqCst) {
+            return covered_before;
+        }
+        covered_before.min(self.repairs.held.load().oldest(first, last))
     }
 
     /// Like [`Self::repaired_before`], but counts only the repairs that have settled by `time`.
@@ -250,13 +255,16 @@ impl Engine {
         Ok(())
     }
 
-    /// Keeps the table's tombstones whose deletion time is `seconds` or later, because data that
-    /// they shadow may be written again. `None` ends the hold. Ignores a dropped table.
+    /// Keeps the table's tombstones whose deletion time is at least that of their token in `times`,
+    /// because data that they shadow may be written again. [`RepairTimes::NOT_REQUIRED`] keeps none.
+    /// Replaces the previous hold, and ignores a dropped table. Calls must not overlap.
     ///
     /// It applies like a repair time, but also to ranges that need no repair, and is not persisted.
-    pub fn hold_tombstones(&self, table: TableId, seconds: Option<i64>) {
+    pub fn hold_tombstones(&self, table: TableId, times: RepairTimes) {
         if let Ok(table) = self.inner.tables.get(table) {
-            table.repairs.held_from.store(seconds.unwrap_or(i64::MAX), Ordering::SeqCst);
+            let earliest = times.oldest(Token(i64::MIN), Token(i64::MAX));
+            table.repairs.held.store(Arc::new(times));
+            table.repairs.held_from.store(earliest, Ordering::SeqCst);
         }
     }
 

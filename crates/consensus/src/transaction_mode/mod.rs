@@ -148,7 +148,11 @@ impl TransactionModeService {
     ) -> Arc<TransactionModeService> {
         let tasks = context.tasks.clone();
         Arc::new(TransactionModeService {
-            paxos_repair: PaxosRepair { cluster: context.clone(), paxos },
+            paxos_repair: PaxosRepair {
+                cluster: context.clone(),
+                paxos,
+                task_registry: task_registry.clone(),
+            },
             context,
             repair,
             repairs: PolledJobs::new(task_registry.clone(), tasks, CONCURRENT_REPAIRS_MAX),
