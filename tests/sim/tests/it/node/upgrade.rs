@@ -140,6 +140,29 @@ fn paxos_asks_for_the_disk_reserve_only_after_the_finalization() {
 }
 
 #[test]
+fn paxos_repair_records_ranges_only_after_the_finalization() {
+    for is_finalized in [false, true] {
+        let cluster = upgraded_cluster(47, 3);
+        cluster.await_all_up();
+        if is_finalized {
+            cluster.admin(0, FinalizeUpgrade).unwrap();
+        }
+        cluster.create_keyspace("sole", 1);
+        cluster.ddl("CREATE TABLE sole.t (k int PRIMARY KEY)");
+        cluster.stop(2);
+        for key in 0..20 {
+            let insert = format!("INSERT INTO sole.t (k) VALUES ({key}) IF NOT EXISTS");
+            // The keys of node 2 are unavailable.
+            drop(cluster.execute(0, &insert, Consistency::One));
+        }
+        cluster.run_for(Duration::from_secs(40));
+        let state = cluster.node(0).metadata().state();
+        let bounds = state.paxos_bounds(state.schema.keyspace("sole").unwrap().id);
+        assert_eq!((bounds.lowest(), bounds.highest() > 0), (0, is_finalized));
+    }
+}
+
+#[test]
 fn extended_cql_is_refused_until_the_finalization() {
     let cluster = upgraded_cluster(46, 3);
     cluster.ddl("CREATE TABLE k.e (p int, c int, v int, x text, m frozen<map<int, int>>, PRIMARY KEY (p, c))");

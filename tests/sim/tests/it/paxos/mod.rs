@@ -7,6 +7,7 @@ mod groups;
 mod leases;
 mod multi_partition;
 mod performance;
+mod range_bounds;
 mod range_movement;
 mod repair_races;
 mod replication;

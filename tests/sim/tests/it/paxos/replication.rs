@@ -15,7 +15,7 @@ const TRANSACTIONAL: &str = "transactional_mode = 'mixed_reads' AND gc_grace_sec
 
 impl Script {
     /// Returns a key whose only replica in `keyspace` is `node`.
-    fn key_on(&self, keyspace: &str, node: usize) -> u32 {
+    pub(super) fn key_on(&self, keyspace: &str, node: usize) -> u32 {
         (0..100).find(|key: &u32| self.is_replica(node, keyspace, &key.to_be_bytes())).unwrap()
     }
 
@@ -32,7 +32,7 @@ impl Script {
 
     /// Lets the grace period of 0 pass, and returns the tombstones of `table` that a compaction of
     /// node 0 keeps.
-    fn kept_tombstones(&self, table: &str) -> u64 {
+    pub(super) fn kept_tombstones(&self, table: &str) -> u64 {
         self.sleep(Duration::from_secs(2));
         flush(&self.cluster, 0);
         compact(&self.cluster, 0);

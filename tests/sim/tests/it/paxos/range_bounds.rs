@@ -1,0 +1,185 @@
+//! Paxos repair while some ranges lack their quorum.
+
+use std::time::Duration;
+
+use cql_lite::wire::Consistency::{All, One, Quorum, Serial};
+use helenus_admin::{Decommission, Repair};
+use helenus_cluster::range_ballots::RangeBallots;
+use helenus_cluster::state::ClusterState;
+use helenus_fault_injection::InjectedFault;
+use helenus_platform::murmur3;
+use helenus_storage::model::{KeyspaceId, Token};
+
+use super::Message::Commit;
+use super::Script;
+
+fn token(key: u32) -> Token {
+    Token(murmur3::token(&key.to_be_bytes()))
+}
+
+impl Script {
+    fn keyspace_id(&self) -> KeyspaceId {
+        self.cluster.node(0).metadata().schema().keyspace("sim").unwrap().id
+    }
+
+    fn recorded_bounds(&self) -> RangeBallots {
+        self.cluster.node(0).metadata().state().paxos_bounds(self.keyspace_id())
+    }
+
+    /// Returns keys of `sim` whose replicas include the nodes `on`, and none of `off`.
+    fn keys_placed(&self, on: &[usize], off: &[usize]) -> Vec<u32> {
+        let is_placed = |key: &u32| {
+            let is_replica = |node: &usize| self.is_replica(*node, "sim", &key.to_be_bytes());
+            on.iter().all(is_replica) && !off.iter().any(is_replica)
+        };
+        (0..200).filter(is_placed).collect()
+    }
+
+    fn insert_if_absent(&self, node: usize, key: u32) {
+        let cql = format!("INSERT INTO sim.t (k) VALUES ({key}) IF NOT EXISTS");
+        self.cluster.execute(node, &cql, Quorum).unwrap();
+    }
+
+    /// Returns what the Paxos repairs of `nodes` are waiting for.
+    fn paxos_waits(&self, nodes: &[usize]) -> Vec<String> {
+        let tasks = nodes.iter().flat_map(|node| self.cluster.node(*node).task_registry().list());
+        let running = tasks.filter(|task| task.kind == "Paxos repair" && !task.state.is_finished());
+        running.filter_map(|task| task.waiting).collect()
+    }
+}
+
+/// With one replica, the leader omits the ranges of the dead node. With two, their rounds fail.
+fn purge_with_a_node_down(replication_factor: usize) {
+    let script = Script::start(3, replication_factor, |_| {});
+    let cluster = &script.cluster;
+    cluster.ddl("CREATE TABLE sim.t (k int PRIMARY KEY) WITH gc_grace_seconds = 0");
+    let free = script.keys_placed(&[0], &[2]);
+    let shared = script.keys_placed(&[0, 2], &[]).first().copied();
+    let blocked = shared.unwrap_or_else(|| script.key_on("sim", 2));
+    script.insert_if_absent(1, free[0]);
+    script.insert_if_absent(1, blocked);
+    for key in [free[0], blocked] {
+        cluster.execute(0, &format!("DELETE FROM sim.t WHERE k = {key}"), All).unwrap();
+    }
+    cluster.crash(2);
+
+    // The table stays in use, so that its hold must advance instead of ending.
+    for _ in 0..25 {
+        script.sleep(Duration::from_secs(2));
+        script.insert_if_absent(1, free[1]);
+    }
+    if replication_factor > 1 {
+        let tokens = Some((token(free[0]).0 - 1, token(free[0]).0));
+        cluster.admin(0, Repair { tokens, ..Repair::default() }).unwrap();
+        script.sleep(Duration::from_secs(2));
+    }
+    let blocked_count = usize::from(shared.is_some());
+    assert_eq!(script.kept_tombstones("sim.t"), blocked_count as u64);
+    cluster
+        .run_until("the other ranges are purged", || script.stored_partitions(0) == blocked_count);
+    let bounds = script.recorded_bounds();
+    assert!(bounds.at(token(blocked)) < bounds.at(token(free[0])), "{bounds:?}");
+    let waits = script.paxos_waits(&[0, 1]);
+    let names_remedy = |wait: &String| {
+        wait.starts_with(&format!("{}:", cluster.ip(2))) && wait.contains("start or remove")
+    };
+    assert!(waits.iter().any(names_remedy), "{waits:?}");
+
+    let state = cluster.node(0).metadata().state();
+    let snapshot = ClusterState::decode(&state.encode(), state.epoch).unwrap();
+    assert_eq!(snapshot.paxos_bounds(script.keyspace_id()), bounds);
+
+    // An acceptor reports what it has purged even if its metadata is older.
+    script.sleep(Duration::from_secs(1));
+    cluster.restart(0);
+    let oldest_state = ClusterState::empty().unwrap();
+    let [purged, kept] = [free[0], blocked].map(|key| {
+        let node = cluster.node(0);
+        node.paxos().store.bounds_at(&oldest_state, script.keyspace_id(), token(key)).repaired.0
+    });
+    assert!(purged >= bounds.at(token(free[0])));
+    assert_eq!(kept, bounds.at(token(blocked)));
+
+    cluster.start(2);
+    cluster.await_all_up();
+    script.await_purge(&[0, 1, 2]);
+    cluster.run_until("the keyspace has one bound, and nothing waits", || {
+        script.recorded_bounds().is_uniform() && script.paxos_waits(&[0, 1, 2]).is_empty()
+    });
+    assert_eq!(cluster.count_rows(0, "SELECT k FROM sim.t", All), 1);
+}
+
+#[test]
+fn dead_sole_replica_holds_back_only_its_own_ranges() {
+    purge_with_a_node_down(1);
+}
+
+#[test]
+fn dead_replica_of_two_holds_back_only_its_own_ranges() {
+    purge_with_a_node_down(2);
+}
+
+/// A transaction has its decision on node 0, and secondaries on nodes 1 and 2. Node 2 misses its
+/// commit, and is down during several repairs. Returns which of the three rows exist in the end.
+fn repair_without_a_secondary() -> [bool; 3] {
+    let script = Script::start(3, 1, |_| {});
+    let cluster = &script.cluster;
+    for table in ["a", "b"] {
+        let options = "transactional_mode = 'mixed_reads'";
+        cluster.ddl(&format!("CREATE TABLE sim.{table} (k int PRIMARY KEY) WITH {options}"));
+    }
+    let rows =
+        [("a", 0), ("b", 1), ("b", 2)].map(|(table, node)| (table, script.key_on("sim", node)));
+    let inserts = rows.map(|(table, key)| format!("INSERT INTO sim.{table} (k) VALUES ({key});"));
+    let transaction = format!("BEGIN TRANSACTION {} COMMIT TRANSACTION", inserts.join(" "));
+    script.drop_messages(&[(Commit, &[2])]);
+    cluster.execute(0, &transaction, Quorum).unwrap_err();
+    cluster.crash(2);
+    script.drop_messages(&[]);
+
+    // The committed secondary need not wait for the decision.
+    script.await_purge(&[1]);
+    script.sleep(Duration::from_secs(30));
+
+    cluster.start(2);
+    cluster.await_all_up();
+    script.await_purge(&[0, 1, 2]);
+    rows.map(|(table, key)| {
+        cluster.count_rows(0, &format!("SELECT k FROM sim.{table} WHERE k = {key}"), Serial) == 1
+    })
+}
+
+#[test]
+fn decision_outlives_the_repairs_that_cannot_commit_a_secondary() {
+    assert_eq!(repair_without_a_secondary(), [true; 3]);
+    let rows = InjectedFault::PaxosBoundPassesOpenDecision.scope(repair_without_a_secondary);
+    assert_eq!(rows, [false, true, false]);
+}
+
+#[test]
+fn range_moves_while_another_has_no_replica() {
+    let script = Script::start(5, 1, |config| config.cluster.tokens.num_tokens = 1);
+    let cluster = &script.cluster;
+    cluster.ddl("CREATE TABLE sim.t (k int PRIMARY KEY)");
+    let mut ring: Vec<usize> = cluster.nodes().collect();
+    ring.sort_by_key(|node| {
+        let state = cluster.node(*node).metadata().state();
+        state.members.get(&cluster.node(*node).identity().host_id).unwrap().tokens[0]
+    });
+    let [leaving, receiver, dead, ..] = ring[..] else { panic!("{ring:?}") };
+    let key = script.keys_placed(&[leaving], &[])[0];
+    let host = cluster.node(dead).identity().host_id;
+    cluster.crash(dead);
+    let is_down = |node: &usize| *node == dead || !cluster.node(*node).liveness().is_up(&host);
+    cluster.run_until("the node is down", || ring.iter().all(is_down));
+    script.insert_if_absent(receiver, key);
+
+    cluster.admin(leaving, Decommission { force: false }).unwrap();
+    cluster.run_until("the transition has ended", || {
+        cluster.node(receiver).metadata().state().transition.is_none()
+    });
+    assert_eq!(
+        cluster.count_rows(receiver, &format!("SELECT k FROM sim.t WHERE k = {key}"), One),
+        1
+    );
+}
