@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cql_lite::wire::Consistency::{All, One, Quorum, Serial};
+use cql_lite::wire::Consistency::{All, NodeLocal, One, Quorum, Serial};
 use helenus_admin::{Decommission, Repair};
 use helenus_cluster::range_ballots::RangeBallots;
 use helenus_cluster::state::ClusterState;
@@ -10,7 +10,7 @@ use helenus_fault_injection::InjectedFault;
 use helenus_platform::murmur3;
 use helenus_storage::model::{KeyspaceId, Token};
 
-use super::Message::Commit;
+use super::Message::{Commit, PaxosRepair};
 use super::Script;
 
 fn token(key: u32) -> Token {
@@ -182,4 +182,43 @@ fn range_moves_while_another_has_no_replica() {
         cluster.count_rows(receiver, &format!("SELECT k FROM sim.t WHERE k = {key}"), One),
         1
     );
+}
+
+/// The backlog takes several pages, and slow links make those outlast a checkpoint.
+#[test]
+fn long_repair_records_the_tokens_that_it_has_finished() {
+    const KEYS: u32 = 2600;
+    let script = Script::start(3, 3, |config| {
+        config.timeouts.write = Duration::from_secs(15);
+        config.timeouts.read = Duration::from_secs(15);
+    });
+    let cluster = &script.cluster;
+    cluster.ddl("CREATE TABLE sim.t (k int PRIMARY KEY)");
+    cluster.stop(2);
+    script.drop_messages(&[(Commit, &[1]), (PaxosRepair, &[0, 1])]);
+    for key in 0..KEYS {
+        let cql = format!("INSERT INTO sim.t (k) VALUES ({key}) IF NOT EXISTS");
+        cluster.execute(0, &cql, One).unwrap();
+        if key % 200 == 199 {
+            // The dropped commits would fill the connection's limit of requests.
+            cluster.restart(1);
+            script.sleep(Duration::from_secs(3));
+        }
+    }
+    script.sleep(Duration::from_secs(35));
+    script.set_delay(0, 1, Duration::from_millis(300));
+    script.set_delay(1, 0, Duration::from_millis(300));
+    script.drop_messages(&[]);
+
+    cluster.run_until("a bound is recorded", || script.recorded_bounds().highest() > 0);
+    let unfinished = script.recorded_bounds().below(1);
+    assert!(unfinished.contains(Token(i64::MAX)), "{unfinished:?}");
+    for key in (0..KEYS).filter(|key| !unfinished.contains(token(*key))) {
+        let select = format!("SELECT k FROM sim.t WHERE k = {key}");
+        assert_eq!(cluster.count_rows(1, &select, NodeLocal), 1, "{key}");
+    }
+    script.set_delay(0, 1, Duration::from_millis(1));
+    script.set_delay(1, 0, Duration::from_millis(1));
+    cluster.run_until("all tokens are repaired", || script.recorded_bounds().lowest() > 0);
+    assert_eq!(cluster.count_rows(1, "SELECT k FROM sim.t", NodeLocal), KEYS as usize);
 }
