@@ -140,6 +140,30 @@ pub enum MembershipError {
     DataDirectoryLost,
 }
 
+/// The reason that a change was not committed in time, as far as its proposer can tell.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum CommitObstacle {
+    #[error(
+        "it needs a majority of the metadata voters, {majority} of {voters}, and these are down: \
+         {down}. Start them or, if they are lost permanently, run `helenus recovermetadata`"
+    )]
+    NoMajority { majority: usize, voters: usize, down: String },
+    #[error("this node's disk is stalled, full or has failed: use another node")]
+    LocalDisk,
+    #[error(
+        "this node knows no metadata leader: check the voters' disks and links with `helenus status`"
+    )]
+    NoLeader,
+    #[error(
+        "the metadata leader, {0}, or this node is busy or slow: check them with `helenus status`, \
+         and try again"
+    )]
+    SlowLeader(String),
+    #[error("the node is stopping")]
+    Stopping,
+}
+
 /// An error from opening or changing the cluster metadata.
 #[derive(Clone, Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
@@ -151,11 +175,10 @@ pub enum MetadataError {
     #[error("this node has left the cluster")]
     Left,
     #[error(
-        "the change was not committed within {timeout:?}: it needs a majority of the metadata \
-         voters, {majority} of {voters}{}",
+        "the change was not committed within {timeout:?}: {obstacle}{}",
         if *.may_commit { "; it may still take effect" } else { "" }
     )]
-    CommitTimeout { timeout: Duration, majority: usize, voters: usize, may_commit: bool },
+    CommitTimeout { timeout: Duration, obstacle: CommitObstacle, may_commit: bool },
     /// The leader rejected the proposal, for the given reason.
     #[error("{0}")]
     Rejected(String),
@@ -258,9 +281,9 @@ mod tests {
     #[test]
     fn errors_map_to_protocol_codes_and_retryability() {
         let timeout = Duration::from_secs(10);
-        let timed_out =
-            MetadataError::CommitTimeout { timeout, majority: 2, voters: 3, may_commit: true };
-        assert!(timed_out.to_string().ends_with("2 of 3; it may still take effect"));
+        let obstacle = CommitObstacle::NoLeader;
+        let timed_out = MetadataError::CommitTimeout { timeout, obstacle, may_commit: true };
+        assert!(timed_out.to_string().ends_with("`helenus status`; it may still take effect"));
         for (error, kind, is_retryable) in [
             (timed_out, ErrorKind::Server, true),
             (MetadataError::Left, ErrorKind::Server, false),

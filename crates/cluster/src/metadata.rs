@@ -14,9 +14,12 @@
 //! maintenance (maintenance.rs)  task: local member record, voter set
 //! ```
 //!
+//! DDL takes precedence over all other changes, on its own node and on the leader (turns.rs).
+//!
 //! The metadata is read-only until [`Metadata::start`].
 
 mod apply;
+mod batch;
 mod finalize;
 mod join;
 mod maintenance;
@@ -29,6 +32,7 @@ mod rollback;
 mod shared;
 mod survey;
 mod transactions;
+mod turns;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -38,7 +42,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use async_lock::Semaphore;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_platform::channel;
 use helenus_platform::clock::Clock;
@@ -49,9 +52,11 @@ use helenus_schema::Schema;
 use parking_lot::Mutex;
 
 use self::apply::ApplyWorker;
+use self::batch::Batch;
 use self::propose::{AGREEMENT_TIMEOUT, Agreement, COMMIT_TIMEOUT, Proposer};
 use self::raft_driver::RaftDriver;
-use self::shared::{Inner, Input, Result};
+use self::shared::{Inner, Input, Lane, Result};
+use self::turns::Ticket;
 use super::change::{Change, ProposalId, encode_payload};
 use super::error::{MembershipError, MetadataError};
 use super::feature_level::RequiredLevel;
@@ -204,7 +209,9 @@ impl Metadata {
                 raft_status: ArcSwap::from_pointee(raft_status),
                 changed: Signal::new(),
                 history,
-                proposal_permit: Semaphore::new(1),
+                ddl_lane: Lane::new(),
+                background_lane: Lane::new(),
+                batch: Batch::new(),
                 tasks: OnceLock::new(),
                 removal_reported: AtomicBool::new(false),
                 log_disk_full: AtomicBool::new(false),
@@ -215,7 +222,6 @@ impl Metadata {
                 vote_floor: Mutex::default(),
                 address_overrides: Mutex::default(),
                 relayed_peers: Mutex::default(),
-                unconfirmed_proposal: Mutex::default(),
                 recovered_log: Mutex::new(Some((log, recovered))),
                 unapplied_changes: Mutex::new(unapplied_changes),
                 apply_queue: Mutex::default(),
@@ -638,7 +644,8 @@ async fn handle_request(inner: &Inner, peer: Option<HostId>, request: Request) -
         RequestBody::Probe if inner.is_impaired() => Response::Impaired,
         RequestBody::Probe => Response::Applied(inner.state.load().epoch),
         RequestBody::Propose { base, config, payload } => {
-            let input = |reply| Input::Propose { base, config, payload, reply };
+            let ticket = Ticket::from_payload(&payload);
+            let input = |reply| Input::Propose { base, config, payload, ticket, reply };
             // A stopped driver is not the leader: make the proposer look for the current one.
             inner.call_driver(input).await.unwrap_or(Response::NotLeader(None))
         }
@@ -662,7 +669,7 @@ async fn handle_raft_message(inner: &Inner, from: HostId, message: Message) -> R
         return Response::Rejected(MetadataError::Stopping.to_string());
     };
     if matches!(response, Message::AppendEntriesResponse { success: true, .. })
-        && let Some(proposal) = inner.unconfirmed_proposal.lock().take()
+        && let Some(proposal) = inner.take_unconfirmed_proposal()
     {
         return Response::RaftWithProposal(response, proposal);
     }

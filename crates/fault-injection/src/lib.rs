@@ -26,6 +26,8 @@ pub enum InjectedFault {
     MetadataAckBeforeSync,
     /// A Raft entry is committed as soon as the leader has it.
     CommitWithoutQuorum,
+    /// DDL competes for the metadata log like background work.
+    DdlWithoutPriority,
     /// A receiver records the first range of each batch as streamed without fetching it.
     SkipStreamRange,
     /// A range without a live giver is streamed from one replica and not repaired against the others.

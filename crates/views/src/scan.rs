@@ -190,20 +190,19 @@ impl LocalScan<'_> {
             return Ok(());
         }
         self.unrecorded.updated_at_micros = context.clock.wall_micros();
-        let mut is_new = false;
-        let plan = |state: &ClusterState| -> Result<Vec<Change>> {
-            let progress = self.unrecorded.clone();
+        let (view, kind, progress) = (self.view, self.kind, self.unrecorded.clone());
+        let plan = move |state: &ClusterState| -> Vec<Change> {
+            let recorded = state.view_build(view).running(kind);
+            let recorded = recorded.filter(|scan| scan.start_epoch == progress.start_epoch);
             let finished = progress.finished();
-            let recorded = self.recorded(state);
-            if recorded.is_none_or(|scan| finished.difference(&scan.finished()).is_empty()) {
-                return Ok(Vec::new());
+            if state.schema.view_mapping(view).is_none()
+                || recorded.is_none_or(|scan| finished.difference(&scan.finished()).is_empty())
+            {
+                return Vec::new();
             }
-            is_new = true;
-            Ok(vec![
-                BuildChange::RangesScanned { view: self.view, kind: self.kind, progress }.into(),
-            ])
+            vec![BuildChange::RangesScanned { view, kind, progress: progress.clone() }.into()]
         };
-        context.metadata.commit(plan).await?;
+        let is_new = context.metadata.commit_in_batch(plan).await?;
         // Within one large partition, the counts grow without a further token.
         if !is_new {
             return Ok(());

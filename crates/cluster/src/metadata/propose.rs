@@ -7,15 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use async_lock::SemaphoreGuard;
 use bytes::Bytes;
 use futures_util::future::{Either, join_all, select};
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 
 use super::relay;
-use super::shared::{ApplyTask, Inner, Input, MetadataContext, Result};
+use super::shared::{ApplyTask, Inner, Input, Lane, MetadataContext, Result};
+use super::turns::{Priority, Ticket};
 use crate::change::{Change, ProposalId, decode_payload, encode_payload};
-use crate::error::MetadataError;
+use crate::error::{CommitObstacle, MetadataError};
 use crate::raft::{Config, ENTRY_BYTES_MAX};
 use crate::state::{ClusterState, schema_changes};
 use crate::suspension::suspend_new_receivers;
@@ -45,12 +47,16 @@ pub(super) enum Agreement {
     Live(Duration),
 }
 
-/// Withdraws [`Inner::unconfirmed_proposal`] when dropped.
-struct ProposalGuard<'a>(&'a Inner);
+/// The permit of a [`Lane`]. Withdraws its unconfirmed proposal when dropped.
+struct LaneGuard<'a> {
+    lane: &'a Lane,
+    priority: Priority,
+    _permit: SemaphoreGuard<'a>,
+}
 
-impl Drop for ProposalGuard<'_> {
+impl Drop for LaneGuard<'_> {
     fn drop(&mut self) {
-        *self.0.unconfirmed_proposal.lock() = None;
+        *self.lane.unconfirmed.lock() = None;
     }
 }
 
@@ -77,7 +83,7 @@ pub(super) enum AckStatus {
 enum ProposalOutcome {
     /// Appended to the leader's log, but may still be overwritten.
     Accepted,
-    /// Another entry took the index.
+    /// Another entry took the index, or it is the turn of another proposal.
     Conflict,
     Rejected(String),
     /// There is no known leader, or delivery is uncertain.
@@ -127,6 +133,7 @@ struct ValidatedChanges {
     schema_delta: Vec<helenus_schema::Change>,
     payload: Bytes,
     new_state: ClusterState,
+    priority: Priority,
 }
 
 /// Encodes `changes`, with the suspensions that they imply, and applies them to a copy of `state`.
@@ -149,7 +156,8 @@ fn validate(
         new_state = state.with_changes(state.epoch + 1, id, &changes)?;
     }
     check_size(state, &new_state)?;
-    Ok(Some(ValidatedChanges { schema_delta, payload, new_state }))
+    let priority = Priority::of(&changes);
+    Ok(Some(ValidatedChanges { schema_delta, payload, new_state, priority }))
 }
 
 /// Commits changes through the leader and tracks which members have applied them.
@@ -203,10 +211,10 @@ impl<'a> Proposer<'a> {
         let inner = self.inner;
         let runtime = &self.context.runtime;
         let deadline = inner.clock.monotonic() + timeout;
-        let Some(_permit) = runtime.timeout(timeout, inner.proposal_permit.acquire()).await else {
+        // The priority is unknown until the plan has run. Background work then leaves this lane.
+        let Some(mut lane) = self.enter_lane(Priority::Ddl, timeout).await else {
             return Err(self.commit_timeout_error(false, timeout).into());
         };
-        let _proposal_guard = ProposalGuard(inner);
         let id = ProposalId(self.context.random.uuid_v4());
         let mut prepared_changes: Option<Vec<helenus_schema::Change>> = None;
         let mut proposed = false;
@@ -224,15 +232,27 @@ impl<'a> Proposer<'a> {
             if remaining.is_zero() || inner.is_stopping() {
                 return Err(self.commit_timeout_error(proposed, timeout).into());
             }
-            // A large change takes long to plan. The permit admits one at a time.
+            // A large change takes long to plan. Each lane admits one at a time.
             let validated = helenus_platform::runtime::block_in_place(|| -> Result<_, E> {
                 let changes = plan(&old_state)?;
                 Ok(validate(&old_state, id, changes)?)
             })?;
-            let Some(ValidatedChanges { schema_delta, payload, new_state }) = validated else {
+            let Some(ValidatedChanges { schema_delta, payload, new_state, priority }) = validated
+            else {
                 return Ok(None);
             };
             let base = old_state.epoch;
+            if priority != lane.priority {
+                drop(lane);
+                let Some(next_lane) = self.enter_lane(priority, remaining).await else {
+                    return Err(self.commit_timeout_error(proposed, timeout).into());
+                };
+                lane = next_lane;
+                if inner.state.load().epoch != base {
+                    continue;
+                }
+            }
+            let remaining = deadline.saturating_sub(inner.clock.monotonic());
             if prepared_changes.as_ref() != Some(&schema_delta) && !schema_delta.is_empty() {
                 let prepare = self.prepare(old_state.clone(), schema_delta.clone());
                 match runtime.timeout(remaining, prepare).await {
@@ -243,7 +263,7 @@ impl<'a> Proposer<'a> {
             }
             let config = new_state.members.raft_config();
             let config = (config != old_state.members.raft_config()).then_some(config);
-            let outcome = self.propose(base, config, payload).await;
+            let outcome = self.propose(base, config, payload, Ticket { id, priority }).await;
             proposed |= matches!(outcome, ProposalOutcome::Accepted | ProposalOutcome::Unknown);
             let wait_timeout = match outcome {
                 // This node never receives the entry that removes it; it learns of it from the
@@ -263,6 +283,12 @@ impl<'a> Proposer<'a> {
         }
     }
 
+    async fn enter_lane(&self, priority: Priority, timeout: Duration) -> Option<LaneGuard<'a>> {
+        let lane = self.inner.lane(priority);
+        let permit = self.context.runtime.timeout(timeout, lane.acquire()).await?;
+        Some(LaneGuard { lane, priority, _permit: permit })
+    }
+
     async fn prepare(
         &self,
         old_state: Arc<ClusterState>,
@@ -277,11 +303,22 @@ impl<'a> Proposer<'a> {
     }
 
     /// Proposes locally if this node is the leader, and forwards to the leader otherwise.
-    async fn propose(&self, base: u64, config: Option<Config>, payload: Bytes) -> ProposalOutcome {
+    async fn propose(
+        &self,
+        base: u64,
+        config: Option<Config>,
+        payload: Bytes,
+        ticket: Ticket,
+    ) -> ProposalOutcome {
         let local_config = config.clone();
         let local_payload = payload.clone();
-        let input =
-            |reply| Input::Propose { base, config: local_config, payload: local_payload, reply };
+        let input = |reply| Input::Propose {
+            base,
+            config: local_config,
+            payload: local_payload,
+            ticket,
+            reply,
+        };
         // The driver does not respond while its disk is full.
         let local_reply =
             self.context.runtime.timeout(FORWARD_TIMEOUT, self.inner.call_driver(input)).await;
@@ -292,14 +329,15 @@ impl<'a> Proposer<'a> {
         };
         let inner = self.inner;
         let body = RequestBody::Propose { base, config: config.clone(), payload: payload.clone() };
-        *inner.unconfirmed_proposal.lock() = Some(Proposal { base, config, payload });
+        let lane = inner.lane(ticket.priority);
+        *lane.unconfirmed.lock() = Some(Proposal { base, config, payload });
         let response = pin!(self.call(leader, body, FORWARD_TIMEOUT));
         // A stalled leader never responds, but its successor appends an entry.
         let next_entry = pin!(inner.wait_for_epoch(base + 1, FORWARD_TIMEOUT));
         let Either::Left((Some(response), _)) = select(response, next_entry).await else {
             return ProposalOutcome::Unknown;
         };
-        *inner.unconfirmed_proposal.lock() = None;
+        *lane.unconfirmed.lock() = None;
         match response {
             // The conflicting entry may be a copy of this proposal that took another route.
             Response::Conflict(last) if last > base => ProposalOutcome::Unknown,
@@ -415,10 +453,32 @@ impl<'a> Proposer<'a> {
 
     fn commit_timeout_error(&self, may_commit: bool, timeout: Duration) -> MetadataError {
         self.inner.commit_timeouts.fetch_add(1, Ordering::Relaxed);
-        let config = self.inner.state.load().members.raft_config();
+        MetadataError::CommitTimeout { timeout, obstacle: self.obstacle(), may_commit }
+    }
+
+    /// Returns the most likely reason that a change has not committed.
+    fn obstacle(&self) -> CommitObstacle {
+        let inner = self.inner;
+        if inner.is_stopping() {
+            return CommitObstacle::Stopping;
+        }
+        let config = inner.state.load().members.raft_config();
+        let is_down =
+            |host: &&HostId| **host != inner.host_id && !self.context.liveness.is_up(host);
+        let down = config.voters.iter().filter(is_down);
+        let down: Vec<String> = down.map(|host| inner.describe_peer(host)).collect();
         let voters = config.voters.len();
         let majority = config.majority();
-        MetadataError::CommitTimeout { timeout, majority, voters, may_commit }
+        if voters - down.len() < majority {
+            return CommitObstacle::NoMajority { majority, voters, down: down.join(", ") };
+        }
+        if inner.is_impaired() {
+            return CommitObstacle::LocalDisk;
+        }
+        match inner.raft_status.load().leader {
+            Some(leader) => CommitObstacle::SlowLeader(inner.describe_peer(&leader)),
+            None => CommitObstacle::NoLeader,
+        }
     }
 }
 

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use helenus_gossip::HostId;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::channel::{self, Receiver, Sender};
 use helenus_platform::runtime::Supervisor;
 
 use super::shared::{ApplyTask, Inner, Input, MetadataContext, RaftStatus};
+use super::turns::{Ticket, Turns};
 use super::{apply, recovery, relay};
 use crate::change::{ProposalId, encode_payload};
 use crate::error::{MembershipError, MetadataError};
@@ -43,6 +45,7 @@ pub(super) struct RaftDriver {
     /// Inputs received while the disk was full.
     deferred: VecDeque<Input>,
     compaction: Compaction,
+    turns: Turns,
     /// The last logged failure of each peer that has not responded since.
     failures: BTreeMap<HostId, String>,
 }
@@ -91,6 +94,7 @@ impl RaftDriver {
             last_dispatched,
             deferred: VecDeque::new(),
             compaction: Compaction::Idle(Duration::ZERO),
+            turns: Turns::default(),
             failures: BTreeMap::new(),
         };
         driver.publish_status();
@@ -146,17 +150,8 @@ impl RaftDriver {
     fn handle_input(&mut self, input: Input) -> PendingResponse {
         let now = self.inner.clock.monotonic();
         match input {
-            Input::Propose { base, config, payload, reply } => {
-                let wall_micros = self.inner.clock.wall_micros();
-                let response = match self.raft.propose(base, payload, config, wall_micros, now) {
-                    Ok(index) => Response::Accepted(index),
-                    Err(ProposeError::Conflict(last)) => Response::Conflict(last),
-                    Err(ProposeError::NotLeader(leader)) => Response::NotLeader(leader),
-                    Err(ProposeError::MultipleVoterChanges) => Response::Rejected(
-                        "a configuration change may add or remove only one voter".to_owned(),
-                    ),
-                };
-                PendingResponse::Proposal(reply, response)
+            Input::Propose { base, config, payload, ticket, reply } => {
+                PendingResponse::Proposal(reply, self.propose(base, config, payload, ticket))
             }
             Input::Message { from, message, reply } => {
                 if reply.is_none() {
@@ -194,6 +189,32 @@ impl RaftDriver {
                 PendingResponse::None
             }
             Input::Applied | Input::Stop => PendingResponse::None,
+        }
+    }
+
+    /// Appends a proposal, if it follows the last entry and it is not the turn of another.
+    fn propose(
+        &mut self,
+        base: u64,
+        config: Option<Config>,
+        payload: Bytes,
+        ticket: Ticket,
+    ) -> Response {
+        let now = self.inner.clock.monotonic();
+        if self.raft.role() == Role::Leader && !self.turns.request(ticket, now) {
+            return Response::Conflict(self.raft.log().last_index());
+        }
+        let wall_micros = self.inner.clock.wall_micros();
+        match self.raft.propose(base, payload, config, wall_micros, now) {
+            Ok(index) => {
+                self.turns.finish(ticket, now);
+                Response::Accepted(index)
+            }
+            Err(ProposeError::Conflict(last)) => Response::Conflict(last),
+            Err(ProposeError::NotLeader(leader)) => Response::NotLeader(leader),
+            Err(ProposeError::MultipleVoterChanges) => Response::Rejected(
+                "a configuration change may add or remove only one voter".to_owned(),
+            ),
         }
     }
 
@@ -439,7 +460,8 @@ impl RaftDriver {
                     drop(sender.try_send(Input::Message { from: peer, message, reply: None }));
                     // The proposer learns the outcome from the log.
                     let (reply, _) = channel::bounded(1);
-                    Input::Propose { base, config, payload, reply }
+                    let ticket = Ticket::from_payload(&payload);
+                    Input::Propose { base, config, payload, ticket, reply }
                 }
                 Some(Response::Rejected(reason))
                     if reason != MetadataError::Stopping.to_string() =>

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::health::Condition;
 use arc_swap::ArcSwap;
-use async_lock::Semaphore;
+use async_lock::{Semaphore, SemaphoreGuard};
 use bytes::Bytes;
 use helenus_gossip::{ClusterId, HostId};
 use helenus_internode::Target;
@@ -21,6 +21,8 @@ use helenus_platform::signal::Signal;
 use helenus_request::error::Error as ClientError;
 use parking_lot::Mutex;
 
+use super::batch::Batch;
+use super::turns::{Priority, Ticket};
 use crate::config::MetadataConfig;
 use crate::error::MetadataError;
 use crate::feature_level::RequiredLevel;
@@ -134,7 +136,13 @@ pub struct RaftStatus {
 /// An input to the Raft driver.
 pub(super) enum Input {
     /// A request to append an entry directly after `base`.
-    Propose { base: u64, config: Option<Config>, payload: Bytes, reply: Sender<Response> },
+    Propose {
+        base: u64,
+        config: Option<Config>,
+        payload: Bytes,
+        ticket: Ticket,
+        reply: Sender<Response>,
+    },
     /// A Raft request, or the response to one of ours.
     Message { from: HostId, message: Message, reply: Option<Sender<Message>> },
     /// A request for this member's survey report.
@@ -174,6 +182,34 @@ pub(super) enum ApplyTask {
     },
 }
 
+/// This node's proposals of one [`Priority`].
+pub(super) struct Lane {
+    /// Serializes them, since they would conflict with each other. Not an `async_lock::Mutex`, whose
+    /// fairness reads the system clock and so breaks simulation.
+    permit: Semaphore,
+    /// Held by the proposal that is next. Otherwise one that commits without a break would take the
+    /// permit again before a waiter wakes up.
+    turnstile: Semaphore,
+    /// A proposal that the leader has not confirmed. The response to its next heartbeat carries it,
+    /// in case the leader can open connections but not accept them.
+    pub(super) unconfirmed: Mutex<Option<Proposal>>,
+}
+
+impl Lane {
+    pub(super) fn new() -> Lane {
+        Lane {
+            permit: Semaphore::new(1),
+            turnstile: Semaphore::new(1),
+            unconfirmed: Mutex::default(),
+        }
+    }
+
+    pub(super) async fn acquire(&self) -> SemaphoreGuard<'_> {
+        let _next = self.turnstile.acquire().await;
+        self.permit.acquire().await
+    }
+}
+
 /// State shared by the handle, the Raft driver, the applier and the maintenance task.
 pub(super) struct Inner {
     // Immutable after open.
@@ -195,9 +231,9 @@ pub(super) struct Inner {
     /// stops.
     pub(super) changed: Signal,
     pub(super) history: History,
-    /// Serializes local proposals, which would otherwise conflict with each other. Not an
-    /// `async_lock::Mutex`, whose fairness reads the system clock and so breaks simulation.
-    pub(super) proposal_permit: Semaphore,
+    pub(super) ddl_lane: Lane,
+    pub(super) background_lane: Lane,
+    pub(super) batch: Batch,
     /// A peer reported that this node has left. The entry that records it is never replicated to
     /// this node.
     pub(super) removal_reported: AtomicBool,
@@ -215,9 +251,6 @@ pub(super) struct Inner {
     pub(super) address_overrides: Mutex<BTreeMap<HostId, SocketAddr>>,
     /// Members whose last response came through a relay.
     pub(super) relayed_peers: Mutex<BTreeSet<HostId>>,
-    /// A proposal that the leader has not confirmed. The response to its next heartbeat carries it,
-    /// in case the leader can open connections but not accept them.
-    pub(super) unconfirmed_proposal: Mutex<Option<Proposal>>,
     /// Taken by `start`.
     pub(super) recovered_log: Mutex<Option<(MetadataLog, Recovered)>>,
     /// Taken by `take_unapplied_changes`.
@@ -234,6 +267,18 @@ impl Inner {
             return Err(MetadataError::NotRunning);
         }
         self.context.get().ok_or(MetadataError::NotRunning)
+    }
+
+    pub(super) fn lane(&self, priority: Priority) -> &Lane {
+        match priority {
+            Priority::Ddl => &self.ddl_lane,
+            Priority::Background => &self.background_lane,
+        }
+    }
+
+    pub(super) fn take_unconfirmed_proposal(&self) -> Option<Proposal> {
+        let ddl = self.ddl_lane.unconfirmed.lock().take();
+        ddl.or_else(|| self.background_lane.unconfirmed.lock().take())
     }
 
     pub(super) fn check_failure(&self) -> Result<()> {

@@ -1,6 +1,7 @@
 //! The metadata log on complete nodes: changes, restarts, voter selection and rejected joins.
 
 mod chaos;
+mod priority;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -199,6 +200,7 @@ fn change_without_majority_fails_with_reason() {
     cluster.crash(1);
     let error = propose_keyspace(&cluster, 0, "k").unwrap_err().to_string();
     assert!(error.contains("needs a majority") && error.contains("2 of 2"), "{error}");
+    assert!(error.contains(&format!("these are down: {}", cluster.ip(1))), "{error}");
     cluster.start(1);
     propose_keyspace(&cluster, 0, "l").unwrap();
 }
