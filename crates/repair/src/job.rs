@@ -95,9 +95,13 @@ impl RepairJob {
         for job in self.split_by_history(state) {
             let repaired_at = job.repaired_at(state);
             for table in job.tables.iter().filter_map(|id| state.schema.table_by_id(id)) {
-                // A replica may have purged a tombstone that the others never received.
+                // A replica may have purged a tombstone that the others never received. In a view,
+                // that only leaves a stale pointer.
                 let past_grace = now.saturating_sub(table.purge_delay_seconds());
-                if !table.purge_requires_repair() && repaired_at < Some(past_grace) {
+                if !table.is_view()
+                    && !table.purge_requires_repair()
+                    && repaired_at < Some(past_grace)
+                {
                     tables.insert(table.id);
                 }
             }

@@ -14,7 +14,7 @@ config_section! {
         /// by a tenth is also swept once it has received no writes for this long.
         sweep_delay: Duration = 10 * SECOND
             => key("views.sweep_delay", Time(100 * MILLISECOND, 365 * DAY)),
-        /// Maximum time between sweeps of a view whose table has changed or has rows with a TTL.
+        /// Maximum time between sweeps of a view, once a tenth of its rows have changed or expired.
         sweep_interval: Duration = DAY => key("views.sweep_interval", Time(SECOND, 365 * DAY)),
         /// Time after which a view whose table has changed is rebuilt as a precaution. It stays
         /// readable meanwhile.

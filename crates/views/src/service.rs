@@ -139,7 +139,12 @@ impl ViewService {
             let now = context.clock.monotonic();
             if now >= sample_at {
                 sample_at = now + interval;
-                self.schedule.lock().observe(context.replica.engine(), &state, now);
+                self.schedule.lock().observe(
+                    context.replica.engine(),
+                    &context.locator,
+                    &state,
+                    now,
+                );
                 self.refill_if_clock_went_back(&state, &mut clock_origin);
                 self.start_due_jobs(&state, &mut jobs);
             }

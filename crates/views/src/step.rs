@@ -110,12 +110,17 @@ impl ViewService {
 }
 
 impl ViewScanStep<'_> {
+    /// Returns the seconds by which [`Self::ttl_now`] lags behind a correct clock.
+    pub(crate) fn ttl_margin(&self) -> i64 {
+        self.service.context.clock_skew_max.as_secs().cast_signed() + 1
+    }
+
     /// Returns the time at which TTLs are evaluated, in seconds since the Unix epoch. A reader with
     /// a slower clock must find the pointer of every row that it considers live, also once a jump of
     /// this node's clock has been corrected.
     pub(crate) fn ttl_now(&self) -> i64 {
         let context = &self.service.context;
-        let margin = context.clock_skew_max.as_secs().cast_signed() + 1;
+        let margin = self.ttl_margin();
         #[cfg(feature = "fault-injection")]
         if InjectedFault::SweepByUnguardedClock.is_active() {
             return self.request.timestamp_micros.div_euclid(1_000_000) - margin;

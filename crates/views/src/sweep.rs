@@ -13,7 +13,7 @@ use helenus_storage::Partitions;
 use helenus_storage::model::{PartitionKey, TableId};
 
 use crate::error::{Result, ViewError};
-use crate::schedule::time_since;
+use crate::schedule::{KeptPointers, time_since};
 use crate::service::ViewService;
 use crate::step::{StepOutcome, ViewScanStep};
 
@@ -35,6 +35,7 @@ impl ViewScanStep<'_> {
         let ViewScanStep { request, mapping, replicas, .. } = self;
         let view = mapping.view.id;
         let reader = SweepReader { coordinator, context: request, mapping, replicas };
+        let is_scan = matches!(partitions, Partitions::Range { .. });
         let page = reader.read_pointers(partitions, from).await?;
         let pointer_count = page.pointers.len() as u64;
         let fence_micros = self.fence_micros()?;
@@ -45,7 +46,7 @@ impl ViewScanStep<'_> {
         candidates.retain(|pointer| pointer.timestamp < fence_micros);
         let unavailable = replicas.unavailable(ScanKind::Sweep);
         candidates.retain(|pointer| !unavailable.contains(pointer.base_token()));
-        let has_unchecked_pointers = (candidates.len() as u64) < pointer_count;
+        let unchecked_pointers = pointer_count - candidates.len() as u64;
 
         let now = self.ttl_now();
         let stale = reader.find_stale_pointers(candidates, now).await?;
@@ -64,10 +65,19 @@ impl ViewScanStep<'_> {
 
         let discarded = deletions.len() as u64;
         self.service.metrics.swept.add(discarded);
+        if is_scan {
+            let kept = KeptPointers {
+                count: pointer_count - discarded,
+                unchecked: unchecked_pointers,
+                expiries: &stale.expiries,
+                margin_seconds: self.ttl_margin(),
+            };
+            self.service.schedule.lock().record_kept(&self.state, view, &kept, now);
+        }
         let counts = ViewScan {
             live_pointers: pointer_count - discarded,
             discarded,
-            needs_another: has_unchecked_pointers || stale.others_may_expire,
+            needs_another: unchecked_pointers > 0 || !stale.expiries.is_empty(),
             ..ViewScan::new(0)
         };
         Ok(StepOutcome { counts, next: page.next })

@@ -1,6 +1,7 @@
 //! Per-table stats.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use super::{Engine, EngineInner, Table, TableLatencies};
 use crate::compaction::{CompactionPlanner, candidate};
@@ -50,6 +51,10 @@ pub struct TableStats {
     pub scans: u64,
     /// Writes since the engine was opened.
     pub writes: u64,
+    /// The rows in those writes. The update of a partition counts as at least one.
+    pub rows_written: u64,
+    /// The updates among them that deleted a partition or a range of rows.
+    pub range_deletions: u64,
 }
 
 impl TableStats {
@@ -170,6 +175,8 @@ fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
         reads: table.reads.count(),
         scans: table.scans.count(),
         writes: table.writes.count(),
+        rows_written: table.writes.count() + table.extra_rows_written.load(Ordering::Relaxed),
+        range_deletions: table.range_deletions.load(Ordering::Relaxed),
         ..TableStats::default()
     };
     for memtable in view.memtables() {

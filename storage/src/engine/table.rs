@@ -144,6 +144,9 @@ pub(crate) struct Table {
     /// Range scans.
     pub(crate) scans: OperationStats,
     pub(crate) writes: OperationStats,
+    /// The rows of each write beyond its first, so that an ordinary write updates one counter.
+    pub(super) extra_rows_written: AtomicU64,
+    pub(super) range_deletions: AtomicU64,
     pub(crate) corruption: CorruptionTracker,
     pub(crate) repairs: RepairTracker,
     pub(crate) late_writes: LateWriteTracker,
@@ -231,6 +234,8 @@ impl Table {
             reads: OperationStats::default(),
             scans: OperationStats::default(),
             writes: OperationStats::default(),
+            extra_rows_written: AtomicU64::new(0),
+            range_deletions: AtomicU64::new(0),
             view_lock: Mutex::new(()),
             compactions: Mutex::new(CompactionState::default()),
             corruption: CorruptionTracker::default(),

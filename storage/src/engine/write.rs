@@ -36,6 +36,22 @@ struct PreparedUpdate<'a> {
     summary: UpdateSummary<'a>,
     /// Index into the write's table list.
     table_index: usize,
+    /// Whether no earlier update of the write has the same table.
+    is_first: bool,
+}
+
+impl Table {
+    /// Counts what an update does beyond writing the first row of its write.
+    #[inline]
+    fn count_rows(&self, summary: &UpdateSummary<'_>, is_first: bool) {
+        if !is_first || summary.row_count() > 1 {
+            let extra_rows = summary.row_count().max(1) - u64::from(is_first);
+            self.extra_rows_written.fetch_add(extra_rows, Ordering::Relaxed);
+        }
+        if summary.has_range_deletion() {
+            self.range_deletions.fetch_add(1, Ordering::Relaxed);
+        }
+    }
 }
 
 impl EngineInner {
@@ -106,11 +122,12 @@ impl EngineInner {
                     );
                 }
             };
-        for PreparedUpdate { key, update, summary, table_index: table } in &updates {
+        for PreparedUpdate { key, update, summary, table_index: table, is_first } in &updates {
             if let Some(guard) = guards.get(*table) {
                 let memtable = &guard.handle().memtable;
                 memtable.apply_validated(*key, update, summary, appended.end)?;
                 tables[*table].record_write(key.token, summary);
+                tables[*table].count_rows(summary, *is_first);
             }
         }
         for (table, guard) in tables.iter().zip(guards) {
@@ -189,7 +206,8 @@ impl EngineInner {
                         tables.len() - 1
                     }
                 };
-                updates.push(PreparedUpdate { key, update, summary, table_index });
+                let is_first = existing_index.is_none();
+                updates.push(PreparedUpdate { key, update, summary, table_index, is_first });
             }
             if updates.len() == previous_len {
                 return Err(Error::invalid("mutation contains no table updates"));

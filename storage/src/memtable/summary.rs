@@ -101,6 +101,16 @@ impl<'a> UpdateSummary<'a> {
         self.timestamps.deletion_time_min
     }
 
+    /// Returns the number of non-empty rows, excluding the static row.
+    pub(crate) fn row_count(&self) -> u64 {
+        self.rows
+    }
+
+    /// Returns whether the update deletes its partition or a range of rows.
+    pub(crate) fn has_range_deletion(&self) -> bool {
+        self.has_partition_deletion || self.has_range_tombstones
+    }
+
     /// Returns whether the update has no effect.
     pub(super) fn is_empty(&self) -> bool {
         !self.has_partition_deletion

@@ -29,16 +29,18 @@ pub struct PointerPage {
 pub struct StalePointers {
     /// The pointers whose base row does not match.
     pub pointers: Vec<Pointer>,
-    /// Whether a TTL may end the match of another pointer.
-    pub others_may_expire: bool,
+    /// The times at which a TTL ends the match of other pointers, in seconds since the Unix epoch.
+    pub expiries: Vec<i64>,
 }
 
-/// Returns whether a matching base row, of which only the view's key column was read, may expire.
-fn may_expire(row: &[u8]) -> bool {
-    let Ok(row) = RowRef::parse(row) else { return true };
-    match row.entries().next() {
-        Some(Ok(Entry::Cell(key_cell))) => key_cell.ttl() > 0,
-        _ => row.liveness().is_none_or(|liveness| liveness.is_expiring()),
+/// Returns when a matching base row, of which only the view's key column was read, expires. That is
+/// 0 if it is unknown, because the row lives through its other columns.
+fn expiry(row: &[u8]) -> Option<i64> {
+    let Ok(row) = RowRef::parse(row) else { return Some(0) };
+    match (row.entries().next(), row.liveness()) {
+        (Some(Ok(Entry::Cell(key_cell))), _) => (key_cell.ttl() > 0).then(|| key_cell.expiry()),
+        (_, Some(liveness)) => liveness.is_expiring().then_some(liveness.expiry),
+        (_, None) => Some(0),
     }
 }
 
@@ -127,7 +129,7 @@ impl SweepReader<'_> {
 
         for (pointer, row) in rows.pointers {
             match row {
-                Some(row) => stale.others_may_expire |= may_expire(&row),
+                Some(row) => stale.expiries.extend(expiry(&row)),
                 None => stale.pointers.push(pointer),
             }
         }

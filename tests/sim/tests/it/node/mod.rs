@@ -35,6 +35,7 @@ mod transaction_mode;
 mod truncate;
 mod undrop;
 mod upgrade;
+mod view_cost;
 mod view_outages;
 mod view_upkeep;
 mod view_writes;

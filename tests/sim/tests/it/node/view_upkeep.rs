@@ -242,6 +242,10 @@ fn sweep_deletes_the_pointers_of_changed_deleted_and_expired_rows() {
     cluster.execute(0, "INSERT INTO k.t (a, s) VALUES (200, 'y') USING TIMESTAMP 2", All).unwrap();
     assert_eq!(count(&cluster, "k.v WHERE s = 'y'"), 1);
 
+    for row in 101..110 {
+        let insert = format!("INSERT INTO k.t (a, s) VALUES ({row}, 'x') USING TTL 80");
+        cluster.execute(0, &insert, All).unwrap();
+    }
     cluster.run_for(Duration::from_secs(170));
     assert_eq!(status(&cluster, 0).sweep.unwrap().live_pointers, ROWS as u64);
     assert_eq!(count(&cluster, "k.v"), ROWS);
