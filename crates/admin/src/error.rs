@@ -29,6 +29,8 @@ pub enum AdminError {
     TablesSkipped,
     #[error("task {0} does not exist; `helenus tasks` lists the recent tasks of this node")]
     UnknownTask(TaskId),
+    #[error("task {0} cannot be cancelled: {1}")]
+    CancellationRefused(TaskId, String),
     #[error("{0} tasks are already running; wait for one or cancel it with `helenus tasks`")]
     TooManyTasks(usize),
     #[error("Keyspace [{0}] does not exist.")]

@@ -13,6 +13,7 @@ mod provisional;
 mod published;
 mod publisher;
 mod service;
+mod stalls;
 mod stream;
 
 pub use message::{Drain, Drained, Published, Recovery};

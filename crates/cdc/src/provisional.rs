@@ -64,9 +64,17 @@ pub(crate) async fn run(service: &Arc<CdcService>, queue: QueueId, source: HostI
                         promote(service, queue, pending, may_be_lost).await?;
                     }
                 }
+                service.stalls.clear(queue);
                 runtime.sleep(DRAIN_INTERVAL).await;
             }
-            Some(_) if !is_leaving => runtime.sleep(backoff.next_delay()).await,
+            Some((member, _)) if !is_leaving => {
+                let reason = format!(
+                    "{} is down, and may hold unpublished changes: start, replace or remove it",
+                    member.internode_address
+                );
+                service.report_stall(queue, reason);
+                runtime.sleep(backoff.next_delay()).await;
+            }
             _ => promote(service, queue, pending, |_| true).await?,
         }
     }

@@ -156,6 +156,7 @@ impl Publisher<'_> {
                 continue;
             }
             service.set_backlog(self.queue.table, None);
+            service.stalls.clear(self.queue);
             if has_work || !self.deferred.is_empty() {
                 service.coordinator.runtime.sleep(BATCH_INTERVAL).await
             } else {
@@ -258,6 +259,7 @@ impl Publisher<'_> {
         let is_last = batch.end == range_end && batch.remainder.is_none();
         self.write(schema, std::mem::take(&mut batch.mutations), is_last).await?;
         service.events_published.add(batch.event_count as u64);
+        service.stalls.clear(self.queue);
         self.stream = Some(batch.stream);
         if batch.generation > self.generation {
             self.generation = batch.generation;
@@ -296,7 +298,7 @@ impl Publisher<'_> {
                 if is_dropped || service.coordinator.clock.monotonic() + delay >= deadline {
                     return Err(error);
                 }
-                self.service.report_failure(self.queue.table, &error);
+                self.service.report_failure(self.queue, &error);
                 self.service.coordinator.runtime.sleep(delay).await;
             }
         }

@@ -6,24 +6,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use futures_util::stream::FuturesUnordered;
 use helenus_coordinator::Coordinator;
 use helenus_internode::{Failure, VerbRegistry};
+use helenus_jobs::task::TaskRegistry;
 use helenus_platform::backoff::Backoff;
 use helenus_platform::signal::any_notified;
 use helenus_replica::outbox::{Outbox, QueueId, Watermark};
 use helenus_replica::{ReplicaError, failure};
 use helenus_storage::model::TableId;
-use helenus_telemetry::{Counter, LogRateLimiter, MetricKind, Registry};
+use helenus_telemetry::{Counter, MetricKind, Registry};
 use parking_lot::Mutex;
 
 use crate::error::{CdcError, Result};
 use crate::message::{Drain, Drained, Published, Recovery};
 use crate::published::PublishedIds;
+use crate::stalls::Stalls;
 use crate::{provisional, publisher};
 
 pub(crate) const BACKOFF: Backoff = Backoff::up_to(Duration::from_millis(500));
+/// The reason for a stall names at most this many nodes.
+const NAMED_NODES_MAX: usize = 8;
 
 /// Publishes this node's captured changes.
 pub struct CdcService {
@@ -34,7 +38,7 @@ pub struct CdcService {
     failures: Arc<Counter>,
     /// The capture time of the oldest change that each table's publisher is working on.
     backlogs: Arc<Mutex<BTreeMap<TableId, i64>>>,
-    log_limiter: LogRateLimiter,
+    pub(crate) stalls: Stalls,
     /// The outcome of this node's last shutdown.
     recovery: Recovery,
     started_at: Duration,
@@ -82,7 +86,7 @@ impl CdcService {
                 "Failed attempts to publish captured changes. They are retried.",
             ),
             backlogs,
-            log_limiter: LogRateLimiter::default(),
+            stalls: Stalls::default(),
         })
     }
 
@@ -117,7 +121,12 @@ impl CdcService {
 
     /// Processes the outbox. Never completes; drop the future to stop. Entries that remain are
     /// published after the next start.
-    pub async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>, task_registry: Arc<TaskRegistry>) {
+        let report = self.stalls.report(&task_registry, &*self.coordinator.runtime);
+        join(self.process_queues(), report).await;
+    }
+
+    async fn process_queues(self: &Arc<Self>) {
         let metadata = &self.coordinator.metadata;
         let outbox = &self.outbox;
         for table in metadata.schema().tables().values() {
@@ -174,9 +183,12 @@ impl CdcService {
             Ok(service.outbox.recover()?)
         };
         let result = self.on_worker(recover).await;
-        result
-            .inspect_err(|error| self.report_failure(helenus_replica::outbox::TABLE, error))
-            .is_ok()
+        let queue = QueueId::changes(helenus_replica::outbox::TABLE);
+        match &result {
+            Ok(()) => self.stalls.clear(queue),
+            Err(error) => self.report_failure(queue, error),
+        }
+        result.is_ok()
     }
 
     async fn process(self: &Arc<Self>, queue: QueueId) -> QueueId {
@@ -190,10 +202,11 @@ impl CdcService {
                 Ok(()) => break,
                 // The table was dropped during a batch.
                 Err(CdcError::Log(_)) if self.table_name(queue.table).is_none() => {}
-                Err(error) => self.report_failure(queue.table, &error),
+                Err(error) => self.report_failure(queue, &error),
             }
             self.coordinator.runtime.sleep(backoff.next_delay()).await;
         }
+        self.stalls.clear(queue);
         if queue.source.is_none() {
             self.set_backlog(queue.table, None);
         }
@@ -228,12 +241,32 @@ impl CdcService {
         };
     }
 
-    pub(crate) fn report_failure(&self, table: TableId, error: &CdcError) {
+    pub(crate) fn report_failure(&self, queue: QueueId, error: &CdcError) {
         self.failures.increment();
-        if let Some(suppressed) = self.log_limiter.admit(self.coordinator.clock.monotonic()) {
-            let table = self.table_name(table);
-            tracing::warn!(table, %error, suppressed, "failed to publish changes, retrying");
+        let mut reason = error.to_string();
+        if matches!(error, CdcError::Log(_))
+            && let Some(down) = self.down_nodes()
+        {
+            reason = format!("{reason}; start, replace or remove the nodes that are down: {down}");
         }
+        tracing::debug!(table = self.table_name(queue.table), reason, "cannot publish changes");
+        self.report_stall(queue, reason);
+    }
+
+    pub(crate) fn report_stall(&self, queue: QueueId, reason: String) {
+        match self.table_name(queue.table) {
+            Some(table) => self.stalls.set(queue, format!("{table}: {reason}")),
+            None => self.stalls.set(queue, reason),
+        }
+    }
+
+    fn down_nodes(&self) -> Option<String> {
+        let state = self.coordinator.metadata.state();
+        let locator = &self.coordinator.locator;
+        let down = state.members.active().filter(|member| !locator.is_member_up(&member.host_id));
+        let down = down.take(NAMED_NODES_MAX).map(|member| member.internode_address.to_string());
+        let down: Vec<String> = down.collect();
+        (!down.is_empty()).then(|| down.join(", "))
     }
 
     /// Returns the name of a table that has a change log.

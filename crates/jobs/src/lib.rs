@@ -5,6 +5,7 @@
 //! | [`Job`] | Divides work into bounded steps that are safe to repeat |
 //! | [`run`] | Runs a job's steps, and owns its waits, retries, checkpoints, cancellation and logging |
 //! | [`PolledJobs`] | Holds the work that this node does for a coordinator on another one |
+//! | [`Wait`] | Explains a wait of work that has no task of its own |
 //! | [`task`] | Shows progress to operators, and lets them cancel |
 //!
 //! CONTRIBUTING.md shows how to add a job.
@@ -12,6 +13,8 @@
 mod polled;
 mod runner;
 pub mod task;
+mod wait;
 
 pub use polled::PolledJobs;
 pub use runner::{Job, Next, Retry, run};
+pub use wait::Wait;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -176,6 +176,12 @@ impl TaskRegistry {
         Some(entry.status())
     }
 
+    /// Returns what an operator should do instead, if the task is running and cannot be cancelled.
+    pub fn cancellation_remedy(&self, id: TaskId) -> Option<String> {
+        let entry = self.entry(id).filter(|entry| entry.finished.version() == 0)?;
+        entry.cancellation_remedy.get().cloned()
+    }
+
     /// Cancels all current and future tasks.
     pub fn shut_down(&self) {
         let mut state = self.state.lock();
@@ -226,6 +232,7 @@ struct Entry {
     progress: Mutex<Progress>,
     /// Notified when cancellation is requested, and never before.
     cancelled: Signal,
+    cancellation_remedy: OnceLock<String>,
     /// Notified when the task finishes, and never before.
     finished: Signal,
 }
@@ -323,6 +330,7 @@ impl Task {
             clock,
             progress: Mutex::new(Progress { status, result: None, finished_at: None }),
             cancelled: Signal::new(),
+            cancellation_remedy: OnceLock::new(),
             finished: Signal::new(),
         }))))
     }
@@ -385,6 +393,10 @@ impl Task {
     /// Sets or clears the reason why the task is not progressing. It is shown after `waiting: `.
     pub fn set_waiting(&self, reason: Option<String>) {
         self.entry().update(|status| status.waiting = reason);
+    }
+
+    pub(crate) fn refuse_cancellation(&self, remedy: String) {
+        self.entry().cancellation_remedy.get_or_init(|| remedy);
     }
 
     /// Requests cancellation.

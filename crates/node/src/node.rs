@@ -396,7 +396,7 @@ impl Node {
         store.snapshots.retry_deferred(tasks);
         self.managed.backups.start();
         self.managed.encryption.start();
-        let cdc = Box::pin(self.shared.cdc.clone().run());
+        let cdc = Box::pin(self.shared.cdc.clone().run(store.task_registry.clone()));
         tasks.spawn("change data capture", tasks.cancel_on_stop(cdc));
         let transaction_mode = Box::pin(self.shared.transaction_mode.clone().run());
         tasks.spawn("transactional mode", tasks.cancel_on_stop(transaction_mode));

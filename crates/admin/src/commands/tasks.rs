@@ -174,9 +174,11 @@ impl Command for CancelTask {
     type Output = TaskStatus;
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
-        Ok(Reply::Done(
-            node.store.task_registry.cancel(self.id).ok_or(AdminError::UnknownTask(self.id))?,
-        ))
+        let registry = &node.store.task_registry;
+        if let Some(remedy) = registry.cancellation_remedy(self.id) {
+            return Err(AdminError::CancellationRefused(self.id, remedy));
+        }
+        Ok(Reply::Done(registry.cancel(self.id).ok_or(AdminError::UnknownTask(self.id))?))
     }
 
     fn authorize(&self, node: &ManagedServices, client: &RemoteClient<'_>) -> Result<(), Error> {

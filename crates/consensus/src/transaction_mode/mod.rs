@@ -28,7 +28,7 @@ use helenus_cluster::transactions::{
     REASON_BYTES_MAX, TransactionChange, TransactionPhase, TransactionState,
 };
 use helenus_jobs::task::{Task, TaskRegistry};
-use helenus_jobs::{Job, Next, PolledJobs};
+use helenus_jobs::{Job, Next, PolledJobs, Wait};
 use helenus_platform::backoff::Backoff;
 use helenus_repair::RepairService;
 use helenus_replica::ClusterContext;
@@ -236,8 +236,9 @@ impl TransactionModeService {
         if table.transactions.is_closed {
             return Ok(());
         }
-        if state.bulk_load_of(table.id).is_some() {
-            return Err("a restore or import is loading the table".to_owned());
+        if let Some(load) = state.bulk_load_of(table.id) {
+            let node = state.address_of(&load.host);
+            return Err(format!("a restore or import is loading the table on {node}"));
         }
         let members = self.required_members(state)?;
         let request = |step| StepRequest { epoch: state.epoch, table: table.id, step };
@@ -305,39 +306,61 @@ impl TransactionModeService {
         response.blocked_on.map_or(Ok(()), Err)
     }
 
-    /// Shows each table that has been waiting to be enabled as a task, and logs its reasons.
+    /// Shows each table whose change of mode has been waiting as a task.
     async fn report(&self) {
         let metadata = self.context.metadata();
-        let mut tasks: BTreeMap<TableId, (Task, String)> = BTreeMap::new();
+        let mut waits: BTreeMap<(TableId, Direction), Wait<'_>> = BTreeMap::new();
         loop {
             let state = metadata.state();
-            let has_ended = |table: &TableId| state.describe_enabling(*table).is_none();
-            for (table, (task, _)) in tasks.extract_if(.., |table, _| has_ended(table)) {
-                let is_enabled = state.are_transactions_enabled(table);
-                tracing::info!(is_enabled, "finished: {}", task.status().description);
-                task.finish(Ok(serde_json::json!({ "enabled": is_enabled })));
+            let has_ended = |(table, direction): &(TableId, Direction)| {
+                state.transaction_state(*table).and_then(Direction::of) != Some(*direction)
+            };
+            for ((table, _), wait) in waits.extract_if(.., |key, _| has_ended(key)) {
+                wait.finish(
+                    serde_json::json!({ "enabled": state.are_transactions_enabled(table) }),
+                );
             }
             for (id, transactions) in state.transaction_states() {
-                if !transactions.is_enabling() {
-                    continue;
-                }
+                let Some(direction) = Direction::of(transactions) else { continue };
                 let Some(reason) = &transactions.blocked_on else { continue };
                 let Some(table) = state.schema.table_by_id(id) else { continue };
-                let name = format!("{}.{}", table.keyspace, table.name);
-                let (task, logged) = tasks.entry(id).or_insert_with(|| {
-                    let description = format!("enable transactions on {name}");
-                    (self.task_registry.start("enable transactions", description), String::new())
-                });
-                task.set_activity(transactions.phase.name());
-                task.set_waiting(Some(reason.clone()));
-                if logged != reason {
-                    tracing::warn!(table = name, reason, "transactions are not enabled yet");
-                    logged.clone_from(reason);
-                }
+                let start = || direction.start_wait(&self.task_registry, &table.qualified_name());
+                let wait = waits.entry((id, direction)).or_insert_with(start);
+                wait.task().set_activity(transactions.phase.name());
+                wait.set_reason(reason.clone());
             }
             let has_changed = || metadata.state().has_transaction_changes_since(&state);
             metadata.signal().wait_until(has_changed).await;
         }
+    }
+}
+
+/// The goal of an unfinished change of mode.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Direction {
+    Enable,
+    Disable,
+}
+
+impl Direction {
+    fn of(transactions: &TransactionState) -> Option<Direction> {
+        match transactions.phase {
+            TransactionPhase::Draining | TransactionPhase::Repairing => Some(Direction::Enable),
+            TransactionPhase::Disabling => Some(Direction::Disable),
+            TransactionPhase::Enabled | TransactionPhase::Off => None,
+        }
+    }
+
+    fn start_wait<'a>(self, registry: &'a TaskRegistry, table: &str) -> Wait<'a> {
+        let (kind, opposite_mode) = match self {
+            Direction::Enable => ("enable transactions", "off"),
+            Direction::Disable => ("disable transactions", "full"),
+        };
+        let remedy = format!(
+            "it follows the table's definition. To reverse the change, run ALTER TABLE {table} WITH \
+             transactional_mode = '{opposite_mode}'"
+        );
+        Wait::start(registry, kind, format!("{kind} on {table}"), remedy)
     }
 }
 

@@ -312,6 +312,13 @@ impl SimCluster {
         reason
     }
 
+    /// Returns the messages that a node has logged.
+    #[must_use]
+    pub fn logged_by(&self, node: usize) -> Vec<String> {
+        let prefix = format!(" node {node} ");
+        self.log.lines().into_iter().filter(|line| line.contains(&prefix)).collect()
+    }
+
     /// Waits until a node has logged a message that contains `text`, possibly before this call.
     #[track_caller]
     pub fn await_log(&self, node: usize, text: &str) {

@@ -471,3 +471,29 @@ fn write_that_arrives_only_as_a_hint_is_published() {
     assert_eq!(published_count(), 20);
     assert!(InjectedFault::SkipCaptureOfHints.scope(published_count) < 20);
 }
+
+#[test]
+fn split_of_data_centers_is_explained_once() {
+    let cluster = super::two_dc_cluster(65, 2, [2, 2]);
+    cluster.ddl("ALTER TABLE k.t WITH cdc = true");
+    let task = || {
+        let tasks = cluster.node(0).task_registry().list();
+        tasks.into_iter().find(|task| task.kind == "change capture")
+    };
+    cluster.partition(&[0, 1]);
+    for row in 0..10 {
+        let insert = format!("INSERT INTO k.t (a) VALUES ({row})");
+        cluster.execute(0, &insert, Consistency::LocalQuorum).unwrap();
+    }
+    cluster.run_for(Duration::from_secs(360));
+    let waiting = task().unwrap().waiting.unwrap();
+    assert!(waiting.starts_with("k.t: ") && waiting.contains("start, replace or"), "{waiting}");
+    assert!([2, 3].iter().all(|node| waiting.contains(&cluster.ip(*node).to_string())));
+
+    cluster.heal();
+    cluster.run_until("the wait ends", || task().unwrap().state.is_finished());
+    let lines = cluster.logged_by(0);
+    let count = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
+    assert_eq!((count("waiting to publish"), count("no longer waiting to publish")), (3, 1));
+    assert!(count("WARN") < 20, "{lines:#?}");
+}

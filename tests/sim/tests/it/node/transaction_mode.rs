@@ -78,8 +78,16 @@ fn write_that_survives_only_as_a_hint_precedes_the_first_transaction() {
     let rows = cluster.execute(0, tasks, One).unwrap();
     let is_task = |value: &Option<&[u8]>| *value == Some(&b"enable transactions on k.t"[..]);
     assert!(rows.iter().any(|row| row.iter().any(is_task)));
+    let find_task = |kind: &str| {
+        let tasks = cluster.node(0).task_registry().list();
+        tasks.into_iter().find(|task| task.kind == kind && !task.state.is_finished())
+    };
+    let id = find_task("enable transactions").unwrap().id;
+    let error = cluster.admin(0, helenus_admin::CancelTask { id }).unwrap_err();
+    assert!(error.contains("ALTER TABLE k.t WITH transactional_mode = 'off'"), "{error}");
 
     set_mode(&cluster, "t", "off");
+    cluster.run_until("the task ends", || find_task("enable transactions").is_none());
     set_mode(&cluster, "t", "mixed_reads");
     let error = cluster.execute(0, "DROP TABLE k.t", One).unwrap_err();
     assert!(error.message.contains("start or remove them"), "{error:?}");
