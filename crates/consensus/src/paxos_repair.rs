@@ -379,14 +379,6 @@ impl<'a> Session<'a> {
         if self.records_ranges() || tokens.is_empty() { tokens } else { whole_ring() }
     }
 
-    /// Returns the tokens for which the operator accepts losing the state of members that are down.
-    fn forced_ranges(&self, placement: &Placement) -> TokenRanges {
-        if !self.is_forced {
-            return TokenRanges::default();
-        }
-        if self.records_ranges() { moved_ranges(placement) } else { whole_ring() }
-    }
-
     /// Returns whether no range of a keyspace is [uncovered](Self::uncovered).
     fn covers(&self, keyspace: KeyspaceId, only_moved: bool) -> bool {
         let placement = self.context.cluster.locator.placement(self.state, keyspace).ok();
@@ -402,16 +394,14 @@ impl<'a> Session<'a> {
         placement: &Placement,
         only_moved: bool,
     ) -> TokenRanges {
-        let forced = self.forced_ranges(placement);
         let group_is_covered = |factor: usize,
                                 replicas: &[NodeIndex],
-                                data_center: Option<&String>,
-                                is_forced: bool| {
+                                data_center: Option<&String>| {
             let mut nodes = placement.resolve_nodes(replicas);
             nodes.retain(|node| {
                 data_center.is_none_or(|name| node.data_center == *name)
                     && !self.state.members.is_being_removed(&node.host_id)
-                    && (!is_forced || self.context.cluster.is_up(&node.host_id))
+                    && (!self.is_forced || self.context.cluster.is_up(&node.host_id))
             });
             let statuses = || nodes.iter().filter_map(|node| self.participants.get(&node.host_id));
             let complete = statuses().filter(|status| !status.incomplete.contains(&keyspace));
@@ -419,7 +409,7 @@ impl<'a> Session<'a> {
             statuses().count() == nodes.len()
                 || intersects_quorums(factor, nodes.len(), complete.count())
         };
-        let range_is_covered = |range: &Replicas, is_forced: bool| {
+        let range_is_covered = |range: &Replicas| {
             let current = Some((&placement.factors, &range.natural)).filter(|_| !only_moved);
             let previous =
                 range.previous.as_ref().map(|nodes| (placement.factors_before_transition(), nodes));
@@ -436,22 +426,19 @@ impl<'a> Session<'a> {
                 })
             };
             current.into_iter().chain(previous).all(|(factors, nodes)| {
-                group_is_covered(factors.total(), nodes, None, is_forced)
+                group_is_covered(factors.total(), nodes, None)
                     && match factors {
                         ReplicationFactors::Global(_) => true,
                         ReplicationFactors::PerDataCenter(factors) => {
                             factors.iter().all(|(name, factor)| {
                                 only_moved && !has_moved(name)
-                                    || group_is_covered(*factor, nodes, Some(name), is_forced)
+                                    || group_is_covered(*factor, nodes, Some(name))
                             })
                         }
                     }
             })
         };
-        select_ranges(placement, |range| {
-            let is_forced = range.tokens().is_some_and(|tokens| forced.covers(tokens));
-            !range_is_covered(&range.replicas, is_forced)
-        })
+        select_ranges(placement, |range| !range_is_covered(&range.replicas))
     }
 
     /// Returns the request for the next page of `scan`. It has no bounds if nothing is left to do.
@@ -507,14 +494,13 @@ impl<'a> Session<'a> {
         // With a member that has lost state, a round needs every replica.
         let has_lost_state =
             self.participants.values().any(|status| status.incomplete.contains(&keyspace));
-        if page.failed.contains(&keyspace) && !has_lost_state {
+        if !self.is_forced || page.failed.contains(&keyspace) && !has_lost_state {
             return failed;
         }
-        let abandoned = failed.intersection(&self.forced_ranges(placement));
-        if !abandoned.is_empty() {
-            tracing::warn!("forced operation: unfinished lightweight transactions may be lost");
-        }
-        failed.difference(&abandoned)
+        // This includes the ranges that do not move. A decision that outlived its abandoned lock would
+        // commit half a transaction.
+        tracing::warn!("forced operation: unfinished lightweight transactions may be lost");
+        TokenRanges::default()
     }
 
     /// Has one member continue its `scan` until it is done or the monotonic `deadline` has passed.
@@ -830,6 +816,9 @@ impl PeriodicRepair<'_> {
         };
         if self.wait.is_none() {
             tracing::info!("Paxos repair is waiting for {reason}");
+        }
+        if let Some(task) = self.wait.take_if(|task| task.is_cancelled()) {
+            task.finish(Err(format!("Paxos repair cannot be cancelled; it needs {reason}")));
         }
         let start = || self.context.task_registry.start(Self::KIND, "of lagging ranges".to_owned());
         self.wait.get_or_insert_with(start).set_waiting(Some(reason.to_owned()));
