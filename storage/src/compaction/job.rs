@@ -326,8 +326,8 @@ impl CompactionJob {
         }
         if matches!(self.plan.reason, Reason::Tombstones | Reason::ExpiredRows | Reason::Manual) {
             for file in &files {
-                let ratio = CompactionPlanner::new(shared, table).purgeable_ratio(file);
-                compactions.last_purgeable_ratios.insert(file.id(), ratio);
+                let ratios = CompactionPlanner::new(shared, table).purgeable_ratios(file);
+                compactions.last_purgeable_ratios.insert(file.id(), ratios);
             }
         }
         if self.is_manual_compaction(&compactions) {

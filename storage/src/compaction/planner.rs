@@ -359,8 +359,7 @@ impl<'a> CompactionPlanner<'a> {
             StrategyOptions::Unified(_) => 0,
         };
         let age = self.purge_clock.now().seconds.saturating_sub(file.header().written_at.into());
-        if let Some(retained_ratio) = compactions.last_purgeable_ratios.get(&file.id())
-            && expiry.purgeable_ratio < retained_ratio + TOMBSTONE_RETRY_DELTA
+        if self.has_little_more_to_purge(file, expiry.purgeable_ratio, compactions)
             && age < EXPIRED_RETRY_SECONDS
         {
             return false;
@@ -474,10 +473,7 @@ impl<'a> CompactionPlanner<'a> {
             return 0.0;
         }
         let ratio = self.purgeable_ratio(file);
-        let previous_ratio = compactions.last_purgeable_ratios.get(&file.id());
-        if previous_ratio
-            .is_some_and(|previous_ratio| ratio < previous_ratio + TOMBSTONE_RETRY_DELTA)
-        {
+        if self.has_little_more_to_purge(file, ratio, compactions) {
             return 0.0;
         }
         if compaction.unchecked_tombstone_compaction || ratio == 0.0 {
@@ -511,6 +507,29 @@ impl<'a> CompactionPlanner<'a> {
         }
         let total = i128::from(span.token_max.0) - i128::from(span.token_min.0) + 1;
         (overlap / total as f64).clamp(0.0, 1.0)
+    }
+
+    /// Returns a file's [`Self::purgeable_ratio`], and the lower ratio that all its ranges allow.
+    pub(crate) fn purgeable_ratios(&self, file: &SsTable) -> (f64, f64) {
+        (self.purgeable_ratio(file), ratio_dropped_before(file, self.gc_before(file)))
+    }
+
+    /// Returns whether a purge has produced `file`, and another would achieve little at `ratio`.
+    fn has_little_more_to_purge(
+        &self,
+        file: &SsTable,
+        ratio: f64,
+        compactions: &CompactionState,
+    ) -> bool {
+        let Some((retained, retained_everywhere)) =
+            compactions.last_purgeable_ratios.get(&file.id())
+        else {
+            return false;
+        };
+        // The first ratio was too high if the purge left tombstones only in unrepaired ranges.
+        let everywhere = ratio_dropped_before(file, self.gc_before(file));
+        ratio < retained + TOMBSTONE_RETRY_DELTA
+            && everywhere < retained_everywhere + TOMBSTONE_RETRY_DELTA
     }
 
     /// Returns the fraction of a file's contents that are purgeable tombstones.

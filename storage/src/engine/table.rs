@@ -177,9 +177,9 @@ pub(crate) struct CompactionState {
     pub(crate) index_build: IndexBuildState,
     /// Monotonic time of the last check for expired SSTables.
     pub(crate) last_expired_check: Option<Duration>,
-    /// Outputs of tombstone compactions, with the purgeable ratio they retained because of
-    /// overlapping files.
-    pub(crate) last_purgeable_ratios: BTreeMap<SsTableId, f64>,
+    /// Outputs of tombstone compactions, with the purgeable ratios they retained because of
+    /// overlapping files: on average over their ranges, and in all of them.
+    pub(crate) last_purgeable_ratios: BTreeMap<SsTableId, (f64, f64)>,
     /// SSTables excluded from compaction until this monotonic time, because merging them would
     /// produce an oversized row.
     pub(crate) excluded_until: BTreeMap<SsTableId, Duration>,
