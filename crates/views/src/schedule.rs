@@ -15,6 +15,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::PlacedRange;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewBuild, ViewScan};
+use helenus_coordinator::views::ScanReplicas;
 use helenus_platform::clock::Clock;
 use helenus_schema::ViewMapping;
 use helenus_storage::Engine;
@@ -180,7 +181,7 @@ impl SeenFill {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Activity {
     Build,
-    /// A sweep, or the fill of a built view.
+    /// A sweep, a refill, or the fill of a built view.
     Scan,
     Nothing,
 }
@@ -190,8 +191,8 @@ impl Activity {
         if !build.is_built() {
             return Activity::Build;
         }
-        let scan = build.running(ScanKind::Fill).or(build.running(ScanKind::Sweep));
-        if scan.is_some() { Activity::Scan } else { Activity::Nothing }
+        let is_scanning = ScanKind::ALL.iter().any(|kind| build.running(*kind).is_some());
+        if is_scanning { Activity::Scan } else { Activity::Nothing }
     }
 }
 
@@ -215,6 +216,10 @@ struct Tracker {
     fill: SeenFill,
     /// The epoch at which the last sweep that has been seen started.
     sweep_epoch: Option<u64>,
+    /// The same for refills.
+    refill_epoch: Option<u64>,
+    /// Whether the running sweep has finished all ranges but those that lack a quorum.
+    is_sweep_blocked: bool,
     /// Whether the end of the last sweep has been seen.
     has_sweep_ended: bool,
     compact_at: Option<Duration>,
@@ -244,6 +249,8 @@ impl Tracker {
             activity: Activity::of(build),
             fill: SeenFill { start_epoch: build.fill().start_epoch, has_base_changed: true },
             sweep_epoch: sweep.map(|sweep| sweep.start_epoch),
+            refill_epoch: build.scan(ScanKind::Refill).map(|refill| refill.start_epoch),
+            is_sweep_blocked: false,
             has_sweep_ended: sample.tombstones == 0 && build.running(ScanKind::Sweep).is_none(),
             compact_at: None,
             lost_files: 0,
@@ -258,6 +265,8 @@ impl Tracker {
         let sweep = build.scan(ScanKind::Sweep);
         let sweep_epoch = sweep.map(|sweep| sweep.start_epoch);
         let is_new_sweep = std::mem::replace(&mut self.sweep_epoch, sweep_epoch) != sweep_epoch;
+        let refill_epoch = build.scan(ScanKind::Refill).map(|refill| refill.start_epoch);
+        let is_new_refill = std::mem::replace(&mut self.refill_epoch, refill_epoch) != refill_epoch;
         if is_new_sweep {
             self.unswept = 0;
             self.changed_rows = 0;
@@ -282,6 +291,7 @@ impl Tracker {
         self.uncompacted += written;
         // Neither do those of a later fill, or the tombstones of a sweep.
         if is_new_fill
+            || is_new_refill
             || is_new_sweep
             || [previous_activity, self.activity].contains(&Activity::Scan)
         {
@@ -291,12 +301,17 @@ impl Tracker {
             self.written_at = now;
         }
         self.unswept += written;
-        if let Some(sweep) = sweep.filter(|sweep| sweep.is_complete() && !self.has_sweep_ended) {
+        if let Some(sweep) = sweep.filter(|sweep| self.has_ended(sweep) && !self.has_sweep_ended) {
             self.has_sweep_ended = true;
             if is_fruitful(sweep) || self.uncompacted > self.size / GROWTH_DIVISOR {
                 self.compact_at = Some(now + COMPACTION_DELAY);
             }
         }
+    }
+
+    /// A range without a quorum must not postpone the next sweep of the others.
+    fn has_ended(&self, scan: &ViewScan) -> bool {
+        scan.is_complete() || self.is_sweep_blocked
     }
 
     /// Counts each deletion as that of an average partition.
@@ -319,7 +334,7 @@ impl Tracker {
         let age = Duration::from_micros(clock.wall_micros().abs_diff(last.updated_at_micros));
         if self.sweep_epoch != sweep.map(|sweep| sweep.start_epoch)
             || !build.is_built()
-            || !last.is_complete()
+            || !self.has_ended(last)
         {
             return false;
         }
@@ -361,6 +376,20 @@ impl Tracker {
     }
 }
 
+/// Returns whether a running sweep has progressed, and only ranges without a quorum are left.
+fn is_sweep_blocked(
+    locator: &ReplicaLocator,
+    state: &Arc<ClusterState>,
+    mapping: &ViewMapping,
+) -> bool {
+    let sweep = state.view_build(mapping.view.id).running(ScanKind::Sweep);
+    let Some(sweep) = sweep.filter(|sweep| !sweep.tokens.is_empty()) else { return false };
+    let Some(keyspace) = state.schema.keyspace(&mapping.view.keyspace) else { return false };
+    ScanReplicas::new(locator, state, keyspace.id).is_ok_and(|replicas| {
+        sweep.unfinished().difference(replicas.unavailable(ScanKind::Sweep)).is_empty()
+    })
+}
+
 fn is_fruitful(sweep: &ViewScan) -> bool {
     sweep.discarded > sweep.live_pointers / GROWTH_DIVISOR
 }
@@ -395,7 +424,13 @@ impl Schedule {
                 .trackers
                 .entry(view)
                 .or_insert_with(|| Tracker::new(sample, share, build, now));
+            // The node that knew when the rows expire may have left.
+            let may_expire = build.scan(ScanKind::Sweep).is_some_and(|sweep| sweep.needs_another);
+            if may_expire && share.members < tracker.share.members {
+                tracker.uncounted = Uncounted::Expiries;
+            }
             tracker.share = share;
+            tracker.is_sweep_blocked = is_sweep_blocked(locator, state, mapping);
             tracker.observe(sample, build, now);
             let lost_files = engine.quarantined_count(view) + engine.quarantined_count(base);
             tracker.lost_files = lost_files as u64;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency::{self, All, LocalQuorum, One, Quorum};
 use helenus_admin::{RemoveNode, SweepView, ViewName};
-use helenus_cluster::view_build::ViewBuild;
+use helenus_cluster::view_build::{ScanKind, ViewBuild};
 use helenus_fault_injection::InjectedFault;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
@@ -276,4 +276,23 @@ fn view_is_built_and_swept_while_ranges_move() {
     await_members(&cluster, &[0, 1, 2, 3, joiner]);
     await_refill(&cluster);
     assert_eq!(count(&cluster, "k.v WHERE s = 'new'", All), ROWS);
+}
+
+#[test]
+fn range_without_a_quorum_does_not_postpone_the_next_sweep() {
+    let cluster = start(5, 2);
+    create_view(&cluster);
+    cluster.stop(4);
+    let sweep_epoch = || build(&cluster).scan(ScanKind::Sweep).map(|sweep| sweep.start_epoch);
+    for round in 0..3 {
+        let previous = sweep_epoch();
+        for row in 0..800 {
+            let update = format!("UPDATE k.t SET s = '{round}-{row}' WHERE a = {row}");
+            // It fails in the ranges of the stopped node.
+            drop(cluster.execute(0, &update, Quorum));
+        }
+        cluster.run_until("another sweep starts", || sweep_epoch() != previous);
+        cluster.run_for(Duration::from_secs(10));
+        assert!(build(&cluster).running(ScanKind::Sweep).is_some());
+    }
 }
