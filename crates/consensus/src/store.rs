@@ -6,6 +6,7 @@
 //! bound purged.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -42,6 +43,10 @@ const BOUNDS_TABLE: TableId = TABLE;
 /// that has only missed one repair catches up sooner, and purging then needs no writes.
 const DELETION_DELAY: Duration = Duration::from_secs(15);
 const DELETION_PAGE_ROWS_MAX: usize = 1024;
+/// Values that are proposed again within the same interval are tracked together.
+const REPROPOSAL_INTERVAL_MICROS: i64 = 1_000_000;
+/// Covers far more time than lies between a ballot and the first bound that can pass it.
+const REPROPOSALS_MAX: usize = 1024;
 /// The oldest timestamp of a range in which no value may still be committed.
 pub(super) const NO_VALUE: i64 = i64::MAX;
 
@@ -101,6 +106,8 @@ struct KeyspaceBounds {
     ranges: Option<RangeBounds>,
     /// The timestamp of the last [`Column::RepairedRanges`] cell.
     ranges_version: Ballot,
+    /// The lowest timestamp of the values that were proposed again, by their new ballot, rounded up.
+    reproposals: BTreeMap<i64, i64>,
 }
 
 #[derive(Clone)]
@@ -155,10 +162,33 @@ impl KeyspaceBounds {
         }
     }
 
+    /// Records that a value with timestamp `origin` may be committed until a bound passes `ballot`.
+    fn add_reproposal(&mut self, ballot: Ballot, origin: Ballot) {
+        let interval = ballot.0 / REPROPOSAL_INTERVAL_MICROS + 1;
+        let rounded = interval.saturating_mul(REPROPOSAL_INTERVAL_MICROS);
+        let lowest = self.reproposals.entry(rounded).or_insert(NO_VALUE);
+        *lowest = origin.0.min(*lowest);
+        if self.reproposals.len() > REPROPOSALS_MAX
+            && let Some((_, dropped)) = self.reproposals.pop_first()
+            && let Some(mut next) = self.reproposals.first_entry()
+        {
+            next.insert(dropped.min(*next.get()));
+        }
+    }
+
+    /// Returns the lowest timestamp of the values that were proposed again above `bound`.
+    fn oldest_reproposal_above(&self, bound: i64) -> i64 {
+        let above = self.reproposals.range((Bound::Excluded(bound), Bound::Unbounded));
+        above.map(|(_, origin)| *origin).min().unwrap_or(NO_VALUE)
+    }
+
     /// Takes over the `repaired` bounds, which are durable and replace the `previous` ones.
     fn advance(&mut self, previous: &RangeBallots, repaired: RangeBallots, now: Duration) {
-        // A repair may have proposed a value again, which keeps it until its range's next repair.
-        let settled = repaired.combine(previous, |new, old| if new > old { old } else { 0 });
+        // A repair may have proposed a value again, which keeps it until a bound passes that ballot.
+        let settled = repaired.combine(previous, |new, old| {
+            if new > old { old.min(self.oldest_reproposal_above(new)) } else { 0 }
+        });
+        self.reproposals.retain(|ballot, _| *ballot > repaired.lowest());
         let oldest = self.oldest().combine(&settled, i64::max);
         self.common.oldest = Ballot(oldest.lowest());
         let earlier = self.ranges.take().filter(|_| repaired.lowest() == previous.lowest());
@@ -440,8 +470,44 @@ impl PaxosStore {
         for KeyspaceBounds { common: bounds, .. } in all.values_mut() {
             (bounds.oldest, bounds.initial_ceiling) = (bounds.repaired, bounds.ceiling);
         }
+        if let Err(error) = store.load_reproposals(&mut all) {
+            tracing::warn!(%error, "cannot read the Paxos state; its tombstones wait for a Paxos repair");
+            for bounds in all.values_mut() {
+                bounds.common.oldest = Ballot::NONE;
+                if let Some(ranges) = &mut bounds.ranges {
+                    ranges.oldest = RangeBallots::default();
+                }
+            }
+        }
         *store.bounds.write() = all;
         store
+    }
+
+    /// Finds the stored values that were proposed again above their bound, and may predate it.
+    fn load_reproposals(&self, all: &mut BTreeMap<KeyspaceId, KeyspaceBounds>) -> Result<()> {
+        if all.values().all(|bounds| bounds.common.oldest_unrepaired().is_none()) {
+            return Ok(());
+        }
+        let whole_table =
+            Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+        self.visit(whole_table, |key, _, row| {
+            for_each_cell(row, |keyspace, column, ballot, value| {
+                let Some(bounds) = all.get_mut(&keyspace) else { return Ok(()) };
+                if column != Column::Accepted || ballot <= bounds.at(key.token).repaired {
+                    return Ok(());
+                }
+                let reader = &mut Reader::new(value);
+                Scope::read(reader)?;
+                let proposal = Proposal::decode(reader)?;
+                if proposal.origin < ballot && !proposal.mutation.is_empty() {
+                    bounds.lower_oldest(key.token, proposal.origin);
+                    bounds.add_reproposal(ballot, proposal.origin);
+                }
+                Ok(())
+            })?;
+            Ok(true)
+        })?;
+        Ok(())
     }
 
     /// Keeps the tombstones that may shadow a value from before the start, until a Paxos repair.
@@ -605,6 +671,13 @@ impl PaxosStore {
         now_micros: i64,
     ) -> Result<LogPosition> {
         let Partition { keyspace, table, key } = partition;
+        if proposal.origin < ballot && !proposal.mutation.is_empty() {
+            self.bounds
+                .write()
+                .entry(*keyspace)
+                .or_default()
+                .add_reproposal(ballot, proposal.origin);
+        }
         self.extend(partition, ballot, proposal.origin, space)?;
         self.holds.add(*keyspace, *table, key.token, proposal.origin, ballot);
         let value = encode_accepted(scope, proposal, now_micros);

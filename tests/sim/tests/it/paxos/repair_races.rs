@@ -5,7 +5,9 @@ use std::time::Duration;
 use cql_lite::wire::Consistency;
 use helenus_cluster::raft::Role;
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::clock::Clock;
 use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
+use helenus_storage::model::TokenRanges;
 
 use super::Message::{Commit, Metadata, PaxosRepair, Prepare, Propose};
 use super::{KEY, MINUTE_MICROS, Script, insert, is_applied, swap};
@@ -109,4 +111,37 @@ fn read_trusts_only_a_bound_that_all_its_responders_know() {
     assert_eq!(read_while_a_bound_spreads(), [None, None]);
     let results = InjectedFault::TrustPartlyKnownBound.scope(read_while_a_bound_spreads);
     assert_eq!(results, [None, Some(1)]);
+}
+
+/// The value is 40 seconds older than the bound of the repair that proposes it again. Any proposer
+/// may commit it once more until a bound has passed that new ballot.
+#[test]
+fn tombstones_are_kept_for_a_value_that_a_repair_has_proposed_again() {
+    for restarts in [false, true] {
+        let script = Script::new();
+        let cluster = &script.cluster;
+        let written_at = cluster.clock.wall_micros() / 1_000_000;
+        script.drop_messages(&[(Propose, &[1, 2]), (PaxosRepair, &[0, 1, 2])]);
+        script.write(0, &insert(1)).unwrap_err();
+        script.drop_messages(&[(PaxosRepair, &[0, 1, 2])]);
+        script.sleep(Duration::from_secs(40));
+        script.execute(0, KEY + 1, &insert(2), Consistency::All).unwrap();
+        script.drop_messages(&[]);
+        for _ in 0..if restarts { 1 } else { 2 } {
+            let repair =
+                cluster.node(0).managed().replication.clone().unwrap().paxos_repair.clone();
+            cluster.block_on(async move { repair.repair_old_ballots().await.unwrap() });
+            script.sleep(Duration::from_millis(100));
+        }
+        script.drop_messages(&[(PaxosRepair, &[0, 1, 2])]);
+        if restarts {
+            cluster.restart(0);
+        }
+        let node = cluster.node(0);
+        let state = node.metadata().state();
+        let keyspace = state.schema.keyspace("sim").unwrap().id;
+        let store = &node.managed().query.paxos.store;
+        let needed = store.earliest_needed_tombstone(&state, keyspace, &[TokenRanges::WHOLE_RING]);
+        assert!(needed.is_some_and(|seconds| seconds <= written_at), "{restarts}: {needed:?}");
+    }
 }
