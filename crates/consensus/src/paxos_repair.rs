@@ -618,9 +618,9 @@ impl<'a> Session<'a> {
         scans.retain(|_, scan| !scan.failed.is_empty());
         self.failed_hosts.extend(scans.into_keys());
         let is_incomplete = |target: &Target| {
-            let is_in_transition = self.state.transition.is_some();
+            let needs_only_moved = self.state.transition.is_some() && !self.is_forced;
             let required =
-                if is_in_transition { moved_ranges(&target.placement) } else { whole_ring() };
+                if needs_only_moved { moved_ranges(&target.placement) } else { whole_ring() };
             !target.unrepaired.intersection(&required).is_empty()
         };
         self.check(targets.iter().find(|(_, target)| is_incomplete(target)).map(|(id, _)| *id))
@@ -694,7 +694,9 @@ impl PaxosRepair {
         let mut bounds = session.ceilings();
         bounds.retain(|keyspace, _| {
             let placement = self.cluster.locator.placement(state, *keyspace);
-            placement.is_ok_and(|placement| !moved_ranges(&placement).is_empty())
+            // A lock that is abandoned may have its decision in any keyspace.
+            session.is_forced
+                || placement.is_ok_and(|placement| !moved_ranges(&placement).is_empty())
         });
         let now = self.cluster.clock.wall_micros();
         let lead = bounds.values().map(|bound| bound.0.saturating_sub(now) / 1_000_000).max();
