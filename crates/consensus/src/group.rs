@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use cql_lite::wire::{Consistency, ErrorKind, WriteType};
 use futures_util::FutureExt;
+use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_coordinator::{
     Coordinator, LockKey, Partition, ReadSelection, SelectedRows, Update, UpdateParams,
 };
@@ -205,6 +206,12 @@ impl Paxos {
             return false;
         }
         let state = self.coordinator.metadata.state();
+        // Only a later archive has the records that keep a restore from splitting a group.
+        if state.feature_level < TRANSACTIONS_LEVEL
+            && self.coordinator.replica.engine().is_archiving()
+        {
+            return false;
+        }
         let mut partitions = selection.partitions().zip(selection.table_partitions());
         partitions.all(|((keyspace, _), (table, _))| {
             // A change event stands for one mutation. A sole replica does not report the timestamps
