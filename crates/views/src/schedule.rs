@@ -430,7 +430,12 @@ impl Schedule {
                 tracker.uncounted = Uncounted::Expiries;
             }
             tracker.share = share;
-            tracker.is_sweep_blocked = is_sweep_blocked(locator, state, mapping);
+            let is_blocked = is_sweep_blocked(locator, state, mapping);
+            if tracker.is_sweep_blocked && !is_blocked {
+                // The remaining ranges need a compaction too.
+                tracker.has_sweep_ended = false;
+            }
+            tracker.is_sweep_blocked = is_blocked;
             tracker.observe(sample, build, now);
             let lost_files = engine.quarantined_count(view) + engine.quarantined_count(base);
             tracker.lost_files = lost_files as u64;
