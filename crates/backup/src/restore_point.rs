@@ -25,7 +25,8 @@ use crate::store;
 
 const MISSING_BATCHLOG: &str = "The archive has every acknowledged write up to that moment, but the \
     nodes that have not archived it may hold the only copies of an unfinished logged batch. Start \
-    them, or pass --partial to accept a part of such a batch. ";
+    them, or pass --partial to accept a part of such a batch, and any replicas that the backup \
+    lacks. ";
 
 /// Opens the latest backup at `url` that can restore the selected tables to `at_micros`, advanced
 /// to that moment.

@@ -183,8 +183,8 @@ impl Schedule {
             let tables = user_tables(&context.metadata.state());
             needed.insert_all(&tables.iter().map(|table| table.id).collect());
         }
-        // If no further node can take part, the cause is corruption, which would recur.
-        if let Some(manifest) = manifest.filter(|manifest| has_all_live_nodes(context, manifest)) {
+        // If the same nodes would take part, the cause is corruption, which would recur.
+        if let Some(manifest) = manifest.filter(|manifest| has_all_nodes(context, manifest)) {
             needed = needed.difference(&manifest.absent_ids());
         }
         let needed = needed.difference(&tables_without_quorums(context));
@@ -260,11 +260,12 @@ fn is_restoring(context: &BackupContext) -> bool {
     tasks.iter().any(|task| task.kind == RESTORE_STEP && !task.state.is_finished())
 }
 
-fn has_all_live_nodes(context: &BackupContext, manifest: &Manifest) -> bool {
+/// Returns whether a backup has the data of every node in the ring, and the ring is the same since.
+fn has_all_nodes(context: &BackupContext, manifest: &Manifest) -> bool {
     let state = context.metadata.state();
-    let hosts = state.ring.members().iter().map(|member| member.host_id);
-    let mut live = hosts.filter(|host| context.is_up(host));
-    live.all(|host| manifest.nodes.iter().any(|node| node.host_id == host.to_string()))
+    let took_part = |host: HostId| manifest.nodes.iter().any(|n| n.host_id == host.to_string());
+    state.ring_epoch == manifest.ring_epoch
+        && state.ring.members().iter().all(|member| took_part(member.host_id))
 }
 
 /// Returns the tables of which too few replicas are up for a backup.
