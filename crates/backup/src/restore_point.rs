@@ -151,7 +151,10 @@ fn describe_obstacle(
     let (restorable, mut others): (Vec<&TableWindow>, Vec<&TableWindow>) =
         existing.partition(|table| table.window.contains(at_micros));
     others.retain(|table| is_restored(table));
-    let first = others.first().filter(|_| !restorable.is_empty())?;
+    if restorable.is_empty() {
+        return None;
+    }
+    let first = others.first()?;
     let names: Vec<String> = others.iter().map(|other| other.table.qualified_name()).collect();
     Some(format!(
         "Backup {name} has that moment, but not for {} ({}: {}); select other tables with --only. ",

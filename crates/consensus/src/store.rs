@@ -191,9 +191,12 @@ impl KeyspaceBounds {
         self.reproposals.retain(|ballot, _| *ballot > repaired.lowest());
         let oldest = self.oldest().combine(&settled, i64::max);
         self.common.oldest = Ballot(oldest.lowest());
-        let earlier = self.ranges.take().filter(|_| repaired.lowest() == previous.lowest());
+        let earlier = self.ranges.take();
         if !repaired.is_uniform() {
-            let lagging_since = earlier.map_or(now, |ranges| ranges.lagging_since);
+            let lagging_since = match earlier {
+                Some(ranges) if repaired.lowest() == previous.lowest() => ranges.lagging_since,
+                _ => now,
+            };
             self.ranges =
                 Some(RangeBounds { repaired, oldest, lagging_since, has_obsolete_rows: true });
         }
@@ -632,7 +635,8 @@ impl PaxosStore {
         origin: Ballot,
         space: WriteSpace,
     ) -> Result<()> {
-        let (keyspace, token) = (partition.keyspace, partition.key.token);
+        let keyspace = partition.keyspace;
+        let token = partition.key.token;
         let bounds = self.stored_at(keyspace, token);
         if bounds.oldest_unrepaired().is_none_or(|oldest| origin < oldest) {
             self.bounds.write().entry(keyspace).or_default().lower_oldest(token, origin);
@@ -834,7 +838,9 @@ impl PaxosStore {
                     obsolete_up_to = obsolete_up_to.or(bound.filter(|bound| ballot <= *bound));
                     Ok(())
                 })?;
-                if let Some(bound) = obsolete_up_to.filter(|_| table != BOUNDS_TABLE) {
+                if let Some(bound) = obsolete_up_to
+                    && table != BOUNDS_TABLE
+                {
                     rows.push((key.clone(), table, bound));
                 }
                 Ok(rows.len() < DELETION_PAGE_ROWS_MAX)

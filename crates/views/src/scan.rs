@@ -190,7 +190,8 @@ impl LocalScan<'_> {
             return Ok(());
         }
         self.unrecorded.updated_at_micros = context.clock.wall_micros();
-        let (view, kind, progress) = (self.view, self.kind, self.unrecorded.clone());
+        let LocalScan { view, kind, .. } = *self;
+        let progress = self.unrecorded.clone();
         let plan = move |state: &ClusterState| -> Vec<Change> {
             let recorded = state.view_build(view).running(kind);
             let recorded = recorded.filter(|scan| scan.start_epoch == progress.start_epoch);

@@ -538,7 +538,9 @@ fn write_backup_list(out: Out<'_>, backups: Vec<ListedBackup>) -> io::Result<()>
             writeln!(out, "Restorable with --at{scope}: {from} to {until}")?;
         }
         for window in table_windows(backups) {
-            let (from, until, tables) = (window.from, window.until, list_names(&window.tables));
+            let tables = list_names(&window.tables);
+            let from = window.from;
+            let until = window.until;
             writeln!(out, "Restorable with --at and --only{scope}: {from} to {until}: {tables}")?;
         }
     }
