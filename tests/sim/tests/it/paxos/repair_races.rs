@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cql_lite::wire::Consistency;
 use helenus_cluster::raft::Role;
+use helenus_consensus::{Ballot, StoredPartition};
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::clock::Clock;
 use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
@@ -113,27 +114,45 @@ fn read_trusts_only_a_bound_that_all_its_responders_know() {
     assert_eq!(results, [None, Some(1)]);
 }
 
-/// The value is 40 seconds older than the bound of the repair that proposes it again. Any proposer
-/// may commit it once more until a bound has passed that new ballot.
+/// The value is 40 seconds older than the bound of a repair, but was proposed again above it. Any
+/// proposer may commit it once more until a bound has passed that new ballot.
 #[test]
-fn tombstones_are_kept_for_a_value_that_a_repair_has_proposed_again() {
+fn tombstones_are_kept_for_a_value_that_was_proposed_again() {
     for restarts in [false, true] {
-        let script = Script::new();
+        let script = Script::start(3, 3, |config| config.timeouts.write = Duration::from_secs(1));
         let cluster = &script.cluster;
         let written_at = cluster.clock.wall_micros() / 1_000_000;
-        script.drop_messages(&[(Propose, &[1, 2]), (PaxosRepair, &[0, 1, 2])]);
+        script.drop_messages(&[(Prepare, &[2]), (Propose, &[1, 2]), (PaxosRepair, &[0, 1, 2])]);
         script.write(0, &insert(1)).unwrap_err();
         script.drop_messages(&[(PaxosRepair, &[0, 1, 2])]);
+        let old_ballots = Ballot(cluster.clock.wall_micros());
         script.sleep(Duration::from_secs(40));
-        script.execute(0, KEY + 1, &insert(2), Consistency::All).unwrap();
-        script.drop_messages(&[]);
+        // The round's quorum then includes the only node that has the value.
+        script.exclude(2);
+        // An update completes the value, and is held up before it can replace it by its own.
+        script.set_delay(0, 1, Duration::from_millis(50));
+        let update = script.spawn_write(0, &insert(3), Consistency::Quorum);
+        let has_accepted = || {
+            let mut is_unresolved = false;
+            let visit = |_: &_, _, stored: StoredPartition| {
+                is_unresolved = stored.unresolved_round(old_ballots, || true).is_some()
+                    && stored.highest_ballot() > old_ballots;
+                true
+            };
+            cluster.node(1).managed().query.paxos.store.scan(None, visit).unwrap();
+            is_unresolved
+        };
+        cluster.run_until("node 1 accepts the old value", has_accepted);
+        script.drop_messages(&[(Prepare, &[1, 2])]);
+        script.sleep(Duration::from_millis(100));
         for _ in 0..if restarts { 1 } else { 2 } {
             let repair =
                 cluster.node(0).managed().replication.clone().unwrap().paxos_repair.clone();
             cluster.block_on(async move { repair.repair_old_ballots().await.unwrap() });
             script.sleep(Duration::from_millis(100));
         }
-        script.drop_messages(&[(PaxosRepair, &[0, 1, 2])]);
+        script.drop_messages(&[(Prepare, &[1, 2]), (PaxosRepair, &[0, 1, 2])]);
+        cluster.run_until("the update fails", || update.get().is_some());
         if restarts {
             cluster.restart(0);
         }
