@@ -149,7 +149,7 @@ impl IoBudget {
 
     /// Accounts for a step that ran from `started_at` until now and transferred `bytes`. Returns
     /// how long the work should pause: at most a second, and no longer than [`Work::rate_min`]
-    /// allows. Does not apply the cap.
+    /// allows, except to measure the baseline. Does not apply the cap.
     pub fn charge(&self, work: Work, started_at: Duration, bytes: u64) -> Duration {
         let mut controller = self.controller.lock();
         let now = self.clock.monotonic();
@@ -247,12 +247,13 @@ impl Controller {
         // A step may make up for a late timer, but not for a longer break.
         let start = account.resume_at.max(started_at.saturating_sub(PAUSE_MIN));
         account.resume_at = (start + cost.div_f64(own_share)).min(now + PAUSE_MAX);
-        let mut resume_at = account.resume_at.max(self.probe_end);
+        let mut resume_at = account.resume_at;
         if let Some(rate) = work.rate_min() {
             let interval_max = Duration::from_secs_f64(bytes as f64 / rate as f64);
             resume_at = resume_at.min(started_at + interval_max);
         }
-        let pause = resume_at.saturating_sub(now);
+        // The baseline can be measured only while all work pauses.
+        let pause = resume_at.max(self.probe_end).saturating_sub(now);
         if pause < PAUSE_MIN {
             return Duration::ZERO;
         }
