@@ -316,7 +316,8 @@ fn base_row_before_its_pointer_is_detected() {
         let report = InjectedFault::BaseRowBeforePointer.scope(|| run_plan(&options, &plan));
         report.violations.iter().any(|message| message.contains("missing view row"))
     };
-    assert!((0..15).any(is_detected));
+    // About one seed in five shows it, since a refill may supply the pointer first.
+    assert!((0..40).any(is_detected));
 }
 
 #[test]
