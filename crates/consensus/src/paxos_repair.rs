@@ -771,6 +771,12 @@ async fn repair_old_ballots_where(
     is_selected: impl Fn(&KeyspaceId) -> bool,
 ) -> Result<()> {
     let Session { context, state, .. } = session;
+    #[cfg(feature = "fault-injection")]
+    if InjectedFault::JobsWaitForAllNodes.is_active()
+        && session.participants.len() < state.members.active().count()
+    {
+        return Ok(());
+    }
     // The median keeps one fast clock from pushing the timestamps of a whole keyspace ahead.
     let mut clocks: Vec<i64> =
         session.participants.values().map(|status| status.now_micros).collect();

@@ -289,6 +289,11 @@ impl StoredPartition {
         Ok(stored)
     }
 
+    /// Returns the last value that this node has accepted.
+    pub fn proposal(&self) -> Option<&Proposal> {
+        self.state.accepted.as_ref().map(|(_, proposal)| proposal)
+    }
+
     /// Returns the ballot that a Paxos repair must reach before this state is purged.
     pub fn highest_ballot(&self) -> Ballot {
         self.state.highest()

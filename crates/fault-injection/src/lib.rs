@@ -66,6 +66,8 @@ pub enum InjectedFault {
     SweepBeforeFence,
     /// A view that was scanned without a replica is not filled again when the replica returns.
     SkipViewRefill,
+    /// View scans, scheduled repair and Paxos repair do nothing while any member is down.
+    JobsWaitForAllNodes,
     /// A transaction gets no promise for the partitions that it only reads, and does not validate
     /// them. That allows write skew.
     TransactionSkipsReadSet,

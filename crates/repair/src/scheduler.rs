@@ -173,6 +173,12 @@ impl<'a> Scheduler<'a> {
 
     fn plan(&mut self, state: &Arc<ClusterState>) -> Plan {
         let service = self.service;
+        #[cfg(feature = "fault-injection")]
+        if helenus_fault_injection::InjectedFault::JobsWaitForAllNodes.is_active()
+            && !state.members.active().all(|member| service.can_take_part(&member.host_id))
+        {
+            return Plan::default();
+        }
         let jobs = self.coordinated_jobs(state);
         let keys: BTreeSet<JobKey> = jobs.iter().map(|(job, _)| job_key(job)).collect();
         self.history.retain(|key, _| keys.contains(key));

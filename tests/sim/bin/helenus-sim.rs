@@ -18,7 +18,7 @@ const USAGE: &str = "usage: helenus-sim SEED [--seeds N] \
                      [--mixed|--self-healing|--paxos|--indexes|--views|--token-moves|\
                      --transactions] \
                      [--nodes N] [--schema] [--topology] [--replication] [--disks] [--multi-dc] \
-                     [--upgrades] [--inject hints] [--shrink] [--quiet]";
+                     [--upgrades] [--only-dead-node] [--inject hints] [--shrink] [--quiet]";
 
 fn main() -> ExitCode {
     match run() {
@@ -37,6 +37,8 @@ struct Arguments {
     seeds: u64,
     should_shrink: bool,
     quiet: bool,
+    /// Whether the seed has not drawn what the command line selects.
+    is_skipped: bool,
 }
 
 /// Returns whether all invariants held, or `None` if the arguments are invalid.
@@ -45,8 +47,13 @@ fn run() -> Option<bool> {
     let seeds = parse_arguments(first)?.seeds;
     let (mut failed, mut events) = (Vec::new(), BTreeMap::<String, u64>::new());
     let mut progress = Progress::default();
+    let mut runs = 0;
     for seed in first..first + seeds {
-        let Arguments { options, should_shrink, quiet, .. } = parse_arguments(seed)?;
+        let Arguments { options, should_shrink, quiet, is_skipped, .. } = parse_arguments(seed)?;
+        if is_skipped {
+            continue;
+        }
+        runs += 1;
         let mut plan = options.plan();
         if should_shrink {
             plan = shrink(&options, &plan);
@@ -64,15 +71,16 @@ fn run() -> Option<bool> {
     }
     if seeds > 1 {
         println!("{events:#?}\n{progress:?} during faults");
-        println!("{} of {seeds} seeds failed: {failed:?}", failed.len());
+        println!("{} of {runs} seeds failed: {failed:?}", failed.len());
     }
-    Some(failed.is_empty() && (seeds == 1 || progress.is_sufficient()))
+    Some(runs > 0 && failed.is_empty() && (seeds == 1 || progress.is_sufficient()))
 }
 
 fn parse_arguments(seed: u64) -> Option<Arguments> {
     let mut arguments = std::env::args().skip(2);
     let mut options = Options::new(seed);
     let (mut seeds, mut should_shrink, mut quiet) = (1, false, false);
+    let mut needs_dead_node = false;
     while let Some(argument) = arguments.next() {
         match argument.as_str() {
             "--seeds" => seeds = arguments.next()?.parse().ok()?,
@@ -96,12 +104,15 @@ fn parse_arguments(seed: u64) -> Option<Arguments> {
                     _ => return None,
                 }
             }
+            "--only-dead-node" => needs_dead_node = true,
             "--shrink" => should_shrink = true,
             "--quiet" => quiet = true,
             _ => return None,
         }
     }
-    Some(Arguments { options, seeds, should_shrink, quiet })
+    let has_dead_node = options.mix.is_some_and(|mix| mix.faults.dead_node.is_some());
+    let is_skipped = needs_dead_node && !has_dead_node;
+    Some(Arguments { options, seeds, should_shrink, quiet, is_skipped })
 }
 
 fn print_report(options: &Options, plan: &[Fault], report: &Report, quiet: bool) {

@@ -193,6 +193,12 @@ impl ScanReplicas {
     }
 
     fn is_blocked(&self, replicas: &Replicas) -> bool {
+        #[cfg(feature = "fault-injection")]
+        if helenus_fault_injection::InjectedFault::JobsWaitForAllNodes.is_active()
+            && !self.down.is_empty()
+        {
+            return true;
+        }
         !self.is_complete(replicas) && !self.has_quorum(replicas, &self.readers(replicas))
     }
 

@@ -13,8 +13,8 @@ use super::indexed_table::IndexedTable;
 use super::oracle::Guarantee;
 use super::workload::{Inspector, TABLES, changes, multi_partition, records};
 use super::{
-    CHECK_INTERVAL, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload, mixed,
-    transaction, view_model,
+    CHECK_INTERVAL, RANGE_MOVEMENT_TIMEOUT, RECOVERY_TIMEOUT, Simulation, Workload, dead_node,
+    mixed, transaction, view_model,
 };
 use crate::workload::locked;
 
@@ -106,6 +106,9 @@ impl Simulation {
         }
         if self.options.rare_faults().full_cluster {
             statements.push(mixed::CREATE_SCRATCH_TABLE.to_owned());
+        }
+        if self.options.rare_faults().dead_node.is_some() {
+            statements.extend(dead_node::create_tables());
         }
         self.block_on("creating the tables", async move {
             let mut inspector = Inspector::connect(context, 0).await?;

@@ -101,6 +101,8 @@ pub struct RareFaults {
     pub merging_restore: bool,
     /// After the other faults, all disks fill up, and the operator drops a table.
     pub full_cluster: bool,
+    /// This node is down during all other faults, and until the jobs have finished without it.
+    pub dead_node: Option<usize>,
 }
 
 fn choose<T: Copy>(random: &SeededRandom, choices: &[T]) -> T {
@@ -167,6 +169,9 @@ impl Options {
         let shared_rows =
             if gc_grace.is_some() || loses_hints { Workload::Deletions } else { Workload::Rows };
         let workloads = draw_workloads(random, shared_rows);
+        let outage = SeededRandom::new(seed ^ 0xdead);
+        // The others need a metadata majority, and the recovery from an incident needs all nodes.
+        let has_dead_node = nodes >= 3 && !has_incident && outage.next_bool(0.4);
         let faults = RareFaults {
             interruptions: random.next_bool(0.4),
             long_delay: random.next_bool(0.25),
@@ -175,6 +180,7 @@ impl Options {
             empty_seeds: topology_changes && random.next_bool(0.25),
             merging_restore: workloads.contains(Workload::Records) && random.next_bool(0.1),
             full_cluster: random.next_bool(0.1),
+            dead_node: has_dead_node.then(|| outage.below(nodes as u64) as usize),
         };
         let is_long = faults.long_delay || faults.merging_restore;
         let mix = Mix {

@@ -11,6 +11,7 @@
 
 mod check;
 mod consistency;
+mod dead_node;
 mod faults;
 mod hints;
 mod incidents;
@@ -761,12 +762,14 @@ impl Simulation {
         }
         self.await_views()?;
         self.await_progress("before faults")?;
+        self.begin_outage();
         self.inject_faults(plan)?;
         self.progress_during_faults.set(self.take_progress());
         self.count_purged_partitions()?;
         self.count_transfers();
         self.end_load();
         self.heal();
+        self.end_outage()?;
         self.complete_upgrade()?;
         self.await_recovery()?;
         self.await_progress("after healing")?;

@@ -30,7 +30,7 @@ const INCIDENT_TIMEOUT: Duration = Duration::from_secs(240);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The outcome of an admin command, once it is known.
-type CommandOutcome = Arc<OnceLock<Result<Value, String>>>;
+pub(super) type CommandOutcome = Arc<OnceLock<Result<Value, String>>>;
 
 /// The expected membership and outstanding faults, as tracked by the simulated operator.
 #[derive(Default)]
@@ -550,7 +550,7 @@ impl Simulation {
     }
 
     /// Returns the host id of the member at a machine's address.
-    fn host_id(&self, node: usize) -> Result<HostId, String> {
+    pub(super) fn host_id(&self, node: usize) -> Result<HostId, String> {
         let (state, ip) = (self.newest_state()?, self.cluster.ip(node));
         let member = state.members.active().find(|member| member.internode_address.ip() == ip);
         member.map(|member| member.host_id).ok_or_else(|| format!("node {node} is not a member"))

@@ -21,13 +21,13 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(120);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The partitions of `sim.cold` for which a node stores anything, including tombstones.
+/// The partitions of a table for which a node stores anything, including tombstones.
 #[derive(Default)]
-struct StoredPartitions(BTreeSet<Vec<u8>>);
+pub(super) struct StoredPartitions(pub(super) BTreeSet<Vec<u8>>);
 
 impl StoredPartitions {
-    fn scan(node: &Node) -> Option<StoredPartitions> {
-        let table = node.metadata().schema().table("sim", "cold")?.id;
+    pub(super) fn scan(node: &Node, keyspace: &str, table: &str) -> Option<StoredPartitions> {
+        let table = node.metadata().schema().table(keyspace, table)?.id;
         let all = [TableSpan::tokens(Token(i64::MIN), Token(i64::MAX))];
         let mut scanner = node.engine().scan(table, &all, ScanOptions::KEEP_ALL).ok()?;
         let mut partitions = StoredPartitions::default();
@@ -59,7 +59,7 @@ impl Simulation {
     /// Counts the partitions that were deleted at QUORUM and of which a quorum has no trace.
     pub(super) fn count_purged_partitions(&self) -> Result<(), String> {
         let scan = |(_, node): (usize, Node)| {
-            Some((node.identity().host_id, StoredPartitions::scan(&node)?))
+            Some((node.identity().host_id, StoredPartitions::scan(&node, "sim", "cold")?))
         };
         let stored: BTreeMap<_, _> = self.serving_nodes().filter_map(scan).collect();
         let (ownership, oracle) = (self.current_ownership()?, locked(&self.oracle));

@@ -229,7 +229,7 @@ impl ClientTask {
     /// Runs the workload until stopped.
     pub(crate) async fn run(mut self) {
         while !self.context.stop.load(Ordering::SeqCst) {
-            self.await_correct_clocks().await;
+            self.await_end_of_pause().await;
             let (operation, think_time_max) = match self.workload {
                 Workload::Rows => (self.random.below(100), 60_000),
                 Workload::Deletions if self.random.next_bool(0.4) => (OP_COLD_ROWS, 300_000),
@@ -285,8 +285,8 @@ impl ClientTask {
         }
     }
 
-    /// Waits for the end of a [`FaultKind::ClockJump`](super::FaultKind::ClockJump).
-    async fn await_correct_clocks(&mut self) {
+    /// Waits while the clients are paused, as they are during a jump of all clocks.
+    async fn await_end_of_pause(&mut self) {
         while self.context.clock.monotonic() < locked(&self.context.oracle).clients_paused_until {
             self.context.runtime.sleep(PAUSE_POLL_INTERVAL).await;
         }
@@ -374,7 +374,7 @@ impl ClientTask {
         params: QueryParams<'_>,
         schema_is_current: bool,
     ) -> Result<Rows, QueryError> {
-        self.await_correct_clocks().await;
+        self.await_end_of_pause().await;
         let Some((node, client)) = &mut self.connection else {
             return Err(QueryError::Unknown("no connection".to_owned()));
         };

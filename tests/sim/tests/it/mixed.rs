@@ -33,6 +33,47 @@ fn busy_seeds_pace_background_work() {
     panic!("no seed paced {unpaced:?}");
 }
 
+/// Returns a run in which a node stays down, and every kind of job has work that does not need it.
+fn run_with_a_dead_node() -> Options {
+    let is_suitable = |options: &Options| {
+        let Mix { archive, faults, .. } = options.mix.unwrap();
+        faults.dead_node.is_some()
+            && (options.nodes, options.replication_factor) == (4, 3)
+            && options.workloads == Workload::Records.into()
+            && (archive && options.repair_scheduler)
+            && !(options.topology_changes || options.replication_changes || options.multi_dc)
+            && !(faults.clock_jump || faults.long_delay || faults.merging_restore)
+    };
+    (0..).map(Options::mixed).find(is_suitable).unwrap()
+}
+
+#[test]
+fn jobs_finish_while_a_node_stays_down() {
+    let options = run_with_a_dead_node();
+    let plan = options.plan();
+    let events = assert_passes(std::iter::once((options, plan)));
+    for jobs in [
+        "repairs",
+        "Paxos repairs",
+        "tombstones purged",
+        "view builds",
+        "view sweeps",
+        "backups",
+        "restorable windows",
+    ] {
+        assert!(events.get(&format!("{jobs} without a node")) > Some(&0), "{jobs}: {events:?}");
+    }
+}
+
+#[test]
+fn jobs_that_wait_for_a_dead_node_are_detected() {
+    let report = InjectedFault::JobsWaitForAllNodes.scope(|| run(&run_with_a_dead_node()));
+    let violations = report.violations.concat();
+    for job in ["Repair of", "PaxosRepair(", "TombstonePurge of", "Fill) of", "Sweep) of"] {
+        assert!(violations.contains(job), "{job}: {violations}");
+    }
+}
+
 #[test]
 fn same_mixed_seed_gives_same_run() {
     let options = Options::mixed(1);

@@ -142,6 +142,18 @@ impl ClientTask {
 }
 
 impl Simulation {
+    /// Waits until the workload's consumer has received every change that is acknowledged by now.
+    pub(in crate::cluster) fn await_acknowledged_changes(&self) -> Result<(), String> {
+        let mut missing = locked(&self.oracle).changes.acknowledged.clone();
+        self.retry_until_ok("following the change log", || {
+            let changes = &locked(&self.oracle).changes;
+            missing.retain(|row| !changes.received.contains_key(row));
+            let outcome =
+                if missing.is_empty() { Ok(()) } else { Err(format!("it lacks {missing:?}")) };
+            std::future::ready(outcome)
+        })
+    }
+
     pub(in crate::cluster) fn check_change_log(&self) -> Result<(), String> {
         self.retry_until_ok("checking the change log", || {
             self.new_client(Workload::Changes).check_completeness(self.members())
