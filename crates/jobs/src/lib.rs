@@ -16,5 +16,5 @@ pub mod task;
 mod wait;
 
 pub use polled::PolledJobs;
-pub use runner::{Job, Next, Retry, run};
+pub use runner::{Job, Next, Retry, WARNING_INTERVAL, run};
 pub use wait::Wait;

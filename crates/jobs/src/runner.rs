@@ -12,7 +12,7 @@ use crate::task::Task;
 /// The delay after an error that needs an operator, who may resolve it without a restart.
 const OPERATOR_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// An error that keeps recurring is logged again after this long.
-pub(crate) const WARNING_INTERVAL: Duration = Duration::from_secs(300);
+pub const WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// Long work, divided into steps. [`run`] runs it.
 ///

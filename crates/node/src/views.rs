@@ -37,7 +37,6 @@ pub(crate) fn service(
         coordinator: services.coordinator.clone(),
         replica: services.coordinator.replica.clone(),
         metadata: services.coordinator.metadata.clone(),
-        locator: services.coordinator.locator.clone(),
         task_registry: store.task_registry.clone(),
         clock: services.coordinator.clock.clone(),
         tasks: tasks.clone(),

@@ -1,6 +1,7 @@
 //! Records that a scan omits replicas, and starts the refill when they are back.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
@@ -10,6 +11,9 @@ use helenus_storage::model::{TableId, TokenRanges};
 use crate::error::Result;
 use crate::service::ViewService;
 use crate::step::ViewScanStep;
+
+/// Bounds the time between the last progress of a refill and the start of the next.
+const REFILL_DELAY_MAX: Duration = Duration::from_secs(10);
 
 impl ViewScanStep<'_> {
     /// Records all ranges that are now read without some replica, unless the metadata log has them.
@@ -55,7 +59,13 @@ impl ViewService {
         let mut by_keyspace = BTreeMap::<&str, Vec<TableId>>::new();
         for view in state.schema.views() {
             let build = state.view_build(view.id);
-            if build.is_built() && !build.omitted().is_empty() {
+            // Behind a cut link, one node keeps omitting a replica that the others can reach. That
+            // must not restart a refill that is making progress.
+            let is_too_soon = build.scan(ScanKind::Refill).is_some_and(|refill| {
+                let age = self.context.clock.wall_micros().abs_diff(refill.updated_at_micros);
+                Duration::from_micros(age) < self.context.config.sweep_delay.min(REFILL_DELAY_MAX)
+            });
+            if build.is_built() && !build.omitted().is_empty() && !is_too_soon {
                 by_keyspace.entry(&view.keyspace).or_default().push(view.id);
             }
         }

@@ -15,6 +15,7 @@ use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::PlacedRange;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewBuild, ViewScan};
+use helenus_coordinator::Coordinator;
 use helenus_coordinator::views::ScanReplicas;
 use helenus_platform::clock::Clock;
 use helenus_schema::ViewMapping;
@@ -378,14 +379,14 @@ impl Tracker {
 
 /// Returns whether a running sweep has progressed, and only ranges without a quorum are left.
 fn is_sweep_blocked(
-    locator: &ReplicaLocator,
+    coordinator: &Coordinator,
     state: &Arc<ClusterState>,
     mapping: &ViewMapping,
 ) -> bool {
     let sweep = state.view_build(mapping.view.id).running(ScanKind::Sweep);
     let Some(sweep) = sweep.filter(|sweep| !sweep.tokens.is_empty()) else { return false };
     let Some(keyspace) = state.schema.keyspace(&mapping.view.keyspace) else { return false };
-    ScanReplicas::new(locator, state, keyspace.id).is_ok_and(|replicas| {
+    ScanReplicas::new(coordinator, state, keyspace.id).is_ok_and(|replicas| {
         sweep.unfinished().difference(replicas.unavailable(ScanKind::Sweep)).is_empty()
     })
 }
@@ -404,11 +405,12 @@ impl Schedule {
     /// Samples this node's replicas of the views in `state`.
     pub(crate) fn observe(
         &mut self,
-        engine: &Engine,
-        locator: &ReplicaLocator,
+        coordinator: &Coordinator,
         state: &Arc<ClusterState>,
         now: Duration,
     ) {
+        let engine = coordinator.replica.engine();
+        let locator = &coordinator.locator;
         self.trackers.retain(|view, _| state.schema.view_mapping(*view).is_some());
         for mapping in state.schema.views().filter_map(|view| state.schema.view_mapping(view.id)) {
             let view = mapping.view.id;
@@ -430,7 +432,7 @@ impl Schedule {
                 tracker.uncounted = Uncounted::Expiries;
             }
             tracker.share = share;
-            let is_blocked = is_sweep_blocked(locator, state, mapping);
+            let is_blocked = is_sweep_blocked(coordinator, state, mapping);
             if tracker.is_sweep_blocked && !is_blocked {
                 // The remaining ranges need a compaction too.
                 tracker.has_sweep_ended = false;

@@ -11,17 +11,17 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use helenus_cluster::change::Change;
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::metadata::Metadata;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{BuildChange, ScanKind};
 use helenus_coordinator::Coordinator;
+use helenus_jobs::WARNING_INTERVAL;
 use helenus_jobs::task::TaskRegistry;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_replica::LocalReplica;
 use helenus_storage::model::TableId;
-use helenus_telemetry::{LogRateLimiter, Registry};
+use helenus_telemetry::Registry;
 use parking_lot::Mutex;
 
 use crate::config::ViewConfig;
@@ -46,7 +46,6 @@ pub struct ViewContext {
     pub coordinator: Arc<Coordinator>,
     pub replica: LocalReplica,
     pub metadata: Arc<Metadata>,
-    pub locator: Arc<ReplicaLocator>,
     pub task_registry: Arc<TaskRegistry>,
     pub clock: Arc<dyn Clock>,
     pub tasks: Supervisor,
@@ -63,7 +62,8 @@ pub struct ViewService {
     pub(crate) upkeep_turn: Semaphore,
     /// Set until a fill of every view has started after a loss of writes or a wrong clock.
     must_refill: AtomicBool,
-    log_limiter: LogRateLimiter,
+    /// The monotonic time before which a further failure is only counted.
+    next_warning: Mutex<Duration>,
 }
 
 /// Identifies a job, of which one instance runs at a time.
@@ -115,7 +115,7 @@ impl ViewService {
             build_turn: Semaphore::new(1),
             upkeep_turn: Semaphore::new(1),
             must_refill: AtomicBool::new(must_refill),
-            log_limiter: LogRateLimiter::default(),
+            next_warning: Mutex::default(),
         })
     }
 
@@ -139,12 +139,7 @@ impl ViewService {
             let now = context.clock.monotonic();
             if now >= sample_at {
                 sample_at = now + interval;
-                self.schedule.lock().observe(
-                    context.replica.engine(),
-                    &context.locator,
-                    &state,
-                    now,
-                );
+                self.schedule.lock().observe(&context.coordinator, &state, now);
                 self.refill_if_clock_went_back(&state, &mut clock_origin);
                 self.start_due_jobs(&state, &mut jobs);
             }
@@ -265,8 +260,11 @@ impl ViewService {
             return;
         }
         self.metrics.failures.increment();
-        if let Some(suppressed) = self.log_limiter.admit(self.context.clock.monotonic()) {
-            tracing::warn!(view = name, %error, suppressed, "view upkeep failed, retrying");
+        let now = self.context.clock.monotonic();
+        let mut next_warning = self.next_warning.lock();
+        if now >= *next_warning {
+            *next_warning = now + WARNING_INTERVAL;
+            tracing::warn!(view = name, %error, "view upkeep failed, retrying");
         }
     }
 

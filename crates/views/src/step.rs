@@ -48,7 +48,7 @@ impl ViewService {
     ) -> Result<ScanReplicas> {
         let table = state.schema.table_by_id(view).ok_or(ViewError::Dropped)?;
         let keyspace = state.schema.keyspace(&table.keyspace).ok_or(ViewError::Dropped)?;
-        Ok(ScanReplicas::new(&self.context.locator, state, keyspace.id)?)
+        Ok(ScanReplicas::new(&self.context.coordinator, state, keyspace.id)?)
     }
 
     /// Plans a step that scans `partitions`, against the latest state.
@@ -161,16 +161,22 @@ impl ViewScanStep<'_> {
             let epoch = self.state.required_epoch();
             let write = context.coordinator.write(&self.request, &records, epoch, options);
             let write = write.map_err(|error| self.explain(error))?;
-            position = position.max(write.outcome().await?.unwrap_or(LogPosition::START));
+            let local_position = write.outcome().await.map_err(|error| self.explain(error))?;
+            position = position.max(local_position.unwrap_or(LogPosition::START));
         }
         Ok(context.replica.wait_until_durable(position).await?)
     }
 
-    /// Names the nodes because of which a write is unavailable. Pointers can be in any range.
+    /// Names the nodes because of which a write has failed. Pointers can be in any range.
     fn explain(&self, error: Error) -> ViewError {
         let ring = TokenRanges::new(&[TokenRanges::WHOLE_RING]);
         match (&*error.kind, self.replicas.obstacle(ScanKind::Fill, &ring)) {
-            (ErrorKind::Unavailable { .. }, Some(reason)) => ViewError::Blocked(reason),
+            (
+                ErrorKind::Unavailable { .. }
+                | ErrorKind::WriteTimeout { .. }
+                | ErrorKind::WriteFailure { .. },
+                Some(reason),
+            ) => ViewError::Blocked(reason),
             _ => error.into(),
         }
     }

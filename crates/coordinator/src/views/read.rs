@@ -169,7 +169,7 @@ impl Coordinator {
             return Some(load.describe(state));
         }
         let keyspace = state.schema.keyspace(&mapping.view.keyspace)?.id;
-        ScanReplicas::new(&self.locator, state, keyspace).ok()?.obstacle(kind, tokens)
+        ScanReplicas::new(self, state, keyspace).ok()?.obstacle(kind, tokens)
     }
 }
 

@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cql_lite::wire::Consistency;
-use helenus_cluster::locator::ReplicaLocator;
 use helenus_cluster::placement::{
     NodeIndex, NodeIndexes, PlacedRange, Placement, Replicas, ReplicationFactors,
 };
@@ -17,6 +16,8 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::ScanKind;
 use helenus_request::error::Result;
 use helenus_storage::model::{KeyspaceId, TokenRanges};
+
+use crate::requests::Coordinator;
 
 /// The replicas of a keyspace that a scan can use, as one node sees them at one moment.
 #[derive(Debug)]
@@ -28,6 +29,8 @@ pub struct ScanReplicas {
     pub(crate) epoch: u64,
     is_replication_changing: bool,
     down: NodeIndexes,
+    /// The nodes that seem healthy in gossip, but fail this node's probes, as behind a cut link.
+    unresponsive: NodeIndexes,
     /// The nodes that are up, but report that reads or writes are likely to fail.
     sick: NodeIndexes,
     /// The tokens that lack a lasting quorum.
@@ -43,12 +46,16 @@ impl ScanReplicas {
     ///
     /// Fails if the keyspace has been dropped.
     pub fn new(
-        locator: &ReplicaLocator,
+        coordinator: &Coordinator,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
     ) -> Result<ScanReplicas> {
+        let locator = &coordinator.locator;
+        let now = coordinator.clock.monotonic();
+        let reads = coordinator.peers().map(|peers| &peers.reads);
         let placement = locator.placement(state, keyspace)?;
         let mut down = NodeIndexes::new();
+        let mut unresponsive = NodeIndexes::new();
         let mut sick = NodeIndexes::new();
         for (index, node) in (0..).zip(placement.nodes.iter()) {
             let conditions = locator.conditions(&node.host_id);
@@ -56,6 +63,8 @@ impl ScanReplicas {
                 down.push(index);
             } else if conditions.impairs_reads() || conditions.impairs_writes() {
                 sick.push(index);
+            } else if reads.is_some_and(|reads| reads.rank(&node.host_id, now).is_failing()) {
+                unresponsive.push(index);
             }
         }
         let transition = state.transition.as_ref();
@@ -67,6 +76,7 @@ impl ScanReplicas {
             epoch: state.required_epoch(),
             is_replication_changing,
             down,
+            unresponsive,
             sick,
             blocked: TokenRanges::default(),
             incomplete: TokenRanges::default(),
@@ -89,13 +99,17 @@ impl ScanReplicas {
         self.incomplete.difference(&self.blocked)
     }
 
-    /// Returns the tokens that this node scans: those of which it is the first replica to be read.
+    /// Returns the tokens that this node scans: those of which it is the first healthy replica.
     /// Every node waits for a range whose replicas are all down, so that its tasks name them.
     pub fn assigned(&self) -> TokenRanges {
         let local = self.placement.local_index();
-        self.tokens_where(|range| match self.readers(range).first() {
-            Some(first) => Some(*first) == local,
-            None => !range.natural.is_empty(),
+        self.tokens_where(|range| {
+            let readers = self.readers(range);
+            // A sick replica leaves the range to the others, although one of them may need it.
+            match readers.iter().min_by_key(|index| self.sick.contains(index)) {
+                Some(first) => Some(*first) == local,
+                None => !range.natural.is_empty(),
+            }
         })
     }
 
@@ -132,6 +146,12 @@ impl ScanReplicas {
         if !down.is_empty() {
             return Some(format!("replicas that are down: {down}; start, replace or remove them"));
         }
+        let unresponsive = addresses_of_needed(&self.unresponsive);
+        if !unresponsive.is_empty() {
+            return Some(format!(
+                "replicas that do not respond: {unresponsive}; check their links and their load"
+            ));
+        }
         let sick = addresses_of_needed(&self.sick);
         if !sick.is_empty() {
             return Some(format!("replicas that report a fault: {sick}; see `helenus status`"));
@@ -147,7 +167,8 @@ impl ScanReplicas {
 
     /// Returns the level of a scan's writes, which must be capped to the replicas that exist.
     pub fn write_consistency(&self) -> Consistency {
-        if self.has_one_replica() || self.down.is_empty() && self.sick.is_empty() {
+        let absent = self.down.len() + self.unresponsive.len() + self.sick.len();
+        if self.has_one_replica() || absent == 0 {
             return self.read_consistency();
         }
         Consistency::EachQuorum
@@ -156,7 +177,7 @@ impl ScanReplicas {
     /// Returns the replicas to read, primary first. Sick ones are left out if the others suffice.
     pub(crate) fn readers(&self, replicas: &Replicas) -> NodeIndexes {
         let mut live = NodeIndexes::from_slice(&replicas.natural);
-        live.retain(|index| !self.down.contains(index));
+        live.retain(|index| !self.down.contains(index) && !self.unresponsive.contains(index));
         let mut healthy = live.clone();
         healthy.retain(|index| !self.sick.contains(index));
         if healthy.len() < live.len() && self.has_quorum(replicas, &healthy) {

@@ -111,8 +111,7 @@ impl Script {
             let coordinator = &node.services().coordinator;
             let context = RequestContext::new(micros);
             let all = Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
-            let replicas =
-                &Arc::new(ScanReplicas::new(&coordinator.locator, &state, keyspace).unwrap());
+            let replicas = &Arc::new(ScanReplicas::new(coordinator, &state, keyspace).unwrap());
             let reader = SweepReader { coordinator, context: &context, mapping, replicas };
             let page = reader.read_pointers(all, None);
             let mut pointers = page.await.unwrap().pointers;
