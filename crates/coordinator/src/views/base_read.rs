@@ -20,7 +20,7 @@ use crate::selection::row_range;
 
 /// Rows up to this size in total need no reservation. Larger ones are reserved in such steps.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
-/// The size of the rows at which a client's read overflows if it finds a further one.
+/// The size of the rows at which a read overflows if it finds a further one.
 const BUFFER_BYTES_MAX: usize = 2 << 20;
 /// The work of requesting and matching one base row, in the units of a [`Budget`].
 const POINTER_WORK_UNITS: u64 = 4;
@@ -46,6 +46,7 @@ pub(super) struct BaseRows {
     /// Covers the rows.
     pub(super) memory: Vec<MemoryPermit>,
     reserved_bytes: usize,
+    may_overflow: bool,
     /// Indexes into `pointers`, ordered by base key. Several pointers may have the same.
     order: Vec<usize>,
     /// The part of `order` that belongs to the current base partition.
@@ -97,6 +98,8 @@ impl BaseRows {
             bytes: 0,
             memory: Vec::new(),
             reserved_bytes: RESERVATION_STEP_BYTES,
+            // The rows from which a sweep decides hold only a value that is in their pointer's key.
+            may_overflow: reader.sweep_replicas.is_none() || matches!(view.columns, ColumnSet::All),
             order,
             partition: 0..0,
             failure: None,
@@ -154,8 +157,7 @@ impl BaseRows {
             return Ok(Flow::Continue);
         };
 
-        // A sweep's row holds only a value that is also in its pointer's key.
-        if self.bytes >= BUFFER_BYTES_MAX && self.reader.sweep_replicas.is_none() {
+        if self.bytes >= BUFFER_BYTES_MAX && self.may_overflow {
             self.has_overflowed = true;
             return Ok(Flow::Stop);
         }

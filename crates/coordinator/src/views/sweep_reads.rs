@@ -9,11 +9,14 @@ use helenus_schema::{ReadRepair, ViewMapping};
 use helenus_storage::model::{ColumnSet, Entry, RowRef};
 use helenus_storage::{Partitions, ReadCommand, ReadStatus};
 
-use super::base_read::BaseRows;
+use super::base_read::{BaseRows, ResolvedPointer};
 use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
 use super::scan_replicas::ScanReplicas;
 use crate::requests::Coordinator;
+
+/// The rows per page that are read whole, if only their other columns tell when they expire.
+const EXPIRY_SAMPLE_ROWS: usize = 32;
 
 /// A page of a view's pointers.
 #[derive(Debug)]
@@ -30,17 +33,43 @@ pub struct StalePointers {
     /// The pointers whose base row does not match.
     pub pointers: Vec<Pointer>,
     /// The times at which a TTL ends the match of other pointers, in seconds since the Unix epoch.
+    /// For rows without a marker or a cell in the view's key, they are estimated from a sample.
     pub expiries: Vec<i64>,
 }
 
-/// Returns when a matching base row, of which only the view's key column was read, expires. That is
-/// 0 if it is unknown, because the row lives through its other columns.
-fn expiry(row: &[u8]) -> Option<i64> {
-    let Ok(row) = RowRef::parse(row) else { return Some(0) };
-    match (row.entries().next(), row.liveness()) {
-        (Some(Ok(Entry::Cell(key_cell))), _) => (key_cell.ttl() > 0).then(|| key_cell.expiry()),
-        (_, Some(liveness)) => liveness.is_expiring().then_some(liveness.expiry),
-        (_, None) => Some(0),
+/// When a base row stops matching its pointer without another write.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RowExpiry {
+    /// The row lives through columns that were not read.
+    Unknown,
+    /// In seconds since the Unix epoch.
+    At(i64),
+    Never,
+}
+
+impl RowExpiry {
+    /// Returns the last expiry of the cells that were read, or that of the marker if there are none.
+    fn of(row: &[u8]) -> RowExpiry {
+        let Ok(row) = RowRef::parse(row) else { return RowExpiry::Unknown };
+        let cells = row.entries().filter_map(|entry| match entry {
+            Ok(Entry::Cell(cell)) if cell.ttl() > 0 => Some(RowExpiry::At(cell.expiry())),
+            Ok(Entry::Cell(_)) => Some(RowExpiry::Never),
+            _ => None,
+        });
+        cells.max().unwrap_or(match row.liveness() {
+            Some(liveness) if liveness.is_expiring() => RowExpiry::At(liveness.expiry),
+            Some(_) => RowExpiry::Never,
+            None => RowExpiry::Unknown,
+        })
+    }
+
+    /// An unknown time counts as past, so that another sweep checks the row.
+    fn seconds(self) -> Option<i64> {
+        match self {
+            RowExpiry::Unknown => Some(0),
+            RowExpiry::At(seconds) => Some(seconds),
+            RowExpiry::Never => None,
+        }
     }
 }
 
@@ -110,14 +139,49 @@ impl SweepReader<'_> {
         pointers: Vec<Pointer>,
         now: i64,
     ) -> Result<StalePointers> {
-        let SweepReader { coordinator, context, mapping, .. } = self;
         let mut stale = StalePointers::default();
+        let mut unknown = Vec::new();
+        for (pointer, row) in self.read_base_rows(pointers, ColumnSet::new([]), now).await? {
+            match row.as_deref().map(RowExpiry::of) {
+                Some(RowExpiry::Unknown) => unknown.push(pointer),
+                Some(expiry) => stale.expiries.extend(expiry.seconds()),
+                None => stale.pointers.push(pointer),
+            }
+        }
+        let unknown_count = unknown.len();
+        let sample = self.sample_expiries(unknown, now).await;
+        let estimates = sample.into_iter().cycle().take(unknown_count);
+        stale.expiries.extend(estimates.filter_map(RowExpiry::seconds));
+        Ok(stale)
+    }
+
+    /// Reads a few of the base rows whole, and returns at least one expiry.
+    async fn sample_expiries(self, mut pointers: Vec<Pointer>, now: i64) -> Vec<RowExpiry> {
+        while pointers.len() > EXPIRY_SAMPLE_ROWS {
+            let index = self.coordinator.random.below(pointers.len() as u64);
+            pointers.swap_remove(index as usize);
+        }
+        // The sample only schedules the next sweep, so a row that is too large must not fail this one.
+        let rows = self.read_base_rows(pointers, ColumnSet::All, now).await.unwrap_or_default();
+        let rows = rows.iter().filter_map(|(_, row)| row.as_deref());
+        let sample: Vec<RowExpiry> = rows.map(RowExpiry::of).collect();
+        if sample.is_empty() { vec![RowExpiry::Unknown] } else { sample }
+    }
+
+    /// Reads the view's key column and `columns`. A read of all columns may omit rows that match.
+    async fn read_base_rows(
+        self,
+        pointers: Vec<Pointer>,
+        columns: ColumnSet,
+        now: i64,
+    ) -> Result<Vec<ResolvedPointer>> {
+        let SweepReader { coordinator, context, mapping, .. } = self;
         if pointers.is_empty() {
-            return Ok(stale);
+            return Ok(Vec::new());
         }
         let reader = self.view_reader();
         let mut command = ReadCommand::new(mapping.view.id, Partitions::Many(Vec::new()), now);
-        command.columns = ColumnSet::new([]);
+        command.columns = columns;
         let (read, rows) = BaseRows::plan(&reader, pointers.into_iter(), &command, false)?;
         let status = Poll::Ready(ReadStatus::Yield);
         let read = read.run(coordinator, context, status, rows, |read, rows, turn| {
@@ -126,14 +190,7 @@ impl SweepReader<'_> {
         let (read, rows) = read.await?;
         // A crash must not undo a write because of which a pointer is deleted.
         coordinator.replica.wait_until_durable(read.newest_position()).await?;
-
-        for (pointer, row) in rows.pointers {
-            match row {
-                Some(row) => stale.expiries.extend(expiry(&row)),
-                None => stale.pointers.push(pointer),
-            }
-        }
-        Ok(stale)
+        Ok(rows.pointers)
     }
 
     fn view_reader(self) -> Arc<ViewReader> {

@@ -58,10 +58,15 @@ fn view_name() -> ViewName {
 
 /// Creates the view, and waits for the sweep that follows its build.
 fn create_view(cluster: &SimCluster) {
-    cluster.ddl(
+    create_view_with_key(cluster, "s, p, c");
+}
+
+fn create_view_with_key(cluster: &SimCluster, key: &str) {
+    let filter = key.replace(",", " IS NOT NULL AND");
+    cluster.ddl(&format!(
         "CREATE MATERIALIZED VIEW k.v AS SELECT * FROM k.t \
-         WHERE s IS NOT NULL AND p IS NOT NULL AND c IS NOT NULL PRIMARY KEY (s, p, c)",
-    );
+         WHERE {filter} IS NOT NULL PRIMARY KEY ({key})"
+    ));
     cluster.run_until("the view is swept", || last_sweep(cluster).is_some_and(|s| s.is_complete()));
     for node in cluster.nodes() {
         flush(cluster, node);
@@ -138,6 +143,18 @@ fn sweeps_follow_the_expired_rows() {
     create_view(&cluster);
     assert_eq!(pointers_swept(&cluster, 3, |_| {}), 0);
     assert_upkeep(&cluster, pointers_swept(&cluster, 16, |_| {}), 100);
+}
+
+/// `UPDATE` writes no row marker, so these rows live through a column that is not in the view's key.
+#[test]
+fn sweeps_follow_the_expiry_of_rows_without_a_marker() {
+    let cluster = start(3, 2);
+    write(&cluster, 0..ROWS, "a", 0);
+    write(&cluster, (0..ROWS).step_by(2), "a", 50);
+    create_view_with_key(&cluster, "c, p");
+    assert_eq!(pointers_swept(&cluster, 3, |_| {}), 0);
+    assert_upkeep(&cluster, pointers_swept(&cluster, 8, |_| {}), ROWS / 2);
+    assert_eq!(pointers_swept(&cluster, 3, |_| {}), 0);
 }
 
 fn repair_view(cluster: &SimCluster) -> RepairSummary {
