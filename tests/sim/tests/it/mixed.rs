@@ -49,9 +49,9 @@ fn run_with_a_dead_node() -> Options {
 
 #[test]
 fn jobs_finish_while_a_node_stays_down() {
-    let options = run_with_a_dead_node();
-    let plan = options.plan();
-    let events = assert_passes(std::iter::once((options, plan)));
+    let report = run(&run_with_a_dead_node());
+    assert_eq!(report.violations, [""; 0]);
+    let events = report.events;
     for jobs in [
         "repairs",
         "Paxos repairs",
