@@ -11,7 +11,8 @@ config_section! {
     /// Settings of the upkeep of materialized views.
     pub struct ViewConfig {
         /// Minimum time between automatic sweeps of a view's stale pointers. A view that has grown
-        /// by a tenth is also swept once it has received no writes for this long.
+        /// by a tenth is also swept once it has received no writes for this long. A partition
+        /// whose reads skip many stale pointers is swept up to twenty times as often.
         sweep_delay: Duration = 10 * SECOND
             => key("views.sweep_delay", Time(100 * MILLISECOND, 365 * DAY)),
         /// Maximum time between sweeps of a view, once a tenth of its rows have changed or expired.

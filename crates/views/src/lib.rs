@@ -21,6 +21,7 @@ pub mod config;
 mod error;
 mod fill;
 mod metrics;
+mod partition_sweep;
 mod refill;
 mod scan;
 mod schedule;

@@ -40,7 +40,7 @@ const COMPACTION_DELAY: Duration = Duration::from_secs(2);
 const EXPIRY_DIVISOR: u64 = 8;
 
 /// Returns the time between two wall clock readings in microseconds, or zero if it is negative.
-pub(crate) fn time_since(earlier_micros: i64, now_micros: i64) -> Duration {
+fn time_since(earlier_micros: i64, now_micros: i64) -> Duration {
     Duration::from_micros(now_micros.saturating_sub(earlier_micros).max(0).cast_unsigned())
 }
 
@@ -391,7 +391,8 @@ fn is_sweep_blocked(
     })
 }
 
-fn is_fruitful(sweep: &ViewScan) -> bool {
+/// Returns whether a sweep has deleted enough pointers to justify reading the others.
+pub(crate) fn is_fruitful(sweep: &ViewScan) -> bool {
     sweep.discarded > sweep.live_pointers / GROWTH_DIVISOR
 }
 

@@ -197,12 +197,7 @@ impl ViewService {
         if !self.plan_scans(state).is_empty() {
             jobs.start(JobId::StartScans, self.start_scans());
         }
-        if !jobs.running.contains(&JobId::SweepPartitions) {
-            let partitions = self.context.coordinator.stale_partitions().drain();
-            if !partitions.is_empty() {
-                jobs.start(JobId::SweepPartitions, self.sweep_partitions(partitions));
-            }
-        }
+        jobs.start(JobId::SweepPartitions, self.sweep_partitions());
     }
 
     /// Returns the changes that start the scans that are due. The sweeps share one fence.

@@ -1,6 +1,4 @@
-//! A step of a sweep, and the sweep of single partitions in which reads have met stale pointers.
-
-use std::collections::BTreeSet;
+//! A step of a sweep: checks a page of pointers against their base rows, and deletes the stale ones.
 
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
@@ -10,11 +8,10 @@ use helenus_coordinator::views::{SweepReader, ViewPosition, pointer_deletion};
 use helenus_fault_injection::InjectedFault;
 use helenus_schema::RowKey;
 use helenus_storage::Partitions;
-use helenus_storage::model::{PartitionKey, TableId};
+use helenus_storage::model::TableId;
 
 use crate::error::{Result, ViewError};
-use crate::schedule::{KeptPointers, time_since};
-use crate::service::ViewService;
+use crate::schedule::KeptPointers;
 use crate::step::{StepOutcome, ViewScanStep};
 
 /// A pointer that is further ahead of the clock is not left to wait for its time.
@@ -116,65 +113,4 @@ pub(crate) fn fence(state: &ClusterState, views: Vec<TableId>, now_micros: i64) 
     // A coordinator whose clock is behind gives its pointers the time of the last fence.
     let last_micros = fences.map(|fence| fence.fence_micros).max()?;
     Some(Change::FenceViews { views, micros: now_micros.max(last_micros).saturating_add(1) })
-}
-
-impl ViewService {
-    /// Sweeps the partitions that reads have reported. One that fails is reported again.
-    pub(crate) async fn sweep_partitions(&self, mut partitions: Vec<(TableId, PartitionKey)>) {
-        let context = &self.context;
-        partitions.retain(|(view, key)| {
-            self.plan_step(*view, ScanKind::Sweep, &Partitions::Single(key.clone())).is_ok()
-        });
-        let views: BTreeSet<TableId> = partitions.iter().map(|(view, _)| *view).collect();
-        if let Err(error) = self.await_fence(&views).await {
-            self.report_failure(None, &error);
-            return;
-        }
-        let started_at = context.clock.monotonic();
-        let mut steps_done = 0;
-        for (view, key) in partitions {
-            if let Err(error) = self.sweep_partition(view, &key, &mut steps_done).await {
-                self.report_failure(Some(view), &error);
-            }
-        }
-        // A large partition with few stale pointers must not be swept without a break.
-        context.tasks.runtime().sleep(context.clock.monotonic().saturating_sub(started_at)).await;
-    }
-
-    /// Waits until `views` have a fence from after this call, and commits one once that is allowed.
-    async fn await_fence(&self, views: &BTreeSet<TableId>) -> Result<()> {
-        let context = &self.context;
-        let state = context.metadata.state();
-        let now = context.clock.wall_micros();
-        let fences = views.iter().filter_map(|view| state.view_state(*view));
-        let Some(age) = fences.map(|fence| time_since(fence.fence_micros, now)).min() else {
-            return Ok(());
-        };
-        context.tasks.runtime().sleep(context.config.sweep_delay.saturating_sub(age)).await;
-        let plan = |current: &ClusterState| -> Result<Vec<Change>> {
-            let is_unfenced = |view: &TableId| current.view_state(*view) == state.view_state(*view);
-            let unfenced = views.iter().copied().filter(is_unfenced).collect();
-            Ok(Vec::from_iter(fence(current, unfenced, context.clock.wall_micros())))
-        };
-        context.metadata.commit(plan).await
-    }
-
-    async fn sweep_partition(
-        &self,
-        view: TableId,
-        key: &PartitionKey,
-        steps_done: &mut u64,
-    ) -> Result<()> {
-        let mut from = None;
-        loop {
-            let partitions = Partitions::Single(key.clone());
-            let step = self.run_step(view, ScanKind::Sweep, partitions, from.as_ref(), *steps_done);
-            let outcome = step.await?;
-            *steps_done += 1;
-            from = outcome.next;
-            if from.is_none() {
-                return Ok(());
-            }
-        }
-    }
 }

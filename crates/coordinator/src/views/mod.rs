@@ -14,5 +14,5 @@ pub use pointer_read::{Pointer, ViewPosition};
 pub use pointers::{pointer_deletion, pointer_mutation};
 pub use reader::ViewReadMetrics;
 pub use scan_replicas::ScanReplicas;
-pub use stale_partitions::StalePartitions;
+pub use stale_partitions::{STALE_POINTERS_TO_REPORT, StalePartitions, StaleSlice};
 pub use sweep_reads::{PointerPage, StalePointers, SweepReader};

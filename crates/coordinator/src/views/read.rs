@@ -22,7 +22,7 @@ use helenus_replica::storage_error;
 use helenus_request::context::RequestContext;
 use helenus_request::error::{Error, Result};
 use helenus_storage::model::{
-    KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, TableId, Token, TokenRanges,
+    KeyspaceId, LARGE_ROW_BYTES, PartitionKey, RowRef, Slice, TableId, Token, TokenRanges,
 };
 use helenus_storage::{Budget, Flow, Partitions, ReadCommand, ReadStatus, RowSelection, Sink};
 
@@ -31,6 +31,7 @@ use super::base_read::{BaseRows, ResolvedPointer};
 use super::pointer_read::{BATCH_POINTERS_MAX, BatchEnd, Pointer, PointerBatch, ViewPosition};
 use super::reader::ViewReader;
 use super::scan_replicas::ScanReplicas;
+use super::stale_partitions::{STALE_POINTERS_TO_REPORT, StaleSlice};
 use crate::read::{AsyncRead, Caller, Read, ReadParams, ReadProgress, SerialReader, is_finished};
 use crate::requests::Coordinator;
 
@@ -39,8 +40,8 @@ use crate::requests::Coordinator;
 const FETCH_BYTES_TARGET: usize = 512 << 10;
 /// The most pointers to resolve at once before the size of their rows is known.
 const FIRST_FETCH_POINTERS: usize = 128;
-/// A partition is reported to the sweep once a read has met this many stale pointers in it.
-const STALE_POINTERS_TO_REPORT: u64 = 64;
+/// Stale pointers are not worth a sweep of their own if more live ones than this lie between each.
+const LIVE_POINTERS_PER_STALE_MAX: u64 = 10;
 
 /// A read of a materialized view in progress.
 struct ViewRead {
@@ -74,6 +75,9 @@ struct ViewRead {
 struct PartitionCounts {
     /// The rows emitted, including those of earlier pages.
     rows: u32,
+    /// The position of the first of `stale_pointers`, and the value of `rows` there.
+    first_stale: Option<(Slice, u32)>,
+    /// The stale pointers of the current slice in which they are dense.
     stale_pointers: u64,
     /// Whether the sink has seen its start, but not its end.
     is_open: bool,
@@ -399,10 +403,7 @@ impl ViewRead {
         if let Some(row) = row {
             flow = self.emit_row(&partition, &position, row, sink)?;
         } else {
-            self.partition.stale_pointers += 1;
-            if self.partition.stale_pointers == STALE_POINTERS_TO_REPORT {
-                self.reader.coordinator.stale_partitions.insert(self.command.table, &partition);
-            }
+            self.count_stale_pointer(&partition, &position);
         }
         if flow == Flow::NextPartition {
             return Ok(self.skip_partition(partition, sink));
@@ -415,6 +416,32 @@ impl ViewRead {
             self.batch_end = BatchEnd::Full;
         }
         Ok(flow)
+    }
+
+    /// Reports the partition to the sweep if it has many stale pointers close together.
+    fn count_stale_pointer(&mut self, partition: &PartitionKey, position: &Slice) {
+        let PartitionCounts { rows, first_stale, stale_pointers, .. } = &mut self.partition;
+        let (first, rows_before) = first_stale.get_or_insert_with(|| (position.clone(), *rows));
+        let live_max = STALE_POINTERS_TO_REPORT.max(*stale_pointers) * LIVE_POINTERS_PER_STALE_MAX;
+        if u64::from(*rows - *rows_before) > live_max {
+            *first = position.clone();
+            *rows_before = *rows;
+            *stale_pointers = 0;
+        }
+        *stale_pointers += 1;
+        if !stale_pointers.is_multiple_of(STALE_POINTERS_TO_REPORT) {
+            return;
+        }
+        let coordinator = &self.reader.coordinator;
+        // The copies do not keep the page of the pointers in memory. The read may be reversed.
+        coordinator.stale_partitions.insert(StaleSlice {
+            view: self.command.table,
+            partition: partition.as_ref().to_key(),
+            first: Slice::copy(first.as_bytes().min(position.as_bytes())),
+            last: Slice::copy(first.as_bytes().max(position.as_bytes())),
+            pointers: *stale_pointers,
+            reported_at: coordinator.clock.monotonic(),
+        });
     }
 
     fn emit_row(

@@ -122,6 +122,76 @@ fn view_is_built_and_its_queue_stays_fast_while_a_node_is_down() {
     assert_eq!(count(&cluster, "k.v WHERE s = 'pending'", All), 10);
 }
 
+#[test]
+fn fast_queue_is_swept_more_often() {
+    const JOBS_PER_POLL: usize = 250;
+    let cluster = start(3, 3);
+    create_view(&cluster);
+    cluster.stop(2);
+    // About a thousand jobs pass per second.
+    for first in (0..5000).step_by(JOBS_PER_POLL) {
+        write(&cluster, 0, first..first + JOBS_PER_POLL + 10, "pending", Quorum);
+        write(&cluster, 1, first..first + JOBS_PER_POLL, "done", Quorum);
+        let before = pointers_read(&cluster);
+        assert_eq!(count(&cluster, "k.v WHERE s = 'pending' LIMIT 10", Quorum), 10);
+        let read = pointers_read(&cluster) - before;
+        assert!(read <= 2000, "{read} pointers after {first} jobs");
+        cluster.run_for(Duration::from_millis(200));
+    }
+}
+
+#[test]
+fn sweep_of_a_queue_does_not_read_its_backlog() {
+    const BACKLOG: usize = 3000;
+    for (order, near, far) in [("ASC", 0, BACKLOG - 70), ("DESC", BACKLOG - 70, 0)] {
+        let cluster = start(1, 1);
+        write(&cluster, 0, 0..BACKLOG, "pending", One);
+        create_view(&cluster);
+        sweep(&cluster);
+        for first in [near, far] {
+            write(&cluster, 0, first..first + 70, "done", One);
+        }
+        count(&cluster, &format!("k.v WHERE s = 'pending' ORDER BY a {order} LIMIT 1"), One);
+        cluster.run_for(Duration::from_secs(15));
+        let left = sweep(&cluster);
+        assert!((70..80).contains(&left), "{left} stale pointers were left by a read in {order}");
+    }
+}
+
+/// Both ends of the link still count as up, because gossip takes other paths.
+#[test]
+fn view_is_built_and_swept_across_a_cut_link() {
+    let cluster = start(4, 3);
+    write(&cluster, 0, 0..ROWS, "old", Quorum);
+    cluster.network.partition(&[cluster.ip(1)], &[cluster.ip(2)]);
+    create_view(&cluster);
+    assert_eq!(count(&cluster, "k.v", Quorum), ROWS);
+    write(&cluster, 0, 0..ROWS, "new", Quorum);
+    assert!(sweep(&cluster) >= ROWS as u64);
+    assert_eq!(cluster.pairs_seen_down(), []);
+
+    cluster.heal();
+    await_refill(&cluster);
+    assert_eq!(count(&cluster, "k.v WHERE s = 'new'", All), ROWS);
+}
+
+#[test]
+fn build_that_needs_a_cut_link_names_the_peer_once() {
+    let cluster = start(3, 2);
+    cluster.network.partition(&[cluster.ip(0)], &[cluster.ip(2)]);
+    cluster.ddl(CREATE_VIEW);
+    let peer = cluster.ip(2);
+    let reason = format!("replicas that do not respond: {peer}; check their links and their load");
+    await_reason(&cluster, 0..1, &reason);
+    cluster.run_for(Duration::from_secs(60));
+    let mut warnings = cluster.logged_by(0);
+    warnings.retain(|line| line.contains("WARN: view"));
+    assert!(warnings.len() <= 2, "{warnings:#?}");
+
+    cluster.heal();
+    cluster.run_until("the view is built", || build(&cluster).is_built());
+}
+
 /// Node 2 has not seen the view's creation, and accepts rows without pointers.
 fn build_without_a_replica() -> SimCluster {
     let cluster = start(3, 3);
