@@ -96,9 +96,12 @@ pub(crate) fn initial_changes(host: HostId, keyring: &Keyring) -> [Change; 2] {
 }
 
 /// Iterates over the members that are not known to have `master` as their current master key.
+///
+/// A member that was declared lost never reads the metadata log again, and so does not count.
 pub fn members_without(state: &ClusterState, master: KeyId) -> impl Iterator<Item = &Member> {
     let keys = &state.encryption.master_keys;
     let members = state.members.active().map(|member| &**member);
+    let members = members.filter(|member| !state.lost_members.contains(&member.host_id));
     members.filter(move |member| keys.get(&member.host_id) != Some(&master))
 }
 

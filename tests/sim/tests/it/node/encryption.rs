@@ -10,7 +10,7 @@ use cql_lite::types::text::hex;
 use cql_lite::wire::Consistency::{All, One, Quorum};
 use helenus_admin::{
     Backup, BackupAction, EncryptionReport, EncryptionRewrap, EncryptionRewrite, EncryptionStatus,
-    Restore, RestoreOptions, Snapshot, Undrop, UndropOptions,
+    RecoverMetadata, Restore, RestoreOptions, Snapshot, Undrop, UndropOptions,
 };
 use helenus_auth::config::AuditDataAccess;
 use helenus_node::config::Config;
@@ -492,4 +492,19 @@ fn archive_restores_across_activation_and_rotation_with_only_the_newest_key() {
     target.run_for(Duration::from_secs(600));
     target.admin(0, Restore(options)).unwrap();
     assert_eq!(count(&target, 0), 20);
+}
+
+#[test]
+fn rotation_does_not_wait_for_a_lost_member() {
+    let mut cluster = start(30, 2, 2, &shared_disk(), &["a"]);
+    cluster.kill(1);
+    restart_with(&mut cluster, 0, &["b", "a"]);
+    cluster.admin(0, RecoverMetadata { lost: vec![cluster.ip(1).to_string()] }).unwrap();
+    cluster.run_until("the rotation", || {
+        let report = status(&cluster, 0);
+        report.master_key == report.configured_master_key
+    });
+    assert_eq!(status(&cluster, 0).awaited_members, [""; 0]);
+    cluster.start(1);
+    assert!(cluster.await_failure(1).contains("declared lost"));
 }
