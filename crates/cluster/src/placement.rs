@@ -9,7 +9,7 @@
 //! A former replica also stays pending while reads may still use the previous ring
 //! ([`OwnershipTransition`](crate::ownership_transition::OwnershipTransition)).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -427,6 +427,16 @@ impl Placement {
     #[inline]
     pub fn local_index(&self) -> Option<NodeIndex> {
         self.nodes.iter().position(|node| node.is_self).and_then(|index| u16::try_from(index).ok())
+    }
+
+    /// Returns the nodes that are a natural or pending replica of any range.
+    pub fn replica_hosts(&self) -> BTreeSet<HostId> {
+        let mut hosts = BTreeSet::new();
+        for range in self.ranges() {
+            let indexes = range.replicas.natural.iter().chain(&range.replicas.pending);
+            hosts.extend(indexes.filter_map(|index| self.node(*index)).map(|node| node.host_id));
+        }
+        hosts
     }
 
     /// Returns the last token of each range. Replicas are constant between consecutive tokens.

@@ -4,15 +4,18 @@
 //! require that no earlier plain write can still change what a quorum reads:
 //!
 //! ```text
-//! ALTER or bulk load                     seal                 CREATE
-//!        |                                |                     |
-//!        +--> Draining -------------------+--> Repairing --> Enabled
+//!                         seal                CREATE
+//!                          |                    |
+//! ALTER ------> Draining --+--> Repairing --> Enabled
+//!                                  ^
+//! bulk load --> Loading -----------+
 //!
-//! ALTER to 'off', in any phase --> Disabling --> Off
+//! ALTER to 'off', in any phase --> Disabling --> Resolving --> Off
 //! ```
 //!
-//! Each of these statements is a *fence*: acceptors reject Paxos rounds that were planned before
-//! it. From the *seal* on, replicas reject plain writes that were created before the fence.
+//! An `ALTER`, a bulk load and the start of `Resolving` are *fences*: acceptors reject Paxos rounds
+//! that were planned before them. From the *seal* on, replicas reject plain writes that were
+//! created before the fence.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
 use std::collections::BTreeMap;
@@ -46,9 +49,15 @@ pub enum TransactionPhase {
     /// Transactions may use the table.
     #[n(3)]
     Enabled,
-    /// The mode is off, and transactions from before the fence may be unresolved.
+    /// The mode is off, but batches that were under way may still put a decision in the table.
     #[n(4)]
     Disabling,
+    /// The table takes no more decisions, and a Paxos repair is resolving the earlier ones.
+    #[n(5)]
+    Resolving,
+    /// A bulk load is adding rows to a table that has no plain writes left to drain.
+    #[n(6)]
+    Loading,
 }
 
 impl TransactionPhase {
@@ -60,15 +69,20 @@ impl TransactionPhase {
             TransactionPhase::Repairing => "repairing",
             TransactionPhase::Enabled => "enabled",
             TransactionPhase::Disabling => "disabling",
+            TransactionPhase::Resolving => "resolving",
+            TransactionPhase::Loading => "loading",
         }
     }
 
     /// Returns the phase that follows once this one's work is done, or `None` if it has no work.
     pub fn next(self) -> Option<TransactionPhase> {
         match self {
-            TransactionPhase::Draining => Some(TransactionPhase::Repairing),
+            TransactionPhase::Draining | TransactionPhase::Loading => {
+                Some(TransactionPhase::Repairing)
+            }
             TransactionPhase::Repairing => Some(TransactionPhase::Enabled),
-            TransactionPhase::Disabling => Some(TransactionPhase::Off),
+            TransactionPhase::Disabling => Some(TransactionPhase::Resolving),
+            TransactionPhase::Resolving => Some(TransactionPhase::Off),
             TransactionPhase::Enabled | TransactionPhase::Off => None,
         }
     }
@@ -100,7 +114,10 @@ pub struct TransactionState {
 impl TransactionState {
     /// Returns whether the mode is on, but transactions have to wait.
     pub fn is_enabling(&self) -> bool {
-        matches!(self.phase, TransactionPhase::Draining | TransactionPhase::Repairing)
+        matches!(
+            self.phase,
+            TransactionPhase::Draining | TransactionPhase::Loading | TransactionPhase::Repairing
+        )
     }
 }
 
@@ -183,6 +200,17 @@ impl TransactionStates {
         state.blocked_on = None;
     }
 
+    fn start_load(&mut self, table: TableId, epoch: u64) {
+        let Some(state) = self.states.get(&table) else { return };
+        match state.phase {
+            TransactionPhase::Draining => self.fence(table, TransactionPhase::Draining, epoch),
+            TransactionPhase::Loading | TransactionPhase::Repairing | TransactionPhase::Enabled => {
+                self.fence(table, TransactionPhase::Loading, epoch);
+            }
+            TransactionPhase::Disabling | TransactionPhase::Resolving | TransactionPhase::Off => {}
+        }
+    }
+
     fn apply(&mut self, change: &TransactionChange, epoch: u64) {
         let (TransactionChange::FinishPhase { table, .. }
         | TransactionChange::Close(table)
@@ -200,6 +228,10 @@ impl TransactionStates {
                     state.phase = next;
                     if *phase == TransactionPhase::Draining {
                         state.sealed_epoch = *fence_epoch;
+                    }
+                    // A member that has not drained its batches must plan them again.
+                    if next == TransactionPhase::Resolving {
+                        state.fence_epoch = epoch;
                     }
                 }
             }
@@ -318,9 +350,7 @@ impl ClusterState {
                 // The rows bypass Paxos, and reach the replicas at different times.
                 Change::ViewBuild(BuildChange::StartLoad(load)) => {
                     for id in load.tables.iter() {
-                        if self.schema.table_by_id(id).is_some_and(|t| t.is_transactional()) {
-                            all.fence(id, TransactionPhase::Draining, epoch);
-                        }
+                        all.start_load(id, epoch);
                     }
                 }
                 _ => {}

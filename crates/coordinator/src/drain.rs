@@ -37,11 +37,11 @@ impl DrainProgress {
     }
 
     /// Returns whether this write may put its decision in `table`. A batch that was under way when
-    /// the mode was turned off still may, because the table's last Paxos repair follows the drain.
+    /// the mode was turned off still may, because another fence precedes the last Paxos repair.
     pub fn may_decide_in(&self, table: &TransactionState) -> bool {
         match table.phase {
             _ if table.is_closed => false,
-            TransactionPhase::Off => false,
+            TransactionPhase::Off | TransactionPhase::Resolving => false,
             TransactionPhase::Disabling => self.drained_epoch < table.fence_epoch,
             _ => true,
         }
@@ -137,7 +137,9 @@ impl WriteAttempt<'_> {
         for table in tables_of(records) {
             let Some(transactions) = state.transaction_state(table) else { continue };
             match transactions.phase {
-                TransactionPhase::Off | TransactionPhase::Disabling => {}
+                TransactionPhase::Off
+                | TransactionPhase::Disabling
+                | TransactionPhase::Resolving => {}
                 TransactionPhase::Draining if transactions.fence_epoch > drained_epoch => {
                     write_epoch = write_epoch.min(transactions.fence_epoch - 1);
                 }

@@ -7,13 +7,15 @@
 //! | Phase | Work |
 //! | --- | --- |
 //! | Draining | All members finish their requests, batches and hints; then a Paxos repair |
-//! | Repairing | All members repair their primary ranges |
-//! | Disabling | All members finish their requests; then a Paxos repair |
+//! | Loading | The bulk loads end; then a Paxos repair |
+//! | Repairing | All replicas repair their primary ranges |
+//! | Disabling | The live members finish their requests, for a limited time |
+//! | Resolving | A Paxos repair |
 //! | Any, if closed for a `DROP` | Only a Paxos repair |
 
 pub(crate) mod member;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +29,7 @@ use helenus_cluster::state::ClusterState;
 use helenus_cluster::transactions::{
     REASON_BYTES_MAX, TransactionChange, TransactionPhase, TransactionState,
 };
+use helenus_gossip::HostId;
 use helenus_jobs::task::{Task, TaskRegistry};
 use helenus_jobs::{Job, Next, PolledJobs, Wait};
 use helenus_platform::backoff::Backoff;
@@ -42,6 +45,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 /// A table that stays closed for this long was abandoned by the node that was dropping it.
 const REOPEN_DELAY: Duration = Duration::from_secs(20);
+/// Time for the batches in flight to finish after the mode is turned off. Slower ones are rejected.
+const DISABLE_GRACE: Duration = Duration::from_secs(10);
 const CONCURRENT_TABLES_MAX: usize = 32;
 const CONCURRENT_REPAIRS_MAX: usize = 8;
 
@@ -193,6 +198,13 @@ impl TransactionModeService {
                 }
                 continue;
             }
+            if phase == TransactionPhase::Disabling && !is_closed {
+                if progress.is_ok() || now >= *since + DISABLE_GRACE {
+                    let change = TransactionChange::FinishPhase { table, fence_epoch, phase };
+                    changes.push((table, change));
+                }
+                continue;
+            }
             if progress.is_ok() && (is_closed || phase != TransactionPhase::Repairing) {
                 progress = match paxos_repairs.get(&keyspace) {
                     Some(progress) => progress.clone(),
@@ -227,29 +239,37 @@ impl TransactionModeService {
         repair.await.map_err(|error| error.to_string())
     }
 
-    /// Has every member do its part of the table's phase.
+    /// Has the members do their part of the table's phase.
     async fn attempt_on_members(
         self: &Arc<Self>,
         state: &Arc<ClusterState>,
         table: &PendingTable<'_>,
     ) -> Progress {
-        if table.transactions.is_closed {
+        let phase = table.transactions.phase;
+        if table.transactions.is_closed || phase == TransactionPhase::Resolving {
             return Ok(());
+        }
+        let request = |step| StepRequest { epoch: state.epoch, table: table.id, step };
+        let mut members: Vec<&Member> = state.members.active().map(|member| &**member).collect();
+        if phase == TransactionPhase::Disabling {
+            members.retain(|member| self.context.is_up(&member.host_id));
+            return self.call_all(&members, request(ModeChangeStep::DrainRequests)).await;
         }
         if let Some(load) = state.bulk_load_of(table.id) {
             let node = state.address_of(&load.host);
             return Err(format!("a restore or import is loading the table on {node}"));
         }
-        let members = self.required_members(state)?;
-        let request = |step| StepRequest { epoch: state.epoch, table: table.id, step };
-        if table.transactions.phase == TransactionPhase::Repairing {
-            self.check_repairable(state, table.keyspace)?;
-            return self.call_all(&members, request(ModeChangeStep::Repair)).await;
-        }
-        self.call_all(&members, request(ModeChangeStep::DrainRequests)).await?;
-        if table.transactions.phase == TransactionPhase::Disabling {
+        if phase == TransactionPhase::Loading {
             return Ok(());
         }
+        if phase == TransactionPhase::Repairing {
+            let replicas = self.replicas_to_repair(state, table.keyspace)?;
+            members.retain(|member| replicas.contains(&member.host_id));
+            let members = self.require_up(members)?;
+            return self.call_all(&members, request(ModeChangeStep::Repair)).await;
+        }
+        let members = self.require_up(members)?;
+        self.call_all(&members, request(ModeChangeStep::DrainRequests)).await?;
         // A leaving member transfers its batches and hints to the others, so it comes first.
         let (leaving, staying): (Vec<&Member>, Vec<&Member>) =
             members.into_iter().partition(|member| {
@@ -259,10 +279,10 @@ impl TransactionModeService {
         self.call_all(&staying, request(ModeChangeStep::DrainStored)).await
     }
 
-    /// Returns the members that may hold a plain write, if all of them are up.
-    fn required_members<'a>(&self, state: &'a ClusterState) -> Progress<Vec<&'a Member>> {
+    /// Returns those of `candidates` that may hold a write, if all of them are up.
+    fn require_up<'a>(&self, candidates: Vec<&'a Member>) -> Progress<Vec<&'a Member>> {
         let mut members: Vec<&Member> = Vec::new();
-        for member in state.members.active() {
+        for member in candidates {
             if self.context.is_up(&member.host_id) {
                 members.push(member);
             } else if member.state != MemberState::Registered {
@@ -274,7 +294,11 @@ impl TransactionModeService {
     }
 
     /// Fails while a repair would leave out a replica that has received plain writes.
-    fn check_repairable(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Progress {
+    fn replicas_to_repair(
+        &self,
+        state: &Arc<ClusterState>,
+        keyspace: KeyspaceId,
+    ) -> Progress<BTreeSet<HostId>> {
         check_no_transition(state)?;
         let placement = self.context.locator.placement(state, keyspace);
         let placement = placement.map_err(|error| error.to_string())?;
@@ -283,7 +307,7 @@ impl TransactionModeService {
                 return Err("a range with one replica is moving; see `helenus operations`".into());
             }
         }
-        Ok(())
+        Ok(placement.replica_hosts())
     }
 
     async fn call_all(self: &Arc<Self>, members: &[&Member], request: StepRequest) -> Progress {
@@ -345,8 +369,10 @@ enum Direction {
 impl Direction {
     fn of(transactions: &TransactionState) -> Option<Direction> {
         match transactions.phase {
-            TransactionPhase::Draining | TransactionPhase::Repairing => Some(Direction::Enable),
-            TransactionPhase::Disabling => Some(Direction::Disable),
+            TransactionPhase::Draining
+            | TransactionPhase::Loading
+            | TransactionPhase::Repairing => Some(Direction::Enable),
+            TransactionPhase::Disabling | TransactionPhase::Resolving => Some(Direction::Disable),
             TransactionPhase::Enabled | TransactionPhase::Off => None,
         }
     }

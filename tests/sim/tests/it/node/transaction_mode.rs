@@ -7,6 +7,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency::{All, Any, One, Quorum};
 use cql_lite::wire::{Consistency, ErrorKind, QueryOptions, WriteType};
 use helenus_admin::{DisableHandoff, Undrop, UndropOptions};
+use helenus_cluster::transactions::{TransactionPhase, TransactionState};
 use helenus_coordinator::WriteOptions;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
@@ -272,6 +273,63 @@ fn undropped_table_is_repaired_and_enabled() {
     let options = UndropOptions { name: "k.t".into(), ..UndropOptions::default() };
     cluster.admin(0, Undrop(options)).unwrap();
     let state = cluster.node(0).metadata().state();
-    assert!(is_enabled(&cluster) && state.sealed_epoch() > 0);
+    assert!(is_enabled(&cluster) && state.transaction_fence_epoch() > 0);
     assert_eq!(cluster.count_rows(1, READ, Quorum), 1);
+}
+
+fn transaction_state(cluster: &SimCluster) -> TransactionState {
+    let state = cluster.node(0).metadata().state();
+    state.transaction_state(state.schema.table("k", "t").unwrap().id).unwrap().clone()
+}
+
+fn await_off(cluster: &SimCluster) {
+    let is_off = || transaction_state(cluster).phase == TransactionPhase::Off;
+    cluster.run_until("the mode is off", is_off);
+}
+
+#[test]
+fn mode_is_turned_off_without_a_coordinator_that_is_cut_off_in_a_transfer() {
+    let cluster = start(3, 3, |_| {});
+    for table in ["t", "other"] {
+        cluster.execute(0, &format!("INSERT INTO k.{table} (a, v) VALUES (0, 0)"), All).unwrap();
+        set_mode(&cluster, table, "full");
+    }
+    // The transfer is decided, but its commits reach no other node.
+    let interceptor =
+        Interceptor::install(|message| (message.verb == Verb::Mutation).then_some(VerbFault::Hang));
+    let stop = Arc::new(AtomicBool::new(false));
+    let runtime = Arc::new(cluster.runtime.clone());
+    let transfers = cluster.spawn(transfer(cluster.connect(2), runtime, stop.clone()));
+    cluster.run_for(Duration::from_millis(200));
+    cluster.partition(&[2]);
+    drop(interceptor);
+    set_mode(&cluster, "t", "off");
+    await_off(&cluster);
+    let balances = |node| {
+        ["t", "other"].map(|table| {
+            let select = format!("SELECT v FROM k.{table} WHERE a = 0");
+            let rows = cluster.execute(node, &select, Quorum).unwrap();
+            i32::from_be_bytes(rows.iter().next().unwrap()[0].unwrap().try_into().unwrap())
+        })
+    };
+    assert_eq!(balances(0), [-1, 1]);
+
+    cluster.heal();
+    cluster.await_all_up();
+    cluster.run_for(Duration::from_secs(5));
+    stop.store(true, Ordering::SeqCst);
+    cluster.run_until("the client has stopped", || transfers.get().is_some());
+    assert_eq!(balances(2), [-1, 1]);
+}
+
+#[test]
+fn members_that_do_not_drain_are_fenced_before_the_mode_is_off() {
+    let cluster = start(3, 3, |_| {});
+    set_mode(&cluster, "t", "full");
+    let _interceptor = reject(Verb::TransactionMode);
+    set_mode(&cluster, "t", "off");
+    let disabling = transaction_state(&cluster);
+    assert_eq!(disabling.phase, TransactionPhase::Disabling);
+    await_off(&cluster);
+    assert!(transaction_state(&cluster).fence_epoch > disabling.fence_epoch);
 }
