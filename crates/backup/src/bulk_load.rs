@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
-use crate::steps;
+use crate::restore_members;
 
 const BACKOFF: Backoff = Backoff::up_to(Duration::from_secs(2));
 
@@ -73,32 +73,46 @@ pub(crate) struct LoadGuard<'a> {
 }
 
 impl LoadGuard<'_> {
-    /// Makes the views of the tables unreadable on every member, unless that has been done. Call it
+    /// Makes the views of the tables unreadable everywhere, unless that has been done. Call it
     /// before each ingest, because the cluster may reach the feature level of views at any time.
     pub(crate) async fn withdraw_views(&mut self, context: &BackupContext) -> Result<()> {
         let metadata = &context.metadata;
         if self.is_recorded || metadata.state().feature_level < VIEWS_LEVEL {
             return Ok(());
         }
-        let start = BuildChange::StartLoad(self.load.clone());
-        metadata.commit::<BackupError>(|_| Ok(vec![start.clone().into()])).await?;
-        // A member that learns of a later view has applied the load before it.
+        metadata.commit::<BackupError>(|state| Ok(self.plan_start(state))).await?;
+        // A replica that learns of a later view has applied the load before it.
         let state = metadata.state();
-        if self.load.tables.iter().any(|table| !state.schema.views_of(table).is_empty()) {
-            let members = steps::participants(&state);
-            let hosts = members.iter().map(|member| member.host_id).collect();
+        let mappings = self.load.tables.iter().flat_map(|table| state.schema.views_of(table));
+        let names: BTreeSet<&String> = mappings.map(|mapping| &mapping.view.keyspace).collect();
+        if !names.is_empty() {
+            let keyspaces = state.user_keyspaces().filter(|found| names.contains(&found.name));
+            let hosts = restore_members::replicas(&state, keyspaces.map(|keyspace| &**keyspace))?;
             let applied = metadata.applied_among(state.epoch, &hosts).await?;
-            if let Some(member) = members.iter().find(|member| !applied.contains(&member.host_id)) {
+            if let Some(host) = hosts.difference(&applied).next() {
                 return Err(BackupError::Rejected(format!(
-                    "{} has not applied metadata epoch {}, and would serve materialized views \
+                    "node {} has not applied metadata epoch {}, and would serve materialized views \
                      without the restored rows; check its log",
-                    steps::address(member),
+                    state.address_of(host),
                     state.epoch
                 )));
             }
         }
         self.is_recorded = true;
         Ok(())
+    }
+
+    /// The fence makes replicas reject the reads of a coordinator that has missed the load. A view
+    /// that is not built has never been readable, or has the fence of an earlier load.
+    fn plan_start(&self, state: &ClusterState) -> Vec<Change> {
+        let mut changes = vec![BuildChange::StartLoad(self.load.clone()).into()];
+        let mappings = self.load.tables.iter().flat_map(|table| state.schema.views_of(table));
+        let mut views: Vec<_> = mappings.map(|mapping| mapping.view.id).collect();
+        views.retain(|view| state.view_build(*view).is_built());
+        if !views.is_empty() {
+            changes.push(Change::FenceViews { views, micros: 0 });
+        }
+        changes
     }
 }
 

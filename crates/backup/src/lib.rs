@@ -13,6 +13,7 @@
 //! | `status` | A cached summary of the repository, for the console |
 //! | `undrop` | Restores the automatic snapshots of a DROP or TRUNCATE |
 //! | `restore`, `bulk_load` | Creates the schema and imports the SSTables |
+//! | `restore_members` | Selects the members that a restore needs |
 //! | `restore_roles` | Merges the roles of a backup into the cluster's |
 //! | `backup` | Flushes, snapshots and uploads, then commits the manifest |
 //! | `space` | Checks that a restore fits on every node |
@@ -50,6 +51,7 @@ mod purge_check;
 mod replay;
 mod repository;
 mod restore;
+mod restore_members;
 mod restore_plan;
 mod restore_point;
 mod restore_roles;

@@ -96,6 +96,21 @@ impl PurgeCheck {
         }
     }
 
+    /// Returns whether a node that does not replicate the table now may have purged its deletes.
+    pub(crate) fn may_have_former_replicas(&self, state: &ClusterState) -> bool {
+        let provenance = state.provenance(TableId(self.table));
+        provenance.is_none_or(|provenance| state.ring_epoch > provenance.epoch)
+    }
+
+    /// Assumes that the members which do not run the check have flushed writes to the table, unless
+    /// they never were its replicas.
+    pub(crate) fn cover_absent_members(&mut self, state: &ClusterState) {
+        let has_lost_members = state.lost_members.iter().any(|host| !state.members.has_left(host));
+        if has_lost_members || self.may_have_former_replicas(state) {
+            self.unflushed_needed_from_micros = self.needed_from_micros;
+        }
+    }
+
     /// Returns whether this node still has the tombstones.
     fn is_satisfied(&self, context: &BackupContext, table: &Table) -> bool {
         let needed_from = if context.engine.has_flushed(table.id) {

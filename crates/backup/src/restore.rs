@@ -35,6 +35,7 @@ use crate::message::{BackupStep, CorruptCopy, LoadStep, StepOutput, VerifyStep};
 use crate::purge_check::{self, MergedCopy, PurgeCheck};
 use crate::replay::{self, TableLoad};
 use crate::repository::{self, cluster_of};
+use crate::restore_members;
 use crate::restore_plan::{RestoreOptions, RestorePlan, TableMapping};
 use crate::restore_point;
 use crate::restore_roles::BackedUpRoles;
@@ -200,8 +201,16 @@ pub(crate) async fn restore_source(
     source.manifest.check_level(&runner.context.metadata.state())?;
     let schema = source.manifest.schema()?;
     let lease = source.lease(&runner.context).await;
-    let mut restore =
-        Restore { runner, options, source, schema, lease, purge_checks: Vec::new(), task };
+    let mut restore = Restore {
+        runner,
+        options,
+        source,
+        schema,
+        lease,
+        purge_checks: Vec::new(),
+        truncates: false,
+        task,
+    };
     let result = restore.run().await;
     if let Some(lease) = restore.lease {
         lease.release().await;
@@ -218,6 +227,8 @@ struct Restore<'a> {
     lease: Option<Lease<'a>>,
     /// One for each table that the source is merged into.
     purge_checks: Vec<PurgeCheck>,
+    /// Whether `--replace` truncates a table.
+    truncates: bool,
     task: &'a Task,
 }
 
@@ -230,6 +241,7 @@ impl Restore<'_> {
         let state = context.metadata.state();
         let plan = self.plan(&state)?;
         let roles = self.selected_roles(&state)?;
+        self.truncates = plan.truncates();
         self.purge_checks = self.plan_purge_checks(&state, &plan);
         self.check_purges_locally()?;
         let (skipped, archived_bytes) = self.verify(&state, &plan).await?;
@@ -244,6 +256,9 @@ impl Restore<'_> {
         check_cancelled(self.task)?;
         let changes = |state: &ClusterState| -> Result<Vec<Change>> {
             let plan = self.plan(state)?;
+            if plan.truncates() && !self.truncates {
+                return Err(changed_concurrently());
+            }
             let grants = retained_grants(state, &plan.changes);
             let loads = self.loaded_copies(state, &plan);
             Ok(plan.changes.into_iter().map(Change::from).chain(grants).chain(loads).collect())
@@ -335,11 +350,28 @@ impl Restore<'_> {
         purge_check::run(&self.runner.context, &self.purge_checks)
     }
 
-    /// Returns the checks that every node must pass. Below their feature level, they depend only on
+    /// Returns the checks that `members` must pass. Below their feature level, they depend only on
     /// the time, so the coordinator's result stands for all.
-    fn purge_checks_for_nodes(&self, state: &ClusterState) -> Option<Vec<PurgeCheck>> {
+    fn purge_checks_for_nodes(
+        &self,
+        state: &ClusterState,
+        members: &[Arc<Member>],
+    ) -> Option<Vec<PurgeCheck>> {
+        if !self.has_purge_checks_for_nodes(state) {
+            return None;
+        }
+        let mut checks = self.purge_checks.clone();
+        if members.len() < steps::participants(state).len() {
+            for check in &mut checks {
+                check.cover_absent_members(state);
+            }
+        }
+        Some(checks)
+    }
+
+    fn has_purge_checks_for_nodes(&self, state: &ClusterState) -> bool {
         let is_checked = !self.options.allow_resurrection && !self.purge_checks.is_empty();
-        (is_checked && state.feature_level >= PROVENANCE_LEVEL).then(|| self.purge_checks.clone())
+        is_checked && state.feature_level >= PROVENANCE_LEVEL
     }
 
     /// Describes what a finished load did to the tables that existed in `state`, if any.
@@ -462,17 +494,35 @@ impl Restore<'_> {
         RestorePlan::new(&self.schema, state, self.options, &*self.runner.context.random)
     }
 
-    /// Returns all members that hold data, which must be up.
-    fn members(&self, state: &ClusterState) -> Result<Vec<Arc<Member>>> {
-        let members = steps::participants(state);
-        let locator = &self.runner.context.locator;
-        match members.iter().find(|member| !locator.is_member_up(&member.host_id)) {
-            None => Ok(members),
-            Some(member) => Err(BackupError::Rejected(format!(
-                "{} is down and would miss the restored data: start, replace or remove it first",
-                steps::address(member)
-            ))),
+    /// Returns the members that take part. Fails if one that is needed is down.
+    fn members(&self, state: &ClusterState, plan: &RestorePlan) -> Result<Vec<Arc<Member>>> {
+        let replicas = restore_members::replicas(state, plan.loaded_keyspaces())?;
+        let parts = self.source.id.members.as_deref().unwrap_or_default();
+        let asks_former_replicas = self.has_purge_checks_for_nodes(state)
+            && self.purge_checks.iter().any(|check| check.may_have_former_replicas(state));
+        let mut members = Vec::new();
+        for member in restore_members::survivors(state) {
+            let is_up = self.runner.context.is_up(&member.host_id);
+            let problem = if replicas.contains(&member.host_id) {
+                "is down and would miss the restored data: start, replace or remove it first"
+            } else if parts.iter().any(|part| part.host == member.host_id) {
+                "is down and holds a part of the source: start it first"
+            } else if self.truncates {
+                "is down, and --replace needs every node to truncate a table: start, replace or \
+                 remove it, or drop the table first"
+            } else {
+                if is_up && asks_former_replicas {
+                    members.push(member);
+                }
+                continue;
+            };
+            if !is_up {
+                let address = steps::address(&member);
+                return Err(BackupError::Rejected(format!("{address} {problem}")));
+            }
+            members.push(member);
         }
+        Ok(members)
     }
 
     async fn check_space(
@@ -484,7 +534,9 @@ impl Restore<'_> {
         if self.options.skip_space_check {
             return Ok(());
         }
-        let steps = space::plan_steps(self.runner, state, &self.source.id, plan, archived_bytes);
+        let members = self.members(state, plan)?;
+        let steps =
+            space::plan_steps(self.runner, state, members, &self.source.id, plan, archived_bytes);
         space::check(self.runner, &steps, self.lease.as_mut(), self.task).await
     }
 
@@ -501,7 +553,7 @@ impl Restore<'_> {
                           a whole cluster";
             self.source.manifest.check_coverage(&self.source.backed_up(&plan.sources), remedy)?;
         }
-        let members = self.members(state)?;
+        let members = self.members(state, plan)?;
         self.check_space(state, plan, &BTreeMap::new()).await?;
         let existing = plan.targets.iter().filter(|t| state.schema.table_by_id(t.id).is_some());
         let mut empty_tables = Vec::new();
@@ -515,7 +567,7 @@ impl Restore<'_> {
             empty_tables,
             epoch: state.required_epoch(),
             tolerates_corruption: true,
-            purge_checks: self.purge_checks_for_nodes(state),
+            purge_checks: self.purge_checks_for_nodes(state, &members),
         };
         let step = |index| {
             BackupStep::Verify(VerifyStep { share: (index, members.len()), ..step.clone() })
@@ -545,7 +597,7 @@ impl Restore<'_> {
         Ok((corrupt.into_values().collect(), archived))
     }
 
-    /// Loads the data on every node, again if the ring changes meanwhile. Returns the bytes added.
+    /// Loads the replicas, again if the ring changes meanwhile. Returns the bytes added.
     async fn load(&mut self, skipped: &[CorruptCopy]) -> Result<u64> {
         let metadata = &self.runner.context.metadata;
         // The tables have been cleared already.
@@ -557,12 +609,12 @@ impl Restore<'_> {
             if !plan.changes.is_empty() {
                 return Err(changed_concurrently());
             }
-            let members = self.members(&state)?;
+            let members = self.members(&state, &plan)?;
             self.reset_repair_history(&plan.targets).await?;
             let source = self.source.id.clone();
             let epoch = state.required_epoch();
             let skipped = skipped.to_vec();
-            let purge_checks = self.purge_checks_for_nodes(&state);
+            let purge_checks = self.purge_checks_for_nodes(&state, &members);
             let tables = plan.mappings;
             let step = BackupStep::Load(LoadStep { source, tables, skipped, epoch, purge_checks });
             let lease = self.lease.as_mut();

@@ -173,6 +173,17 @@ impl RestorePlan {
         let changes = changes.or_else(|error| rejected(error.message))?;
         Ok(RestorePlan { changes, ..planner.plan })
     }
+
+    pub(crate) fn truncates(&self) -> bool {
+        self.changes.iter().any(|change| matches!(change, Change::Truncate { .. }))
+    }
+
+    /// Iterates over the keyspaces of `targets`.
+    pub(crate) fn loaded_keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
+        let keyspaces = self.keyspaces.values();
+        keyspaces
+            .filter(|keyspace| self.targets.iter().any(|table| table.keyspace == keyspace.name))
+    }
 }
 
 struct Planner<'a> {

@@ -167,7 +167,7 @@ impl BackupService {
     ///
     /// # Errors
     ///
-    /// Fails if a member is down or too few have a snapshot, and as [`BackupService::restore`] does.
+    /// Fails if too few live members have a snapshot, and as [`BackupService::restore`] does.
     pub async fn undrop(&self, options: &UndropOptions, task: &Task) -> Result<UndropSummary> {
         let undrop = Box::pin(undrop::run(&self.runner, options, task));
         self.runner.context.with_cancellation(task, undrop).await

@@ -27,11 +27,11 @@ use crate::verify::reopen_source;
 pub(crate) fn plan_steps(
     runner: &StepRunner,
     state: &ClusterState,
+    mut members: Vec<Arc<Member>>,
     source: &SourceId,
     plan: &RestorePlan,
     archived_bytes: &BTreeMap<u32, u64>,
 ) -> Vec<(Arc<Member>, MeasureStep)> {
-    let mut members = steps::participants(state);
     if state.feature_level < PARTIAL_BACKUP_LEVEL {
         members.retain(|member| member.host_id == runner.context.metadata.host_id());
     }

@@ -17,6 +17,7 @@ use crate::manifest::removal::RemovalKind;
 use crate::member_source;
 use crate::member_store::MemberStore;
 use crate::restore::{self, RestoreSummary};
+use crate::restore_members;
 use crate::restore_plan::{RestoreOptions, split_name};
 use crate::steps::{self, StepRunner};
 
@@ -94,16 +95,19 @@ pub struct UndropSummary {
 struct Inventory {
     held: Vec<HeldSnapshot>,
     failures: Vec<String>,
+    /// Whether one of `failures` is that of a node that is up.
+    has_live_failure: bool,
     /// At least as new as the schema of every node that responded.
     state: Arc<ClusterState>,
 }
 
 async fn take_inventory(context: &BackupContext, name: Option<&str>) -> Result<Inventory> {
     let store = MemberStore::new(context);
-    let members = steps::participants(&context.metadata.state());
+    let members = restore_members::survivors(&context.metadata.state());
     let responses = join_all(members.iter().map(|member| store.auto_snapshots(member, name))).await;
     let mut held = Vec::new();
     let mut failures = Vec::new();
+    let mut has_live_failure = false;
     let mut epoch = 0;
     for (member, response) in members.iter().zip(responses) {
         match response {
@@ -112,14 +116,17 @@ async fn take_inventory(context: &BackupContext, name: Option<&str>) -> Result<I
                 let host = member.host_id;
                 held.extend(snapshots.into_iter().map(|snapshot| HeldSnapshot { host, snapshot }));
             }
-            Err(error) => failures.push(format!("{}: {error}", steps::address(member))),
+            Err(error) => {
+                has_live_failure |= context.is_up(&member.host_id);
+                failures.push(format!("{}: {error}", steps::address(member)));
+            }
         }
     }
-    Ok(Inventory { held, failures, state: catch_up(context, epoch).await? })
+    Ok(Inventory { held, failures, has_live_failure, state: catch_up(context, epoch).await? })
 }
 
 pub(crate) async fn list(context: &BackupContext, name: Option<&str>) -> Result<RemovalList> {
-    let Inventory { held, failures, state } = take_inventory(context, name).await?;
+    let Inventory { held, failures, state, .. } = take_inventory(context, name).await?;
     let table = name.and_then(|name| split_name(name).1);
     let removals = candidates(&held, &state, table).iter().rev().map(ListedRemoval::from).collect();
     Ok(RemovalList { removals, skipped_nodes: failures })
@@ -138,16 +145,17 @@ pub(crate) async fn run(
         return Err(BackupError::Rejected(message.to_owned()));
     }
     task.set_activity("finding the snapshots");
-    let Inventory { held, failures, state } = take_inventory(context, Some(name)).await?;
-    if !failures.is_empty() {
+    let Inventory { held, failures, has_live_failure, state } =
+        take_inventory(context, Some(name)).await?;
+    if has_live_failure {
         return Err(BackupError::NodesFailed(format!(
-            "{}\nNothing was changed. Every node must load the data: start, replace or remove \
-             these first",
+            "{}\nNothing was changed. Check these nodes, and repeat the command",
             failures.join("\n")
         )));
     }
+    let name_absent = |error| name_absent_nodes(error, &failures);
     let candidates = candidates(&held, &state, table);
-    let candidate = select(context, &state, &candidates, options)?;
+    let candidate = select(context, &state, &candidates, options).map_err(name_absent)?;
     let source = member_source::open(context, &candidate.parts()).await?;
     let schema = source.manifest.schema()?;
     let is_selected = |other: &&Arc<Table>| {
@@ -156,9 +164,12 @@ pub(crate) async fn run(
     let tables: Vec<Arc<Table>> = schema.tables().values().filter(is_selected).cloned().collect();
 
     let mut warnings = Vec::new();
+    for failure in &failures {
+        warnings.push(format!("{failure}; skipped any snapshot that it has"));
+    }
     if !options.partial {
         let remedy = coverage_remedy(context, &state, candidate);
-        source.manifest.check_coverage(&tables, &remedy)?;
+        source.manifest.check_coverage(&tables, &remedy).map_err(name_absent)?;
     } else if let Err(error) = source.manifest.check_coverage(&tables, PARTIAL_RISK) {
         warnings.push(error.to_string());
     }
@@ -183,6 +194,17 @@ pub(crate) async fn run(
     let mut restored = restore::restore_source(runner, &source, &restore_options, task).await?;
     restored.warnings.extend(warnings);
     Ok(UndropSummary { removal: ListedRemoval::from(candidate), restored })
+}
+
+/// Adds the nodes that could not be asked to an error about missing snapshots.
+fn name_absent_nodes(error: BackupError, failures: &[String]) -> BackupError {
+    if failures.is_empty() {
+        return error;
+    }
+    BackupError::NodesFailed(format!(
+        "{}\nStart these nodes first, because they may have snapshots. Without them: {error}",
+        failures.join("\n")
+    ))
 }
 
 const PARTIAL_RISK: &str = "Rows may be missing, and deleted rows may return";

@@ -297,6 +297,13 @@ impl ReplicaVerbHandler {
             if placement_epoch < state.truncated_at(request.command.read.table) {
                 return Err(Outdated::Truncated(placement_epoch).into());
             }
+            // The coordinator may have missed a bulk load, whose rows have no pointers yet.
+            if placement_epoch < state.view_fence_epoch()
+                && let Some(view) = state.view_state(request.command.read.table)
+                && !state.view_build(request.command.read.table).is_built()
+            {
+                check_placement(placement_epoch, view.fence_epoch)?;
+            }
         }
         self.replica.check_cleanup(placement_epoch)
     }

@@ -405,7 +405,7 @@ const BACKUP_HELP: &str = "URL is s3://BUCKET/PREFIX, or a directory that every 
     helenus backup verify /mnt/backups\n  helenus backup prune /mnt/backups --keep 7";
 
 const RESTORE_HELP: &str = "The needed files and the free disk space are checked before anything \
-    changes. Missing keyspaces, types and tables are created, and every node must be up. Instead \
+    changes. Missing keyspaces, types and tables are created, and all replicas must be up. Instead \
     of a backup URL, pass the snapshot directories of enough nodes to cover the ring.\
     \n\nExamples:\n  \
     helenus restore s3://backups/production\n  helenus restore /mnt/backups --at -10m --only \
@@ -570,6 +570,6 @@ fn write_backup_prune(out: Out<'_>, summary: PruneSummary) -> io::Result<()> {
 
 const UNDROP_HELP: &str = "Restores the snapshots that the nodes took before the latest DROP \
     or TRUNCATE of the table, or before the latest DROP of the keyspace. Run it on any node, with \
-    every node up. Rows written since a TRUNCATE are kept. The snapshots remain until `helenus \
+    all replicas up. Rows written since a TRUNCATE are kept. The snapshots remain until `helenus \
     clearsnapshot`.\n\nExamples:\n  helenus undrop shop.orders\n  helenus undrop shop\n  \
     helenus undrop shop.orders --as shop.old_orders\n  helenus undrop --list";

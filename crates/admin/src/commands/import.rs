@@ -101,7 +101,7 @@ impl Invoke for ImportArgs {
 
 const IMPORT_HELP: &str = "The directories must be on the node that runs the command. Pass \
     the snapshots of all Cassandra nodes at once; their copies are merged. Missing tables are \
-    created from schema.cql. Every file is verified before anything changes, and every node must \
+    created from schema.cql. Every file is verified before anything changes, and all replicas must \
     be up. Repeat an interrupted command to resume it.\n\nExamples:\n  helenus import /mnt/node1 \
     /mnt/node2 /mnt/node3 --snapshot export --replication-factor 3\n  helenus import ./orders \
     --as shop.old_orders";

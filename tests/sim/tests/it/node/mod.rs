@@ -1,5 +1,6 @@
 //! Scripted scenarios on complete nodes, driven through CQL and the admin API.
 
+mod absent_member;
 mod aggregates;
 mod backup;
 mod cdc;

@@ -178,7 +178,7 @@ fn node_that_was_down_takes_its_snapshot_later() {
     cluster.execute(0, "ALTER TABLE k.t ADD w int", Quorum).unwrap();
     insert(&cluster, 10..20, 1);
     remove(&cluster, "DROP TABLE k.t");
-    assert_fails(&cluster, named("k.t"), "the node is down");
+    assert_fails(&cluster, named("k.t"), "is down and would miss the restored data");
     cluster.restart(2);
     cluster.await_all_up();
     cluster.run_until("the last snapshot", || {
