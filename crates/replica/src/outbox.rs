@@ -268,18 +268,17 @@ impl Outbox {
             // A change's id does not depend on the request that carried it.
             let (_, bytes) = RequestStamp::split(bytes);
             let parsed = MutationRef::parse(bytes)?;
-            for update in parsed.tables() {
-                let table = update?.table();
+            // Each update is a change, so the members of a Paxos group remain separate.
+            for update in parsed.encoded_updates() {
+                let (table, update) = update?;
                 // The engine discards a write that precedes a truncation.
                 let Some(generation) =
                     generation(&state, table).filter(|_| write_epoch >= state.truncated_at(table))
                 else {
                     continue;
                 };
-                let filtered = match parsed.tables().nth(1) {
-                    Some(_) => parsed.without_tables(|other| other != table)?,
-                    None => None,
-                };
+                let has_others = parsed.header().len() + update.len() < bytes.len();
+                let filtered = has_others.then(|| [parsed.header(), update].concat());
                 let mutation =
                     if is_oversized { &[] } else { filtered.as_deref().unwrap_or(bytes) };
                 let captured_micros = self.clock.wall_micros();
@@ -511,13 +510,26 @@ impl Outbox {
 #[inline]
 pub(crate) fn may_capture(state: &ClusterState, mutations: &[&[u8]]) -> bool {
     state.schema.has_change_logs()
-        && mutations.iter().any(|mutation| entry_count(state, mutation) > 0)
+        && mutations.iter().any(|mutation| entry_bytes(state, mutation) > 0)
 }
 
-fn entry_count(state: &ClusterState, mutation: &[u8]) -> usize {
+/// Returns an upper bound for the size of the entries of `mutation`, or 0 if it has none.
+fn entry_bytes(state: &ClusterState, mutation: &[u8]) -> usize {
     // The engine rejects a malformed mutation.
-    let Ok(mutation) = MutationRef::parse(mutation) else { return 0 };
-    mutation.tables().flatten().filter(|update| generation(state, update.table()).is_some()).count()
+    let Ok(parsed) = MutationRef::parse(mutation) else { return 0 };
+    let mut bytes = 0;
+    let mut previous = None;
+    for (table, _) in parsed.encoded_updates().flatten() {
+        if generation(state, table).is_none() {
+            continue;
+        }
+        // Each table counts the whole mutation, as it does on a replica of release 0.9.0. Its
+        // further updates repeat only the header.
+        bytes += if previous == Some(table) { parsed.header().len() } else { mutation.len() };
+        bytes += ENTRY_OVERHEAD_BYTES;
+        previous = Some(table);
+    }
+    bytes
 }
 
 /// Returns whether [`record_bytes`] exceeds `bytes_max`. Small mutations are not parsed.
@@ -530,11 +542,7 @@ pub fn exceeds(state: &ClusterState, mutations: &[&[u8]], copies: usize, bytes_m
 
 /// Returns an upper bound for the size of `mutations` together with `copies` of their entries.
 pub fn record_bytes(state: &ClusterState, mutations: &[&[u8]], copies: usize) -> usize {
-    let size = |mutation: &&[u8]| {
-        mutation.len()
-            + copies * entry_count(state, mutation) * (mutation.len() + ENTRY_OVERHEAD_BYTES)
-    };
-    mutations.iter().map(size).sum()
+    mutations.iter().map(|mutation| mutation.len() + copies * entry_bytes(state, mutation)).sum()
 }
 
 /// Returns the epoch from which a table's log has described its contents: that of its last

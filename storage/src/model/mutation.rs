@@ -10,7 +10,7 @@
 //! varint  keyspace id
 //! i64     token, big-endian
 //! varint  length, bytes: the partition key, at most 65,535
-//! then, until the end, one update per table:
+//! then, until the end, the updates:
 //!   varint  table id
 //!   varint  byte length of the update that follows:
 //!     u8      flags: 01 PARTITION_DELETION  02 STATIC_ROW  (others: 0)
@@ -26,6 +26,7 @@
 //! A [`RequestStamp`] may precede the version.
 //!
 //! Rows may appear in any order and may repeat a position; the mutation is the merge of its parts.
+//! A table has one update, except in a Paxos value, which has one for each member of a group.
 //! A varint is LEB128, and a zigzag is the varint of `(n << 1) ^ (n >> 63)`.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
@@ -403,17 +404,35 @@ impl<'a> MutationRef<'a> {
         })
     }
 
+    /// Returns the encoded header. Any of the updates form a mutation when appended to it.
+    pub fn header(&self) -> &'a [u8] {
+        self.header
+    }
+
+    /// Iterates over the tables and their encoded updates, stopping after the first error. An
+    /// update can be appended to any mutation of the same partition.
+    pub fn encoded_updates(&self) -> impl Iterator<Item = Result<(TableId, &'a [u8])>> + use<'a> {
+        let mut rest = self.updates;
+        until_error(move || {
+            (!rest.is_empty()).then(|| {
+                let mut reader = Reader::new(rest);
+                let table = TableId(read_u32(&mut reader)?);
+                reader.bytes_varint(MAX_MUTATION_BYTES)?;
+                let update;
+                (update, rest) = rest.split_at(rest.len() - reader.remaining());
+                Ok((table, update))
+            })
+        })
+    }
+
     /// Re-encodes the mutation without the excluded tables. Returns `None` if no update remains.
     pub fn without_tables(&self, is_excluded: impl Fn(TableId) -> bool) -> Result<Option<Vec<u8>>> {
         let mut out = self.header.to_vec();
         let header_bytes = out.len();
-        let mut reader = Reader::new(self.updates);
-        while !reader.is_empty() {
-            let table = TableId(read_u32(&mut reader)?);
-            let update = reader.bytes_varint(MAX_MUTATION_BYTES)?;
+        for update in self.encoded_updates() {
+            let (table, update) = update?;
             if !is_excluded(table) {
-                out.put_varint(u64::from(table.0));
-                out.put_bytes_varint(update);
+                out.put_bytes(update);
             }
         }
         Ok((out.len() > header_bytes).then_some(out))
