@@ -219,9 +219,10 @@ pub(crate) async fn verify(
             let mutation = MutationRef::parse(bytes)?;
             mutation.validate()?;
             if chunk.kind == ChunkKind::Mutations && stamp.micros <= at_micros {
-                for update in mutation.tables() {
-                    *verified.table_bytes.entry(update?.table().0).or_default() +=
-                        bytes.len() as u64;
+                for update in mutation.encoded_updates() {
+                    let (table, update) = update?;
+                    *verified.table_bytes.entry(table.0).or_default() +=
+                        (mutation.header().len() + update.len()) as u64;
                 }
             }
             Ok(())

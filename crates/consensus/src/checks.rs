@@ -131,8 +131,14 @@ impl Paxos {
         for mutation in mutations {
             let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
             let key = mutation.key().to_key();
+            let mut previous = None;
             for update in mutation.tables() {
                 let table = update.map_err(storage_error)?.table();
+                // The updates of a group's members were assigned together with the first.
+                if previous == Some(table) {
+                    continue;
+                }
+                previous = Some(table);
                 let index = partitions.binary_search_by(|partition| {
                     let partition: &Partition = partition.borrow();
                     (partition.table, &partition.key).cmp(&(table, &key))

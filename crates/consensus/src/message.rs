@@ -386,8 +386,9 @@ pub(super) fn check_mutation(bytes: &[u8], partition: &Partition) -> Result<()> 
     }
     let mutation = MutationRef::parse(bytes)?;
     mutation.validate()?;
-    let tables = mutation.tables().flatten().map(|update| update.table());
-    let is_valid = tables.eq([partition.table])
+    let mut tables = mutation.tables().flatten().map(|update| update.table());
+    let is_valid = tables.next() == Some(partition.table)
+        && tables.all(|table| table == partition.table)
         && mutation.keyspace() == partition.keyspace
         && mutation.key() == partition.key.as_ref();
     if is_valid { Ok(()) } else { Err(Error::invalid("the mutation is for another partition")) }

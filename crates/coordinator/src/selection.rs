@@ -45,11 +45,14 @@ impl Partition {
     /// Fails unless the mutation is well formed and updates exactly one table.
     pub fn written_by(mutation: &[u8]) -> helenus_storage::Result<Partition> {
         let mutation = MutationRef::parse(mutation)?;
+        let invalid = || helenus_storage::Error::invalid("the mutation is not for one table");
         let mut updates = mutation.tables();
-        let (Some(update), None) = (updates.next(), updates.next()) else {
-            return Err(helenus_storage::Error::invalid("the mutation is not for one table"));
-        };
-        let table = update?.table();
+        let table = updates.next().ok_or_else(invalid)??.table();
+        for update in updates {
+            if update?.table() != table {
+                return Err(invalid());
+            }
+        }
         Ok(Partition { keyspace: mutation.keyspace(), table, key: mutation.key().to_key() })
     }
 
@@ -210,31 +213,36 @@ impl ReadSelection {
     /// Fails if the mutation is malformed.
     pub fn overwritten(&self, mutation: &[u8], now_seconds: i64) -> Result<Option<ReadCommand>> {
         let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
-        // A Paxos value writes one table.
+        // A Paxos value writes one table, with an update for each member of a group.
         let Some(update) = mutation.tables().next() else { return Ok(None) };
         let update = update.map_err(storage_error)?;
         let id = (update.table(), mutation.key().to_key());
-        if self.partitions.get(&id).is_some_and(|(_, rows)| rows.includes(&update)) {
+        if let Some((_, rows)) = self.partitions.get(&id)
+            && mutation.tables().all(|update| update.is_ok_and(|update| rows.includes(&update)))
+        {
             return Ok(None);
         }
         let (table, key) = id;
-        let slices = written_slices(&update).map_err(storage_error)?;
+        let slices = written_slices(&mutation).map_err(storage_error)?;
         Ok(Some(ReadCommand::of_slices(table, Partitions::Single(key), slices, now_seconds)))
     }
 }
 
-/// Returns the disjoint, ascending slices that `update` writes or deletes.
-fn written_slices(update: &TableUpdateRef<'_>) -> helenus_storage::Result<Vec<PositionRange>> {
-    if !update.partition_deletion().is_none() {
-        return Ok(vec![PositionRange::full()]);
-    }
+/// Returns the disjoint, ascending slices that `mutation` writes or deletes.
+fn written_slices(mutation: &MutationRef<'_>) -> helenus_storage::Result<Vec<PositionRange>> {
     let mut ranges = Vec::new();
-    for row in update.rows() {
-        ranges.push(row_range(row?.0));
-    }
-    for range in update.range_tombstones() {
-        let (start, end, _) = range?;
-        ranges.push(PositionRange::new(Slice::copy(start), Slice::copy(end)));
+    for update in mutation.tables() {
+        let update = update?;
+        if !update.partition_deletion().is_none() {
+            return Ok(vec![PositionRange::full()]);
+        }
+        for row in update.rows() {
+            ranges.push(row_range(row?.0));
+        }
+        for range in update.range_tombstones() {
+            let (start, end, _) = range?;
+            ranges.push(PositionRange::new(Slice::copy(start), Slice::copy(end)));
+        }
     }
     ranges.sort_by(|a, b| a.start.cmp(&b.start));
     let mut slices: Vec<PositionRange> = Vec::new();

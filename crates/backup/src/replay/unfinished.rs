@@ -121,6 +121,7 @@ impl Unfinished {
         if self.omitted.get(&part).is_some_and(|state| state.is_commit(unstamped)) {
             return Ok(true);
         }
+        // A read repair has only one update.
         let mut is_copy = false;
         for_each_timestamp(&update, |timestamp, _| {
             let is_source = |(other, state): (&Part, &PartState)| {
@@ -292,6 +293,7 @@ impl Search {
             let part = Part::new(stamp.micros, update.table(), mutation.key());
             if self.mention(stamp.micros)
                 && let Some(state) = self.parts.get_mut(&part)
+                && !state.has_commit
                 && state.is_commit(unstamped)
             {
                 state.has_commit = true;
