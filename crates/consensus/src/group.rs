@@ -206,19 +206,18 @@ impl Paxos {
             return false;
         }
         let state = self.coordinator.metadata.state();
+        let is_old_level = state.feature_level < TRANSACTIONS_LEVEL;
         // Only a later archive has the records that keep a restore from splitting a group.
-        if state.feature_level < TRANSACTIONS_LEVEL
-            && self.coordinator.replica.engine().is_archiving()
-        {
+        if is_old_level && self.coordinator.replica.engine().is_archiving() {
             return false;
         }
         let mut partitions = selection.partitions().zip(selection.table_partitions());
         partitions.all(|((keyspace, _), (table, _))| {
-            // A change event stands for one mutation. A sole replica does not report the timestamps
-            // that it has written without Paxos.
+            // Merged updates would be captured as one change. A sole replica does not report the
+            // timestamps that it has written without Paxos.
             let table = state.schema.table_by_id(table);
             let placement = self.coordinator.locator.placement(&state, keyspace);
-            table.is_some_and(|table| !table.has_change_log())
+            table.is_some_and(|table| !(is_old_level && table.has_change_log()))
                 && placement.is_ok_and(|placement| !placement.has_or_had_one_replica())
         })
     }
@@ -324,7 +323,12 @@ impl Paxos {
                     member.hand_back().recv().await;
                 }
             }
-            Err(failure) => group.fail(&failure),
+            Err(failure) => {
+                if failure.may_be_applied {
+                    self.metrics.grouped_updates.add(group.members.len() as u64 - 1);
+                }
+                group.fail(&failure);
+            }
         }
     }
 
@@ -352,6 +356,7 @@ impl Paxos {
                 group.reply(completion.output, &completion.commit);
             }
             Err(mut failure) if failure.may_be_applied => {
+                self.metrics.transactions.grouped.add(group.members.len() as u64 - 1);
                 // The type `SIMPLE` would claim that every member has written.
                 let kind = &mut *failure.error.kind;
                 if let ErrorKind::WriteTimeout { write_type, contentions, .. } = kind {
@@ -396,6 +401,8 @@ fn send(member: &Sender<Reply<(), usize>>, reply: Reply<(), usize>) {
 struct CombinedUpdate {
     members: Vec<Member>,
     clock: Arc<dyn Clock>,
+    /// Set at feature level 2, whose acceptors reject a value with several updates.
+    must_merge: bool,
 }
 
 impl CombinedUpdate {
@@ -409,7 +416,8 @@ impl CombinedUpdate {
             members.iter().filter_map(|member| member.request.params.client_timestamp).min();
         let TransactionRequest { params, access, .. } = members[0].request;
         let params = UpdateParams { client_timestamp, ..params };
-        let update = CombinedUpdate { members, clock: coordinator.clock.clone() };
+        let must_merge = coordinator.metadata.state().feature_level < TRANSACTIONS_LEVEL;
+        let update = CombinedUpdate { members, clock: coordinator.clock.clone(), must_merge };
         TransactionRequest { update, selection, params, access }
     }
 
@@ -465,7 +473,7 @@ impl Update for CombinedUpdate {
     }
 
     /// Evaluates each update against the result of its predecessors, with consecutive timestamps
-    /// from `timestamp`. Returns their combined mutation of each partition.
+    /// from `timestamp`. Returns a mutation of each partition, with the members' updates in order.
     fn apply(&self, rows: &SelectedRows, timestamp: i64) -> Result<(Vec<Vec<u8>>, Self::Output)> {
         let too_large = || Error::overloaded("the updates are too large to be grouped");
         // Copies of a large row would otherwise keep its blind writes from being grouped.
@@ -503,20 +511,32 @@ impl Update for CombinedUpdate {
             }
             for mutation in &mutations {
                 let mutation = MutationRef::parse(mutation).map_err(storage_error)?;
-                let value = values
-                    .entry((mutation.keyspace(), mutation.key().to_key()))
-                    .or_insert_with(|| MutationBuilder::new(mutation.keyspace(), mutation.key()));
-                value.append(&mutation).map_err(storage_error)?;
+                for update in mutation.encoded_updates() {
+                    let (table, update) = update.map_err(storage_error)?;
+                    let value = values
+                        .entry((table, mutation.key().to_key()))
+                        .or_insert_with(|| mutation.header().to_vec());
+                    value.extend_from_slice(update);
+                }
                 if has_reader {
                     current.apply(&mutation, request.params.now_seconds).map_err(storage_error)?;
                 }
             }
             results.push(Some(Ok(Completion::new(rows, output, !mutations.is_empty()))));
         }
-        let mut mutations = Vec::with_capacity(values.len());
-        for value in values.into_values().filter(|value| !value.is_empty()) {
-            mutations.push(value.finish().map_err(storage_error)?);
+        let mut mutations: Vec<Vec<u8>> = values.into_values().collect();
+        if self.must_merge {
+            for mutation in &mut mutations {
+                *mutation = merge_updates(mutation).map_err(storage_error)?;
+            }
         }
         Ok((mutations, results))
     }
+}
+
+fn merge_updates(mutation: &[u8]) -> helenus_storage::Result<Vec<u8>> {
+    let mutation = MutationRef::parse(mutation)?;
+    let mut merged = MutationBuilder::new(mutation.keyspace(), mutation.key());
+    merged.append(&mutation)?;
+    merged.finish()
 }

@@ -22,9 +22,12 @@ const DELAY: Duration = Duration::from_millis(20);
 
 type Response = Result<Rows, ErrorBody>;
 
-/// Starts a cluster with two equal tables, in which the rounds of node 0 are slow.
-fn start() -> Script {
-    let script = Script::start(3, 3, |config| config.timeouts = Timeouts::default());
+pub(super) fn start() -> Script {
+    prepare(Script::start(3, 3, |config| config.timeouts = Timeouts::default()))
+}
+
+/// Creates two equal tables, and makes the rounds of node 0 slow.
+pub(super) fn prepare(script: Script) -> Script {
     for table in ["t", "model"] {
         script.cluster.ddl(&format!(
             "CREATE TABLE sim.{table} (p int, c int, s int STATIC, v int, l list<int>, \
@@ -42,7 +45,7 @@ fn start() -> Script {
     script
 }
 
-fn options() -> QueryOptions<'static> {
+pub(super) fn options() -> QueryOptions<'static> {
     QueryOptions { consistency: Consistency::Quorum, ..QueryOptions::default() }
 }
 
@@ -60,19 +63,19 @@ impl Script {
         responses
     }
 
-    fn run_all(&self, statements: &[String]) -> Vec<Response> {
+    pub(super) fn run_all(&self, statements: &[String]) -> Vec<Response> {
         let responses = self.send_all(statements);
         self.cluster
             .run_until("all updates complete", || responses.iter().all(|r| r.get().is_some()));
         responses.iter().map(|response| response.get().unwrap().clone()).collect()
     }
 
-    fn grouped_updates(&self) -> u64 {
+    pub(super) fn grouped_updates(&self) -> u64 {
         self.cluster.node(0).managed().query.paxos.metrics.grouped_updates.get()
     }
 }
 
-fn random_update(random: &dyn Random, key: u64) -> String {
+pub(super) fn random_update(random: &dyn Random, key: u64) -> String {
     let row = format!("WHERE p = {key} AND c = {}", random.below(3));
     let other = random.below(3);
     let v = random.below(3);
@@ -130,7 +133,7 @@ fn grouped_updates_match_sequential_ones() {
 }
 
 /// Returns a transaction on the partition `key` and on one of the next two.
-fn random_transaction(random: &dyn Random, key: u64) -> String {
+pub(super) fn random_transaction(random: &dyn Random, key: u64) -> String {
     let first = format!("WHERE p = {key} AND c = {}", random.below(2));
     let partition = key + 1 + random.below(2);
     let second = format!("WHERE p = {partition} AND c = {}", random.below(2));
@@ -180,7 +183,7 @@ fn grouped_transactions_match_sequential_ones() {
     assert!(grouped > 100, "{grouped}");
 }
 
-fn inserts(count: usize, value: &str) -> Vec<String> {
+pub(super) fn inserts(count: usize, value: &str) -> Vec<String> {
     let insert =
         |row| format!("INSERT INTO sim.t (p, c, large) VALUES (0, {row}, '{value}') IF NOT EXISTS");
     (0..count).map(insert).collect()
@@ -206,6 +209,18 @@ fn shadowed_update_fails_no_other_member() {
     let responses = script.run_all(&inserts(6, ""));
     let applied: Vec<bool> = responses.iter().map(|r| r.as_ref().is_ok_and(is_applied)).collect();
     assert_eq!(applied, [true, true, true, false, true, true]);
+}
+
+#[test]
+fn later_member_notices_newer_data_in_a_range_that_it_deletes() {
+    let script = start();
+    let insert = format!("INSERT INTO sim.t (p, c) VALUES (0, 9) USING TIMESTAMP {}", i64::MAX);
+    script.cluster.execute(1, &insert, Consistency::All).unwrap();
+    let mut statements = inserts(4, "");
+    let delete = "DELETE FROM sim.t WHERE p = 0 AND c > 5";
+    statements[3] = format!("BEGIN BATCH {}; {delete}; APPLY BATCH", statements[3]);
+    let succeeded: Vec<bool> = script.run_all(&statements).iter().map(Result::is_ok).collect();
+    assert_eq!(succeeded, [true, true, true, false]);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! drops, and its history goes to the same linearizability checker as that of a random scenario.
 
 mod anomalies;
+mod captured_groups;
 mod full_disk;
 mod groups;
 mod leases;
@@ -111,6 +112,10 @@ impl Script {
             config.cluster.replace_delay = Duration::from_secs(2);
             configure(node, config);
         });
+        Script::start_cluster(cluster, replication_factor)
+    }
+
+    fn start_cluster(cluster: SimCluster, replication_factor: usize) -> Script {
         let cluster = cluster.start_all();
         cluster.await_all_up();
         cluster.create_keyspace("sim", replication_factor);
