@@ -183,6 +183,8 @@ impl Bank {
         self.drop_messages(&[1, 2], &[self.writes("accounts"), self.writes("transfers")]);
         self.cluster.run_until("the group ends", || (1..5).all(has_ended));
         self.cluster.run_for(WRITE_TIMEOUT);
+        let grouped = self.cluster.node(0).managed().query.paxos.metrics.transactions.grouped.get();
+        assert_eq!(grouped, 3, "transfers 2 to 4 share the rounds of transfer 1");
         now(&self.cluster)
     }
 
@@ -322,6 +324,7 @@ fn read_repair_does_not_split_a_group_on_one_partition() {
     }
     bank.drop_messages(&[1, 2], &[bank.writes("log")]);
     bank.cluster.run_for(2 * WRITE_TIMEOUT);
+    assert_eq!(bank.cluster.node(0).managed().query.paxos.metrics.grouped_updates.get(), 2);
     bank.drop_messages(&[], &[]);
     assert_eq!(select(&bank.cluster, "SELECT c FROM k.log WHERE p = 0 AND c = 3"), [[3]]);
     let after = now(&bank.cluster);
