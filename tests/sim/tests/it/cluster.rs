@@ -263,6 +263,8 @@ fn change_log_is_complete() {
     });
     println!("{events:#?}");
     assert!(events["changes acknowledged"] > 0);
+    // A single seed may have one replica, which forms no groups.
+    assert!(seeds(2).count() < 2 || events["changes grouped"] > 0);
     assert!(events["changes with several ids"] * 100 < events["changes received"]);
 }
 
