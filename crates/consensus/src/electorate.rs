@@ -47,7 +47,7 @@ fn previous_groups(
     placement: &Placement,
     token: i64,
     consistency: Consistency,
-    is_repair: bool,
+    ends_transition: bool,
 ) -> Vec<(usize, Vec<NodeIndex>)> {
     let Some(previous) = &placement.replicas(token).previous else { return Vec::new() };
     #[cfg(feature = "fault-injection")]
@@ -62,7 +62,7 @@ fn previous_groups(
     match consistency {
         Consistency::LocalSerial => vec![local],
         // A data center that loses its replicas resolves its own transactions at SERIAL.
-        _ if is_repair && placement.local_factor(&placement.factors) == Some(0) => {
+        _ if ends_transition && placement.local_factor(&placement.factors) == Some(0) => {
             vec![global, local]
         }
         _ => vec![global],
@@ -134,7 +134,7 @@ impl Paxos {
 impl Electorate {
     /// Selects the voters under the current cluster state.
     ///
-    /// During a transition, a Paxos repair runs only once no read can use the previous replicas. Its
+    /// The repair that ends a transition runs only once no read can use the previous replicas. Its
     /// rounds therefore need no more of them than it takes to intersect their quorums.
     ///
     /// # Errors
@@ -144,7 +144,7 @@ impl Electorate {
         coordinator: &Coordinator,
         partition: &Partition,
         consistency: Consistency,
-        is_repair: bool,
+        ends_transition: bool,
     ) -> Result<Electorate> {
         let state = coordinator.metadata.state();
         let locator = &coordinator.locator;
@@ -153,8 +153,8 @@ impl Electorate {
         }
         let mut placement = locator.placement(&state, partition.keyspace)?;
         let token = partition.key.token.0;
-        let previous = previous_groups(&placement, token, consistency, is_repair);
-        if is_repair {
+        let previous = previous_groups(&placement, token, consistency, ends_transition);
+        if ends_transition {
             placement = placement.after_transition().clone();
         }
         let replicas = placement.replicas(token).clone();

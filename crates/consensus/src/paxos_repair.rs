@@ -14,6 +14,9 @@
 //! value that was chosen below the bound, and no further one can be chosen there. The bound is
 //! recorded for each such range in which all rounds have succeeded. Below feature level 3, it is
 //! recorded for all ranges of a keyspace or for none.
+//!
+//! A transition can wait for a dead node indefinitely. Other repairs therefore continue meanwhile,
+//! in the ranges that it does not move.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -43,6 +46,7 @@ use helenus_storage::JobKind;
 use helenus_storage::model::{KeyspaceId, PartitionKey, Token, TokenRanges};
 use minicbor::{Decode, Encode};
 
+use crate::proposer::TransactionKind;
 use crate::{Ballot, Paxos, Scope, intersects_quorums};
 
 const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
@@ -75,6 +79,10 @@ pub(crate) struct Request {
     /// The inclusive ranges to resolve, from feature level 3. `None` selects all.
     #[n(4)]
     tokens: Option<BTreeMap<KeyspaceId, Vec<(Token, Token)>>>,
+    /// Whether the repair ends an ownership transition, from feature level 3. `None` means that it
+    /// does if there is one.
+    #[n(5)]
+    ends_transition: Option<bool>,
 }
 
 impl Rpc for Request {
@@ -185,6 +193,11 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
     let paxos = context.paxos.clone();
     let locator = context.cluster.locator.clone();
     response.failed_tokens = request.tokens.as_ref().map(|_| BTreeMap::new());
+    let kind = if request.ends_transition == Some(false) {
+        TransactionKind::Repair
+    } else {
+        TransactionKind::TransitionRepair
+    };
     let scan = move || {
         let selected = request.tokens.iter().flatten();
         let selected: BTreeMap<KeyspaceId, TokenRanges> =
@@ -217,7 +230,7 @@ async fn serve(context: &PaxosRepair, request: Request) -> Result<Response, Repl
         (
             partition.keyspace,
             partition.key.token,
-            context.paxos.resolve(partition, scope, bound).await,
+            context.paxos.resolve(partition, scope, bound, kind).await,
         )
     };
     let rounds: Vec<_> = rounds.into_iter().map(run_round).collect();
@@ -315,20 +328,21 @@ struct Session<'a> {
     participants: BTreeMap<HostId, Response>,
     /// The participants on which a round has failed.
     failed_hosts: BTreeSet<HostId>,
+    /// Whether an ownership transition waits for this repair.
+    ends_transition: bool,
     /// Whether the operator accepts losing the state of members that are down.
     is_forced: bool,
 }
 
 impl<'a> Session<'a> {
     async fn begin(context: &'a PaxosRepair, state: &'a Arc<ClusterState>) -> Session<'a> {
-        let is_forced =
-            state.transition.is_some() && state.operations.active().any(|op| op.is_forced);
         let mut session = Session {
             context,
             state,
             participants: BTreeMap::new(),
             failed_hosts: BTreeSet::new(),
-            is_forced,
+            ends_transition: false,
+            is_forced: false,
         };
         let hosts = state.members.active().map(|member| member.host_id);
         let hosts: Vec<HostId> = hosts.filter(|host| context.cluster.is_up(host)).collect();
@@ -377,6 +391,19 @@ impl<'a> Session<'a> {
     /// Returns the tokens that cannot be recorded while `tokens` are unfinished.
     fn held_back_by(&self, tokens: TokenRanges) -> TokenRanges {
         if self.records_ranges() || tokens.is_empty() { tokens } else { whole_ring() }
+    }
+
+    /// Returns the tokens that only the repair at the end of the ownership transition may record.
+    fn left_to_transition(&self, keyspace: KeyspaceId) -> TokenRanges {
+        let Some(transition) = self.state.transition.as_ref().filter(|_| !self.ends_transition)
+        else {
+            return TokenRanges::default();
+        };
+        if !self.records_ranges() || transition.replications.contains_key(&keyspace) {
+            return whole_ring();
+        }
+        let placement = self.context.cluster.locator.placement(self.state, keyspace);
+        placement.map(|placement| moved_ranges(&placement)).unwrap_or_default()
     }
 
     /// Returns whether no range of a keyspace is [uncovered](Self::uncovered).
@@ -463,6 +490,7 @@ impl<'a> Session<'a> {
             absent: hosts.filter(is_absent).collect(),
             after: scan.after.clone(),
             tokens: self.records_ranges().then_some(tokens),
+            ends_transition: self.records_ranges().then_some(self.ends_transition),
         }
     }
 
@@ -566,14 +594,16 @@ impl<'a> Session<'a> {
 
     /// Repairs each keyspace up to its bound, and records the ranges for which that succeeds.
     ///
-    /// Fails if any range remains or, in an ownership transition, any that has moved. If the ring
-    /// changes, it records nothing further, but may succeed.
+    /// During an ownership transition, the repair that ends it fails if a moved range remains, and
+    /// any other fails if an unmoved one does. If the ring changes, it records nothing further, but
+    /// may succeed.
     async fn repair(mut self, bounds: KeyspaceBallots) -> Result<()> {
         let cluster = &self.context.cluster;
         let mut targets = Targets::new();
         for (keyspace, bound) in bounds {
             let Ok(placement) = cluster.locator.placement(self.state, keyspace) else { continue };
             let unrepaired = self.state.paxos_bounds(keyspace).below(bound.0);
+            let unrepaired = unrepaired.difference(&self.left_to_transition(keyspace));
             let remaining = unrepaired.clone();
             targets.insert(keyspace, Target { bound, placement, unrepaired, remaining });
         }
@@ -618,7 +648,7 @@ impl<'a> Session<'a> {
         scans.retain(|_, scan| !scan.failed.is_empty());
         self.failed_hosts.extend(scans.into_keys());
         let is_incomplete = |target: &Target| {
-            let needs_only_moved = self.state.transition.is_some() && !self.is_forced;
+            let needs_only_moved = self.ends_transition && !self.is_forced;
             let required =
                 if needs_only_moved { moved_ranges(&target.placement) } else { whole_ring() };
             !target.unrepaired.intersection(&required).is_empty()
@@ -689,7 +719,9 @@ impl PaxosRepair {
     ///
     /// Fails if such a range has too few live replicas, or the metadata has no majority.
     pub async fn repair_before_transition_ends(&self, state: &Arc<ClusterState>) -> Result<()> {
-        let session = Session::begin(self, state).await;
+        let mut session = Session::begin(self, state).await;
+        session.ends_transition = true;
+        session.is_forced = state.operations.active().any(|operation| operation.is_forced);
         session.check_all_covered(true)?;
         let mut bounds = session.ceilings();
         bounds.retain(|keyspace, _| {
@@ -710,18 +742,22 @@ impl PaxosRepair {
         session.repair(bounds).await
     }
 
-    /// Repairs every ballot of `keyspace` that was used before the fences in `state`, which must
-    /// have no ownership transition. Nothing is recorded if the ring changes.
+    /// Repairs every ballot of `keyspace` that was used before the fences in `state`. Returns
+    /// `false` if an ownership transition affects the keyspace. Nothing is recorded if the ring changes.
     pub(crate) async fn repair_keyspace(
         &self,
         state: &Arc<ClusterState>,
         keyspace: KeyspaceId,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let session = Session::begin(self, state).await;
+        if !session.left_to_transition(keyspace).is_empty() {
+            return Ok(false);
+        }
         session.check(Some(keyspace).filter(|keyspace| !session.covers(*keyspace, false)))?;
         let mut bounds = session.ceilings();
         bounds.retain(|id, _| *id == keyspace);
-        session.repair(bounds).await
+        session.repair(bounds).await?;
+        Ok(true)
     }
 
     /// Runs the periodic repair now, on any member. Returns `false` if a change of the ring has
@@ -751,10 +787,10 @@ impl PaxosRepair {
     pub async fn repair_old_ballots_of(&self, keyspaces: &BTreeSet<KeyspaceId>) -> Result<bool> {
         let metadata = self.cluster.metadata();
         let state = metadata.state();
-        if state.transition.is_some() {
+        let session = Session::begin(self, &state).await;
+        if keyspaces.iter().any(|id| !session.left_to_transition(*id).is_empty()) {
             return Ok(false);
         }
-        let session = Session::begin(self, &state).await;
         session.check(keyspaces.iter().copied().find(|id| !session.covers(*id, false)))?;
         repair_old_ballots_where(session, |id| keyspaces.contains(id)).await?;
         Ok(metadata.state().ring_epoch == state.ring_epoch)
@@ -842,7 +878,7 @@ impl Job for PeriodicRepair<'_> {
         let metadata = self.context.cluster.metadata();
         let state = metadata.state();
         let mut reason = None;
-        if metadata.raft_status().role == Role::Leader && state.transition.is_none() {
+        if metadata.raft_status().role == Role::Leader {
             let result = repair_old_ballots_in(Session::begin(self.context, &state).await).await;
             reason = result.err().map(|error| error.describe_wait());
         }
@@ -919,8 +955,14 @@ mod tests {
             KeyspaceBallots::from([(KeyspaceId(4), Ballot(9)), (KeyspaceId(5), Ballot(1))]);
         let absent = BTreeSet::from([HostId([7; 16])]);
         let tokens = Some([(KeyspaceId(4), vec![(Token(1), Token(2))])].into());
-        let request =
-            Request { epoch: 3, bounds: ballots.clone(), absent, after: key.clone(), tokens };
+        let request = Request {
+            epoch: 3,
+            bounds: ballots.clone(),
+            absent,
+            after: key.clone(),
+            tokens,
+            ends_transition: Some(true),
+        };
         assert_eq!(decode(&encode(&request)), Ok(request));
         let incomplete = [KeyspaceId(4)].into();
         let failed = [KeyspaceId(5)].into();

@@ -132,6 +132,14 @@ pub(crate) enum TransactionKind {
     Read,
     /// A Paxos repair.
     Repair,
+    /// The Paxos repair that ends an ownership transition. No read uses the previous replicas any more.
+    TransitionRepair,
+}
+
+impl TransactionKind {
+    fn is_repair(self) -> bool {
+        matches!(self, TransactionKind::Repair | TransactionKind::TransitionRepair)
+    }
 }
 
 /// What a [`Proposer`] has spent on retries.
@@ -187,7 +195,7 @@ impl Proposer {
         if consistency == Consistency::LocalSerial
             && let Some(table) = coordinator.metadata.state().transaction_state(partition.table)
             && table.phase != TransactionPhase::Off
-            && kind != TransactionKind::Repair
+            && !kind.is_repair()
         {
             consistency = Consistency::Serial;
         }
@@ -288,7 +296,7 @@ impl Proposer {
                 break Err(error);
             }
         };
-        if self.kind != TransactionKind::Repair {
+        if !self.kind.is_repair() {
             self.record(result.as_ref().err());
         }
         result
@@ -372,7 +380,7 @@ impl Proposer {
         let options = WriteOptions {
             // Every commit of a value has the same time, which follows that of the values it read.
             mode: WriteMode::Commit { ballot, request_micros: proposal.origin.0 },
-            skips_previous_replicas: self.kind == TransactionKind::Repair,
+            skips_previous_replicas: self.kind == TransactionKind::TransitionRepair,
             pointer_epoch: proposal.write_epoch,
             space,
             pointer_quorum: Some(write_quorum(self.consistency)),
@@ -400,7 +408,7 @@ impl Proposer {
         let recorded = self.recorded_bound(&self.paxos.coordinator.metadata.borrow_state());
         let highest = self.highest.max(self.repaired).max(recorded);
         let mut now = Ballot(self.paxos.coordinator.clock.wall_micros());
-        if self.kind == TransactionKind::Repair {
+        if self.kind.is_repair() {
             now = self.repair_time(now, highest);
         }
         Ballot(now.max(highest.next()).0.saturating_add(self.extra_timestamps))
@@ -719,9 +727,13 @@ impl Proposer {
     }
 
     pub(super) fn electorate(&self) -> Result<Electorate> {
-        let is_repair = self.kind == TransactionKind::Repair;
-        let electorate =
-            Electorate::new(&self.paxos.coordinator, &self.partition, self.consistency, is_repair);
+        let ends_transition = self.kind == TransactionKind::TransitionRepair;
+        let electorate = Electorate::new(
+            &self.paxos.coordinator,
+            &self.partition,
+            self.consistency,
+            ends_transition,
+        );
         electorate.map_err(|error| {
             let state = self.paxos.coordinator.metadata.state();
             // The error of a lightweight transaction on its own partition stays Cassandra's.
@@ -1094,11 +1106,12 @@ impl Paxos {
     /// # Errors
     ///
     /// Fails like a serial read.
-    pub async fn resolve(
+    pub(crate) async fn resolve(
         self: &Arc<Self>,
         partition: Partition,
         scope: Scope,
         bound: Ballot,
+        kind: TransactionKind,
     ) -> Result<()> {
         let placement = self
             .coordinator
@@ -1113,7 +1126,6 @@ impl Paxos {
             Scope::Local | Scope::Global => Consistency::Serial,
         };
         let context = RequestContext::new(self.coordinator.clock.wall_micros());
-        let kind = TransactionKind::Repair;
         let proposer = Proposer::new(self, &context, partition, consistency, kind);
         Proposer { highest: bound, ..proposer }.read(None).await.map(drop)
     }

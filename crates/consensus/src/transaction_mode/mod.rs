@@ -49,6 +49,7 @@ const REOPEN_DELAY: Duration = Duration::from_secs(20);
 const DISABLE_GRACE: Duration = Duration::from_secs(10);
 const CONCURRENT_TABLES_MAX: usize = 32;
 const CONCURRENT_REPAIRS_MAX: usize = 8;
+const TRANSITION_REASON: &str = "token ranges are changing owners; see `helenus operations`";
 
 /// The result of some work, or what it is waiting for, in words for an operator.
 type Progress<T = ()> = Result<T, String>;
@@ -234,9 +235,11 @@ impl TransactionModeService {
     }
 
     async fn repair_paxos(&self, state: &Arc<ClusterState>, keyspace: KeyspaceId) -> Progress {
-        check_no_transition(state)?;
-        let repair = self.paxos_repair.repair_keyspace(state, keyspace);
-        repair.await.map_err(|error| error.to_string())
+        match self.paxos_repair.repair_keyspace(state, keyspace).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(TRANSITION_REASON.to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     /// Has the members do their part of the table's phase.
@@ -393,7 +396,7 @@ impl Direction {
 /// Fails during an ownership transition, whose previous replicas may still serve reads.
 fn check_no_transition(state: &ClusterState) -> Progress {
     if state.transition.is_some() {
-        return Err("token ranges are changing owners; see `helenus operations`".to_owned());
+        return Err(TRANSITION_REASON.to_owned());
     }
     Ok(())
 }

@@ -174,3 +174,36 @@ fn transaction_writes_only_keyspaces_with_the_same_replication() {
     cluster.execute(0, &batch(0), Quorum).unwrap();
     assert!(script.has_row(1, "sim.t", Serial) && script.has_row(1, "weak.t", Serial));
 }
+
+/// A lower replication factor needs the dead node, so its ownership transition does not end.
+#[test]
+fn waiting_transition_holds_back_no_other_keyspace() {
+    let script = Script::start(3, 2, |_| {});
+    let cluster = &script.cluster;
+    cluster.create_keyspace("other", 3);
+    cluster.ddl("CREATE TABLE other.t (k int PRIMARY KEY) WITH transactional_mode = 'full'");
+    cluster.ddl("CREATE TABLE sim.t (k int PRIMARY KEY)");
+    for key in 0..10 {
+        let insert = format!("INSERT INTO sim.t (k) VALUES ({key}) IF NOT EXISTS");
+        cluster.execute(0, &insert, Quorum).unwrap();
+    }
+    cluster.stop(2);
+    let replication = "{'class': 'SimpleStrategy', 'replication_factor': 1}";
+    cluster.ddl(&format!("ALTER KEYSPACE sim WITH replication = {replication}"));
+    let is_in_transition = || cluster.node(0).metadata().state().transition.is_some();
+    cluster.run_until("the transition starts", is_in_transition);
+
+    cluster.execute(0, "INSERT INTO other.t (k) VALUES (1)", Quorum).unwrap();
+    let node = cluster.node(0);
+    let other = node.metadata().schema().keyspace("other").unwrap().id;
+    let unrepaired =
+        || node.paxos().store.bounds(&node.metadata().state(), other).oldest_unrepaired();
+    assert!(unrepaired().is_some());
+    cluster.run_until("the ballot is repaired", || unrepaired().is_none());
+    cluster.execute(0, "INSERT INTO other.t (k) VALUES (2)", Quorum).unwrap();
+    cluster.ddl("DROP TABLE other.t");
+    assert!(is_in_transition());
+
+    cluster.start(2);
+    cluster.run_until("the transition ends", || !is_in_transition());
+}
