@@ -10,7 +10,6 @@ use cql_lite::wire::{Consistency, ErrorKind, ResponseCounts, WriteType, failure_
 use helenus_cluster::members::DISK_RESERVE_LEVEL;
 use helenus_cluster::placement::{NodeIndex, NodeIndexes};
 use helenus_cluster::state::ClusterState;
-use helenus_cluster::transactions::TransactionPhase;
 use helenus_coordinator::read::{
     PLAIN_PAGE_BYTES_MAX, QuorumPages, Read, ReadParams, ReadReplica, ReadTask, SMALL_BUDGET_UNITS,
 };
@@ -191,10 +190,10 @@ impl Proposer {
         kind: TransactionKind,
     ) -> Proposer {
         let coordinator = &paxos.coordinator;
-        // Local quorums do not intersect those of a transaction.
+        // Local quorums do not intersect those of a transaction. Once the mode is off, they could
+        // still miss the updates that this client has made with global quorums.
         if consistency == Consistency::LocalSerial
-            && let Some(table) = coordinator.metadata.state().transaction_state(partition.table)
-            && table.phase != TransactionPhase::Off
+            && coordinator.metadata.state().transaction_state(partition.table).is_some()
             && !kind.is_repair()
         {
             consistency = Consistency::Serial;

@@ -26,6 +26,11 @@ use super::{DdlContext, DdlPlan, native_table_properties, properties};
 /// The cost of moving a column when another is inserted or removed before it, in nanoseconds.
 const SHIFT_COST: usize = 4;
 
+/// Apart from its class, a keyspace's replication has one option, or one per data center.
+fn spans_data_centers(schema: &Schema, keyspace: &str) -> bool {
+    schema.keyspace(keyspace).is_some_and(|keyspace| keyspace.options.replication.len() > 2)
+}
+
 pub(super) fn alter(
     schema: &Schema,
     context: &DdlContext<'_>,
@@ -93,6 +98,15 @@ pub(super) fn alter(
             plan.warnings = table.options.warnings(specified_properties);
             if specified_properties.has("transactional_mode") && table.is_transactional() {
                 plan.enables_transactions = Some(table.id);
+            }
+            if old_table.is_transactional()
+                && !table.is_transactional()
+                && spans_data_centers(schema, keyspace)
+            {
+                plan.warnings.push(format!(
+                    "LOCAL_SERIAL still means SERIAL on {keyspace}.{name}, because a local quorum \
+                     may lack earlier updates. To use local quorums, copy the rows to a new table"
+                ));
             }
             plan = plan.with_foreign_options(native);
         }

@@ -212,7 +212,7 @@ impl Transaction {
 }
 
 /// Returns the `[applied]` column, if the result is that of a conditional write.
-pub(super) fn applied_flag(rows: &Rows) -> Option<bool> {
+pub fn applied_flag(rows: &Rows) -> Option<bool> {
     let column = rows.metadata.columns.iter().flatten().next()?;
     (column.name == "[applied]").then_some(rows.iter().next()?[0]? == [1])
 }

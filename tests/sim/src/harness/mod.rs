@@ -398,12 +398,20 @@ impl SimCluster {
         let mut client = open.unwrap_or_else(|| self.connect(node));
         let text = cql.to_owned();
         // The client runs as a task, which cannot borrow from the caller.
-        let QueryOptions { consistency, page_size, timestamp, now_in_seconds, .. } = options;
+        let QueryOptions {
+            consistency,
+            serial_consistency,
+            page_size,
+            timestamp,
+            now_in_seconds,
+            ..
+        } = options;
         let paging_state = options.paging_state.map(<[u8]>::to_vec);
         let keyspace = options.keyspace.map(str::to_owned);
         let result = self.block_on(async move {
             let options = QueryOptions {
                 consistency,
+                serial_consistency,
                 page_size,
                 timestamp,
                 now_in_seconds,

@@ -15,6 +15,7 @@ use helenus_node::config::Config;
 use helenus_platform::runtime::Runtime;
 use helenus_replica::{Outdated, ReplicaError, ReplicaWrite, WriteOrigin, failure};
 use helenus_request::context::RequestContext;
+use helenus_sim::cluster::transaction::applied_flag;
 use helenus_sim::{Client, SimCluster};
 
 use super::streaming::local_rows;
@@ -332,4 +333,35 @@ fn members_that_do_not_drain_are_fenced_before_the_mode_is_off() {
     assert_eq!(disabling.phase, TransactionPhase::Disabling);
     await_off(&cluster);
     assert!(transaction_state(&cluster).fence_epoch > disabling.fence_epoch);
+}
+
+/// While the mode was on, the client's update needed only a global quorum, which omitted its own
+/// data center.
+#[test]
+fn local_serial_client_loses_no_update_when_the_mode_is_turned_off() {
+    let cluster = super::two_dc_cluster(crate::seeds(1).start, 2, [1, 2]);
+    set_mode(&cluster, "t", "full");
+    cluster.run_until("transactions are enabled", || is_enabled(&cluster));
+    let insert_all = || -> Vec<Option<bool>> {
+        let insert = |key| {
+            let serial_consistency = Some(Consistency::LocalSerial);
+            let options =
+                QueryOptions { consistency: Quorum, serial_consistency, ..QueryOptions::default() };
+            let cql = format!("INSERT INTO k.t (a) VALUES ({key}) IF NOT EXISTS");
+            applied_flag(&cluster.execute_with(0, &cql, options).unwrap())
+        };
+        (0..ROWS).map(insert).collect()
+    };
+    for node in cluster.nodes() {
+        cluster.admin(node, DisableHandoff).unwrap();
+    }
+    cluster.stop(1);
+    assert_eq!(insert_all(), [Some(true); ROWS]);
+    cluster.start(1);
+    cluster.await_all_up();
+    set_mode(&cluster, "t", "off");
+    cluster.run_until("the mode is off", || {
+        transaction_state(&cluster).phase == TransactionPhase::Off
+    });
+    assert_eq!(insert_all(), [Some(false); ROWS]);
 }
