@@ -238,10 +238,11 @@ impl Membership {
             }
             match (state, range_movements.progress()) {
                 (None, _) => tracing::info!("JOINING: waiting for the schema and the ring"),
+                // The job of the range movement logs what it is waiting for.
+                (_, Some(progress)) if progress.blocked_on.is_some() => {}
                 (_, Some(progress)) => tracing::info!(
                     table = progress.table,
                     bytes = progress.bytes_received,
-                    blocked_on = progress.blocked_on,
                     "JOINING: streamed {} of {} ranges",
                     progress.ranges_completed,
                     progress.ranges_total
