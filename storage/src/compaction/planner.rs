@@ -18,7 +18,7 @@ use super::window::TimeWindowStrategy;
 use crate::engine::{CompactionState, EngineInner, Table, TableView, TrustedClock};
 use crate::error::Error;
 use crate::manifest::Manifest;
-use crate::model::{RepairTimes, SsTableId, Token};
+use crate::model::{SsTableId, Token};
 use crate::options::{Options, StrategyOptions};
 use crate::sstable::SsTable;
 
@@ -375,7 +375,11 @@ impl<'a> CompactionPlanner<'a> {
         // A file that spans up to two windows is left to expire as a whole.
         let check_seconds = options.compaction.expired_check_seconds;
         let patience_seconds = (window_seconds as f64 / 2.0).max(check_seconds as f64);
+        // Time stands still in a range that a dead replica blocks, so a wait that is overdue is
+        // expected to last as long again.
+        let overdue_seconds = self.past_grace_before().saturating_sub(last_drop_time);
         expiry.is_worth_rewriting(remaining_seconds, patience_seconds)
+            || overdue_seconds > 0 && expiry.is_worth_rewriting(overdue_seconds, patience_seconds)
     }
 
     /// Returns the eligible SSTables that are fully expired and can be dropped without a rewrite.
@@ -538,19 +542,16 @@ impl<'a> CompactionPlanner<'a> {
         if ratio >= ratio_dropped_before(sstable, self.past_grace_before()) {
             return ratio;
         }
-        // Some ranges wait for a repair, as those of a dead replica do. The others still count, on
-        // the assumption that tombstones are spread evenly over the replicated tokens.
+        // Some ranges wait for a repair or are held, as those of a dead replica are. The others still
+        // count, on the assumption that tombstones are spread evenly over the replicated tokens.
         let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(sstable);
         let mut purgeable_width = 0.0;
         let mut total_width = 0.0;
-        for (first, last, time) in self.table.repairs.times().iter() {
-            let (first, last) = (first.max(token_min), last.min(token_max));
-            if first <= last && time != RepairTimes::NOT_REQUIRED {
-                let width = last.0.abs_diff(first.0) as f64 + 1.0;
-                let gc_before = self.gc_before_in_range(sstable, first, last);
-                purgeable_width += width * ratio_dropped_before(sstable, gc_before);
-                total_width += width;
-            }
+        for (first, last) in self.table.repairs.purge_ranges(token_min, token_max) {
+            let width = last.0.abs_diff(first.0) as f64 + 1.0;
+            let gc_before = self.gc_before_in_range(sstable, first, last);
+            purgeable_width += width * ratio_dropped_before(sstable, gc_before);
+            total_width += width;
         }
         if total_width > 0.0 { purgeable_width / total_width } else { ratio }
     }

@@ -156,6 +156,24 @@ impl RepairTracker {
         self.coverage.load().times.clone()
     }
 
+    /// Divides the replicated tokens of an inclusive range into parts that each have one repair time
+    /// and one hold.
+    ///
+    /// Tokens that need no repair belong to other nodes, or have only this replica. The engine cannot
+    /// tell which, and includes them only if the range has no others.
+    pub(crate) fn purge_ranges(&self, first: Token, last: Token) -> Vec<(Token, Token)> {
+        let times = self.times();
+        let held = self.held.load();
+        let is_only_replica = times.oldest(first, last) == RepairTimes::NOT_REQUIRED;
+        let mut ranges = Vec::new();
+        for (first, last, time) in times.within(first, last) {
+            if is_only_replica || time != RepairTimes::NOT_REQUIRED {
+                ranges.extend(held.within(first, last).map(|(first, last, _)| (first, last)));
+            }
+        }
+        ranges
+    }
+
     /// Applies `change`, which must call [`Coverage::raise_start`].
     fn update(&self, change: impl FnOnce(&mut Coverage)) {
         let _guard = self.update_lock.lock();

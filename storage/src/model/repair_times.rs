@@ -55,9 +55,19 @@ impl RepairTimes {
 
     /// Iterates over the first token, last token and time of all ranges, in token order.
     pub fn iter(&self) -> impl Iterator<Item = (Token, Token, i64)> + '_ {
-        let ends = self.ranges.iter().skip(1).map(|(next, _)| Token(next.0 - 1));
-        let ends = ends.chain([Token(i64::MAX)]);
-        self.ranges.iter().zip(ends).map(|(&(first, time), last)| (first, last, time))
+        self.within(Token(i64::MIN), Token(i64::MAX))
+    }
+
+    /// Like [`Self::iter`], for the parts of the ranges that lie in an inclusive range.
+    pub(crate) fn within(
+        &self,
+        first: Token,
+        last: Token,
+    ) -> impl Iterator<Item = (Token, Token, i64)> + '_ {
+        let ranges = &self.ranges[self.index_of(first)..=self.index_of(last)];
+        let ends = ranges.iter().skip(1).map(|(next, _)| Token(next.0 - 1));
+        let ends = ends.chain([last]);
+        ranges.iter().zip(ends).map(move |(&(start, time), end)| (start.max(first), end, time))
     }
 
     fn times(&self, first: Token, last: Token) -> impl Iterator<Item = i64> + '_ {
