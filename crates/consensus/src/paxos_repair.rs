@@ -60,6 +60,10 @@ const PAGE_ROWS_MAX: usize = 20_000;
 const PAGE_ROUNDS_MAX: usize = 512;
 const CONCURRENT_ROUNDS_MAX: usize = 128;
 
+/// Removing only the nodes would leave their replicas counted in every global quorum.
+const DATA_CENTER_REMEDY: &str = "start its nodes or, if it is lost, set its replication factor to 0 \
+    in every keyspace (see \"Remove a lost data center\" in docs/topology.md)";
+
 type KeyspaceBallots = BTreeMap<KeyspaceId, Ballot>;
 
 /// A request of the leader. Without `bounds` it is a Status request.
@@ -127,6 +131,11 @@ pub enum PaxosRepairError {
     )]
     NoQuorum { keyspace: String, unavailable: Vec<SocketAddr> },
     #[error(
+        "the Paxos repair of keyspace {keyspace} needs data center {data_center} (unavailable \
+         nodes: {unavailable:?}): {DATA_CENTER_REMEDY}"
+    )]
+    DataCenterDown { keyspace: String, data_center: String, unavailable: Vec<SocketAddr> },
+    #[error(
         "the Paxos repair of keyspace {keyspace} did not finish on {nodes:?}, which are up: try \
          again, and look for a fault of their disks or links in `helenus status` and their logs"
     )]
@@ -139,7 +148,7 @@ impl PaxosRepairError {
     /// Returns whether the repair may succeed later without a restart or an upgrade.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::NoQuorum { .. } | Self::Unfinished { .. } => true,
+            Self::NoQuorum { .. } | Self::DataCenterDown { .. } | Self::Unfinished { .. } => true,
             Self::Metadata(error) => error.is_retryable(),
         }
     }
@@ -152,6 +161,11 @@ impl PaxosRepairError {
         let reason = match self {
             Self::NoQuorum { keyspace, unavailable } => format!(
                 "{}, which some ranges of keyspace {keyspace} need: start or remove each node",
+                list(unavailable)
+            ),
+            Self::DataCenterDown { keyspace, data_center, unavailable } => format!(
+                "data center {data_center}, which replicates keyspace {keyspace} (unavailable \
+                 nodes: {}): {DATA_CENTER_REMEDY}",
                 list(unavailable)
             ),
             Self::Unfinished { keyspace, nodes } => format!(
@@ -677,11 +691,29 @@ impl<'a> Session<'a> {
                 nodes.push(member.internode_address);
             }
         }
+        let down_data_center = self.down_data_center(keyspace.id);
         let keyspace = keyspace.name.clone();
         if unavailable.is_empty() {
             return Err(PaxosRepairError::Unfinished { keyspace, nodes });
         }
+        if let Some(data_center) = down_data_center {
+            return Err(PaxosRepairError::DataCenterDown { keyspace, data_center, unavailable });
+        }
         Err(PaxosRepairError::NoQuorum { keyspace, unavailable })
+    }
+
+    /// Returns a data center that replicates `keyspace`, and whose nodes are all down.
+    fn down_data_center(&self, keyspace: KeyspaceId) -> Option<String> {
+        let cluster = &self.context.cluster;
+        let placement = cluster.locator.placement(self.state, keyspace).ok()?;
+        let ReplicationFactors::PerDataCenter(factors) = &placement.factors else { return None };
+        let is_down = |name: &String| {
+            let mut nodes =
+                placement.nodes.iter().filter(|node| node.data_center == *name).peekable();
+            nodes.peek().is_some() && nodes.all(|node| !cluster.is_up(&node.host_id))
+        };
+        let (name, _) = factors.iter().find(|(name, factor)| **factor > 0 && is_down(name))?;
+        Some(name.clone())
     }
 }
 
