@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, NodeLocal, One, Quorum, Serial};
-use helenus_admin::{Decommission, Repair};
+use helenus_admin::{Decommission, Repair, ResumeOperation};
 use helenus_cluster::range_ballots::RangeBallots;
 use helenus_cluster::state::ClusterState;
 use helenus_fault_injection::InjectedFault;
 use helenus_platform::murmur3;
 use helenus_storage::model::{KeyspaceId, Token};
 
-use super::Message::{Commit, PaxosRepair};
+use super::Message::{Commit, PaxosRepair, Prepare};
 use super::Script;
+use crate::node::flush;
 
 fn token(key: u32) -> Token {
     Token(murmur3::token(&key.to_be_bytes()))
@@ -22,7 +23,7 @@ impl Script {
         self.cluster.node(0).metadata().schema().keyspace("sim").unwrap().id
     }
 
-    fn recorded_bounds(&self) -> RangeBallots {
+    pub(super) fn recorded_bounds(&self) -> RangeBallots {
         self.cluster.node(0).metadata().state().paxos_bounds(self.keyspace_id())
     }
 
@@ -41,10 +42,41 @@ impl Script {
     }
 
     /// Returns what the Paxos repairs of `nodes` are waiting for.
-    fn paxos_waits(&self, nodes: &[usize]) -> Vec<String> {
+    pub(super) fn paxos_waits(&self, nodes: &[usize]) -> Vec<String> {
         let tasks = nodes.iter().flat_map(|node| self.cluster.node(*node).task_registry().list());
         let running = tasks.filter(|task| task.kind == "Paxos repair" && !task.state.is_finished());
         running.filter_map(|task| task.waiting).collect()
+    }
+
+    /// Leaves a decision in `primary` on node 0, and crashes node 2 before it has committed its lock
+    /// in `secondary`. Each table has one replica. Returns the keys of the two rows.
+    fn crash_with_open_decision(&self, primary: &str, secondary: &str) -> [u32; 2] {
+        let [decided, locked] = [0, 2].map(|node| self.key_on("sim", node));
+        let transaction = format!(
+            "BEGIN TRANSACTION INSERT INTO {primary} (k) VALUES ({decided}); \
+             INSERT INTO {secondary} (k) VALUES ({locked}); COMMIT TRANSACTION"
+        );
+        self.drop_messages(&[(Commit, &[2])]);
+        self.cluster.execute(0, &transaction, Quorum).unwrap_err();
+        self.cluster.crash(2);
+        self.drop_messages(&[]);
+        [decided, locked]
+    }
+
+    /// Forces the topology operations that still wait after half a minute.
+    pub(super) fn force_operations(&self) {
+        self.sleep(Duration::from_secs(30));
+        let state = self.cluster.node(0).metadata().state();
+        for operation in state.operations.active() {
+            let resume = ResumeOperation { id: operation.id.0, force: true };
+            self.cluster.admin_detached(0, resume).unwrap();
+        }
+    }
+
+    fn force_second_replica(&self, keyspace: &str) {
+        let replication = "{'class': 'SimpleStrategy', 'replication_factor': 2}";
+        self.cluster.ddl(&format!("ALTER KEYSPACE {keyspace} WITH replication = {replication}"));
+        self.force_operations();
     }
 }
 
@@ -154,6 +186,112 @@ fn decision_outlives_the_repairs_that_cannot_commit_a_secondary() {
     assert_eq!(repair_without_a_secondary(), [true; 3]);
     let rows = InjectedFault::PaxosBoundPassesOpenDecision.scope(repair_without_a_secondary);
     assert_eq!(rows, [false, true, false]);
+}
+
+/// An open decision holds one range of node 0. One SSTable spans that range and the others, with
+/// two live rows and the rows that `remove` has deleted or let expire.
+fn purge_around_a_held_range(compaction_option: &str, remove: impl Fn(u32) -> String) {
+    let script = Script::start(3, 1, |_| {});
+    let cluster = &script.cluster;
+    for table in ["a", "b"] {
+        cluster.ddl(&format!(
+            "CREATE TABLE sim.{table} (k int PRIMARY KEY) WITH gc_grace_seconds = 0 \
+             AND transactional_mode = 'mixed_reads' \
+             AND compaction = {{'class': 'UnifiedCompactionStrategy', {compaction_option}}}"
+        ));
+    }
+    let mut keys = script.keys_placed(&[0], &[]);
+    let [decided, _] = script.crash_with_open_decision("sim.a", "sim.b");
+    keys.retain(|key| *key != decided);
+    keys.sort_by_key(|key| token(*key));
+    let [first, removed @ .., last] = &keys[..] else { panic!("{keys:?}") };
+    for key in [first, last] {
+        cluster.execute(0, &format!("INSERT INTO sim.a (k) VALUES ({key})"), One).unwrap();
+    }
+    for key in removed {
+        cluster.execute(0, &remove(*key), One).unwrap();
+    }
+    flush(cluster, 0);
+
+    // Tombstones and expired rows cause a compaction only after an hour.
+    script.sleep(Duration::from_secs(68 * 60));
+    let bounds = script.recorded_bounds();
+    let held = removed.iter().filter(|key| bounds.at(token(**key)) == bounds.lowest()).count();
+    assert!((1..removed.len() / 2).contains(&held), "{held} of {}", removed.len());
+    let stats = || cluster.node(0).engine().table_stats(script.table_id("sim.a")).unwrap();
+    assert_eq!(stats().partitions, 2 + held as u64);
+
+    let files = || cluster.node(0).engine().table_files(script.table_id("sim.a"));
+    let purged_files = files();
+    script.sleep(Duration::from_secs(180));
+    assert_eq!(files(), purged_files, "another rewrite would free nothing");
+
+    cluster.start(2);
+    cluster.await_all_up();
+    script.sleep(Duration::from_secs(240));
+    assert_eq!(stats().partitions, 2);
+    assert_eq!(cluster.count_rows(0, "SELECT k FROM sim.a", One), 3);
+}
+
+#[test]
+fn tombstones_are_purged_around_a_held_range_and_then_in_it() {
+    purge_around_a_held_range("'tombstone_compaction_interval': 1", |key| {
+        format!("DELETE FROM sim.a WHERE k = {key}")
+    });
+}
+
+/// The rows expire so soon after the hold begins that waiting for it seems cheaper than a rewrite.
+#[test]
+fn expired_rows_are_purged_around_a_held_range_and_then_in_it() {
+    purge_around_a_held_range("'expired_sstable_check_frequency_seconds': 120", |key| {
+        format!("INSERT INTO sim.a (k) VALUES ({key}) USING TTL 1")
+    });
+}
+
+#[test]
+fn forced_operation_abandons_a_decision_in_a_keyspace_that_does_not_move() {
+    let script = Script::start(3, 1, |_| {});
+    let cluster = &script.cluster;
+    cluster.create_keyspace("widened", 1);
+    for table in ["sim.t", "widened.t"] {
+        let options = "transactional_mode = 'mixed_reads'";
+        cluster.ddl(&format!("CREATE TABLE {table} (k int PRIMARY KEY) WITH {options}"));
+    }
+    let [decided, locked] = script.crash_with_open_decision("sim.t", "widened.t");
+    // A later ballot on a live node makes the bound of `widened` pass the lock.
+    let insert = format!("INSERT INTO widened.t (k) VALUES ({decided}) IF NOT EXISTS");
+    cluster.execute(1, &insert, Quorum).unwrap();
+    script.force_second_replica("widened");
+    script.await_stable_ring();
+
+    cluster.start(2);
+    cluster.await_all_up();
+    script.await_purge(&[0, 1, 2]);
+    let rows = [("sim.t", decided), ("widened.t", locked)].map(|(table, key)| {
+        cluster.count_rows(0, &format!("SELECT k FROM {table} WHERE k = {key}"), Serial)
+    });
+    assert_eq!(rows, [0, 0]);
+}
+
+#[test]
+fn forced_operation_waits_for_a_failed_round_in_a_range_that_does_not_move() {
+    let script = Script::new();
+    let cluster = &script.cluster;
+    cluster.create_keyspace("widened", 1);
+    for table in ["sim.t", "widened.t"] {
+        cluster.ddl(&format!("CREATE TABLE {table} (k int PRIMARY KEY)"));
+    }
+    cluster.stop(2);
+    script.drop_messages(&[(Commit, &[1])]);
+    cluster.execute(0, "INSERT INTO sim.t (k) VALUES (0) IF NOT EXISTS", Quorum).unwrap_err();
+    script.drop_messages(&[(Prepare, &[0, 1])]);
+    script.force_second_replica("widened");
+    script.sleep(Duration::from_secs(60));
+    assert!(cluster.node(0).metadata().state().transition.is_some());
+
+    script.drop_messages(&[]);
+    script.await_stable_ring();
+    assert_eq!(cluster.count_rows(1, "SELECT k FROM sim.t", NodeLocal), 1);
 }
 
 #[test]
