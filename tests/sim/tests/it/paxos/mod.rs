@@ -3,6 +3,7 @@
 
 mod anomalies;
 mod captured_groups;
+mod data_centers;
 mod full_disk;
 mod groups;
 mod leases;
