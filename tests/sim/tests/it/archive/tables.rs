@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::All;
-use helenus_admin::{Backup, BackupAction, Restore, RestoreOptions, Undrop, UndropOptions};
+use helenus_admin::{
+    Backup, BackupAction, RemoveNode, Restore, RestoreOptions, Undrop, UndropOptions,
+};
+use helenus_platform::disk::FaultyDisk;
 use helenus_platform::net::Latency;
 use helenus_sim::SimCluster;
 use serde_json::{Value, json};
@@ -167,6 +170,27 @@ fn extra_backup_waits_for_the_quorum_of_its_table() {
     assert!(backups.len() == 3 && backups[2]["missing_tables"] == json!([]), "{backups:?}");
     // The node has covered its downtime.
     assert_eq!(windows(&cluster, 0).len(), 1);
+}
+
+/// Every node that remains took part in the partial backup, but they now own the missing ranges.
+#[test]
+fn extra_backup_follows_the_removal_of_a_lost_node() {
+    let cluster = start(1, 4, &FaultyDisk::new(1), |config| {
+        config.backup.url = URL.into();
+        // The end of a window would be another reason for a backup.
+        config.backup.archive_interval = Duration::ZERO;
+    });
+    cluster.create_keyspace("k", 3);
+    cluster.ddl("CREATE TABLE k.t (a int PRIMARY KEY)");
+    add_single_replica_table(&cluster);
+    wait(&cluster, 10);
+    cluster.destroy(3);
+    wait(&cluster, 20);
+    assert_eq!(back_up(&cluster)["missing_tables"], json!(["single.t"]));
+    cluster.admin(0, RemoveNode { target: cluster.ip(3).to_string(), force: true }).unwrap();
+    wait(&cluster, 180);
+    let backups = list(&cluster, 0);
+    assert!(backups.len() == 3 && backups[2]["missing_tables"] == json!([]), "{backups:?}");
 }
 
 /// The three others intersect every quorum, but the two may hold both copies of a logged batch.
