@@ -47,11 +47,11 @@ def query(address, cql, consistency):
             header = reader.read(9)
             if len(header) < 9:
                 raise BenchmarkError(f"{address} closed the connection during `{cql}`")
-            response_opcode, length = struct.unpack(">4xBi", header)
+            flags, response_opcode, length = struct.unpack(">xB2xBi", header)
             response = reader.read(length)
             if response_opcode == 0x00:
                 raise BenchmarkError(f"{address} rejected `{cql}`: {response!r}")
-    return response
+    return skip_warnings(response) if flags & WARNING else response
 
 
 def succeeds(address, cql, consistency):
