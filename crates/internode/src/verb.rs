@@ -153,6 +153,8 @@ verbs! {
     SnapshotRead = 43, "snapshot_read", Bulk;
     /// Has a member do its part in enabling transactions on a table.
     TransactionMode = 44, "transaction_mode", Normal;
+    /// Tells a replica that a partition of a materialized view has new tombstones.
+    PointersSwept = 45, "pointers_swept", Normal;
 }
 
 impl Verb {

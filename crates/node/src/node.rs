@@ -338,6 +338,7 @@ impl Node {
         self.shared.cdc.register_verbs(&messaging.verbs);
         self.shared.transaction_mode.register_verbs(&messaging.verbs);
         self.managed.backups.register_verbs(&messaging.verbs);
+        self.managed.views.register_verbs(&messaging.verbs);
         let failure_state = self.managed.failure_state.clone();
         tasks.spawn_worker("helenus-stale", replication.clone().stop_if_stale(failure_state));
         let virtual_tables = self.services().virtual_tables.clone();

@@ -7,7 +7,7 @@ use helenus_data_dir::maintenance::StorageMaintenance;
 use helenus_data_dir::store::LocalStore;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_query::Services;
-use helenus_storage::model::TableId;
+use helenus_storage::model::{TableId, Token};
 use helenus_telemetry::Registry;
 use helenus_views::{ViewContext, ViewService};
 
@@ -22,13 +22,15 @@ pub(crate) fn service(
     tasks: &Supervisor,
 ) -> Arc<ViewService> {
     let maintenance = maintenance.clone();
-    let compact = move |table: TableId| -> BoxFuture<'static, Result<(), String>> {
-        let maintenance = maintenance.clone();
-        Box::pin(async move {
-            maintenance.flush(Some(table)).await.map_err(|error| error.to_string())?;
-            maintenance.compact(table, None).await.map_err(|error| error.to_string())
-        })
-    };
+    let compact =
+        move |table: TableId, token: Option<Token>| -> BoxFuture<'static, Result<(), String>> {
+            let maintenance = maintenance.clone();
+            Box::pin(async move {
+                maintenance.flush(Some(table)).await.map_err(|error| error.to_string())?;
+                let range = token.map(|token| (token.0.wrapping_sub(1), token.0));
+                maintenance.compact(table, range).await.map_err(|error| error.to_string())
+            })
+        };
     let context = ViewContext {
         config: config.views.clone(),
         clock_skew_max: config.clock.skew_max(),

@@ -13,6 +13,7 @@
 //! | `step` | The preconditions, pacing and writes of one bounded step |
 //! | `fill`, `sweep` | What a step of each scan does |
 //! | `refill` | Records that a scan omits replicas, and starts the refill when they are back |
+//! | `partition_sweep`, `partition_compaction` | Keep a partition fast that serves as a queue |
 //! | `commands` | The operator's commands |
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
@@ -21,6 +22,7 @@ pub mod config;
 mod error;
 mod fill;
 mod metrics;
+mod partition_compaction;
 mod partition_sweep;
 mod refill;
 mod scan;
@@ -31,4 +33,8 @@ mod sweep;
 
 pub use commands::{ScanStatus, ViewStatus};
 pub use error::ViewError;
-pub use service::{ViewContext, ViewService};
+pub use service::{Compactor, ViewContext, ViewService};
+
+/// The codecs of this crate's messages, for fuzzing and for the examples in docs/format.
+pub const CODECS: &[helenus_encoding::Codec] =
+    helenus_encoding::codecs![PointersSwept: partition_compaction::PointersSwept];

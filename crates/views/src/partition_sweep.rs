@@ -16,6 +16,7 @@ use helenus_storage::Partitions;
 use helenus_storage::model::TableId;
 
 use crate::error::Result;
+use crate::partition_compaction::PointersSwept;
 use crate::schedule::is_fruitful;
 use crate::service::ViewService;
 use crate::sweep::fence;
@@ -82,7 +83,12 @@ impl ViewService {
         let mut discarded = 0;
         for slice in &slices {
             match self.sweep_slice(slice).await {
-                Ok(count) => discarded += count,
+                Ok(0) => {}
+                Ok(pointers) => {
+                    discarded += pointers;
+                    let token = slice.partition.token;
+                    self.notify_replicas(PointersSwept { view: slice.view, token, pointers });
+                }
                 Err(error) => self.report_failure(Some(slice.view), &error),
             }
         }

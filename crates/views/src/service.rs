@@ -20,18 +20,23 @@ use helenus_jobs::task::TaskRegistry;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::{BoxFuture, Supervisor};
 use helenus_replica::LocalReplica;
-use helenus_storage::model::TableId;
+use helenus_storage::model::{TableId, Token};
 use helenus_telemetry::Registry;
 use parking_lot::Mutex;
 
 use crate::config::ViewConfig;
 use crate::error::ViewError;
 use crate::metrics::UpkeepMetrics;
+use crate::partition_compaction::SweptPartitions;
 use crate::schedule::Schedule;
 use crate::sweep::fence;
 
 /// The interval at which a node with views samples its local statistics.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Flushes a table, compacts all its files or those that may hold a token, and waits for that.
+pub type Compactor =
+    Box<dyn Fn(TableId, Option<Token>) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
 /// Dependencies of the [`ViewService`].
 #[expect(missing_docs, reason = "the types describe the fields")]
@@ -41,8 +46,7 @@ pub struct ViewContext {
     pub clock_skew_max: Duration,
     /// Whether the last shutdown may have lost acknowledged writes, and so pointers.
     pub may_have_lost_writes: bool,
-    /// Flushes and compacts a table, and waits for that.
-    pub compact: Box<dyn Fn(TableId) -> BoxFuture<'static, Result<(), String>> + Send + Sync>,
+    pub compact: Compactor,
     pub coordinator: Arc<Coordinator>,
     pub replica: LocalReplica,
     pub metadata: Arc<Metadata>,
@@ -56,6 +60,7 @@ pub struct ViewService {
     pub(crate) context: ViewContext,
     pub(crate) metrics: UpkeepMetrics,
     pub(crate) schedule: Mutex<Schedule>,
+    pub(crate) swept_partitions: SweptPartitions,
     /// Held during a step of a view that is not built.
     pub(crate) build_turn: Semaphore,
     /// Held during any other step.
@@ -74,6 +79,7 @@ enum JobId {
     Compaction(TableId),
     StartScans,
     SweepPartitions,
+    CompactPartitions,
 }
 
 #[derive(Default)]
@@ -112,6 +118,7 @@ impl ViewService {
             metrics: UpkeepMetrics::new(registry, &context.metadata),
             context,
             schedule: Mutex::default(),
+            swept_partitions: SweptPartitions::default(),
             build_turn: Semaphore::new(1),
             upkeep_turn: Semaphore::new(1),
             must_refill: AtomicBool::new(must_refill),
@@ -192,12 +199,16 @@ impl ViewService {
     fn start_due_jobs<'a>(&'a self, state: &ClusterState, jobs: &mut RunningJobs<'a>) {
         let compactions = self.schedule.lock().due_compactions(self.context.clock.monotonic());
         for view in compactions {
-            jobs.start(JobId::Compaction(view), self.compact(view));
+            jobs.start(JobId::Compaction(view), async move {
+                self.compact(view, None).await;
+                self.schedule.lock().finish_compaction(view);
+            });
         }
         if !self.plan_scans(state).is_empty() {
             jobs.start(JobId::StartScans, self.start_scans());
         }
         jobs.start(JobId::SweepPartitions, self.sweep_partitions());
+        jobs.start(JobId::CompactPartitions, self.compact_partitions());
     }
 
     /// Returns the changes that start the scans that are due. The sweeps share one fence.
@@ -237,14 +248,13 @@ impl ViewService {
 
     /// Frees the space of the pointers that a sweep has deleted, unless the operator has disabled
     /// the view's automatic compaction.
-    async fn compact(&self, view: TableId) {
+    pub(crate) async fn compact(&self, view: TableId, token: Option<Token>) {
         let engine = self.context.replica.engine();
         if engine.compacts_automatically(view).is_ok_and(|is_enabled| is_enabled)
-            && let Err(error) = (self.context.compact)(view).await
+            && let Err(error) = (self.context.compact)(view, token).await
         {
             tracing::warn!(view = self.view_name(view), error, "cannot compact a swept view");
         }
-        self.schedule.lock().finish_compaction(view);
     }
 
     /// Counts and logs an error, unless it is an expected reason to wait or to stop.

@@ -124,6 +124,7 @@ static TYPES: LazyLock<Vec<Codec>> = LazyLock::new(|| {
         helenus_repair::CODECS,
         helenus_streaming::CODECS,
         helenus_topology::CODECS,
+        helenus_views::CODECS,
     ];
     [DERIVED, &private.concat()].concat()
 });

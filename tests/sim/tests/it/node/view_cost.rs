@@ -62,7 +62,7 @@ fn create_view(cluster: &SimCluster) {
 }
 
 fn create_view_with_key(cluster: &SimCluster, key: &str) {
-    let filter = key.replace(",", " IS NOT NULL AND");
+    let filter = key.replace(',', " IS NOT NULL AND");
     cluster.ddl(&format!(
         "CREATE MATERIALIZED VIEW k.v AS SELECT * FROM k.t \
          WHERE {filter} IS NOT NULL PRIMARY KEY ({key})"

@@ -122,14 +122,14 @@ fn view_is_built_and_its_queue_stays_fast_while_a_node_is_down() {
     assert_eq!(count(&cluster, "k.v WHERE s = 'pending'", All), 10);
 }
 
-#[test]
-fn fast_queue_is_swept_more_often() {
+/// Returns the tombstones that remain on a replica which has not coordinated the polls.
+fn run_fast_queue() -> u64 {
     const JOBS_PER_POLL: usize = 250;
     let cluster = start(3, 3);
     create_view(&cluster);
     cluster.stop(2);
     // About a thousand jobs pass per second.
-    for first in (0..5000).step_by(JOBS_PER_POLL) {
+    for first in (0..6000).step_by(JOBS_PER_POLL) {
         write(&cluster, 0, first..first + JOBS_PER_POLL + 10, "pending", Quorum);
         write(&cluster, 1, first..first + JOBS_PER_POLL, "done", Quorum);
         let before = pointers_read(&cluster);
@@ -138,6 +138,21 @@ fn fast_queue_is_swept_more_often() {
         assert!(read <= 2000, "{read} pointers after {first} jobs");
         cluster.run_for(Duration::from_millis(200));
     }
+    super::flush(&cluster, 1);
+    let node = cluster.node(1);
+    let view = node.metadata().schema().table("k", "v").unwrap().id;
+    node.engine().table_stats(view).unwrap().tombstones
+}
+
+#[test]
+fn fast_queue_is_swept_more_often_and_compacted() {
+    let tombstones = run_fast_queue();
+    assert!(tombstones < 3000, "{tombstones}");
+    let _interceptor = Interceptor::install(|message| {
+        (message.verb == Verb::PointersSwept).then_some(VerbFault::Fail(failure::OVERLOADED))
+    });
+    let tombstones = run_fast_queue();
+    assert!(tombstones > 4000, "{tombstones} without the messages");
 }
 
 #[test]
