@@ -268,9 +268,15 @@ impl Outbox {
             // A change's id does not depend on the request that carried it.
             let (_, bytes) = RequestStamp::split(bytes);
             let parsed = MutationRef::parse(bytes)?;
+            let mut previous_table = None;
             // Each update is a change, so the members of a Paxos group remain separate.
             for update in parsed.encoded_updates() {
                 let (table, update) = update?;
+                // A group that was chosen before its table had a log has room for only one entry.
+                if is_oversized && previous_table == Some(table) {
+                    continue;
+                }
+                previous_table = Some(table);
                 // The engine discards a write that precedes a truncation.
                 let Some(generation) =
                     generation(&state, table).filter(|_| write_epoch >= state.truncated_at(table))

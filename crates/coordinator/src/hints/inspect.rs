@@ -75,13 +75,14 @@ fn describe(header: &HintHeader, mutation: &[u8]) -> String {
     let summary = match MutationRef::parse(mutation) {
         Err(error) => format!("not a mutation: {error}"),
         Ok(mutation) => {
-            let tables: Vec<String> = mutation
+            let mut tables: Vec<String> = mutation
                 .tables()
                 .map(|update| match update {
                     Ok(update) => update.table().0.to_string(),
                     Err(error) => error.to_string(),
                 })
                 .collect();
+            tables.dedup();
             format!(
                 "keyspace {}, token {}, tables {}",
                 mutation.keyspace().0,

@@ -251,6 +251,18 @@ fn members_keep_their_own_size_limits() {
     script.assert_events_of(&all);
 }
 
+#[test]
+fn group_that_fills_a_record_is_committed_after_its_table_gains_a_log() {
+    let script = start_at_level(FEATURE_LEVEL, |config| config.commit_log.segment_size = 1 << 17);
+    script.drop_messages(&[(Commit, &[1, 2])]);
+    script.run_as_group(BLOCKING_UPDATE, &inserts(30, &"x".repeat(2100)));
+    script.alter_tables("cdc = true");
+    script.cluster.kill(0);
+    script.drop_messages(&[]);
+    let select = "SELECT c FROM sim.t WHERE p = 0";
+    assert_eq!(script.cluster.count_rows(1, select, Consistency::Serial), 30);
+}
+
 /// Upgrades the nodes one by one. No group forms until the upgrade is finalized.
 fn upgrade_under_contention(script: &Script, await_ready: impl Fn()) {
     for node in 0..3 {
