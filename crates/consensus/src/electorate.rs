@@ -106,6 +106,8 @@ pub(super) struct Electorate {
 /// The votes that a transaction needs.
 #[derive(Debug, Clone, Copy)]
 pub struct PaxosQuorum {
+    /// The level of the rounds, which may be stronger than the requested one.
+    pub consistency: Consistency,
     /// The number of votes that complete a round.
     pub votes: usize,
     /// The number of live replicas that may vote.
@@ -122,12 +124,31 @@ impl Paxos {
     ///
     /// Returns Unavailable if too few voters are up.
     pub fn explain(&self, partition: &Partition, consistency: Consistency) -> Result<PaxosQuorum> {
+        let consistency = self.effective_consistency(partition, consistency);
         let electorate = Electorate::new(&self.coordinator, partition, consistency, false)?;
         Ok(PaxosQuorum {
+            consistency,
             votes: electorate.contact_count.load(Ordering::Relaxed),
             voters: electorate.voters.len(),
             is_only_voter: self.is_only_voter(partition),
         })
+    }
+
+    /// Returns the level at which a client's rounds on `partition` run.
+    ///
+    /// Local quorums do not intersect those of a transaction. Once `transactional_mode` is off, they
+    /// could still miss the updates that were made with global quorums.
+    pub(crate) fn effective_consistency(
+        &self,
+        partition: &Partition,
+        requested: Consistency,
+    ) -> Consistency {
+        if requested == Consistency::LocalSerial
+            && self.coordinator.metadata.state().transaction_state(partition.table).is_some()
+        {
+            return Consistency::Serial;
+        }
+        requested
     }
 }
 

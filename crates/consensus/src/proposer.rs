@@ -190,13 +190,8 @@ impl Proposer {
         kind: TransactionKind,
     ) -> Proposer {
         let coordinator = &paxos.coordinator;
-        // Local quorums do not intersect those of a transaction. Once the mode is off, they could
-        // still miss the updates that this client has made with global quorums.
-        if consistency == Consistency::LocalSerial
-            && coordinator.metadata.state().transaction_state(partition.table).is_some()
-            && !kind.is_repair()
-        {
-            consistency = Consistency::Serial;
+        if !kind.is_repair() {
+            consistency = paxos.effective_consistency(&partition, consistency);
         }
         let timeouts = &coordinator.timeouts;
         let started_at = coordinator.clock.monotonic();

@@ -181,8 +181,8 @@ impl Explanation {
         self.push("consistency", format!("{consistency}: waits for {replicas}"));
     }
 
-    pub(crate) fn push_paxos(&mut self, consistency: Consistency, quorum: PaxosQuorum) {
-        let PaxosQuorum { votes, voters, is_only_voter } = quorum;
+    pub(crate) fn push_paxos(&mut self, quorum: PaxosQuorum) {
+        let PaxosQuorum { consistency, votes, voters, is_only_voter } = quorum;
         let text = if is_only_voter {
             format!("{consistency}: this node is the only voter, so it can skip the rounds")
         } else {

@@ -67,7 +67,7 @@ impl WriteRequest<'_> {
                 let quorum =
                     self.request.services.paxos.explain(&partition, self.serial_consistency());
                 if let Some(quorum) = out.if_available(quorum)? {
-                    out.push_paxos(self.serial_consistency(), quorum);
+                    out.push_paxos(quorum);
                 }
             }
             (WriteType::Counter, _) if self.requires_read() => {
@@ -116,7 +116,7 @@ impl WriteRequest<'_> {
             let partition = Partition { keyspace: *keyspace, table: table.id, key: key.clone() };
             let quorum = self.request.services.paxos.explain(&partition, Consistency::Serial);
             if let Some(quorum) = out.if_available(quorum)? {
-                out.push_paxos(Consistency::Serial, quorum);
+                out.push_paxos(quorum);
             }
         }
         self.push_views(out);

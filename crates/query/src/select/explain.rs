@@ -185,7 +185,7 @@ impl SelectExplainer<'_> {
             let partition = Partition { keyspace, table: command.table, key: key.clone() };
             let quorum = self.request.services.paxos.explain(&partition, consistency);
             let Some(quorum) = out.if_available(quorum)? else { return Ok(()) };
-            out.push_paxos(consistency, quorum);
+            out.push_paxos(quorum);
             if !quorum.is_only_voter {
                 return Ok(());
             }

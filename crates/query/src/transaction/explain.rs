@@ -124,7 +124,7 @@ fn push_partitions(
     // The rounds can only be skipped on all partitions together.
     let deciding = quorums.into_iter().max_by_key(|quorum| (!quorum.is_only_voter, quorum.voters));
     if let Some(quorum) = deciding {
-        out.push_paxos(Consistency::Serial, quorum);
+        out.push_paxos(quorum);
     }
     Ok(())
 }

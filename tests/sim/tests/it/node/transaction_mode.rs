@@ -364,4 +364,9 @@ fn local_serial_client_loses_no_update_when_the_mode_is_turned_off() {
         transaction_state(&cluster).phase == TransactionPhase::Off
     });
     assert_eq!(insert_all(), [Some(false); ROWS]);
+
+    let explain = "EXPLAIN SELECT * FROM k.t WHERE a = 0";
+    let plan = cluster.execute(0, explain, Consistency::LocalSerial).unwrap();
+    let paxos = plan.iter().find(|row| row[0] == Some(b"paxos")).unwrap();
+    assert!(paxos[1].unwrap().starts_with(b"SERIAL: "));
 }
