@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use helenus_cluster::members::VIEWS_LEVEL;
 use helenus_internode::{OneWay, Rpc, Verb, VerbRegistry};
@@ -22,6 +23,8 @@ const PARTITIONS_MAX: usize = 1024;
 /// A partition may share its files with much other data, so each compaction is followed by a break
 /// of this multiple of its duration.
 const REST_FACTOR: u32 = 9;
+/// The duration includes the wait for other compactions of the view, which can take hours.
+const REST_MAX: Duration = Duration::from_secs(60);
 
 /// Tells a replica that a sweep has deleted pointers. A lost message only delays a compaction.
 #[derive(Clone, Copy, Encode, Decode)]
@@ -115,7 +118,30 @@ impl ViewService {
             let started_at = context.clock.monotonic();
             self.compact(view, Some(token)).await;
             let duration = context.clock.monotonic().saturating_sub(started_at);
-            context.tasks.runtime().sleep(duration * REST_FACTOR).await;
+            context.tasks.runtime().sleep(REST_MAX.min(duration * REST_FACTOR)).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn swept(token: i64, pointers: u64) -> PointersSwept {
+        PointersSwept { view: TableId(1), token: Token(token), pointers }
+    }
+
+    #[test]
+    fn busy_partition_becomes_due_among_many_quiet_ones() {
+        let partitions = SweptPartitions::default();
+        partitions.add(swept(-1, TOMBSTONES_MIN - 1));
+        for token in 0..5000 {
+            partitions.add(swept(token, 64));
+        }
+        assert_eq!(partitions.tombstones.lock().len(), PARTITIONS_MAX);
+        assert_eq!(partitions.take_due(), None);
+        partitions.add(swept(-1, u64::MAX));
+        assert_eq!(partitions.take_due(), Some((TableId(1), Token(-1))));
+        assert_eq!(partitions.take_due(), None);
     }
 }

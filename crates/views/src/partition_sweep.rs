@@ -83,12 +83,7 @@ impl ViewService {
         let mut discarded = 0;
         for slice in &slices {
             match self.sweep_slice(slice).await {
-                Ok(0) => {}
-                Ok(pointers) => {
-                    discarded += pointers;
-                    let token = slice.partition.token;
-                    self.notify_replicas(PointersSwept { view: slice.view, token, pointers });
-                }
+                Ok(pointers) => discarded += pointers,
                 Err(error) => self.report_failure(Some(slice.view), &error),
             }
         }
@@ -105,7 +100,12 @@ impl ViewService {
             let partitions = Partitions::Single(slice.partition.clone());
             let step = self.plan_step(slice.view, ScanKind::Sweep, &partitions)?;
             let outcome = step.sweep(partitions, Some(&from)).await?;
-            discarded += outcome.counts.discarded;
+            let pointers = outcome.counts.discarded;
+            if pointers > 0 {
+                let token = slice.partition.token;
+                self.notify_replicas(PointersSwept { view: slice.view, token, pointers });
+            }
+            discarded += pointers;
             let Some(next) = outcome.next else { return Ok(discarded) };
             from = next;
             // Such a step saves every read its own cost, so a pause would only slow the clients.

@@ -252,6 +252,7 @@ impl ViewService {
         let engine = self.context.replica.engine();
         if engine.compacts_automatically(view).is_ok_and(|is_enabled| is_enabled)
             && let Err(error) = (self.context.compact)(view, token).await
+            && self.is_warning_due()
         {
             tracing::warn!(view = self.view_name(view), error, "cannot compact a swept view");
         }
@@ -265,12 +266,20 @@ impl ViewService {
             return;
         }
         self.metrics.failures.increment();
-        let now = self.context.clock.monotonic();
-        let mut next_warning = self.next_warning.lock();
-        if now >= *next_warning {
-            *next_warning = now + WARNING_INTERVAL;
+        if self.is_warning_due() {
             tracing::warn!(view = name, %error, "view upkeep failed, retrying");
         }
+    }
+
+    /// Returns `true` at most once per [`WARNING_INTERVAL`].
+    fn is_warning_due(&self) -> bool {
+        let now = self.context.clock.monotonic();
+        let mut next_warning = self.next_warning.lock();
+        let is_due = now >= *next_warning;
+        if is_due {
+            *next_warning = now + WARNING_INTERVAL;
+        }
+        is_due
     }
 
     /// Returns `keyspace.view`, or `None` if the view has been dropped.
