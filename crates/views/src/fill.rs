@@ -35,8 +35,9 @@ impl ViewScanStep<'_> {
     ) -> Result<StepOutcome> {
         let context = &self.service.context;
         let view = &self.mapping.view;
-        if self.replicas.omitted().overlaps(partitions.token_bounds()) {
-            self.record_omission().await?;
+        let omitted = self.replicas.omitted();
+        if omitted.overlaps(partitions.token_bounds()) {
+            self.record_omission(&omitted).await?;
         }
         let (page, next) = self.read_base_rows(partitions, from).await?;
         let fence = self.state.view_state(view.id).ok_or(ViewError::Dropped)?;

@@ -16,13 +16,12 @@ use crate::step::ViewScanStep;
 const REFILL_DELAY_MAX: Duration = Duration::from_secs(10);
 
 impl ViewScanStep<'_> {
-    /// Records all ranges that are now read without some replica, unless the metadata log has them.
+    /// Records that `omitted` is read without some replica, unless the metadata log says so already.
     /// It must precede the step's writes, because a crash may follow those.
     ///
     /// One entry also serves the running fills of the keyspace's other views.
-    pub(crate) async fn record_omission(&self) -> Result<()> {
+    pub(crate) async fn record_omission(&self, omitted: &TokenRanges) -> Result<()> {
         let view = &self.mapping.view;
-        let omitted = self.replicas.omitted();
         let is_recorded = |state: &ClusterState, view: TableId| {
             omitted.difference(&state.view_build(view).omitted()).is_empty()
         };

@@ -1,5 +1,7 @@
 //! A step of a sweep: checks a page of pointers against their base rows, and deletes the stale ones.
 
+use std::collections::BTreeSet;
+
 use helenus_cluster::change::Change;
 use helenus_cluster::state::ClusterState;
 use helenus_cluster::view_build::{ScanKind, ViewScan};
@@ -8,7 +10,7 @@ use helenus_coordinator::views::{SweepReader, ViewPosition, pointer_deletion};
 use helenus_fault_injection::InjectedFault;
 use helenus_schema::RowKey;
 use helenus_storage::Partitions;
-use helenus_storage::model::TableId;
+use helenus_storage::model::{TableId, Token};
 
 use crate::error::{Result, ViewError};
 use crate::schedule::KeptPointers;
@@ -48,10 +50,13 @@ impl ViewScanStep<'_> {
         let now = self.ttl_now();
         let stale = reader.find_stale_pointers(candidates, now).await?;
         self.check_ring()?;
-        let omitted = replicas.omitted();
-        if stale.pointers.iter().any(|pointer| omitted.contains(pointer.base_token())) {
-            self.record_omission().await?;
-        }
+        // Only the ranges that lose a pointer need a refill.
+        let base_tokens: BTreeSet<Token> =
+            stale.pointers.iter().map(|pointer| pointer.base_token()).collect();
+        let loses_pointer =
+            |&(first, last): &(Token, Token)| base_tokens.range(first..=last).next().is_some();
+        let omitted = replicas.omitted().iter().copied().filter(loses_pointer).collect();
+        self.record_omission(&omitted).await?;
         let mut deletions = Vec::with_capacity(stale.pointers.len());
         for pointer in &stale.pointers {
             let partition = pointer.partition.key.to_vec();

@@ -48,6 +48,9 @@ pub(super) const FAILING: u8 = 5;
 /// The sickness of a node that reports that it cannot serve reads.
 const UNREADABLE: u8 = FAILING + 1;
 
+/// A peer is unresponsive once it has failed this many probes in a row.
+const FAILED_PROBES_MAX: u8 = 3;
+
 /// A probe deletes the batchlog entry with this id. Those of real batches are version 4 UUIDs.
 const PROBE_BATCH_ID: [u8; 16] = [0; 16];
 
@@ -72,6 +75,7 @@ pub(crate) struct ProbeResponse {
 #[derive(Default)]
 pub(super) struct ProbeState {
     sickness: AtomicU8,
+    consecutive_failures: AtomicU8,
     is_suspected: AtomicBool,
     is_in_flight: AtomicBool,
     next_probe_at: AtomicU64,
@@ -126,9 +130,12 @@ impl ResponseCallback for ProbeCallback {
                 state.disk_micros.store(disk_micros, SeqCst);
                 state.verified_until.store(micros(self.sent_at + VERIFICATION_TTL), SeqCst);
                 state.has_new_result.store(true, SeqCst);
+                state.consecutive_failures.store(0, SeqCst);
             }
             Err(error) => {
                 state.verified_until.store(0, SeqCst);
+                let failures = state.consecutive_failures.load(SeqCst);
+                state.consecutive_failures.store(failures.saturating_add(1), SeqCst);
                 if state.sickness.swap(FAILING, SeqCst) < SICK {
                     tracing::info!(peer = %self.peer, %error, "health probe failed; preferring other replicas");
                 }
@@ -180,6 +187,11 @@ impl ReadServices {
             rank.sickness = FAILING;
         }
         rank
+    }
+
+    /// Returns whether a peer keeps failing its probes. Unlike its rank, this ignores a brief stall.
+    pub(crate) fn is_unresponsive(&self, host_id: &HostId) -> bool {
+        self.latencies.probes(host_id).consecutive_failures.load(SeqCst) >= FAILED_PROBES_MAX
     }
 
     /// Waits until `decide` returns a result, calling it with the time whenever a probe has ended.

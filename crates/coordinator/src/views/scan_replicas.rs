@@ -51,7 +51,6 @@ impl ScanReplicas {
         keyspace: KeyspaceId,
     ) -> Result<ScanReplicas> {
         let locator = &coordinator.locator;
-        let now = coordinator.clock.monotonic();
         let reads = coordinator.peers().map(|peers| &peers.reads);
         let placement = locator.placement(state, keyspace)?;
         let mut down = NodeIndexes::new();
@@ -63,7 +62,7 @@ impl ScanReplicas {
                 down.push(index);
             } else if conditions.impairs_reads() || conditions.impairs_writes() {
                 sick.push(index);
-            } else if reads.is_some_and(|reads| reads.rank(&node.host_id, now).is_failing()) {
+            } else if reads.is_some_and(|reads| reads.is_unresponsive(&node.host_id)) {
                 unresponsive.push(index);
             }
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use cql_lite::wire::Consistency::{self, All, LocalQuorum, One, Quorum};
 use helenus_admin::{RemoveNode, SweepView, ViewName};
 use helenus_cluster::view_build::{ScanKind, ViewBuild};
+use helenus_coordinator::views::ScanReplicas;
 use helenus_fault_injection::InjectedFault;
 use helenus_internode::Verb;
 use helenus_internode::fault_injection::{Interceptor, VerbFault};
@@ -153,6 +154,42 @@ fn fast_queue_is_swept_more_often_and_compacted() {
     });
     let tombstones = run_fast_queue();
     assert!(tombstones > 4000, "{tombstones} without the messages");
+}
+
+#[test]
+fn sweep_omits_only_the_ranges_that_lose_a_pointer() {
+    let cluster = start(5, 3);
+    write(&cluster, 0, 0..ROWS, "old", Quorum);
+    create_view(&cluster);
+    cluster.stop(4);
+    let mut sizes = Vec::new();
+    for rows in [0..4, 4..ROWS] {
+        write(&cluster, 0, rows, "new", Quorum);
+        sweep(&cluster);
+        sizes.push(build(&cluster).omitted().iter().count());
+    }
+    assert!(sizes[0] <= 4 && sizes[1] > 4, "{sizes:?}");
+}
+
+#[test]
+fn replica_that_stalls_briefly_is_not_omitted() {
+    let cluster = start(3, 3);
+    create_view(&cluster);
+    let keyspace = cluster.node(0).metadata().schema().keyspace("k").unwrap().id;
+    let is_omitted = || {
+        let node = cluster.node(0);
+        let coordinator = &node.managed().query.coordinator;
+        let replicas = ScanReplicas::new(coordinator, &node.metadata().state(), keyspace);
+        !replicas.unwrap().omitted().is_empty()
+    };
+    cluster.network.partition(&[cluster.ip(0)], &[cluster.ip(2)]);
+    cluster.run_until("a probe fails", || {
+        write(&cluster, 0, 0..1, "new", Quorum);
+        cluster.run_for(Duration::from_millis(100));
+        cluster.logged_by(0).iter().any(|line| line.contains("health probe failed"))
+    });
+    assert!(!is_omitted());
+    cluster.run_until("the replica is omitted", is_omitted);
 }
 
 #[test]
