@@ -26,7 +26,7 @@ pub trait Job: Send {
     /// Names the job in the log, as in "cleanup failed, retrying".
     const KIND: &'static str;
 
-    /// The time for which failures must persist before a warning, and before each further one.
+    /// The time for which failures must persist before the first warning.
     const QUIET_PERIOD: Duration = Duration::ZERO;
 
     /// Does the next piece of work, and reports its progress to `task`.
@@ -155,8 +155,8 @@ pub async fn run<J: Job>(
 #[derive(Default)]
 struct FailureLog {
     since: Option<Duration>,
-    /// The time and the text of the last warning.
-    warning: Option<(Duration, String)>,
+    /// The time of the last warning, and the kind of its failure.
+    warning: Option<(Duration, Retry)>,
 }
 
 impl FailureLog {
@@ -175,8 +175,10 @@ impl FailureLog {
             None => format!("a retry after an error: {error}"),
         }));
         let is_early = now < *self.since.get_or_insert(now) + J::QUIET_PERIOD;
-        let is_repeated = self.warning.as_ref().is_some_and(|(at, text)| {
-            now < *at + if *text == error { WARNING_INTERVAL } else { J::QUIET_PERIOD }
+        // The text may differ at each attempt, so only an escalation is reported early.
+        let is_repeated = self.warning.is_some_and(|(warned_at, previous)| {
+            let is_escalation = retry == Retry::NeedsOperator && previous != retry;
+            now < warned_at + WARNING_INTERVAL && !is_escalation
         });
         if retry == Retry::Expected || is_early || is_repeated {
             tracing::debug!(%error, ?retry_in, "{kind} failed, retrying");
@@ -188,7 +190,7 @@ impl FailureLog {
         } else {
             tracing::warn!(activity, %error, ?retry_in, "{kind} failed, retrying");
         }
-        self.warning = Some((now, error));
+        self.warning = Some((now, retry));
     }
 
     /// Records a success, and returns whether the previous attempt had failed.
@@ -298,6 +300,22 @@ mod tests {
         let (result, script) = play(script(&outcomes));
         assert_eq!(result, Some(Ok(())));
         assert_eq!(script.steps, [0, 1, 3, 7, 15, 23, 23, 24, 54]);
+    }
+
+    #[test]
+    fn only_an_escalation_is_logged_within_the_warning_interval() {
+        let task = Task::detached();
+        let mut log = FailureLog::default();
+        let mut warned_at = |second: u32, error, retry| {
+            log.record::<Script>(&task, &error, retry, SECOND, second * SECOND);
+            log.warning.unwrap().0.as_secs()
+        };
+        assert_eq!(warned_at(1, "timeout of a", Retry::Failed), 1);
+        assert_eq!(warned_at(2, "timeout of b", Retry::Failed), 1);
+        assert_eq!(warned_at(3, "operator", Retry::NeedsOperator), 3);
+        assert_eq!(warned_at(4, "timeout of a", Retry::Failed), 3);
+        assert_eq!(warned_at(5, "operator", Retry::NeedsOperator), 3);
+        assert_eq!(warned_at(1000, "timeout of a", Retry::Failed), 1000);
     }
 
     #[test]
