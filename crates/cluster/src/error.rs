@@ -97,10 +97,10 @@ pub enum MembershipError {
     )]
     NoLiveQuorum { host: HostId, keyspaces: String, down: String },
     #[error(
-        "only {reachable} of {voters} metadata voters are reachable: start the others or, if they \
+        "only {reachable} of {voters} metadata voters are reachable: start {absent} or, if they \
          are lost permanently, run `helenus recovermetadata` on a surviving node"
     )]
-    NoMajority { reachable: usize, voters: usize },
+    NoMajority { reachable: usize, voters: usize, absent: String },
     #[error("a majority of the metadata voters is reachable, so no recovery is needed")]
     MajorityIsAlive,
     #[error("{0} is alive: name only nodes that are lost permanently")]

@@ -35,14 +35,16 @@ pub enum TopologyError {
         unavailable: Vec<SocketAddr>,
         operation: Option<OperationId>,
     },
-    #[error("streaming source {0} is down")]
+    #[error("streaming source {0} is down: start, replace or remove it")]
     SourceDown(String),
     #[error(
         "{0} gives up a range and is down: start or remove it, or the other replicas are used after \
          cluster.bootstrap_timeout"
     )]
     GiverDown(SocketAddr),
-    #[error("streaming source has lost data to corruption: {source}")]
+    #[error(
+        "streaming source {host} has lost data to corruption: run `helenus repair` on it ({source})"
+    )]
     IncompleteSource { host: HostId, source: StreamError },
     #[error(transparent)]
     PaxosRepair(#[from] PaxosRepairError),

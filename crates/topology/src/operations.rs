@@ -231,7 +231,10 @@ impl OperationProgress {
             }
             (OperationPhase::Streaming, ..) if empty_target.is_some() => empty_target,
             (_, Some(host), _) => Some(down_reason(state, &host)),
-            (OperationPhase::Registered, ..) => Some("the new node to start streaming".to_owned()),
+            (OperationPhase::Registered, _, kind) => kind.host().map(|host| {
+                let node = state.address_of(&host);
+                format!("{node} to start streaming; if this lasts, see its log")
+            }),
             (phase, _, OperationKind::Decommission { host })
                 if phase == OperationPhase::Transition
                     || has_streamed && !state.has_finished_streaming(host) =>
@@ -252,11 +255,16 @@ impl OperationProgress {
                 let others = state.operations.active().filter(|other| other.id != operation.id);
                 let ids: Vec<String> = others.map(|other| other.id.to_string()).collect();
                 let config = state.members.raft_config();
-                let live_voters = config.voters.iter().filter(|host| is_up(host)).count();
+                let down = config.voters.iter().filter(|host| !is_up(host));
+                let down: Vec<String> = down.map(|host| state.address_of(host)).collect();
                 if !ids.is_empty() {
                     Some(format!("concurrent operations: {}", ids.join(", ")))
-                } else if live_voters < config.majority() {
-                    Some("the metadata leader, which needs a majority of the voters".to_owned())
+                } else if config.voters.len() - down.len() < config.majority() {
+                    Some(format!(
+                        "a majority of the metadata voters: start {} or, if they are lost \
+                         permanently, run `helenus recovermetadata`",
+                        down.join(", ")
+                    ))
                 } else {
                     Some("the metadata leader to change ownership".to_owned())
                 }
@@ -325,7 +333,7 @@ fn transition_reason(
     let hosts = owners.map(|owner| owner.host_id).filter(|host| !state.members.has_left(host));
     let down: Vec<String> = hosts.filter(|h| !is_up(h)).map(|h| state.address_of(&h)).collect();
     if down.is_empty() {
-        return reason.to_owned();
+        return format!("{reason}; if this lasts, see `helenus tasks` on the metadata leader");
     }
     format!(
         "{reason}; start or remove {}, or run `helenus operations resume {} --force`",

@@ -174,7 +174,12 @@ async fn reconcile(job: &Job<'_>, sessions: &Sessions, page: &Page) -> Result<()
             });
         }
         let keys = pending.iter().map(|record| &record.key);
-        let copies = lookup(layout, target, keys, options).await?;
+        let copies = match lookup(layout, target, keys, options).await {
+            Err(error) if error.is_transient() => {
+                return Err(MigrateError::NeedsAllReplicas(Box::new(error)));
+            }
+            copies => copies?,
+        };
         let mut calls = Vec::new();
         let mut differing = Vec::new();
         for (record, copy) in pending.into_iter().zip(copies) {

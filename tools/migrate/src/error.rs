@@ -96,6 +96,11 @@ pub enum MigrateError {
          writers, and truncate the target table if the row was deleted only there"
     )]
     NotReconciled { key: String, attempts: u32 },
+    #[error(
+        "{0}; counters and lists are compared on every replica of the target, whatever the \
+         consistency level, so check its nodes with `helenus status`"
+    )]
+    NeedsAllReplicas(Box<MigrateError>),
     #[error("verification failed; differing rows: {0}")]
     Differences(u64),
 }
@@ -103,6 +108,9 @@ pub enum MigrateError {
 impl MigrateError {
     /// Returns whether a retry may succeed. If so, a write may or may not have been applied.
     pub(crate) fn is_transient(&self) -> bool {
+        if let Self::NeedsAllReplicas(cause) = self {
+            return cause.is_transient();
+        }
         let (Self::Source(ClusterError::Pool(error)) | Self::Target(ClusterError::Pool(error))) =
             self
         else {

@@ -163,7 +163,7 @@ async fn check_predecessor(
         Err(error @ MembershipError::NothingToReplace(_)) => {
             // The node gives up on this response, so it must not rest on outdated metadata.
             let survey = Survey::run(inner, proposer, &[]).await;
-            survey.check_majority()?;
+            survey.check_majority(inner)?;
             let is_current = |(_, report): (_, &MemberReport)| report.last_entry.1 <= state.epoch;
             return if survey.most_up_to_date().is_some_and(is_current) {
                 invalid(error)
@@ -182,7 +182,7 @@ async fn check_predecessor(
             None => Err(MembershipError::AddressInUse { host, address }.into()),
         };
     }
-    survey.check_majority()?;
+    survey.check_majority(inner)?;
     let live = survey.responders();
     // Report obstacles at once rather than after the delay.
     replace::plan(&state, predecessor, &request.member, &live)?;

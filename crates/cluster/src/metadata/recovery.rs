@@ -59,7 +59,7 @@ async fn survey_survivors(
     lost: &[HostId],
 ) -> Result<Survey> {
     let survey = Survey::run(inner, proposer, lost).await;
-    if survey.check_majority().is_ok() {
+    if survey.check_majority(inner).is_ok() {
         return Err(MembershipError::MajorityIsAlive.into());
     }
     if let Some(host) = lost.iter().find(|host| survey.has_reached(host)) {

@@ -79,7 +79,7 @@ impl Survey {
     }
 
     /// Fails unless a majority of the latest known configuration responded.
-    pub(super) fn check_majority(&self) -> Result<(), MembershipError> {
+    pub(super) fn check_majority(&self, inner: &Inner) -> Result<(), MembershipError> {
         let config = self.most_up_to_date().map(|(_, report)| report.config.clone());
         let config = config.unwrap_or_default();
         let responders = self.responders();
@@ -87,7 +87,9 @@ impl Survey {
             return Ok(());
         }
         let reachable = config.voters.intersection(&responders).count();
-        Err(MembershipError::NoMajority { reachable, voters: config.voters.len() })
+        let absent = config.voters.difference(&responders).map(|host| inner.describe_peer(host));
+        let absent = Vec::from_iter(absent).join(", ");
+        Err(MembershipError::NoMajority { reachable, voters: config.voters.len(), absent })
     }
 }
 
