@@ -144,6 +144,17 @@ impl<'a> Candidate<'a> {
         &self.newest.snapshot.removal
     }
 
+    /// Returns the time of the statement. A node that was down takes its snapshot much later.
+    pub(crate) fn removed_at_micros(&self) -> i64 {
+        let mut earliest = self.newest.snapshot.created_at_micros;
+        for (copy, _) in &self.copies {
+            if copy.snapshot.removal.epoch == self.removal().epoch {
+                earliest = earliest.min(copy.snapshot.created_at_micros);
+            }
+        }
+        earliest
+    }
+
     /// Returns `KEYSPACE[.TABLE]`.
     pub(crate) fn name(&self) -> String {
         let keyspace = &self.removal().keyspace;

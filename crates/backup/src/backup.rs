@@ -118,7 +118,10 @@ impl Purpose {
                  every node, then run `helenus finalizeupgrade`"
             )
         } else if let Some(name) = names.iter().find(is_unknown) {
-            format!("{name} is not the name of a keyspace that can be backed up")
+            format!(
+                "{name} is not the name of a keyspace that can be backed up; --only and --omit \
+                 select whole keyspaces, which `DESCRIBE KEYSPACES` lists"
+            )
         } else if !state.user_keyspaces().any(|keyspace| self.selects(&keyspace.name)) {
             "no keyspace is left to back up".to_owned()
         } else {

@@ -92,7 +92,7 @@ impl LoadGuard<'_> {
             if let Some(host) = hosts.difference(&applied).next() {
                 return Err(BackupError::Rejected(format!(
                     "node {} has not applied metadata epoch {}, and would serve materialized views \
-                     without the restored rows; check its log",
+                     without the restored rows; check that it is up, and its log",
                     state.address_of(host),
                     state.epoch
                 )));

@@ -138,9 +138,9 @@ impl ListedBackup {
         let mut longer = TablesByWindow::new();
         for table in windows.tables.values() {
             let last = table.window.last.min(table.lifetime.end.saturating_sub(1));
-            let window = Window { last, ..table.window };
+            let first = table.window.first.max(table.lifetime.start);
+            let window = Window { first, last, ..table.window };
             if last > common.last
-                && last >= table.lifetime.start
                 && let Some(times) = window.format()
             {
                 longer.entry(times).or_default().push(table.table.qualified_name());

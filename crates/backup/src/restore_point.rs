@@ -23,11 +23,6 @@ use crate::restore_plan::RestoreOptions;
 use crate::source::{ArchivedLog, RestoreSource};
 use crate::store;
 
-const MISSING_BATCHLOG: &str = "The archive has every acknowledged write up to that moment, but the \
-    nodes that have not archived it may hold the only copies of an unfinished logged batch. Start \
-    them, or pass --partial to accept a part of such a batch, and any replicas that the backup \
-    lacks. ";
-
 /// Opens the latest backup at `url` that can restore the selected tables to `at_micros`, advanced
 /// to that moment.
 ///
@@ -92,7 +87,7 @@ pub(crate) async fn open(
             timeline.accepts_partial_batches = true;
             let relaxed = timeline.windows(&manifest)?;
             if relaxed.is_some_and(|all| all.intersection(is_restored).contains(at_micros)) {
-                obstacle = Some(MISSING_BATCHLOG.to_owned());
+                obstacle = Some(describe_missing_batchlog(context, &timeline, at_micros));
             }
             windows.push(window);
             continue;
@@ -162,6 +157,31 @@ fn describe_obstacle(
         first.table.qualified_name(),
         first.cause
     ))
+}
+
+/// Describes a moment that only `--partial` can restore.
+fn describe_missing_batchlog(
+    context: &BackupContext,
+    timeline: &Timeline,
+    at_micros: i64,
+) -> String {
+    let state = context.metadata.state();
+    let (archived, lacking): (Vec<_>, Vec<_>) = state
+        .members
+        .active()
+        .partition(|member| timeline.has_archived(&member.host_id, at_micros));
+    // The archive of another cluster has none of the members.
+    let nodes = if archived.is_empty() || lacking.is_empty() {
+        "them".to_owned()
+    } else {
+        list_names(&Vec::from_iter(lacking.iter().map(|member| state.address_of(&member.host_id))))
+    };
+    format!(
+        "The archive has every acknowledged write up to that moment, but the nodes that have not \
+         archived it may hold the only copies of an unfinished logged batch. Start {nodes} with \
+         backup.url set, or pass --partial to accept a part of such a batch, and any replicas that \
+         the backup lacks. "
+    )
 }
 
 /// Describes a moment that none of `windows` contains.

@@ -49,7 +49,7 @@ pub struct ListedRemoval {
     pub kind: RemovalKind,
     /// The keyspace, or `keyspace.table`.
     pub name: String,
-    /// The time of the snapshot that `snapshot` names.
+    /// The time of the statement, according to the first node that took a snapshot.
     pub removed_at: String,
     /// The tag of one node's snapshot, for [`UndropOptions::snapshot`].
     pub snapshot: String,
@@ -65,7 +65,7 @@ impl From<&Candidate<'_>> for ListedRemoval {
         ListedRemoval {
             kind: snapshot.removal.kind,
             name: candidate.name(),
-            removed_at: print_timestamp_iso(snapshot.created_at_micros / 1000),
+            removed_at: print_timestamp_iso(candidate.removed_at_micros() / 1000),
             snapshot: snapshot.tag.clone(),
             nodes: candidate.hosts().len(),
             bytes: candidate.bytes(),

@@ -278,7 +278,7 @@ impl Timeline {
         }
     }
 
-    fn has_archived(&self, host: &HostId, moment: i64) -> bool {
+    pub(crate) fn has_archived(&self, host: &HostId, moment: i64) -> bool {
         let Some(intervals) = self.intervals.get(&host.to_string()) else { return false };
         let index = intervals.partition_point(|(_, end)| *end <= moment);
         intervals.get(index).is_some_and(|(start, _)| *start <= moment)

@@ -95,6 +95,24 @@ fn undrop_ends_only_the_window_of_its_table() {
 }
 
 #[test]
+fn window_of_a_new_table_starts_with_its_creation() {
+    let (cluster, _repository) = start_archiving(3, |_| {});
+    let restored = moment(&cluster);
+    await_window(&cluster, 0);
+    restore_table(&cluster, restored, "k.t", "k.copy").unwrap();
+    let before_creation = moment(&cluster);
+    cluster.ddl("CREATE TABLE k.late (a int PRIMARY KEY)");
+    wait(&cluster, 20);
+    let backup = list(&cluster, 0).remove(0);
+    let windows = backup["table_windows"].as_array().unwrap();
+    let late = windows.iter().find(|window| window["tables"] == json!(["k.late"]));
+    assert!(
+        late.is_some_and(|window| parse_time(&window["from"]) > Some(before_creation)),
+        "{backup}"
+    );
+}
+
+#[test]
 fn keyspace_without_its_quorum_ends_only_its_own_windows() {
     for is_transactional in [false, true] {
         let (cluster, repository) = start_archiving(3, |config| {
@@ -218,6 +236,9 @@ fn partial_restore_passes_the_loss_of_the_batchlog() {
     run(&cluster, "INSERT INTO wide.t (a) VALUES (1)");
     let mut options = RestoreOptions { only: Some("wide".into()), ..at(now(&cluster)) };
     wait(&cluster, 10);
+    let error = cluster.admin(0, Restore(options.clone())).unwrap_err();
+    let is_named = |node| error.contains(&cluster.ip(node).to_string());
+    assert_eq!([2, 3, 4].map(is_named), [false, true, true], "{error}");
     drop(cluster);
     let target = start(2, 1, &repository, |_| {});
     let error = target.admin(0, Restore(options.clone())).unwrap_err();

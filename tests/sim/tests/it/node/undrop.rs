@@ -179,11 +179,13 @@ fn node_that_was_down_takes_its_snapshot_later() {
     insert(&cluster, 10..20, 1);
     remove(&cluster, "DROP TABLE k.t");
     assert_fails(&cluster, named("k.t"), "is down and would miss the restored data");
+    let removed_at = list(&cluster, None).remove(0).removed_at;
     cluster.restart(2);
     cluster.await_all_up();
     cluster.run_until("the last snapshot", || {
         cluster.node(2).metadata().schema().table("k", "t").is_none()
     });
+    assert_eq!(list(&cluster, None)[0].removed_at, removed_at);
     cluster.admin(1, ClearSnapshot::default()).unwrap();
     assert_eq!(undrop(&cluster, named("k.t")).unwrap().removal.nodes, 2);
     for node in cluster.nodes() {
