@@ -7,7 +7,7 @@ use helenus_platform::backoff::Backoff;
 use helenus_platform::clock::Clock;
 use helenus_platform::runtime::Supervisor;
 
-use crate::task::Task;
+use crate::task::{Task, TaskStatus};
 
 /// The delay after an error that needs an operator, who may resolve it without a restart.
 const OPERATOR_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -109,7 +109,7 @@ pub async fn run<J: Job>(
             result = job.checkpoint(task).await.map(|()| next);
             checkpoint_at = clock.monotonic();
         }
-        if result.is_ok() && failures.end(J::KIND) {
+        if result.is_ok() && failures.end(J::KIND, task) {
             task.set_waiting(None);
         }
         let delay = match result {
@@ -184,19 +184,19 @@ impl FailureLog {
             tracing::debug!(%error, ?retry_in, "{kind} failed, retrying");
             return;
         }
-        let activity = task.status().activity;
+        let TaskStatus { description: task, activity, .. } = task.status();
         if retry == Retry::NeedsOperator {
-            tracing::error!(activity, %error, ?retry_in, "{kind} needs operator action");
+            tracing::error!(task, activity, %error, ?retry_in, "{kind} needs operator action");
         } else {
-            tracing::warn!(activity, %error, ?retry_in, "{kind} failed, retrying");
+            tracing::warn!(task, activity, %error, ?retry_in, "{kind} failed, retrying");
         }
         self.warning = Some((now, retry));
     }
 
     /// Records a success, and returns whether the previous attempt had failed.
-    fn end(&mut self, kind: &str) -> bool {
+    fn end(&mut self, kind: &str, task: &Task) -> bool {
         if self.warning.take().is_some() {
-            tracing::info!("{kind} has resumed");
+            tracing::info!(task = task.status().description, "{kind} has resumed");
         }
         self.since.take().is_some()
     }

@@ -26,7 +26,7 @@ pub enum RepairError {
     ReplicaUnresponsive(String),
     #[error(
         "cannot repair all ranges of {table}: {faults}; restart, replace or remove it, or use \
-         --force to synchronize the live replicas only. The ranges of other replicas are complete"
+         --force to synchronize the live replicas only. The ranges that it does not hold are not affected"
     )]
     ReplicaRequired { table: String, faults: String },
     #[error("the token ring changed during the repair")]

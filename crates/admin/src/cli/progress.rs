@@ -109,6 +109,8 @@ pub(crate) fn details(task: &TaskStatus) -> Vec<String> {
     let amount = task.total.map(|total| {
         if counts_bytes {
             format!("{} of {}", format_size(task.completed), format_size(total))
+        } else if task.unit == "percent" {
+            format!("{}%", task.completed)
         } else {
             format!("{} of {total} {}", task.completed, task.unit)
         }

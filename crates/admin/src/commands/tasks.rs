@@ -104,10 +104,12 @@ impl Command for ListTasks {
         Ok(Reply::Done(node.store.task_registry.list()))
     }
 
-    fn print(&self, out: Out<'_>, tasks: Self::Output) -> io::Result<()> {
+    fn print(&self, out: Out<'_>, mut tasks: Self::Output) -> io::Result<()> {
         if tasks.is_empty() {
             return writeln!(out, "There are no tasks");
         }
+        // The running tasks come last, where a terminal shows them however many have finished.
+        tasks.sort_by_key(|task| !task.state.is_finished());
         let mut rows =
             vec![header_row(["ID", "Kind", "Description", "State", "Elapsed", "Progress"])];
         for task in &tasks {
