@@ -46,6 +46,8 @@ pub(super) struct ReplicatedRange {
     pub(super) natural: Vec<HostId>,
     /// Future replicas. Former ones are omitted: they must stream again before they serve reads.
     pub(super) pending: Vec<HostId>,
+    /// The ballot up to which Paxos repair has covered all of the range.
+    pub(super) paxos_bound: i64,
 }
 
 /// Tables and token ranges that are repaired together.
@@ -166,6 +168,7 @@ pub(super) fn replicated_ranges(
         return Vec::new();
     }
     let host_id = |index: &u16| Some(placement.node(*index)?.host_id);
+    let paxos_bounds = state.paxos_bounds(keyspace.id);
     let mut ranges = Vec::new();
     for range in placement.ranges().into_iter().filter(|range| range.replicas.natural.len() > 1) {
         let Some(tokens) = range.tokens() else { continue };
@@ -175,6 +178,7 @@ pub(super) fn replicated_ranges(
             tokens,
             natural: replicas.natural.iter().filter_map(host_id).collect(),
             pending: pending.filter_map(host_id).collect(),
+            paxos_bound: paxos_bounds.lowest_in(tokens),
         });
     }
     ranges
@@ -186,10 +190,11 @@ pub(super) fn jobs(
     tables: &TableSet,
     ranges: &[ReplicatedRange],
 ) -> Vec<RepairJob> {
-    let mut groups: BTreeMap<BTreeSet<HostId>, Vec<Tokens>> = BTreeMap::new();
+    // A job records one time for all its ranges, which the lowest Paxos bound holds back.
+    let mut groups: BTreeMap<(BTreeSet<HostId>, i64), Vec<Tokens>> = BTreeMap::new();
     for range in ranges {
         let replicas = range.natural.iter().chain(&range.pending).copied().collect();
-        groups.entry(replicas).or_default().push(range.tokens);
+        groups.entry((replicas, range.paxos_bound)).or_default().push(range.tokens);
     }
     let mut batches: Vec<(Vec<TableId>, u64)> = Vec::new();
     for table in tables.iter() {
@@ -208,7 +213,7 @@ pub(super) fn jobs(
     for (batch, bytes) in batches {
         let tables = TableSet::from_iter(batch);
         let ranges_per_job = if bytes > service.part_bytes { 1 } else { ITEMS_MAX };
-        for (replicas, tokens) in &groups {
+        for ((replicas, _), tokens) in &groups {
             for tokens in tokens.chunks(ranges_per_job) {
                 jobs.push(RepairJob {
                     tables: tables.clone(),

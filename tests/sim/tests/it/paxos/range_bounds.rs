@@ -7,6 +7,7 @@ use helenus_admin::{Decommission, Repair, ResumeOperation};
 use helenus_cluster::range_ballots::RangeBallots;
 use helenus_cluster::state::ClusterState;
 use helenus_fault_injection::InjectedFault;
+use helenus_platform::clock::Clock;
 use helenus_platform::murmur3;
 use helenus_storage::model::{KeyspaceId, Token};
 
@@ -186,6 +187,41 @@ fn decision_outlives_the_repairs_that_cannot_commit_a_secondary() {
     assert_eq!(repair_without_a_secondary(), [true; 3]);
     let rows = InjectedFault::PaxosBoundPassesOpenDecision.scope(repair_without_a_secondary);
     assert_eq!(rows, [false, true, false]);
+}
+
+#[test]
+fn open_decision_does_not_hold_back_the_repair_of_other_ranges_with_its_replicas() {
+    let script = Script::start(3, 2, |_| {});
+    let cluster = &script.cluster;
+    for table in ["a", "b"] {
+        let options = "transactional_mode = 'mixed_reads'";
+        cluster.ddl(&format!("CREATE TABLE sim.{table} (k int PRIMARY KEY) WITH {options}"));
+    }
+    let keys = script.keys_placed(&[0, 1], &[2]);
+    let locked = script.keys_placed(&[0, 2], &[])[0];
+    let transaction = format!(
+        "BEGIN TRANSACTION INSERT INTO sim.a (k) VALUES ({}); \
+         INSERT INTO sim.b (k) VALUES ({locked}); COMMIT TRANSACTION",
+        keys[0]
+    );
+    script.drop_messages(&[(Commit, &[2])]);
+    cluster.execute(0, &transaction, Quorum).unwrap_err();
+    cluster.crash(2);
+    script.drop_messages(&[]);
+    let crashed_at = cluster.clock.wall_micros() / 1_000_000;
+    script.sleep(Duration::from_secs(60));
+
+    cluster.admin(0, Repair::default()).unwrap_err();
+    let state = cluster.node(0).metadata().state();
+    let bounds = script.recorded_bounds();
+    let (held, free): (Vec<u32>, Vec<u32>) =
+        keys.iter().partition(|key| bounds.at(token(**key)) < bounds.highest());
+    assert!(held.contains(&keys[0]) && !free.is_empty(), "{bounds:?}");
+    let repaired_at = |key: &u32| {
+        state.repairs.repaired_at(script.table_id("sim.a"), token(*key), token(*key)).unwrap()
+    };
+    assert!(repaired_at(&keys[0]) <= crashed_at);
+    assert!(free.iter().all(|key| repaired_at(key) > crashed_at));
 }
 
 /// An open decision holds one range of node 0. One SSTable spans that range and the others, with
