@@ -221,15 +221,21 @@ impl OutageCheck<'_> {
     /// Returns what `job` has left to do as an error, and starts the job if it needs a command.
     fn check(&mut self, keyspace: &'static str, job: ExpectedJob) -> Result<(), String> {
         let state = self.simulation.newest_state()?;
-        let available = Availability::new(&state, keyspace, self.dead)?;
+        let mut available = Availability::new(&state, keyspace, self.dead)?;
+        let id = state.schema.keyspace(keyspace).ok_or("a keyspace is missing")?.id;
+        // A repair records no time after a value that may still be committed.
+        if let ExpectedJob::Repair | ExpectedJob::PaxosRepair(_) | ExpectedJob::TombstonePurge = job
+        {
+            let exempt = self.blocked_by_transactions(&state, id, &available.placement)?;
+            available.unaffected = available.unaffected.difference(&exempt);
+            available.with_quorum = available.with_quorum.difference(&exempt);
+        }
         match job {
             ExpectedJob::Repair => self.check_repair(&state, keyspace, &available),
             ExpectedJob::PaxosRepair(0) => Ok(()),
             ExpectedJob::PaxosRepair(ballot) => {
-                let id = state.schema.keyspace(keyspace).ok_or("a keyspace is missing")?.id;
-                let exempt = self.blocked_by_transactions(&state, id, &available.placement)?;
-                let required = available.with_quorum.difference(&exempt);
-                self.require("Paxos repairs", &required, &state.paxos_bounds(id).below(ballot))
+                let unfinished = state.paxos_bounds(id).below(ballot);
+                self.require("Paxos repairs", &available.with_quorum, &unfinished)
             }
             ExpectedJob::TombstonePurge => self.check_purge(keyspace, &available),
             ExpectedJob::ViewScan(view, kind) => match state.schema.table_by_id(view) {
