@@ -81,6 +81,8 @@ metrics! {
     rows_purged,
     /// Fully expired SSTables dropped without rewriting.
     sstables_expired,
+    /// SSTables examined to plan compactions.
+    sstables_planned,
     /// Compactions that failed.
     compaction_failures,
     /// Compactions stopped by an operator.

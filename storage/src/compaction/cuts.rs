@@ -87,7 +87,7 @@ impl RingBoundaries {
         if !view.indexes.is_empty() {
             bytes_min = bytes_min.saturating_mul(INDEXED_TABLE_FACTOR);
         }
-        let table_bytes: u64 = view.sstables().iter().map(|file| file.file_bytes()).sum();
+        let table_bytes = view.sstables.bytes();
         let bytes: u64 = inputs.iter().map(|file| file.file_bytes()).sum();
         if !matches!(reason, Reason::Manual | Reason::Cleanup | Reason::Window) {
             // Simulations scale the minimum size down to a few rows, and this limit with it.

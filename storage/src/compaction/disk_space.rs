@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::expiry::DataBounds;
+use super::overlaps::IntervalTree;
+use super::planner::find_sstables;
 use super::strategy::{Plan, Reason};
 use crate::engine::MemtablePool;
 use crate::error::{Error, ErrorKind, Result};
@@ -33,7 +35,7 @@ impl DiskSpace {
     }
 
     /// Removes the largest inputs from `plan` until the output fits on disk. Omitted inputs are left
-    /// for a later compaction. `candidates` must contain all inputs.
+    /// for a later compaction. `candidates` must contain all inputs, and be sorted by id.
     ///
     /// # Errors
     ///
@@ -49,8 +51,7 @@ impl DiskSpace {
         if plan.reason.drops_inputs() || plan.reason == Reason::ExpiredRows {
             return Ok(());
         }
-        let inputs = candidates.iter().filter(|file| plan.inputs.contains(&file.id()));
-        let files: Vec<_> = inputs
+        let files: Vec<_> = find_sstables(candidates, &plan.inputs)
             .map(|file| (file.id(), file.file_bytes(), DataBounds::from_sstable(file)))
             .collect();
         let needed_bytes: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
@@ -93,26 +94,46 @@ pub(super) fn select_fitting(
     {
         return files.into_iter().map(|(id, ..)| id).collect();
     }
-    let pairs = files.iter().enumerate().filter_map(|(index, first)| {
-        let other = files.iter().skip(index + 1).find(|other| first.2.overlaps(&other.2))?;
-        Some((first.1.saturating_add(other.1), [first, other]))
-    });
-    let smallest_pair =
-        pairs.min_by_key(|(bytes, _)| *bytes).filter(|(bytes, _)| *bytes <= available);
-    let Some((mut total_bytes, pair)) = smallest_pair else { return Vec::new() };
-    let mut selected_files = pair.to_vec();
-    for file in &files {
-        let new_total_bytes = total_bytes.saturating_add(file.1);
-        let is_new = selected_files.iter().all(|other| other.0 != file.0);
-        if new_total_bytes <= available
-            && is_new
-            && selected_files.iter().any(|other| other.2.overlaps(&file.2))
-        {
-            selected_files.push(file);
+    let Some((mut total_bytes, pair)) = smallest_overlapping_pair(&files, available) else {
+        return Vec::new();
+    };
+    let [first, second] = pair.map(|index| files[index]);
+    let mut selected = vec![first.0, second.0];
+    // The selected files cover one contiguous range.
+    let mut covered = first.2;
+    covered.token_min = covered.token_min.min(second.2.token_min);
+    covered.token_max = covered.token_max.max(second.2.token_max);
+    for (index, (id, bytes, bounds)) in files.iter().enumerate() {
+        let new_total_bytes = total_bytes.saturating_add(*bytes);
+        if new_total_bytes <= available && !pair.contains(&index) && covered.overlaps(bounds) {
+            selected.push(*id);
             total_bytes = new_total_bytes;
+            covered.token_min = covered.token_min.min(bounds.token_min);
+            covered.token_max = covered.token_max.max(bounds.token_max);
         }
     }
-    selected_files.into_iter().map(|(id, ..)| *id).collect()
+    selected
+}
+
+/// Returns the size and the indexes of that pair, if it fits. `files` ascend by size.
+fn smallest_overlapping_pair(
+    files: &[(SsTableId, u64, DataBounds)],
+    available: u64,
+) -> Option<(u64, [usize; 2])> {
+    let tree = IntervalTree::new(files.iter().map(|(.., bounds)| bounds.tokens()));
+    let mut smallest = None;
+    for (index, (_, bytes, bounds)) in files.iter().enumerate() {
+        if smallest.is_some_and(|(smallest, _)| smallest <= bytes.saturating_mul(2)) {
+            break;
+        }
+        let larger = tree.overlapping(bounds.tokens()).filter(|other| *other > index);
+        let Some(other) = larger.min() else { continue };
+        let pair_bytes = bytes.saturating_add(files[other].1);
+        if smallest.is_none_or(|(smallest, _)| pair_bytes < smallest) {
+            smallest = Some((pair_bytes, [index, other]));
+        }
+    }
+    smallest.filter(|(bytes, _)| *bytes <= available)
 }
 
 #[cfg(test)]

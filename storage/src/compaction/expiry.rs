@@ -9,6 +9,8 @@
 //! tombstones that hide a live value. It also takes in the remains of earlier rewrites, so that
 //! they do not accumulate.
 
+use std::collections::BTreeMap;
+
 use crate::model::{SsTableId, Token};
 use crate::sstable::SsTable;
 
@@ -80,6 +82,11 @@ impl DataBounds {
     pub(crate) fn overlaps(&self, other: &DataBounds) -> bool {
         self.token_min <= other.token_max && other.token_min <= self.token_max
     }
+
+    /// Returns the inclusive token range.
+    pub(crate) fn tokens(&self) -> (Token, Token) {
+        (self.token_min, self.token_max)
+    }
 }
 
 /// Returns whether anything in `sstable` is neither deleted nor expired before `now`.
@@ -98,11 +105,36 @@ pub(super) fn droppable_sstables(
     expired: &[ExpiredSsTable],
     live: &[DataBounds],
 ) -> Vec<SsTableId> {
-    let can_drop = |file: &&ExpiredSsTable| {
-        live.iter()
-            .all(|other| !other.overlaps(&file.bounds) || file.timestamp_max < other.timestamp_min)
-    };
-    expired.iter().filter(can_drop).map(|file| file.id).collect()
+    let mut expired = expired.to_vec();
+    expired.sort_by_key(|file| file.timestamp_max);
+    let mut live = live.to_vec();
+    live.sort_by_key(|bounds| bounds.timestamp_min);
+    let mut live = live.into_iter().peekable();
+    // The first and last tokens of disjoint ranges, in which live data is no newer than `file`.
+    let mut blocked = BTreeMap::new();
+    let mut droppable = Vec::new();
+    for file in expired {
+        while let Some(older) = live.next_if(|other| other.timestamp_min <= file.timestamp_max) {
+            let mut range = older.tokens();
+            while let Some((first, last)) = last_overlapping(&blocked, range) {
+                blocked.remove(&first);
+                range = (range.0.min(first), range.1.max(last));
+            }
+            blocked.insert(range.0, range.1);
+        }
+        if last_overlapping(&blocked, file.bounds.tokens()).is_none() {
+            droppable.push(file.id);
+        }
+    }
+    droppable
+}
+
+fn last_overlapping(
+    disjoint: &BTreeMap<Token, Token>,
+    (first, last): (Token, Token),
+) -> Option<(Token, Token)> {
+    let (start, end) = disjoint.range(..=last).next_back()?;
+    (*end >= first).then_some((*start, *end))
 }
 
 /// Returns `due` and the older files to merge with it, for an output of at most `available_bytes`.
@@ -170,6 +202,15 @@ mod tests {
         let new = expired(2, 0, 10, (150, 300));
         assert_eq!(dropped_ids(&[old, new], &[]), [1, 2]);
         assert_eq!(dropped_ids(&[old, new], &[data_bounds(0, 10, 250)]), [1]);
+    }
+
+    #[test]
+    fn nested_live_ranges_block_drop() {
+        let live = [(10, 12, 1), (20, 22, 2), (5, 30, 3), (7, 8, 4)];
+        let live = live.map(|(from, to, timestamp)| data_bounds(from, to, timestamp));
+        let files = [(1, 25, 2), (2, 25, 9), (3, 31, 9), (4, 21, 2)];
+        let files = files.map(|(n, token, timestamp)| expired(n, token, token, (0, timestamp)));
+        assert_eq!(dropped_ids(&files, &live), [1, 3]);
     }
 
     fn file(n: u8, mib: u64, purgeable_ratio: f64) -> Expiry {

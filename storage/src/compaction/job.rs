@@ -53,6 +53,8 @@ pub(crate) struct CompactionJob {
     resume_at: Duration,
     /// The engine's number of flushes when the job was planned.
     flushes_before: u64,
+    /// Value of [`CompactionState::full_plans`] before the job was planned.
+    full_plans_before: u64,
     /// Whether the job has stopped pausing, so that compaction keeps up with writes.
     is_behind: bool,
 }
@@ -64,6 +66,7 @@ impl CompactionJob {
         table: &Arc<Table>,
         compactions: &mut CompactionState,
     ) -> Option<CompactionJob> {
+        let full_plans_before = compactions.full_plans;
         let PlannedCompaction { mut plan, inputs, space_error } =
             CompactionPlanner::new(shared, table).next(compactions)?;
         plan.inputs.sort_unstable();
@@ -93,6 +96,7 @@ impl CompactionJob {
             charged_bytes,
             resume_at: Duration::ZERO,
             flushes_before,
+            full_plans_before,
             is_behind: false,
         })
     }
@@ -284,7 +288,7 @@ impl CompactionJob {
         }
         let is_expiry = self.plan.reason == Reason::Expired;
         if is_expiry {
-            let is_input = |id| self.plan.inputs.contains(&id);
+            let is_input = |id| self.plan.inputs.binary_search(&id).is_ok();
             let planner = CompactionPlanner::new(shared, table);
             if planner.droppable_sstables(&table.view.load(), &is_input).len() < self.inputs.len() {
                 return Ok(());
@@ -352,8 +356,14 @@ impl Drop for CompactionJob {
             compactions.compacting_sstables.remove(id);
         }
         compactions.running.retain(|other| !Arc::ptr_eq(other, &self.progress));
+        // A plan for the whole table may have been waiting for these inputs.
+        let needs_full_plan = compactions.full_plans != self.full_plans_before;
         drop(compactions);
-        self.shared.compactions.schedule(&self.table);
+        if needs_full_plan {
+            self.shared.compactions.schedule(&self.table);
+        } else {
+            self.shared.compactions.schedule_recent(&self.table);
+        }
         self.shared.memory.progress_signal.notify_all();
     }
 }

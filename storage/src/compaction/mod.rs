@@ -32,6 +32,7 @@ pub(crate) use disk_space::DiskSpace;
 pub(crate) use expiry::DataBounds;
 pub(crate) use job::CompactionJob;
 pub(crate) use output::ShardedWriter;
+pub(crate) use overlaps::overlap_count;
 pub(crate) use planner::{CompactionPlanner, candidate};
 pub(crate) use progress::CompactionProgress;
 pub(crate) use purge::PurgePolicy;

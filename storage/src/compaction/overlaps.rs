@@ -1,6 +1,9 @@
 //! Overlap sets: selection of SSTables to merge by token range overlap.
 
+use std::collections::BTreeSet;
+
 use super::strategy::Candidate;
+use crate::model::Token;
 use crate::options::OverlapInclusion;
 
 /// SSTables selected for compaction, with their maximum overlap depth.
@@ -19,78 +22,159 @@ pub(super) fn deepest_bucket<'a>(
     threshold: usize,
     inclusion: OverlapInclusion,
 ) -> Option<Bucket<'a>> {
-    let sets = overlap_sets(files);
-    let index = (0..sets.len()).rev().max_by_key(|&index| sets[index].len())?;
-    let core = sets.get(index)?.clone();
+    let (token, _) = deepest_token(files.iter().map(|file| (file.tokens(), 1)))?;
+    let overlapping = |(first, last): (Token, Token)| -> Vec<&Candidate> {
+        let overlaps = |file: &&Candidate| file.token_min <= last && first <= file.token_max;
+        files.iter().copied().filter(overlaps).collect()
+    };
+    let core = overlapping((token, token));
     if core.len() < threshold {
         return None;
     }
-    let mut members = core.clone();
-    let mut expanded_count = 0;
-    while inclusion != OverlapInclusion::None && expanded_count < members.len() {
-        let member_count = members.len();
-        let is_new = |file: &&Candidate| {
-            members.iter().all(|member| member.id != file.id)
-                && members[expanded_count..].iter().any(|member| member.overlaps(file))
-        };
-        let newly_overlapping: Vec<&Candidate> = files.iter().copied().filter(is_new).collect();
-        expanded_count =
-            if inclusion == OverlapInclusion::Single { usize::MAX } else { member_count };
-        members.extend(newly_overlapping);
-    }
+    let members = match inclusion {
+        OverlapInclusion::None => core.clone(),
+        OverlapInclusion::Single => {
+            let first = core.iter().map(|file| file.token_min).min()?;
+            let last = core.iter().map(|file| file.token_max).max()?;
+            overlapping((first, last))
+        }
+        OverlapInclusion::Transitive => {
+            let mut groups = overlapping_groups(files.to_vec()).into_iter();
+            groups.find(|group| group.iter().any(|file| file.token_max >= token))?
+        }
+    };
     Some(Bucket { depth: core.len(), core, members })
 }
 
-/// Returns the maximal sets of SSTables that overlap at one token, in token order.
-fn overlap_sets<'a>(files: &[&'a Candidate]) -> Vec<Vec<&'a Candidate>> {
-    let mut sorted = files.to_vec();
-    sorted.sort_by_key(|file| (file.token_min, file.token_max, file.id));
-    let mut sets = Vec::new();
-    let mut active_files: Vec<&Candidate> = Vec::new();
-    let mut has_grown = false;
-    for file in sorted {
-        // A set is maximal just before its first member ends.
-        if active_files.iter().any(|other| other.token_max < file.token_min) {
-            if std::mem::take(&mut has_grown) {
-                sets.push(active_files.clone());
-            }
-            active_files.retain(|other| other.token_max >= file.token_min);
+/// Returns the first token at which the weights of the inclusive `ranges` have their highest sum,
+/// and that sum.
+pub(super) fn deepest_token(
+    ranges: impl Iterator<Item = ((Token, Token), u64)>,
+) -> Option<(Token, u64)> {
+    let mut bounds = Vec::new();
+    for ((first, last), weight) in ranges {
+        bounds.extend([(first, false, weight), (last, true, weight)]);
+    }
+    bounds.sort_unstable();
+    let mut deepest = None;
+    let mut depth: u64 = 0;
+    for (token, is_end, weight) in bounds {
+        depth = if is_end { depth.saturating_sub(weight) } else { depth.saturating_add(weight) };
+        if deepest.is_none_or(|(_, deepest)| depth > deepest) {
+            deepest = Some((token, depth));
         }
-        active_files.push(file);
-        has_grown = true;
     }
-    if has_grown {
-        sets.push(active_files);
+    deepest
+}
+
+/// Returns the groups of transitively overlapping SSTables, in token order.
+pub(super) fn overlapping_groups(mut files: Vec<&Candidate>) -> Vec<Vec<&Candidate>> {
+    files.sort_by_key(|file| file.token_min);
+    let mut groups: Vec<Vec<&Candidate>> = Vec::new();
+    let mut end = Token(i64::MIN);
+    for file in files {
+        match groups.last_mut() {
+            Some(group) if file.token_min <= end => group.push(file),
+            _ => groups.push(vec![file]),
+        }
+        end = end.max(file.token_max);
     }
-    sets
+    groups
 }
 
 /// Returns the maximum number of SSTables that overlap at any token.
 pub(super) fn max_depth(files: &[&Candidate]) -> usize {
-    overlap_sets(files).iter().map(Vec::len).max().unwrap_or(0)
+    let deepest = deepest_token(files.iter().map(|file| (file.tokens(), 1)));
+    deepest.map_or(0, |(_, depth)| depth as usize)
 }
 
 /// Selects the oldest SSTables whose overlap depth is at most `depth`. If any are omitted, the
 /// selection reaches exactly that depth.
 pub(super) fn oldest_within_depth(mut files: Vec<&Candidate>, depth: usize) -> Vec<&Candidate> {
     files.sort_by_key(|file| (file.timestamp_max, file.id));
-    if max_depth(&files) > depth {
-        let mut selected: Vec<&Candidate> = Vec::new();
-        for file in files {
-            let mut overlapping: Vec<&Candidate> =
-                selected.iter().copied().filter(|other| other.overlaps(file)).collect();
-            overlapping.push(file);
-            if max_depth(&overlapping) <= depth {
-                selected.push(file);
+    // The depth can only rise where a file starts.
+    let mut starts: Vec<Token> = files.iter().map(|file| file.token_min).collect();
+    starts.sort_unstable();
+    let mut depths = vec![0; starts.len()];
+    let mut full = BTreeSet::new();
+    let mut selected = Vec::new();
+    for file in files {
+        let first = starts.partition_point(|start| *start < file.token_min);
+        let end = starts.partition_point(|start| *start <= file.token_max);
+        if full.range(first..).next().is_some_and(|index| *index < end) {
+            continue;
+        }
+        for (index, count) in depths.iter_mut().enumerate().take(end).skip(first) {
+            *count += 1;
+            if *count >= depth {
+                full.insert(index);
             }
         }
-        files = selected;
+        selected.push(file);
     }
-    files
+    selected
+}
+
+/// Finds the inclusive token ranges that overlap a given one, without visiting the others.
+pub(super) struct IntervalTree {
+    /// The first token of each range and its index in the input, ascending.
+    starts: Vec<(Token, usize)>,
+    /// The highest token below each node of a binary tree whose leaves are `starts`. The root is
+    /// node 1, and the children of node `n` are `2n` and `2n + 1`.
+    ends: Vec<Token>,
+}
+
+impl IntervalTree {
+    pub(super) fn new(ranges: impl Iterator<Item = (Token, Token)>) -> IntervalTree {
+        let mut ranges: Vec<_> = ranges.zip(0..).collect();
+        ranges.sort_unstable();
+        let leaves = ranges.len().next_power_of_two();
+        let mut ends = vec![Token(i64::MIN); leaves];
+        ends.extend(ranges.iter().map(|((_, last), _)| *last));
+        ends.resize(2 * leaves, Token(i64::MIN));
+        for node in (1..leaves).rev() {
+            ends[node] = ends[2 * node].max(ends[2 * node + 1]);
+        }
+        let starts = ranges.iter().map(|((first, _), index)| (*first, *index)).collect();
+        IntervalTree { starts, ends }
+    }
+
+    /// Returns the indexes of the ranges that overlap `first..=last`, ordered by their first token.
+    pub(super) fn overlapping(&self, (first, last): (Token, Token)) -> impl Iterator<Item = usize> {
+        let leaves = self.ends.len() / 2;
+        let mut pending = vec![1];
+        std::iter::from_fn(move || {
+            loop {
+                let node = pending.pop()?;
+                if self.ends[node] < first {
+                    continue;
+                }
+                if node >= leaves {
+                    let (start, index) = *self.starts.get(node - leaves)?;
+                    return (start <= last).then_some(index);
+                }
+                pending.extend([2 * node + 1, 2 * node]);
+            }
+        })
+    }
+}
+
+/// Returns the number of ordered pairs of inclusive `ranges` in which the second starts inside the
+/// first. Each range is paired with itself too.
+pub(crate) fn overlap_count(ranges: &[(Token, Token)]) -> usize {
+    let mut starts: Vec<Token> = ranges.iter().map(|(first, _)| *first).collect();
+    starts.sort_unstable();
+    let starts_inside = |(first, last): &(Token, Token)| {
+        let end = starts.partition_point(|start| start <= last);
+        end.saturating_sub(starts.partition_point(|start| start < first))
+    };
+    ranges.iter().map(starts_inside).sum()
 }
 
 #[cfg(test)]
 mod tests {
+    use helenus_platform::random::{Random, SeededRandom};
+
     use super::super::fixtures::file;
     use super::*;
 
@@ -124,11 +208,35 @@ mod tests {
     }
 
     #[test]
-    fn overlap_sets_are_maximal() {
-        let files = chain();
-        let files: Vec<&Candidate> = files.iter().rev().collect();
-        let sets: Vec<Vec<u8>> = overlap_sets(&files).iter().map(|set| ids(set)).collect();
-        assert_eq!(sets, [vec![1, 2, 3], vec![3, 4], vec![4, 5], vec![6]]);
+    fn sweeps_match_a_comparison_of_all_pairs() {
+        let random = SeededRandom::new(1);
+        for count in (0..40).cycle().take(200) {
+            let random_file = |n| {
+                let from = i64::MIN + random.below(50) as i64;
+                file(n, 1, from, from + random.below(12) as i64)
+            };
+            let files: Vec<Candidate> = (0..count).map(random_file).collect();
+            let files: Vec<&Candidate> = files.iter().collect();
+            let depth = |files: &[&Candidate]| {
+                let depth_at = |token| {
+                    files.iter().filter(|f| (f.token_min..=f.token_max).contains(&token)).count()
+                };
+                files.iter().map(|file| depth_at(file.token_min)).max().unwrap_or(0)
+            };
+            assert_eq!(max_depth(&files), depth(&files));
+            let tree = IntervalTree::new(files.iter().map(|file| file.tokens()));
+            let mut oldest = Vec::new();
+            for file in &files {
+                let found = Vec::from_iter(tree.overlapping(file.tokens()).map(|n| files[n]));
+                let expected = Vec::from_iter(files.iter().copied().filter(|f| f.overlaps(file)));
+                assert_eq!(ids(&found), ids(&expected));
+                oldest.push(*file);
+                if depth(&oldest) > 3 {
+                    oldest.pop();
+                }
+            }
+            assert_eq!(ids(&oldest_within_depth(files, 3)), ids(&oldest));
+        }
     }
 
     #[test]

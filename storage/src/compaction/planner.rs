@@ -1,7 +1,10 @@
 //! Selection of a table's next compaction.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
@@ -11,6 +14,7 @@ use super::expiry::{
     DataBounds, ExpiredSsTable, Expiry, droppable_sstables, has_live_data, rewrite_inputs,
     shadowed_timestamp_max,
 };
+use super::overlaps::{IntervalTree, deepest_token};
 use super::request::CompactionRequest;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
@@ -18,6 +22,7 @@ use super::window::TimeWindowStrategy;
 use crate::engine::{CompactionState, EngineInner, Table, TableView, TrustedClock};
 use crate::error::Error;
 use crate::manifest::Manifest;
+use crate::metrics::Metrics;
 use crate::model::{SsTableId, Token};
 use crate::options::{Options, StrategyOptions};
 use crate::sstable::SsTable;
@@ -45,6 +50,7 @@ pub(crate) struct CompactionPlanner<'a> {
     purge_clock: &'a TrustedClock,
     manifest: &'a Manifest,
     disk_space: &'a DiskSpace,
+    metrics: &'a Metrics,
     /// The most that a read may hold for the versions of a row.
     readable_row_bytes: u64,
 }
@@ -68,12 +74,48 @@ impl<'a> CompactionPlanner<'a> {
             purge_clock,
             manifest,
             disk_space,
+            metrics: &shared.metrics,
             readable_row_bytes,
         }
     }
 
     /// Plans the most urgent compaction that is not already running.
     pub(super) fn next(&self, compactions: &mut CompactionState) -> Option<PlannedCompaction> {
+        // Clear the flag before inspecting the table, so that a concurrent change is not lost.
+        let needs_full_plan = self.table.needs_full_plan.swap(false, Ordering::SeqCst);
+        if !needs_full_plan && compactions.requested.is_empty() {
+            return self.next_among_recent(compactions);
+        }
+        compactions.full_plans += 1;
+        let planned = self.next_among_all(compactions)?;
+        // The remaining files may allow another compaction.
+        self.table.needs_full_plan.store(true, Ordering::SeqCst);
+        Some(planned)
+    }
+
+    /// Plans a merge of recent SSTables, when nothing else has changed. Whatever needs more than
+    /// the strategy, such as a shortage of space, is left to the next full plan.
+    fn next_among_recent(&self, compactions: &CompactionState) -> Option<PlannedCompaction> {
+        if !self.table.compacts_automatically() {
+            return None;
+        }
+        let view = self.table.view.load_full();
+        let mut available = Vec::from_iter(view.sstables.recent());
+        self.metrics.sstables_planned.add(available.len() as u64);
+        available.retain(|file| {
+            !compactions.compacting_sstables.contains(&file.id())
+                && !compactions.excluded_until.contains_key(&file.id())
+                && !self.table.corruption.contains(file.id())
+        });
+        let candidates: Vec<Candidate> = available.iter().map(|file| candidate(file)).collect();
+        let mut plan = self.strategy().plan(&candidates, self.purge_clock.now().seconds)?;
+        limit_row_versions(&mut plan, &available, self.readable_row_bytes);
+        self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available).ok()?;
+        let inputs = find_sstables(&available, &plan.inputs).cloned().collect();
+        Some(PlannedCompaction { plan, inputs, space_error: None })
+    }
+
+    fn next_among_all(&self, compactions: &mut CompactionState) -> Option<PlannedCompaction> {
         // Load the view under the lock, because files replaced by a finished compaction are no
         // longer marked busy.
         let view = self.table.view.load_full();
@@ -89,6 +131,7 @@ impl<'a> CompactionPlanner<'a> {
                 && !is_excluded
         };
         let available: Vec<&Arc<SsTable>> = view.sstables().iter().filter(is_available).collect();
+        self.metrics.sstables_planned.add(view.sstables().len() as u64);
         let mut rejected_plan = None;
         let (plan, space_error) = loop {
             let is_low_on_space = rejected_plan.is_some();
@@ -96,7 +139,7 @@ impl<'a> CompactionPlanner<'a> {
             else {
                 break rejected_plan.or_else(|| self.cleanup_blocked_on_space(&available))?;
             };
-            let planned_inputs = plan.inputs.clone();
+            let planned_inputs: BTreeSet<SsTableId> = plan.inputs.iter().copied().collect();
             limit_row_versions(&mut plan, &available, self.readable_row_bytes);
             let fit_result = self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available);
             let has_running_compactions = !compactions.running.is_empty();
@@ -104,9 +147,8 @@ impl<'a> CompactionPlanner<'a> {
             match (fit_result, requested) {
                 (Ok(()), requested) => {
                     if let Some(requested) = requested {
-                        requested.exclude(|id| {
-                            planned_inputs.contains(&id) && !plan.inputs.contains(&id)
-                        });
+                        let kept = BTreeSet::from_iter(&plan.inputs);
+                        requested.exclude(|id| planned_inputs.contains(&id) && !kept.contains(&id));
                     }
                     break (plan, None);
                 }
@@ -121,8 +163,7 @@ impl<'a> CompactionPlanner<'a> {
                 (Err(error), _) => break (plan, Some(error)),
             }
         };
-        let inputs = available.iter().filter(|file| plan.inputs.contains(&file.id()));
-        let inputs: Vec<Arc<SsTable>> = inputs.map(|file| (*file).clone()).collect();
+        let inputs = find_sstables(&available, &plan.inputs).cloned().collect();
         compactions.last_purgeable_ratios.retain(|id, _| view.sstables.contains(*id));
         Some(PlannedCompaction { plan, inputs, space_error })
     }
@@ -259,8 +300,12 @@ impl<'a> CompactionPlanner<'a> {
         compactions: &CompactionState,
         is_low_on_space: bool,
     ) -> Option<Plan> {
-        let purgeable =
-            |file: &Arc<SsTable>| self.tombstone_compaction_score(view, file, compactions);
+        let others = LazyCell::new(|| OtherData::new(view));
+        let purgeable = |file: &Arc<SsTable>| {
+            self.tombstone_compaction_score(file, compactions, |ratio_max| {
+                others.overlap_ratio(file, ratio_max)
+            })
+        };
         let candidates: Vec<Candidate> = available
             .iter()
             .map(|file| Candidate { purgeable_ratio: purgeable(file), ..candidate(file) })
@@ -304,8 +349,8 @@ impl<'a> CompactionPlanner<'a> {
             return None;
         }
         compactions.last_expired_check = Some(now);
-        let inputs =
-            self.droppable_sstables(view, &|id| available.iter().any(|file| file.id() == id));
+        let is_available = |id| available.binary_search_by_key(&id, |file| file.id()).is_ok();
+        let inputs = self.droppable_sstables(view, &is_available);
         if inputs.is_empty() {
             return self.plan_expired_rows(available, compactions);
         }
@@ -338,7 +383,7 @@ impl<'a> CompactionPlanner<'a> {
         due.retain(|file| file.remaining_bytes() <= available_bytes);
         let due = due.into_iter().max_by_key(|file| file.expired_bytes())?;
         let ids = rewrite_inputs(due, &files, available_bytes);
-        let inputs = available.iter().filter(|file| ids.contains(&file.id()));
+        let inputs = find_sstables(available, &ids);
         let inputs: Vec<Candidate> = inputs.map(|file| candidate(file)).collect();
         let inputs: Vec<&Candidate> = inputs.iter().collect();
         Some(Plan::new(&inputs, self.strategy().shard_count(&inputs), Reason::ExpiredRows))
@@ -462,55 +507,29 @@ impl<'a> CompactionPlanner<'a> {
     }
 
     /// Estimates the fraction of a file that a single-SSTable compaction would purge, or 0 if the
-    /// file is not eligible.
+    /// file is not eligible. `overlap_ratio` is [`OtherData::overlap_ratio`] for the file.
     fn tombstone_compaction_score(
         &self,
-        view: &TableView,
-        file: &Arc<SsTable>,
+        file: &SsTable,
         compactions: &CompactionState,
+        overlap_ratio: impl Fn(f64) -> Option<f64>,
     ) -> f64 {
         let options = self.table.options.load();
         let compaction = &options.compaction;
         let written_at = i64::from(file.header().written_at);
         let age = self.purge_clock.now().seconds.saturating_sub(written_at);
-        if compaction.tombstone_ratio_max.is_none() || age < compaction.tombstone_interval_seconds {
+        let Some(threshold) = compaction.tombstone_ratio_max else { return 0.0 };
+        if age < compaction.tombstone_interval_seconds {
             return 0.0;
         }
         let ratio = self.purgeable_ratio(file);
-        if self.has_little_more_to_purge(file, ratio, compactions) {
+        if ratio <= threshold || self.has_little_more_to_purge(file, ratio, compactions) {
             return 0.0;
         }
-        if compaction.unchecked_tombstone_compaction || ratio == 0.0 {
+        if compaction.unchecked_tombstone_compaction {
             return ratio;
         }
-        ratio * (1.0 - self.overlap_ratio(view, file))
-    }
-
-    /// Returns the fraction of a file's token range in which older data in other files prevents its
-    /// tombstones from being purged.
-    fn overlap_ratio(&self, view: &TableView, file: &Arc<SsTable>) -> f64 {
-        let span = DataBounds::from_sstable(file);
-        let is_older = |other: &DataBounds| {
-            other.overlaps(&span) && other.timestamp_min <= file.stats().max_timestamp
-        };
-        let files = view.sstables().iter().filter(|other| other.id() != file.id());
-        let unreadable = view.unreadable.iter().map(|file| file.bounds());
-        let mut spans: Vec<(i64, i64)> = files
-            .map(|other| DataBounds::from_sstable(other))
-            .chain(unreadable)
-            .filter(is_older)
-            .map(|o| (o.token_min.max(span.token_min).0, o.token_max.min(span.token_max).0))
-            .collect();
-        spans.sort_unstable();
-        let mut overlap = 0.0;
-        let mut covered_to = i128::from(span.token_min.0);
-        for (from, to) in spans {
-            let (from, to) = (i128::from(from).max(covered_to), i128::from(to) + 1);
-            overlap += (to - from).max(0) as f64;
-            covered_to = covered_to.max(to);
-        }
-        let total = i128::from(span.token_max.0) - i128::from(span.token_min.0) + 1;
-        (overlap / total as f64).clamp(0.0, 1.0)
+        overlap_ratio(1.0 - threshold / ratio).map_or(0.0, |overlap| ratio * (1.0 - overlap))
     }
 
     /// Returns a file's [`Self::purgeable_ratio`], and the lower ratio that all its ranges allow.
@@ -555,6 +574,58 @@ impl<'a> CompactionPlanner<'a> {
         }
         if total_width > 0.0 { purgeable_width / total_width } else { ratio }
     }
+}
+
+/// The bounds of all SSTables of a table, readable or not.
+struct OtherData {
+    files: Vec<(SsTableId, DataBounds)>,
+    tree: IntervalTree,
+}
+
+impl OtherData {
+    fn new(view: &TableView) -> OtherData {
+        let readable =
+            view.sstables().iter().map(|file| (file.id(), DataBounds::from_sstable(file)));
+        let unreadable = view.unreadable.iter().map(|file| (file.id, file.bounds()));
+        let files: Vec<_> = readable.chain(unreadable).collect();
+        let tree = IntervalTree::new(files.iter().map(|(_, bounds)| bounds.tokens()));
+        OtherData { files, tree }
+    }
+
+    /// Returns the fraction of a file's token range in which older data in other files prevents its
+    /// tombstones from being purged, or `None` as soon as that exceeds `ratio_max`.
+    fn overlap_ratio(&self, file: &SsTable, ratio_max: f64) -> Option<f64> {
+        let (first, last) = DataBounds::from_sstable(file).tokens();
+        let total = last.0.abs_diff(first.0) as f64 + 1.0;
+        let mut overlap = 0.0;
+        let mut covered_to = i128::from(first.0);
+        for index in self.tree.overlapping((first, last)) {
+            let (id, other) = &self.files[index];
+            if *id == file.id() || other.timestamp_min > file.stats().max_timestamp {
+                continue;
+            }
+            let from = i128::from(other.token_min.0).max(covered_to);
+            let to = i128::from(other.token_max.min(last).0) + 1;
+            overlap += (to - from).max(0) as f64;
+            covered_to = covered_to.max(to);
+            if overlap / total > ratio_max {
+                return None;
+            }
+        }
+        Some((overlap / total).min(1.0))
+    }
+}
+
+/// Returns the `files` that have one of `ids`. Both `files` and the result are sorted by id.
+pub(super) fn find_sstables<'f>(
+    files: &[&'f Arc<SsTable>],
+    ids: &[SsTableId],
+) -> impl Iterator<Item = &'f Arc<SsTable>> {
+    let ids: BTreeSet<SsTableId> = ids.iter().copied().collect();
+    ids.into_iter().filter_map(move |id| {
+        let index = files.binary_search_by_key(&id, |file| file.id()).ok()?;
+        Some(files[index])
+    })
 }
 
 /// Returns the fraction of a file's contents that was deleted or had expired before `seconds`.
@@ -603,23 +674,17 @@ fn limit_row_versions(plan: &mut Plan, candidates: &[&Arc<SsTable>], readable_ro
         _ => return,
     };
     let mut files = Vec::new();
-    for file in candidates {
-        if plan.inputs.contains(&file.id()) {
-            let row_bytes = file.stats().largest_row_bytes;
-            bytes_max = bytes_max.max(2 * row_bytes);
-            files.push((file.id(), row_bytes, DataBounds::from_sstable(file)));
-        }
+    for file in find_sstables(candidates, &plan.inputs) {
+        let row_bytes = file.stats().largest_row_bytes;
+        bytes_max = bytes_max.max(2 * row_bytes);
+        files.push((file.id(), row_bytes, DataBounds::from_sstable(file)));
     }
     // Only files that overlap can hold versions of one row.
-    let bytes_at = |token: Token| -> u64 {
-        let has_token =
-            |bounds: &DataBounds| (bounds.token_min..=bounds.token_max).contains(&token);
-        files.iter().filter(|(.., bounds)| has_token(bounds)).map(|(_, bytes, _)| bytes).sum()
-    };
-    if files.iter().all(|(.., bounds)| bytes_at(bounds.token_min) <= bytes_max) {
+    let deepest = deepest_token(files.iter().map(|(_, bytes, bounds)| (bounds.tokens(), *bytes)));
+    if deepest.is_none_or(|(_, bytes)| bytes <= bytes_max) {
         return;
     }
-    let selected = select_fitting(files, bytes_max);
+    let selected = BTreeSet::from_iter(select_fitting(files, bytes_max));
     // None are selected if no two overlap, and then no row has several versions.
     if selected.is_empty() || selected.len() == plan.inputs.len() {
         return;

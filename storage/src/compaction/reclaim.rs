@@ -7,6 +7,7 @@
 //! SSTables are merged when the ratio of duplicate to unique bytes exceeds a threshold. Workloads
 //! without overwrites have no duplicates and incur no extra compaction.
 
+use super::overlaps::{IntervalTree, overlap_count};
 use super::strategy::Candidate;
 use crate::sstable::RowSketch;
 
@@ -14,6 +15,9 @@ use crate::sstable::RowSketch;
 pub(super) const DUPLICATE_RATIO_MAX: f64 = 0.33;
 /// Ratio above which reclaiming space takes priority over level compactions.
 pub(super) const DUPLICATE_RATIO_URGENT: f64 = 0.5;
+/// With more overlaps than this for each SSTable, only a sample of the groups is estimated. They
+/// then have most of their members in common.
+const OVERLAPS_PER_FILE_MAX: usize = 64;
 
 /// Returns the group of overlapping SSTables with the highest duplicate ratio, provided that the
 /// ratio exceeds `ratio_max` and merging frees at least `bytes_min`.
@@ -23,9 +27,7 @@ pub(super) fn most_duplicated(
     ratio_max: f64,
 ) -> Option<Vec<&Candidate>> {
     let mut best: Option<(f64, Vec<&Candidate>)> = None;
-    for pivot in candidates {
-        let group: Vec<&Candidate> =
-            candidates.iter().filter(|other| other.overlaps(pivot)).collect();
+    for (pivot, group) in groups(candidates) {
         let bytes: f64 = group.iter().map(|file| prorate(pivot, file, file.file_bytes)).sum();
         // Duplicates cannot exceed the size of all files other than the largest.
         let other_bytes = bytes - pivot.file_bytes as f64;
@@ -44,6 +46,18 @@ pub(super) fn most_duplicated(
         }
     }
     best.map(|(_, group)| group)
+}
+
+/// Returns each SSTable with those that overlap it, or a sample of these groups if they are large.
+fn groups(candidates: &[Candidate]) -> impl Iterator<Item = (&Candidate, Vec<&Candidate>)> {
+    let ranges: Vec<_> = candidates.iter().map(Candidate::tokens).collect();
+    let step = overlap_count(&ranges) / (OVERLAPS_PER_FILE_MAX * ranges.len()).max(1) + 1;
+    let tree = IntervalTree::new(ranges.into_iter());
+    candidates.iter().step_by(step).map(move |pivot| {
+        let mut members: Vec<usize> = tree.overlapping(pivot.tokens()).collect();
+        members.sort_unstable();
+        (pivot, members.into_iter().map(|index| &candidates[index]).collect())
+    })
 }
 
 /// Estimates the group's duplicate bytes within the token range of `pivot`.
@@ -127,6 +141,14 @@ mod tests {
             ),
             None
         );
+    }
+
+    #[test]
+    fn estimated_groups_are_linear_in_the_number_of_files() {
+        let members = |files: &[Candidate]| groups(files).map(|(_, all)| all.len()).sum::<usize>();
+        let three_runs: Vec<_> = (0..3000).map(|n| file(0, 1, n / 3, n / 3)).collect();
+        assert_eq!(members(&three_runs), 3 * 3000);
+        assert!(members(&vec![full_ring(0, 1); 3000]) <= OVERLAPS_PER_FILE_MAX * 3000);
     }
 
     #[test]

@@ -39,6 +39,10 @@ impl Candidate {
     pub fn overlaps(&self, other: &Candidate) -> bool {
         self.token_min <= other.token_max && other.token_min <= self.token_max
     }
+
+    pub(super) fn tokens(&self) -> (Token, Token) {
+        (self.token_min, self.token_max)
+    }
 }
 
 /// A compaction to execute.

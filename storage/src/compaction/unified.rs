@@ -132,9 +132,11 @@ impl Strategy for UnifiedStrategy {
             let inputs = most_duplicated(candidates, bytes_min, ratio_max)?;
             Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Duplicates))
         };
-        let urgent_plan = plan_reclaim(DUPLICATE_RATIO_URGENT)
-            .or_else(|| self.plan_without_reclaim(candidates, now));
-        let plan = urgent_plan.or_else(|| plan_reclaim(DUPLICATE_RATIO_MAX));
+        // The estimate is costly, and usually finds nothing even at the lower ratio.
+        let reclaim_plan = plan_reclaim(DUPLICATE_RATIO_MAX);
+        let urgent_plan = reclaim_plan.as_ref().and_then(|_| plan_reclaim(DUPLICATE_RATIO_URGENT));
+        let plan =
+            urgent_plan.or_else(|| self.plan_without_reclaim(candidates, now)).or(reclaim_plan);
         plan.or_else(|| self.plan_small_files(candidates))
     }
 

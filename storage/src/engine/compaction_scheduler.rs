@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
@@ -9,6 +10,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::io_budget::IoBudget;
 use parking_lot::Mutex;
 
+use super::indexes::is_up_to_date;
 use super::registry::TableRegistry;
 use super::table::{CompactionState, Table};
 use crate::compaction::{CompactionRequest, CompactionScope, RingBoundaries};
@@ -46,8 +48,26 @@ impl CompactionScheduler {
 
     /// Schedules the table for re-evaluation after its SSTables or options have changed.
     pub(crate) fn schedule(&self, table: &Table) {
-        self.worklists.reevaluate(table.id);
+        self.reevaluate(table);
         self.worklists.compaction_signal.notify_all();
+    }
+
+    /// Like [`Self::schedule`], after a flush or a merge of recent SSTables. If the table still has
+    /// recent SSTables, the others are unchanged and wait for the next scan of all tables.
+    pub(crate) fn schedule_recent(&self, table: &Table) {
+        let view = table.view.load();
+        let recent = view.sstables.recent();
+        if recent.is_empty() || !recent.iter().all(|file| is_up_to_date(file, &view.indexes)) {
+            self.reevaluate(table);
+        } else {
+            self.worklists.compaction.insert(table.id);
+        }
+        self.worklists.compaction_signal.notify_all();
+    }
+
+    fn reevaluate(&self, table: &Table) {
+        table.needs_full_plan.store(true, Ordering::SeqCst);
+        self.worklists.reevaluate(table.id);
     }
 
     /// Queues an operator's request, and ends any postponement of the table or its SSTables.
@@ -82,8 +102,8 @@ impl CompactionScheduler {
         plan: impl Fn(&Arc<Table>, &mut CompactionState) -> Option<J>,
     ) -> Option<J> {
         if self.begin_full_scan() {
-            for table in tables.load_full().keys() {
-                self.worklists.reevaluate(*table);
+            for table in tables.load_full().values() {
+                self.reevaluate(table);
             }
         }
         for (table, entry) in tables.listed(&self.worklists.compaction) {

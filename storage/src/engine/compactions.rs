@@ -88,6 +88,7 @@ impl EngineInner {
                 let view = table.view.load();
                 let files: Vec<Candidate> =
                     view.sstables().iter().map(|file| candidate(file)).collect();
+                self.metrics.sstables_planned.add(files.len() as u64);
                 let planner = CompactionPlanner::new(self, &table);
                 if planner.strategy().pending_compactions(&files, now) > BACKLOG_THRESHOLD {
                     return true;

@@ -210,7 +210,7 @@ fn commit_flush(
     drop(change_guard);
     inner.metrics.flushes.add(1);
     inner.metrics.flush_bytes.add(files.iter().map(|file| file.file_bytes()).sum());
-    inner.compactions.schedule(table);
+    inner.compactions.schedule_recent(table);
     inner.recycle_log().map(|()| true)
 }
 

@@ -175,7 +175,7 @@ pub(super) struct IndexBuildJob {
     builder: Option<IndexBuilder>,
 }
 
-fn is_up_to_date(base: &SsTable, indexes: &[IndexOptions]) -> bool {
+pub(super) fn is_up_to_date(base: &SsTable, indexes: &[IndexOptions]) -> bool {
     let Some(file) = base.index_file() else { return indexes.is_empty() };
     file.failure().is_none() && file.ids.iter().eq(indexes.iter().map(|index| &index.id))
 }

@@ -113,6 +113,7 @@ use job::JobState;
 use lifecycle::Lifecycle;
 pub(crate) use memory::MemtablePool;
 use registry::{TableRegistry, table_not_found};
+pub(crate) use sstable_set::SsTableList;
 pub(crate) use table::{CompactionState, Table};
 use verify::{VerificationState, VerifyJob};
 

@@ -73,7 +73,11 @@ impl TableView {
         &'a self,
         partitions: &'a Partitions,
     ) -> impl Iterator<Item = &'a Arc<SsTable>> {
-        self.sstables().iter().filter(move |sstable| match (partitions, &sstable.stats().keys) {
+        let files = match partitions {
+            Partitions::Single(key) => self.sstables.near(key.token),
+            _ => self.sstables.list(),
+        };
+        files.iter().filter(move |sstable| match (partitions, &sstable.stats().keys) {
             (Partitions::Range { start, end }, Some((first, last))) => {
                 start.is_before(last.as_ref()) && !end.is_before(first.as_ref())
             }
@@ -128,6 +132,8 @@ pub(crate) struct Table {
     pub(crate) is_dropped: AtomicBool,
     /// Whether an operator has disabled automatic compaction on this node.
     pub(crate) is_compaction_paused: AtomicBool,
+    /// Whether the next compaction is chosen among all SSTables, and not only the recent ones.
+    pub(crate) needs_full_plan: AtomicBool,
     /// Time of the last truncation, comparable to the `as_of` argument of [`Engine::write_as_of`].
     /// Never decreases, and is modified only under the log's append lock.
     ///
@@ -171,6 +177,8 @@ pub(crate) struct CompactionState {
     pub(crate) running: Vec<Arc<CompactionProgress>>,
     /// Unfinished compaction requests. The first is in progress.
     pub(crate) requested: VecDeque<CompactionRequest>,
+    /// Number of times that the planner has considered all SSTables.
+    pub(crate) full_plans: u64,
     pub(crate) verification: VerificationState,
     /// The errors that the last verification found in index files.
     pub(crate) index_errors: Vec<String>,
@@ -227,6 +235,7 @@ impl Table {
             view: ArcSwap::from_pointee(view),
             is_dropped: AtomicBool::new(false),
             is_compaction_paused: AtomicBool::new(false),
+            needs_full_plan: AtomicBool::new(true),
             truncated_at: AtomicU64::new(0),
             cleanup_count: AtomicU64::new(0),
             needs_flush: AtomicBool::new(false),

@@ -169,7 +169,7 @@ impl PartitionScanner {
             .extend(view.memtables().map(|memtable| MergeSource::from_memtable(memtable.clone())));
         self.pending_sstables.clear();
         let decide = |table: &SsTable| SourceDecision::for_range(table, start, end, command);
-        select_sstables(view, view.sstables(), metrics, decide, |table| {
+        select_sstables(view, view.sstables.list(), metrics, decide, |table| {
             self.pending_sstables.push(table.clone())
         });
         let unreadable = view.unreadable.iter().filter(|file| file.overlaps(start, end));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::command::{Partitions, ReadCommand};
 use super::source::MergeSource;
-use crate::engine::TableView;
+use crate::engine::{SsTableList, TableView};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::model::{PartitionBound, PartitionKey};
@@ -135,12 +135,12 @@ pub(super) fn sources_for_key(
 #[inline]
 pub(super) fn select_sstables(
     view: &TableView,
-    candidates: &[Arc<SsTable>],
+    candidates: SsTableList<'_>,
     metrics: &Metrics,
     decide: impl Fn(&SsTable) -> SourceDecision,
     mut add: impl FnMut(&Arc<SsTable>),
 ) {
-    let mut skipped_by_key = (view.sstables().len() - candidates.len()) as u64;
+    let mut skipped_by_key = (view.sstables.list().len() - candidates.len()) as u64;
     let mut skipped_by_filter = 0;
     let mut skipped_by_position = 0;
     for table in candidates {

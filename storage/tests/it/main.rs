@@ -32,6 +32,7 @@ mod model;
 mod model_test;
 mod ops;
 mod overwrites;
+mod planning_cost;
 mod positions;
 mod repaired_purge;
 mod replay;

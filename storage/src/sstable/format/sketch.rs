@@ -83,7 +83,9 @@ impl RowSketch {
     pub fn count(&self) -> f64 {
         let m = REGISTERS as f64;
         let alpha = 0.7213 / (1.0 + 1.079 / m);
-        let sum: f64 = self.registers.iter().map(|value| 0.5f64.powi(i32::from(*value))).sum();
+        // 2^-value, without the loop of `powi`.
+        let power = |value: &u8| f64::from_bits((1023 - u64::from(*value)) << 52);
+        let sum: f64 = self.registers.iter().map(power).sum();
         let estimate = alpha * m * m / sum;
         let empty = self.registers.iter().filter(|value| **value == 0).count();
         // Linear counting is more accurate at low cardinality.
