@@ -54,6 +54,12 @@ impl ShardedWriter {
         }
     }
 
+    /// Returns a writer of other files with the same options.
+    pub(super) fn sibling(&self) -> ShardedWriter {
+        let manifest = self.manifest.clone();
+        ShardedWriter::new(manifest, self.cache.clone(), self.options.clone(), self.shards)
+    }
+
     /// Also splits the output at `cuts`.
     pub(super) fn cut_at(&mut self, cuts: RingBoundaries) {
         self.cuts = Some(cuts);
@@ -108,7 +114,7 @@ impl ShardedWriter {
         self.writer.as_mut().map_or(Ok(()), |(_, writer)| write(writer))
     }
 
-    fn finish_file(&mut self) -> Result<()> {
+    pub(super) fn finish_file(&mut self) -> Result<()> {
         if let Some((_, writer)) = self.writer.take() {
             let file = writer.finish(&self.cache)?;
             self.finished_bytes += file.file_bytes();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::output::ShardedWriter;
 use super::purge::PurgePolicy;
 use super::shadowed::ShadowedData;
+use super::split::{FlushWindows, SplitWriter};
 use crate::error::{Error, Result};
 use crate::memtable::{MemPartition, Memtable};
 use crate::model::{
@@ -23,7 +24,7 @@ pub(crate) struct Rewriter {
     drain: Option<MemtableDrain>,
     scanner: PartitionScanner,
     merger: RowMerger,
-    pub(crate) output: ShardedWriter,
+    pub(crate) output: SplitWriter,
     current: Option<CurrentPartition>,
     /// Partitions before this bound have been written.
     bound: PartitionBound,
@@ -79,7 +80,7 @@ impl Rewriter {
         output: ShardedWriter,
         dropped: &DroppedColumns,
     ) -> Rewriter {
-        let mut rewriter = Rewriter::with_drain(None, output);
+        let mut rewriter = Rewriter::with_drain(None, SplitWriter::new(output, None));
         rewriter.dropped_columns = dropped.purgeable();
         rewriter.scanner.begin_all(Vec::new(), inputs);
         let ranges = rewriter.scanner.unopened().map(|file| cleanup_ranges(file.id())).collect();
@@ -95,12 +96,16 @@ impl Rewriter {
     }
 
     /// Creates a rewriter that flushes an immutable memtable.
-    pub(crate) fn flush(memtable: Arc<Memtable>, output: ShardedWriter) -> Rewriter {
+    pub(crate) fn flush(
+        memtable: Arc<Memtable>,
+        output: ShardedWriter,
+        windows: Option<FlushWindows>,
+    ) -> Rewriter {
         let drain = MemtableDrain { memtable, batch: Vec::new(), bound: PartitionBound::Min };
-        Rewriter::with_drain(Some(drain), output)
+        Rewriter::with_drain(Some(drain), SplitWriter::new(output, windows))
     }
 
-    fn with_drain(drain: Option<MemtableDrain>, output: ShardedWriter) -> Rewriter {
+    fn with_drain(drain: Option<MemtableDrain>, output: SplitWriter) -> Rewriter {
         Rewriter {
             drain,
             scanner: PartitionScanner::default(),
@@ -370,7 +375,7 @@ impl CurrentPartition {
         }
     }
 
-    fn ensure_started(&mut self, output: &mut ShardedWriter) -> Result<()> {
+    fn ensure_started(&mut self, output: &mut SplitWriter) -> Result<()> {
         if !std::mem::replace(&mut self.is_started, true) {
             output.start_partition(&self.header)?;
         }

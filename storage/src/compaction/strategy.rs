@@ -70,7 +70,7 @@ pub enum Reason {
     Overlap,
     /// SSTables contain many duplicate rows.
     Duplicates,
-    /// A past time window has more than one SSTable.
+    /// A past time window has SSTables of comparable size.
     Window,
     /// The SSTables are fully expired and are dropped without rewriting.
     Expired,

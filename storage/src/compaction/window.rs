@@ -3,16 +3,23 @@
 //!
 //! An SSTable belongs to the window of its maximum timestamp. The newest window uses tiered UCS, so
 //! that a burst of writes is not rewritten on every flush. Once a later window has an SSTable, the
-//! earlier window is merged into one run, and is compacted again only if late data arrives. The
-//! newest window is capped by the clock, so an SSTable with future timestamps does not close the
-//! current window.
+//! earlier window is closed, and its runs are merged. The newest window is capped by the clock, so
+//! an SSTable with future timestamps does not close the current window.
+//!
+//! A flush puts late rows into SSTables of their own windows (see `split`). The largest run of a
+//! closed window is rewritten only if the others add a quarter to it, and the same rule applies
+//! among those. A window thus has a logarithmic number of runs, and usually one or two.
 
 use std::collections::BTreeMap;
 
-use super::overlaps::{deepest_bucket, oldest_within_depth};
+use super::overlaps::{oldest_within_depth, overlapping_groups};
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
-use crate::options::{Options, OverlapInclusion, TimeWindowOptions, UnifiedOptions};
+use crate::options::{Options, TimeWindowOptions, UnifiedOptions};
+
+/// A run of a closed window is merged with smaller ones if it is at most this many times as large
+/// as all of them together.
+const SIZE_RATIO_MAX: u64 = 4;
 
 /// Time-window compaction strategy (TWCS).
 #[derive(Clone, Debug)]
@@ -37,7 +44,7 @@ impl TimeWindowStrategy {
     }
 
     /// Returns the window index of a write timestamp, given in the table's timestamp resolution.
-    fn window(&self, timestamp: i64) -> i64 {
+    pub(super) fn window(&self, timestamp: i64) -> i64 {
         let seconds = u128::from(self.options.window_seconds.max(1));
         let length = seconds * u128::from(self.options.timestamps_per_second.max(1));
         let length = i128::try_from(length).unwrap_or(i128::MAX);
@@ -45,7 +52,7 @@ impl TimeWindowStrategy {
     }
 
     /// Returns the index of the window that contains `now`.
-    fn current_window(&self, now: i64) -> i64 {
+    pub(super) fn current_window(&self, now: i64) -> i64 {
         let seconds = i64::try_from(self.options.window_seconds.max(1)).unwrap_or(i64::MAX);
         now.div_euclid(seconds)
     }
@@ -64,21 +71,58 @@ impl TimeWindowStrategy {
     fn plan_closed_window(&self, files: &[Candidate]) -> Option<Plan> {
         // Files that were cut at ring boundaries are merged only where they overlap others.
         let is_cut = |file: &&Candidate| file.shards > 1;
-        let mut files: Vec<&Candidate> = files.iter().collect();
-        if let Some(bucket) = deepest_bucket(&files, 2, OverlapInclusion::Transitive)
-            && bucket.members.iter().any(is_cut)
-        {
-            let inputs = oldest_within_depth(bucket.members, self.options.files_max.max(2));
-            return Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Window));
+        let mut groups = overlapping_groups(files.iter().collect());
+        while let Some(group) = groups.pop() {
+            if group.len() < 2 || !group.iter().any(is_cut) {
+                continue;
+            }
+            let (run_bytes, others) = remove_largest_run(group.clone());
+            if is_worth_merging(run_bytes, others.iter().map(|file| file.file_bytes).sum()) {
+                let inputs = oldest_within_depth(group, self.options.files_max.max(2));
+                return Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Window));
+            }
+            groups.extend(overlapping_groups(others));
         }
-        files.retain(|file| !is_cut(file));
-        if files.len() < 2 {
-            return None;
-        }
+        let mut files: Vec<&Candidate> = files.iter().filter(|file| !is_cut(file)).collect();
         files.sort_by_key(|file| (file.file_bytes, file.id));
-        files.truncate(self.options.files_max.max(2));
-        Some(Plan::new(&files, self.shard_count(&files), Reason::Window))
+        let mut other_bytes: u64 = files.iter().map(|file| file.file_bytes).sum();
+        while let [_, .., largest] = files[..] {
+            other_bytes -= largest.file_bytes;
+            if is_worth_merging(largest.file_bytes, other_bytes) {
+                files.truncate(self.options.files_max.max(2));
+                return Some(Plan::new(&files, self.shard_count(&files), Reason::Window));
+            }
+            files.pop();
+        }
+        None
     }
+}
+
+fn is_worth_merging(run_bytes: u64, other_bytes: u64) -> bool {
+    run_bytes <= other_bytes.saturating_mul(SIZE_RATIO_MAX)
+}
+
+/// Returns the size of the largest set of files that do not overlap, and the other files.
+fn remove_largest_run(mut files: Vec<&Candidate>) -> (u64, Vec<&Candidate>) {
+    files.sort_by_key(|file| (file.token_max, file.id));
+    let count_before =
+        |file: &Candidate| files.partition_point(|other| other.token_max < file.token_min);
+    // Element `n` is the size of the largest run among the first `n` files.
+    let mut run_bytes = vec![0; files.len() + 1];
+    for (index, file) in files.iter().enumerate() {
+        run_bytes[index + 1] =
+            run_bytes[index].max(run_bytes[count_before(file)] + file.file_bytes);
+    }
+    let mut others = Vec::new();
+    let mut end = files.len();
+    for (index, file) in files.iter().enumerate().rev() {
+        if index < end && run_bytes[index + 1] > run_bytes[index] {
+            end = count_before(file);
+        } else {
+            others.push(*file);
+        }
+    }
+    (run_bytes[files.len()], others)
 }
 
 impl Strategy for TimeWindowStrategy {
@@ -117,7 +161,7 @@ impl Strategy for TimeWindowStrategy {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixtures::full_ring;
+    use super::super::fixtures::{file, full_ring};
     use super::*;
 
     const HOUR: i64 = 3600;
@@ -161,6 +205,24 @@ mod tests {
         assert_eq!(strategy.pending_compactions(&compacted, 11 * HOUR), 0);
         let active_files: Vec<_> = (1..=4).map(|n| file_written_at(n, 11 * HOUR)).collect();
         assert_eq!(strategy.plan(&active_files, 11 * HOUR).unwrap().reason, Reason::Overlap);
+    }
+
+    #[test]
+    fn closed_window_is_merged_with_late_data_of_a_quarter_its_size() {
+        let strategy = hourly_windows(1_000_000);
+        let piece = |n: u8| {
+            let from = i64::from(n) * 10;
+            Candidate { shards: 4, ..file(n, 25, from, from + 9) }
+        };
+        for window in [vec![full_ring(0, 100)], (0..4).map(piece).collect()] {
+            let merged = |late_mib: &[u64]| {
+                let late = (10..).zip(late_mib).map(|(n, mib)| full_ring(n, *mib));
+                let files: Vec<_> = window.iter().cloned().chain(late).collect();
+                ids(strategy.plan_closed_window(&files)).len()
+            };
+            assert_eq!([merged(&[24]), merged(&[20, 4]), merged(&[20, 2, 2])], [0, 0, 2]);
+            assert_eq!(merged(&[21, 4]), window.len() + 2);
+        }
     }
 
     #[test]

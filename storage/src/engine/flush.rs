@@ -11,10 +11,11 @@ use std::time::Duration;
 use super::flush_scheduler::FlushClaim;
 use super::memory::MemtableHandle;
 use super::{EngineInner, JobStep, Table, UnindexedOutput};
-use crate::compaction::{PurgePolicy, Rewriter, ShardedWriter};
+use crate::compaction::{FlushWindows, PurgePolicy, Rewriter, ShardedWriter, TimeWindowStrategy};
 use crate::error::Result;
 use crate::manifest::Edit;
 use crate::model::{LogPosition, TableId};
+use crate::options::StrategyOptions;
 use crate::read::Budget;
 use crate::sstable::{BlockingAccess, SsTable};
 
@@ -174,8 +175,15 @@ fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Re
     // has already omitted cleaned-up ranges.
     let end = target.log_intervals.iter().map(|(_, end)| *end).max().unwrap_or(target.end);
     let cleanup_ranges = inner.manifest.state().cleanup_ranges_in_log(table.id, end);
-    Rewriter::flush(target.handle.memtable.clone(), output)
-        .with_cleanup_ranges(vec![cleanup_ranges])
+    let memtable = &target.handle.memtable;
+    let windows = match &table.options.load().compaction.strategy {
+        StrategyOptions::TimeWindow(options) => {
+            let strategy = TimeWindowStrategy::new(options, &inner.options);
+            FlushWindows::new(strategy, memtable, inner.purge_clock.now().seconds)
+        }
+        StrategyOptions::Unified(_) => None,
+    };
+    Rewriter::flush(memtable.clone(), output, windows).with_cleanup_ranges(vec![cleanup_ranges])
 }
 
 /// Replaces the memtable with its SSTables. Returns `false` if a cleanup started in the meantime,

@@ -37,6 +37,11 @@ fn time_windows() -> CompactionOptions {
     }
 }
 
+fn table_options(compaction: CompactionOptions) -> TableOptions {
+    let compaction = CompactionOptions { only_purge_repaired: true, ..compaction };
+    TableOptions { gc_grace_seconds: HOUR, compaction, ..TableOptions::default() }
+}
+
 /// A table with a grace period of one window, the default expiry margin, and purging after repair.
 struct Series {
     db: TestDb,
@@ -52,8 +57,7 @@ struct Usage {
 
 impl Series {
     fn new(compaction: CompactionOptions) -> Series {
-        let compaction = CompactionOptions { only_purge_repaired: true, ..compaction };
-        let table = TableOptions { gc_grace_seconds: HOUR, compaction, ..TableOptions::default() };
+        let table = table_options(compaction);
         let options = Options { segment_bytes: 128 << 10, ..small_options() };
         let options = Options { log_bytes_max: 4 << 20, memtable_bytes_max: 256 << 10, ..options };
         let mut db = TestDb::new(1, options, &[(TABLE, table)]);
@@ -188,7 +192,8 @@ fn ordered_windows_are_dropped_whole() {
 
 #[test]
 fn overlapping_windows_are_dropped_whole() {
-    let series = Series::new(time_windows());
+    // Another strategy does not split the flushes.
+    let series = Series::new(CompactionOptions::default());
     let mut previous = series.hours_ago(0);
     for window in 0..20 {
         series.insert(0, 2 * window..2 * window + 1, previous - 1000, 3600);
@@ -200,6 +205,7 @@ fn overlapping_windows_are_dropped_whole() {
     series.advance(2 * HOUR);
     series.insert_extra(0, 0, previous - 1000, TTL);
     series.db.flush().unwrap();
+    series.db.engine().alter_table(TABLE, table_options(time_windows())).unwrap();
     series.repair_and_compact();
     // Only the last expired window overlaps live data, and has to be read.
     assert_eq!(series.db.engine().metrics().sstables_expired.get(), 19);

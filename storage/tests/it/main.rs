@@ -21,6 +21,7 @@ mod harness;
 mod indexes;
 mod ingest;
 mod large_rows;
+mod late_rows;
 mod log_basic;
 mod log_corruption;
 mod log_crash;
