@@ -12,6 +12,7 @@ pub(super) fn file(n: u8, mib: u64, from: i64, to: i64) -> Candidate {
         file_bytes: mib << 20,
         partitions: 1000,
         rows: 0,
+        has_deletions: false,
         row_sketch: Arc::default(),
         token_min: Token(from),
         token_max: Token(to),

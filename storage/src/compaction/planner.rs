@@ -645,20 +645,24 @@ fn ratio_dropped_before(sstable: &SsTable, seconds: i64) -> f64 {
 /// Describes an SSTable for a compaction strategy, leaving `purgeable` at zero.
 pub(crate) fn candidate(sstable: &SsTable) -> Candidate {
     let DataBounds { token_min, token_max, .. } = DataBounds::from_sstable(sstable);
+    let stats = sstable.stats();
     let intervals = &sstable.header().log_intervals;
     let log_start = intervals.first().map(|(start, _)| *start);
     let log_end = intervals.last().map(|(_, end)| *end);
     Candidate {
         id: sstable.id(),
         file_bytes: sstable.file_bytes(),
-        partitions: sstable.stats().partitions,
-        rows: sstable.stats().rows.saturating_add(sstable.stats().static_rows),
-        row_sketch: sstable.stats().row_sketch.clone(),
+        partitions: stats.partitions,
+        rows: stats.rows.saturating_add(stats.static_rows),
+        has_deletions: stats.partition_deletions > 0
+            || stats.markers > 0
+            || stats.row_deletions > 0,
+        row_sketch: stats.row_sketch.clone(),
         token_min,
         token_max,
         shards: sstable.header().shards,
         log_interval: log_start.zip(log_end),
-        timestamp_max: sstable.stats().max_timestamp,
+        timestamp_max: stats.max_timestamp,
         purgeable_ratio: 0.0,
     }
 }

@@ -16,6 +16,8 @@ pub struct Candidate {
     pub partitions: u64,
     /// Number of rows, including static rows.
     pub rows: u64,
+    /// Whether it deletes partitions, ranges or rows, which may be far larger than the file.
+    pub has_deletions: bool,
     /// Sketch of the distinct rows.
     pub row_sketch: Arc<RowSketch>,
     /// Token of the first partition.

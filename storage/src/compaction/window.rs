@@ -7,8 +7,8 @@
 //! an SSTable with future timestamps does not close the current window.
 //!
 //! A flush puts late rows into SSTables of their own windows (see `split`). The largest run of a
-//! closed window is rewritten only if the others add a quarter to it, and the same rule applies
-//! among those. A window thus has a logarithmic number of runs, and usually one or two.
+//! closed window is rewritten only if the others add a quarter to it or delete rows, and the same
+//! rule applies among those. A window thus has a logarithmic number of runs, and usually one or two.
 
 use std::collections::BTreeMap;
 
@@ -77,7 +77,7 @@ impl TimeWindowStrategy {
                 continue;
             }
             let (run_bytes, others) = remove_largest_run(group.clone());
-            if is_worth_merging(run_bytes, others.iter().map(|file| file.file_bytes).sum()) {
+            if is_worth_merging(run_bytes, &others) {
                 let inputs = oldest_within_depth(group, self.options.files_max.max(2));
                 return Some(Plan::new(&inputs, self.shard_count(&inputs), Reason::Window));
             }
@@ -85,10 +85,8 @@ impl TimeWindowStrategy {
         }
         let mut files: Vec<&Candidate> = files.iter().filter(|file| !is_cut(file)).collect();
         files.sort_by_key(|file| (file.file_bytes, file.id));
-        let mut other_bytes: u64 = files.iter().map(|file| file.file_bytes).sum();
         while let [_, .., largest] = files[..] {
-            other_bytes -= largest.file_bytes;
-            if is_worth_merging(largest.file_bytes, other_bytes) {
+            if is_worth_merging(largest.file_bytes, &files[..files.len() - 1]) {
                 files.truncate(self.options.files_max.max(2));
                 return Some(Plan::new(&files, self.shard_count(&files), Reason::Window));
             }
@@ -98,8 +96,11 @@ impl TimeWindowStrategy {
     }
 }
 
-fn is_worth_merging(run_bytes: u64, other_bytes: u64) -> bool {
-    run_bytes <= other_bytes.saturating_mul(SIZE_RATIO_MAX)
+fn is_worth_merging(run_bytes: u64, others: &[&Candidate]) -> bool {
+    let other_bytes: u64 = others.iter().map(|file| file.file_bytes).sum();
+    // Nothing else would free the space of the deleted rows.
+    others.iter().any(|file| file.has_deletions)
+        || run_bytes <= other_bytes.saturating_mul(SIZE_RATIO_MAX)
 }
 
 /// Returns the size of the largest set of files that do not overlap, and the other files.

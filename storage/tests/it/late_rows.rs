@@ -149,6 +149,21 @@ fn closed_window_keeps_few_files_and_is_merged_once_it_has_grown() {
     assert_eq!(row_count(&read_all(&db)), 651);
 }
 
+#[test]
+fn late_deletion_frees_the_space_of_its_window() {
+    let db = open(1);
+    insert(&db, 0..500, 2);
+    db.write(&[&put(1, 0, 10, db.now() * MICROS)]).unwrap();
+    flush_and_compact(&db);
+    let deletion = Deletion::new((db.now() - 2 * HOUR + 1) * MICROS, db.now());
+    let write = mutation(0, |mutation| {
+        mutation.table(TABLE).partition_deletion(deletion);
+    });
+    db.write(&[&write]).unwrap();
+    flush_and_compact(&db);
+    assert_eq!(db.engine().table_stats(TABLE).unwrap().rows, 1);
+}
+
 /// Fills the memtable with rows, static rows and adjacent range deletions of `windows` windows.
 fn write_across_windows(db: &TestDb, windows: u64) {
     advance(db, 60);
