@@ -6,12 +6,13 @@ use std::sync::Arc;
 use helenus_platform::codec::Put;
 use helenus_platform::disk::Disk;
 
+use super::block_starts::BlockStarts;
 use super::file::{
-    BLOCK_KEYS, CATALOG, DIRECTORY_NAME, IndexFile, VERSION, key_block_position, partition_key,
-    put_key, put_postings, term_position,
+    BLOCK_KEYS, BLOCK_STARTS, CATALOG, DIRECTORY_NAME, GraphId, IndexFile, IndexVersion, ROOT_PAGE,
+    decode_keys, key_block_position, partition_key, put_key, put_postings, term_position,
 };
 use super::options::{IndexKind, IndexOptions};
-use super::vector::{VectorGraph, decode_vector};
+use super::vector::{VectorGraph, decode_vector, write_pages};
 use crate::error::{Error, Result};
 use crate::model::{
     Cell, ColumnId, Deletion, PartitionBound, PartitionHeader, PartitionKey, PositionRange,
@@ -37,16 +38,18 @@ pub(crate) struct IndexBuilder {
     partition: Option<PartitionKey>,
     last_token: Option<Token>,
     indexes: Arc<[IndexOptions]>,
+    version: IndexVersion,
     segment_bytes_max: usize,
     /// `None` once the file is finished.
     writer: Option<SsTableWriter>,
     segment: SegmentBuilder,
-    /// The encoded block start keys of each finished segment.
+    /// The catalog entry of each finished segment.
     catalog: Vec<Vec<u8>>,
 }
 
 struct SegmentBuilder {
     key_count: u32,
+    last_token: i64,
     key_block: KeyEncoder,
     block_starts: KeyEncoder,
     /// The entries of each index, by ordinal.
@@ -141,12 +144,46 @@ impl SegmentBuilder {
             }
         });
         let (key_block, block_starts) = Default::default();
-        SegmentBuilder { key_count: 0, key_block, block_starts, entries: entries.collect() }
+        let entries = entries.collect();
+        SegmentBuilder { key_count: 0, last_token: 0, key_block, block_starts, entries }
     }
 
     fn write_key_block(&mut self, writer: &mut SsTableWriter) -> Result<()> {
         let position = key_block_position((self.key_count - 1) / BLOCK_KEYS);
         write_value(writer, &position, &std::mem::take(&mut self.key_block).bytes)
+    }
+
+    /// Writes what follows the key blocks in a resident file, and returns the catalog entry.
+    fn finish_resident(self, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
+        for (ordinal, entries) in self.entries.into_iter().enumerate() {
+            entries.write(ordinal, writer)?;
+        }
+        writer.end_partition()?;
+        Ok(self.block_starts.bytes)
+    }
+
+    /// Writes what follows the key blocks in a paged file, and returns the catalog entry.
+    fn finish_paged(self, segment: usize, writer: &mut SsTableWriter) -> Result<Vec<u8>> {
+        let starts = decode_keys(self.block_starts.bytes.into())?;
+        write_value(writer, &key_block_position(BLOCK_STARTS), &BlockStarts::encode(&starts).0)?;
+        let mut graphs = Vec::new();
+        for (ordinal, entries) in self.entries.into_iter().enumerate() {
+            match entries {
+                Entries::Terms(..) => entries.write(ordinal, writer)?,
+                Entries::Vectors(graph, _, row_ids) => {
+                    graphs.push((GraphId { segment, ordinal }, graph, row_ids));
+                }
+            }
+        }
+        writer.end_partition()?;
+        for (id, graph, row_ids) in graphs {
+            let root = write_pages(&graph, &row_ids, |n, page| write_page(writer, id, n, page))?;
+            write_page(writer, id, ROOT_PAGE, &root)?;
+        }
+        let mut entry = Vec::new();
+        entry.put_i64_be(self.last_token);
+        put_key(&mut entry, Token(0), &starts[0]);
+        Ok(entry)
     }
 
     fn heap_bytes(&self) -> usize {
@@ -161,6 +198,7 @@ impl IndexBuilder {
         disk: &Arc<dyn Disk>,
         base: Arc<SsTable>,
         indexes: Arc<[IndexOptions]>,
+        version: IndexVersion,
         segment_bytes_max: usize,
     ) -> Result<IndexBuilder> {
         let dir = base.path().with_file_name(DIRECTORY_NAME);
@@ -180,6 +218,7 @@ impl IndexBuilder {
             last_token: None,
             segment: SegmentBuilder::new(&indexes),
             indexes,
+            version,
             segment_bytes_max,
             catalog: Vec::new(),
         })
@@ -255,6 +294,7 @@ impl IndexBuilder {
         }
         segment.key_block.push(&key);
         segment.key_count += 1;
+        segment.last_token = key.partition.token.0;
         if segment.key_count.is_multiple_of(BLOCK_KEYS) {
             segment.write_key_block(writer)?;
         }
@@ -272,18 +312,19 @@ impl IndexBuilder {
         if !segment.key_block.bytes.is_empty() {
             segment.write_key_block(writer)?;
         }
-        for (ordinal, entries) in segment.entries.into_iter().enumerate() {
-            entries.write(ordinal, writer)?;
-        }
-        self.catalog.push(segment.block_starts.bytes);
-        writer.end_partition()
+        let entry = match self.version {
+            IndexVersion::Resident => segment.finish_resident(writer)?,
+            IndexVersion::Paged => segment.finish_paged(self.catalog.len(), writer)?,
+        };
+        self.catalog.push(entry);
+        Ok(())
     }
 
     fn finish(&mut self, cache: &BlockCache) -> Result<Arc<SsTable>> {
         self.finish_segment()?;
         let finished = || Error::invalid("index build resumed after it ended");
         let writer = self.writer.as_mut().ok_or_else(finished)?;
-        let mut header = vec![VERSION];
+        let mut header = vec![self.version as u8];
         for index in self.indexes.iter() {
             header.put_u64_be(index.id.0);
         }
@@ -321,6 +362,20 @@ pub(crate) fn create_directory(disk: &dyn Disk, dir: &Path) -> Result<()> {
 fn start_partition(writer: &mut SsTableWriter, token: i64) -> Result<()> {
     let key = partition_key(token);
     writer.start_partition(&PartitionHeader { key, deletion: Deletion::NONE, static_row: None })
+}
+
+/// Writes a page of a graph, and returns the offset and stored length of its block.
+fn write_page(
+    writer: &mut SsTableWriter,
+    graph: GraphId,
+    page: u32,
+    value: &[u8],
+) -> Result<(u64, u32)> {
+    let mut row = RowBuilder::new();
+    row.cell(Cell::live(ColumnId(0), 0, value));
+    let key = graph.page_partition(page);
+    let static_row = Some(Slice::copy(&row.finish()?));
+    writer.write_isolated(&PartitionHeader { key, deletion: Deletion::NONE, static_row })
 }
 
 fn write_value(writer: &mut SsTableWriter, position: &[u8], value: &[u8]) -> Result<()> {

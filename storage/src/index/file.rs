@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use helenus_platform::codec::{CodecError, Put, Reader};
 use roaring::RoaringBitmap;
 
+use super::block_starts::BlockStarts;
 use super::options::{IndexId, IndexKind, IndexOptions};
 use super::search::{IndexAccess, Suspend};
 use super::vector::VectorGraph;
@@ -27,8 +28,16 @@ use crate::worklist::Worklists;
 /// The subdirectory of a table's directory that holds its index files.
 pub(crate) const DIRECTORY_NAME: &str = "index";
 
-pub(super) const VERSION: u8 = 1;
-/// Keys per key block. The first key of each block is held in memory.
+/// The layout of an index file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum IndexVersion {
+    /// The layout of release 0.9.0. Its graphs and block starts are held in memory.
+    Resident = 1,
+    /// Graphs and block starts are read through the block cache. Needs feature level 3.
+    Paged = 2,
+}
+
+/// Keys per key block.
 pub(super) const BLOCK_KEYS: u32 = 128;
 /// Longer posting lists are bitmaps.
 const INLINE_POSTINGS_MAX: usize = 16;
@@ -38,6 +47,31 @@ pub(super) const CATALOG: i64 = i64::MAX;
 
 /// The position prefix of key blocks. The index with ordinal `n` has the prefix `n + 1`.
 const KEYS: u16 = 0;
+
+/// The number of the key block that holds a segment's block starts, and of the page that holds a
+/// graph's root.
+pub(super) const BLOCK_STARTS: u32 = u32::MAX;
+pub(super) const ROOT_PAGE: u32 = u32::MAX;
+
+/// Identifies a paged graph within its file.
+#[derive(Clone, Copy)]
+pub(super) struct GraphId {
+    pub(super) segment: usize,
+    pub(super) ordinal: usize,
+}
+
+impl GraphId {
+    fn page_key(self, page: u32) -> [u8; 7] {
+        let [ordinal_high, ordinal_low] = (self.ordinal as u16).to_be_bytes();
+        let [a, b, c, d] = page.to_be_bytes();
+        [1, ordinal_high, ordinal_low, a, b, c, d]
+    }
+
+    /// Returns the partition whose static row holds a page.
+    pub(super) fn page_partition(self, page: u32) -> PartitionKey {
+        PartitionKey { token: Token(self.segment as i64), key: Slice::copy(&self.page_key(page)) }
+    }
+}
 
 pub(super) fn partition_key(token: i64) -> PartitionKey {
     PartitionKey { token: Token(token), key: Slice::copy(&[0]) }
@@ -65,7 +99,7 @@ pub(super) fn put_key(out: &mut Vec<u8>, previous: Token, key: &RowKey) {
 
 /// Reads the token, partition key and position that [`put_key`] wrote.
 #[inline]
-fn read_key<'a>(
+pub(super) fn read_key<'a>(
     reader: &mut Reader<'a>,
     previous: Token,
 ) -> Result<(Token, &'a [u8], &'a [u8]), CodecError> {
@@ -114,6 +148,7 @@ pub(crate) struct IndexFile {
     pub(crate) sstable: Arc<SsTable>,
     /// The indexes in the file, in ascending order. An index's *ordinal* is its offset here.
     pub(crate) ids: Vec<IndexId>,
+    pub(super) version: IndexVersion,
     pub(super) segments: Vec<Segment>,
     /// The first error in reading the file. It is then ignored until it has been rebuilt.
     failure: OnceLock<Error>,
@@ -123,8 +158,11 @@ pub(crate) struct IndexFile {
 
 /// The in-memory part of a segment.
 pub(super) struct Segment {
-    /// The first key of each key block. Not empty.
-    pub(super) block_starts: Vec<RowKey>,
+    pub(super) first_key: RowKey,
+    /// No key of the segment has a higher token.
+    pub(super) last_token: Token,
+    /// This and `graphs` are only present in a [resident](IndexVersion::Resident) file.
+    pub(super) block_starts: Option<BlockStarts>,
     pub(super) graphs: Vec<SegmentGraph>,
 }
 
@@ -137,20 +175,26 @@ pub(super) struct SegmentGraph {
 }
 
 impl Segment {
-    /// Returns whether all keys in the block of `row_id` are known to precede `key`.
-    pub(super) fn is_block_before(&self, row_id: u32, key: &RowKey) -> bool {
-        self.block_starts.get((row_id / BLOCK_KEYS) as usize + 1).is_some_and(|next| next <= key)
+    /// Decodes the catalog entry of a segment of a paged file.
+    fn decode(entry: &[u8]) -> Result<Segment> {
+        let mut reader = Reader::new(entry);
+        let last_token = Token(reader.i64_be()?);
+        // Copy the key, which would otherwise keep a whole block in memory.
+        let first_key = KeyBlock::new(Slice::copy(reader.rest())).key(0)?;
+        Ok(Segment { first_key, last_token, block_starts: None, graphs: Vec::new() })
     }
 
-    /// Returns the first row id of the block that may contain `key`.
-    pub(super) fn lower_bound(&self, key: &RowKey) -> u32 {
-        let block = self.block_starts.partition_point(|start| start <= key);
-        block.saturating_sub(1) as u32 * BLOCK_KEYS
+    /// Decodes the catalog entry of a segment of a resident file.
+    fn resident(entry: Slice, graphs: Vec<SegmentGraph>) -> Result<Segment> {
+        let starts = BlockStarts::encode(&decode_keys(entry)?);
+        let first_key = starts.key(0)?;
+        Ok(Segment { first_key, last_token: Token(i64::MAX), block_starts: Some(starts), graphs })
     }
 }
 
 impl IndexFile {
-    /// Loads the catalog and the vector graphs. Blocks on disk I/O.
+    /// Loads the catalog, which has one key per segment. Of a [resident](IndexVersion::Resident)
+    /// file, also loads the block starts and the vector graphs. Blocks on disk I/O.
     ///
     /// Fails if the file contains an index other than `indexes`, since it cannot be decoded.
     pub(crate) fn open(
@@ -161,9 +205,11 @@ impl IndexFile {
         let mut catalog = read_values(&sstable, CATALOG, &PositionRange::full())?.into_iter();
         let header = catalog.next().unwrap_or_default();
         let mut reader = Reader::new(&header);
-        if reader.u8()? != VERSION {
-            return Err(reader.error("index file of a known version").into());
-        }
+        let version = match reader.u8()? {
+            1 => IndexVersion::Resident,
+            2 => IndexVersion::Paged,
+            _ => return Err(reader.error("index file of a known version").into()),
+        };
         let mut ids = Vec::new();
         while !reader.is_empty() {
             ids.push(IndexId(reader.u64_be()?));
@@ -172,18 +218,20 @@ impl IndexFile {
             return Err(Error::invalid("index file contains a dropped index"));
         }
         let mut segments = Vec::new();
-        for (number, starts) in (0..).zip(catalog) {
-            // Copy the keys, which would otherwise keep a whole block in memory.
-            let block_starts = KeyBlock::new(Slice::copy(&starts)).all_keys()?;
+        for (number, entry) in (0..).zip(catalog) {
+            if version == IndexVersion::Paged {
+                segments.push(Segment::decode(&entry)?);
+                continue;
+            }
             let mut graphs = Vec::new();
             for index in indexes {
                 if let Ok(ordinal) = ids.binary_search(&index.id) {
                     graphs.extend(read_graph(&sstable, number, ordinal, index)?);
                 }
             }
-            segments.push(Segment { block_starts, graphs });
+            segments.push(Segment::resident(entry, graphs)?);
         }
-        Ok(IndexFile { sstable, ids, segments, failure: OnceLock::new(), worklists })
+        Ok(IndexFile { sstable, ids, version, segments, failure: OnceLock::new(), worklists })
     }
 
     /// Returns the ordinal of an index, unless the file lacks it or has failed.
@@ -202,13 +250,37 @@ impl IndexFile {
         }
     }
 
-    /// Returns the memory held by the catalog and the vector graphs, in bytes.
+    /// Returns the root of a paged graph.
+    pub(super) fn graph_root(
+        &self,
+        blocks: &dyn BlockAccess,
+        graph: GraphId,
+    ) -> Result<Slice, ReadStop> {
+        let key = graph.page_partition(ROOT_PAGE);
+        let header = self.sstable.cursor().seek_without_filter(blocks, &key)?;
+        let row = header.and_then(|header| header.static_row);
+        Ok(value_of(&row.ok_or_else(|| Error::corrupt("index file lacks a vector graph"))?)?)
+    }
+
+    /// Returns a page of a graph, given the location that the root lists for it.
+    #[inline]
+    pub(super) fn graph_page(
+        &self,
+        blocks: &dyn BlockAccess,
+        graph: GraphId,
+        page: u32,
+        location: (u64, u32),
+    ) -> Result<Slice, ReadStop> {
+        Ok(value_of(&self.sstable.read_isolated(blocks, location, &graph.page_key(page))?)?)
+    }
+
+    /// Returns the memory held outside the block cache, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
-        let key_bytes = |key: &RowKey| key.heap_bytes();
         let graph_bytes = |graph: &SegmentGraph| graph.graph.heap_bytes() + 4 * graph.row_ids.len();
         let segment_bytes = |segment: &Segment| {
-            let keys = segment.block_starts.iter().map(key_bytes);
-            keys.chain(segment.graphs.iter().map(graph_bytes)).sum::<usize>()
+            let starts = segment.block_starts.as_ref().map_or(0, |starts| starts.0.len());
+            let graphs: usize = segment.graphs.iter().map(graph_bytes).sum();
+            segment.first_key.heap_bytes() + starts + graphs
         };
         self.sstable.heap_bytes() + self.segments.iter().map(segment_bytes).sum::<usize>()
     }
@@ -269,10 +341,26 @@ pub(super) fn next_value(
     blocks: &dyn BlockAccess,
 ) -> Result<Option<(Slice, Slice)>, ReadStop> {
     let Some(Unfiltered::Row { position, row }) = cursor.next(blocks)? else { return Ok(None) };
-    match RowRef::parse(&row)?.entries().next().transpose()? {
-        Some(Entry::Cell(cell)) => Ok(Some((position, row.slice_ref(cell.value)))),
-        _ => Err(Error::corrupt("index file has a row without a value").into()),
+    Ok(Some((position, value_of(&row)?)))
+}
+
+/// Returns the value of a row's only cell.
+#[inline]
+fn value_of(row: &Slice) -> Result<Slice> {
+    let Some(Entry::Cell(cell)) = RowRef::parse(row)?.entries().next().transpose()? else {
+        return Err(Error::corrupt("index file has a row without a value"));
+    };
+    Ok(row.slice_ref(cell.value))
+}
+
+/// Decodes one or more delta-encoded keys.
+pub(super) fn decode_keys(bytes: Slice) -> Result<Vec<RowKey>> {
+    let mut block = KeyBlock::new(bytes);
+    let mut keys = vec![block.key(0)?];
+    while block.next.1 < block.bytes.len() {
+        keys.push(block.key(block.next.0)?);
     }
+    Ok(keys)
 }
 
 /// Sequential access to delta-encoded keys.
@@ -304,14 +392,6 @@ impl KeyBlock {
             }
         }
     }
-
-    fn all_keys(mut self) -> Result<Vec<RowKey>> {
-        let mut keys = vec![self.key(0)?];
-        while self.next.1 < self.bytes.len() {
-            keys.push(self.key(self.next.0)?);
-        }
-        Ok(keys)
-    }
 }
 
 /// Resolves row ids to keys, retaining the last key block.
@@ -320,11 +400,39 @@ pub(super) struct KeyReader {
     cursor: SsTableCursor,
     /// The segment, block number and contents of the last block read.
     block: Option<(usize, u32, KeyBlock)>,
+    /// The segment and contents of the last block starts read.
+    block_starts: Option<(usize, BlockStarts)>,
 }
 
 impl KeyReader {
     pub(super) fn new(file: Arc<IndexFile>) -> KeyReader {
-        KeyReader { cursor: file.sstable.cursor(), file, block: None }
+        KeyReader { cursor: file.sstable.cursor(), file, block: None, block_starts: None }
+    }
+
+    /// Passes the block starts of a segment to `search`.
+    pub(super) fn search_block_starts<T>(
+        &mut self,
+        segment: usize,
+        access: &mut IndexAccess<'_, '_>,
+        search: impl FnOnce(&BlockStarts) -> Result<T>,
+    ) -> Result<T, Suspend> {
+        let resident = self.file.segments.get(segment).and_then(|s| s.block_starts.as_ref());
+        let starts = match (resident, &mut self.block_starts) {
+            (Some(starts), _) => starts,
+            (None, Some((number, starts))) if *number == segment => &*starts,
+            (None, slot) => {
+                let start = key_block_position(BLOCK_STARTS);
+                let range = PositionRange::new(start.into(), term_position(0, &[]).into());
+                let value = access.read_index(&self.file, |blocks| {
+                    seek(&mut self.cursor, blocks, segment as i64, &range)?;
+                    next_value(&mut self.cursor, blocks)
+                })?;
+                access.budget.spend(4);
+                let bytes = value.map(|(_, bytes)| bytes).unwrap_or_default();
+                &slot.insert((segment, BlockStarts(bytes))).1
+            }
+        };
+        access.read_index(&self.file, |_| Ok(search(starts)?))
     }
 
     pub(super) fn key(

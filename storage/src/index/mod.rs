@@ -13,6 +13,7 @@
 //! source without a usable index proposes all of its rows: results are complete while an index is
 //! being built, and if its file is lost.
 
+mod block_starts;
 mod builder;
 mod file;
 mod memtable;
@@ -27,9 +28,9 @@ pub use options::{
 };
 
 pub(crate) use builder::{IndexBuilder, create_directory};
-pub(crate) use file::{DIRECTORY_NAME, IndexFile};
+pub(crate) use file::{DIRECTORY_NAME, IndexFile, IndexVersion};
 pub(crate) use memtable::MemtableIndexes;
-pub(crate) use neighbors::{NeighborSearch, rank_candidates};
+pub(crate) use neighbors::{CandidateRanking, NeighborSearch};
 pub(crate) use postings::RowLocation;
 pub(crate) use search::{IndexAccess, IndexSearch, Suspend};
 pub(crate) use vector::decode_vector;

@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::file::{BLOCK_KEYS, KeyReader, Segment, SegmentGraph};
+use super::file::{BLOCK_KEYS, IndexFile, IndexVersion, KeyReader, SegmentGraph};
 use super::memtable::MemtableIndex;
 use super::options::IndexOptions;
 use super::postings::RowLocation;
 use super::search::{IndexAccess, Suspend};
+use super::vector::{GraphSearch, Rows};
 use crate::engine::TableView;
-use crate::model::{PartitionBound, Token};
+use crate::model::Token;
 use crate::read::{ReadCommand, RowKey};
 
-/// Work units charged per result of a graph search.
+/// Work units charged per result of a search of a resident graph.
 const RESULT_UNITS: u64 = 32;
 
 /// Finds the keys of the `count` indexed vectors that are most similar to a query. A row may since
@@ -26,6 +27,8 @@ pub(crate) struct NeighborSearch {
     files: Vec<KeyReader>,
     /// The file and segment numbers that have not been searched.
     pending: Vec<(usize, usize)>,
+    /// The suspended search of the last pending segment.
+    search: Option<Box<GraphSearch>>,
     /// The best results so far with their approximate scores, best first.
     results: Vec<(f32, Neighbor)>,
 }
@@ -50,9 +53,15 @@ impl NeighborSearch {
             pending.extend((0..file.segments.len()).map(|segment| (files.len(), segment)));
             files.push(KeyReader::new(file));
         }
-        let tokens = command.partitions.token_bounds();
-        let results = Vec::new();
-        Some(NeighborSearch { count, tokens, memtables_searched: 0, files, pending, results })
+        Some(NeighborSearch {
+            count,
+            tokens: command.partitions.token_bounds(),
+            memtables_searched: 0,
+            files,
+            pending,
+            search: None,
+            results: Vec::new(),
+        })
     }
 
     /// Returns whether an index file has failed since the search was created.
@@ -83,16 +92,12 @@ impl NeighborSearch {
             self.memtables_searched += 1;
             access.advance()?;
         }
-        while let Some((file, segment)) = self.pending.pop() {
-            let index_file = Arc::clone(&self.files[file].file);
-            let contents = &index_file.segments[segment];
-            for vectors in contents.graphs.iter().filter(|graph| graph.index == index.id) {
-                let found = vectors.graph.search(query, self.count, self.nodes(contents, vectors));
-                access.budget.spend(RESULT_UNITS * found.len() as u64);
-                self.merge(found.into_iter().map(|(score, node)| {
-                    (score, Neighbor::Row { file, segment, row_id: vectors.row_ids[node as usize] })
-                }));
-            }
+        while let Some(&(file, segment)) = self.pending.last() {
+            let found = self.search_segment(file, segment, index, query, access)?;
+            self.pending.pop();
+            self.search = None;
+            let to_row = |row_id| Neighbor::Row { file, segment, row_id };
+            self.merge(found.into_iter().map(|(score, row_id)| (score, to_row(row_id))));
             access.advance()?;
         }
         let mut keys = Vec::with_capacity(self.results.len());
@@ -111,16 +116,58 @@ impl NeighborSearch {
         Ok(keys)
     }
 
-    /// Returns the nodes of the key blocks that overlap the token range.
-    fn nodes(&self, segment: &Segment, vectors: &SegmentGraph) -> Range<u32> {
-        let node_at = |bound: PartitionBound, blocks_before: usize| {
-            let starts = &segment.block_starts;
-            let block = starts.partition_point(|start| !bound.is_before(start.partition.as_ref()));
-            let row_id = block.saturating_sub(blocks_before) as u32 * BLOCK_KEYS;
-            vectors.row_ids.partition_point(|id| *id < row_id) as u32
+    /// Returns the scores and row ids of the best rows of one segment.
+    fn search_segment(
+        &mut self,
+        file: usize,
+        segment: usize,
+        index: &IndexOptions,
+        query: &[f32],
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Vec<(f32, u32)>, Suspend> {
+        if let Some(search) = &mut self.search {
+            return search.run(access);
+        }
+        let rows = self.rows_in_range(file, segment, access)?;
+        let file = &self.files[file].file;
+        if rows.is_empty() {
+            return Ok(Vec::new());
+        }
+        if file.version == IndexVersion::Paged {
+            let rows = Rows::Range(rows);
+            let search = GraphSearch::start(file, segment, index, query, self.count, rows, access)?;
+            return self.search.insert(Box::new(search)).run(access);
+        }
+        let Some(SegmentGraph { graph, row_ids, .. }) = resident_graph(file, segment, index) else {
+            return Ok(Vec::new());
         };
-        let end = node_at(PartitionBound::After(self.tokens.1), 0);
-        node_at(PartitionBound::Before(self.tokens.0), 1).min(end)..end
+        let node_at = |row_id: u32| row_ids.partition_point(|id| *id < row_id) as u32;
+        let found = graph.search(query, self.count, node_at(rows.start)..node_at(rows.end));
+        access.budget.spend(RESULT_UNITS * found.len() as u64);
+        Ok(found.into_iter().map(|(score, node)| (score, row_ids[node as usize])).collect())
+    }
+
+    /// Returns the row ids of the key blocks that overlap the token range.
+    fn rows_in_range(
+        &mut self,
+        file: usize,
+        segment: usize,
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Range<u32>, Suspend> {
+        let (first, last) = self.tokens;
+        let keys = &mut self.files[file];
+        let contents = &keys.file.segments[segment];
+        if last < contents.first_key.partition.token || contents.last_token < first {
+            return Ok(0..0);
+        }
+        if first <= contents.first_key.partition.token && contents.last_token <= last {
+            return Ok(0..u32::MAX);
+        }
+        keys.search_block_starts(segment, access, |starts| {
+            let after_start = starts.partition_point(|start| start.partition.token < first)?;
+            let end = starts.partition_point(|start| start.partition.token <= last)?;
+            Ok(after_start.saturating_sub(BLOCK_KEYS).min(end)..end)
+        })
     }
 
     fn merge(&mut self, found: impl Iterator<Item = (f32, Neighbor)>) {
@@ -130,43 +177,110 @@ impl NeighborSearch {
     }
 }
 
+fn resident_graph<'a>(
+    file: &'a IndexFile,
+    segment: usize,
+    index: &IndexOptions,
+) -> Option<&'a SegmentGraph> {
+    file.segments[segment].graphs.iter().find(|graph| graph.index == index.id)
+}
+
 /// Orders the candidates of a filter by approximate score, best first, without reading them.
 ///
 /// The score is infinite unless the candidate's index file is the only source of its partition:
-/// another source may hold a newer vector.
-pub(crate) fn rank_candidates(
-    view: &TableView,
-    index: &IndexOptions,
-    query: &[f32],
-    candidates: Vec<(RowKey, Option<RowLocation>)>,
-) -> Vec<(f32, RowKey)> {
-    let has_one_source = |key: &RowKey| {
-        view.memtables().all(|memtable| memtable.partition(&key.partition).is_none())
-            && view.sstables().iter().filter(|base| base.may_contain(&key.partition)).count() == 1
-    };
-    // Per segment: its graph, and the nodes to score with their candidate numbers, ascending.
-    let mut segments = BTreeMap::new();
-    for (number, (key, location)) in candidates.iter().enumerate() {
-        if let Some(RowLocation { file, segment, row_id }) = location
-            && let Some(vectors) =
-                file.segments[*segment].graphs.iter().find(|graph| graph.index == index.id)
-            && let Ok(node) = vectors.row_ids.binary_search(row_id)
-            && has_one_source(key)
-        {
-            let entry = segments.entry((file.sstable.handle(), *segment));
-            entry.or_insert((&vectors.graph, Vec::new())).1.push((node as u32, number));
-        }
-    }
-    let mut scores = vec![f32::INFINITY; candidates.len()];
-    for (graph, nodes) in segments.into_values() {
-        let ids = nodes.iter().map(|(node, _)| *node);
-        for (score, node) in graph.vectors().scan(query, nodes.len(), ids) {
-            if let Ok(found) = nodes.binary_search_by_key(&node, |(node, _)| *node) {
-                scores[nodes[found].1] = score;
+/// another source may hold a newer vector. It is also infinite if that file fails.
+pub(crate) struct CandidateRanking {
+    candidates: Vec<(f32, RowKey)>,
+    /// The segments whose candidates have not been scored.
+    pending: Vec<SegmentCandidates>,
+}
+
+struct SegmentCandidates {
+    file: Arc<IndexFile>,
+    segment: usize,
+    /// The row id and number of each candidate, ascending.
+    rows: Vec<(u32, usize)>,
+    search: Option<GraphSearch>,
+}
+
+impl CandidateRanking {
+    pub(crate) fn new(
+        view: &TableView,
+        index: &IndexOptions,
+        candidates: Vec<(RowKey, Option<RowLocation>)>,
+    ) -> CandidateRanking {
+        let has_one_source = |key: &RowKey| {
+            view.memtables().all(|memtable| memtable.partition(&key.partition).is_none())
+                && view.sstables().iter().filter(|base| base.may_contain(&key.partition)).count()
+                    == 1
+        };
+        let mut segments = BTreeMap::new();
+        for (number, (key, location)) in candidates.iter().enumerate() {
+            if let Some(RowLocation { file, segment, row_id }) = location
+                && file.ordinal(index.id).is_some()
+                && has_one_source(key)
+            {
+                let entry = segments.entry((file.sstable.handle(), *segment));
+                let entry = entry.or_insert_with(|| SegmentCandidates {
+                    file: file.clone(),
+                    segment: *segment,
+                    rows: Vec::new(),
+                    search: None,
+                });
+                entry.rows.push((*row_id, number));
             }
         }
+        let candidates = candidates.into_iter().map(|(key, _)| (f32::INFINITY, key)).collect();
+        CandidateRanking { candidates, pending: segments.into_values().collect() }
     }
-    let mut ranked: Vec<_> = scores.into_iter().zip(candidates.into_iter().map(|c| c.0)).collect();
-    ranked.sort_by(|a, b| b.0.total_cmp(&a.0));
-    ranked
+
+    /// Returns the candidates with their scores, best first.
+    pub(crate) fn run(
+        &mut self,
+        index: &IndexOptions,
+        query: &[f32],
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Vec<(f32, RowKey)>, Suspend> {
+        while let Some(segment) = self.pending.last_mut() {
+            for (score, row_id) in segment.score(index, query, access)? {
+                if let Ok(found) = segment.rows.binary_search_by_key(&row_id, |(id, _)| *id) {
+                    self.candidates[segment.rows[found].1].0 = score;
+                }
+            }
+            self.pending.pop();
+        }
+        self.candidates.sort_by(|a, b| b.0.total_cmp(&a.0));
+        Ok(std::mem::take(&mut self.candidates))
+    }
+}
+
+impl SegmentCandidates {
+    /// Returns the score and row id of each candidate that has a vector.
+    fn score(
+        &mut self,
+        index: &IndexOptions,
+        query: &[f32],
+        access: &mut IndexAccess<'_, '_>,
+    ) -> Result<Vec<(f32, u32)>, Suspend> {
+        let SegmentCandidates { file, segment, rows, search } = self;
+        if file.failure().is_some() {
+            return Ok(Vec::new());
+        }
+        if let Some(search) = search {
+            return search.run(access);
+        }
+        let count = rows.len();
+        if file.version == IndexVersion::Paged {
+            let rows = Rows::Listed(rows.iter().map(|(row_id, _)| *row_id).collect());
+            let started = GraphSearch::start(file, *segment, index, query, count, rows, access)?;
+            return search.insert(started).run(access);
+        }
+        let Some(SegmentGraph { graph, row_ids, .. }) = resident_graph(file, *segment, index)
+        else {
+            return Ok(Vec::new());
+        };
+        let nodes = rows.iter().filter_map(|(row_id, _)| row_ids.binary_search(row_id).ok());
+        let found = graph.vectors().scan(query, count, nodes.map(|node| node as u32));
+        Ok(found.into_iter().map(|(score, node)| (score, row_ids[node as usize])).collect())
+    }
 }

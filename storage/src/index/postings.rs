@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use roaring::RoaringBitmap;
 
+use super::block_starts::BlockStarts;
 use super::file::{self, IndexFile, KeyReader, read_postings, term_position};
 use super::memtable::{MemtableIndex, SHARDS, shard_of};
 use super::options::{IndexOptions, TERM_BYTES_MAX, truncate_term};
@@ -219,6 +220,9 @@ struct SegmentMatches {
     is_complete: bool,
     /// A row id with its key. All lower ids have lower keys.
     last_resolved: Option<(u32, RowKey)>,
+    /// Whether the block starts are searched to skip rows. Unless they are in memory, they are only
+    /// read once a row has preceded its target.
+    is_skipping: bool,
 }
 
 impl FilePostings {
@@ -230,11 +234,11 @@ impl FilePostings {
         access: &mut IndexAccess<'_, '_>,
     ) -> Result<Option<RowKey>, Suspend> {
         let file: Arc<IndexFile> = self.keys.file.clone();
-        let after = file.segments.partition_point(|segment| segment.block_starts[0] <= *target);
+        let after = file.segments.partition_point(|segment| segment.first_key <= *target);
         let current = self.segment.as_ref().filter(|matches| matches.entered_for <= *target);
         let first = after.saturating_sub(1).max(current.map_or(0, |matches| matches.number));
         for (number, segment) in file.segments.iter().enumerate().skip(first) {
-            let start = &segment.block_starts[0];
+            let start = &segment.first_key;
             if end.is_before(start.partition.as_ref()) {
                 return Ok(Some(start.max(target).clone()));
             }
@@ -254,6 +258,7 @@ impl FilePostings {
                         row_ids: RoaringBitmap::new(),
                         is_complete: false,
                         last_resolved: None,
+                        is_skipping: segment.block_starts.is_some(),
                     })
                 }
             };
@@ -274,8 +279,11 @@ impl FilePostings {
             let passed = matches.last_resolved.as_ref().filter(|(_, key)| key < target);
             let mut from = passed.map_or(0, |(row_id, _)| row_id.saturating_add(1));
             while let Some(row_id) = matches.row_ids.range(from..).next() {
-                if segment.is_block_before(row_id, target) {
-                    from = segment.lower_bound(target).max(row_id + 1);
+                let skip = |starts: &BlockStarts| starts.skip_to(row_id, target);
+                if matches.is_skipping
+                    && let Some(next) = self.keys.search_block_starts(number, access, skip)?
+                {
+                    from = next;
                     continue;
                 }
                 let key = self.keys.key(number, row_id, access)?;
@@ -283,6 +291,7 @@ impl FilePostings {
                 if *key >= *target {
                     return Ok(Some(key.clone()));
                 }
+                matches.is_skipping = true;
                 let Some(next) = row_id.checked_add(1) else { break };
                 from = next;
             }

@@ -16,8 +16,8 @@ use super::unfiltered::ScanState;
 use crate::engine::TableView;
 use crate::error::{Error, Result};
 use crate::index::{
-    IndexAccess, IndexKind, IndexOptions, IndexSearch, IndexedRow, NeighborSearch, RowLocation,
-    Suspend, decode_vector, rank_candidates,
+    CandidateRanking, IndexAccess, IndexKind, IndexOptions, IndexSearch, IndexedRow,
+    NeighborSearch, RowLocation, Suspend, decode_vector,
 };
 use crate::metrics::Metrics;
 use crate::model::{LogPosition, PartitionBound, PartitionKey, ReadTime, RowRef, Slice};
@@ -48,6 +48,7 @@ pub(super) struct NearestSearch {
 enum Stage {
     /// Collecting the filter's candidates: the search, its next target and the candidates so far.
     Collecting(IndexSearch, RowKey, Vec<(RowKey, Option<RowLocation>)>),
+    Ranking(CandidateRanking),
     Searching(NeighborSearch),
     /// Scoring rows. No other indexed vector scores above the bound, if there is one.
     Scoring(Box<(ScanState, LiveRowState)>, Option<f32>),
@@ -176,7 +177,10 @@ impl NearestSearch {
                     }
                     metrics.vector_searches_exhaustive.add(1);
                     access.budget.spend(found.len() as u64);
-                    let ranked = rank_candidates(view, index, &query.vector, std::mem::take(found));
+                    Stage::Ranking(CandidateRanking::new(view, index, std::mem::take(found)))
+                }
+                Stage::Ranking(ranking) => {
+                    let ranked = ranking.run(index, &query.vector, access)?;
                     // The first round reads every candidate whose score is unknown.
                     self.neighbor_count +=
                         ranked.partition_point(|(score, _)| *score == f32::INFINITY);

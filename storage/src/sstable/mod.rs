@@ -20,6 +20,7 @@ mod format;
 #[cfg(test)]
 mod fuzz_tests;
 pub mod inspect;
+mod isolated;
 mod large_rows;
 mod options;
 mod output;

@@ -390,7 +390,19 @@ impl SsTableWriter {
         Ok(())
     }
 
-    fn finish_block(&mut self, continues: bool) -> Result<()> {
+    /// Appends a partition without rows in a block of its own, and returns the offset and stored
+    /// length that [`SsTable::read_isolated`] needs.
+    pub(crate) fn write_isolated(&mut self, header: &PartitionHeader) -> Result<(u64, u32)> {
+        if self.current.is_none() && !self.block.is_empty() {
+            self.finish_block(false)?;
+        }
+        self.start_partition(header)?;
+        self.end_partition()?;
+        self.finish_block(false)
+    }
+
+    /// Writes the current block, and returns its offset and stored length.
+    fn finish_block(&mut self, continues: bool) -> Result<(u64, u32)> {
         let rows = self.block.rows();
         self.block.finish(continues, &mut self.content);
         self.collector.record_block_size(self.content.len());
@@ -406,7 +418,7 @@ impl SsTableWriter {
         if self.leaf.len() >= self.options.block_bytes && self.leaf.count() >= INDEX_ENTRIES_MIN {
             self.finish_leaf()?;
         }
-        Ok(())
+        Ok((offset, stored_len))
     }
 
     fn finish_leaf(&mut self) -> Result<()> {

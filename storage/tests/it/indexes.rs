@@ -27,7 +27,14 @@ const GROUP: Target = Target::Column(4);
 const VECTOR: Target = Target::Column(6);
 const SLOW_PAGING: Paging = Paging { page_size: 7, budget_units: 20, fresh_cursors: true };
 
+/// Opens an engine that writes the current layout of index files.
 fn open(indexes: Vec<IndexOptions>) -> TestDb {
+    let db = open_before_level_3(indexes);
+    db.engine().record_purge_state();
+    db
+}
+
+fn open_before_level_3(indexes: Vec<IndexOptions>) -> TestDb {
     let options = Options {
         segment_bytes: 1 << 20,
         log_bytes_max: 8 << 20,
@@ -102,9 +109,13 @@ fn index_files(db: &TestDb) -> Vec<(PathBuf, u64)> {
 
 #[test]
 fn search_reads_only_rows_in_the_intersection() {
-    let db = open(vec![NUMBER.index(), GROUP.index()]);
+    let db = open_before_level_3(vec![NUMBER.index(), GROUP.index()]);
     load(&db);
     let (filter, expected) = intersection();
+    assert_eq!(row_numbers(query(&db, &filter)), expected);
+    db.engine().record_purge_state();
+    db.engine().rebuild_indexes(WIDE).unwrap();
+    db.run_jobs(JobKind::IndexBuild).unwrap();
     assert_eq!(row_numbers(query(&db, &filter)), expected);
     db.compact().unwrap();
     let found = row_numbers(query(&db, &filter));
@@ -199,12 +210,17 @@ fn vector_search_returns_nearest_live_matching_rows() {
     const LIMIT: usize = 5;
     let similarity = Similarity::Euclidean;
     let kind = IndexKind::Vectors { dimension: 3, similarity };
-    let mut db = open(vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index(), GROUP.index()]);
+    let indexes = vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index(), GROUP.index()];
+    let mut db = open_before_level_3(indexes);
     load(&db);
     let random = SeededRandom::new(1);
     let random_vector = || [(); 3].map(|()| random.below(10_000) as f32 / 10_000.0);
     let mut model: BTreeMap<u32, [f32; 3]> = BTreeMap::new();
     for (timestamp, step) in [(2, 2), (3, 6), (4, 10)] {
+        // The searches then combine files of both layouts.
+        if timestamp == 4 {
+            db.engine().record_purge_state();
+        }
         db.flush().unwrap();
         for row in (0..ROWS).step_by(step) {
             let vector = random_vector();
@@ -219,7 +235,10 @@ fn vector_search_returns_nearest_live_matching_rows() {
     for round in 0..30 {
         match round {
             10 => db.crash_and_reopen(),
-            20 => db.flush().and_then(|()| db.compact()).unwrap(),
+            20 => {
+                db.engine().record_purge_state();
+                db.flush().and_then(|()| db.compact()).unwrap();
+            }
             _ => {}
         }
         // No filter, one that is applied to the neighbors, and one whose rows are all scored.

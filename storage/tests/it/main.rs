@@ -49,4 +49,5 @@ mod threads;
 mod tombstones;
 mod truncation;
 mod user_compaction;
+mod vectors;
 mod whole_files;

@@ -53,7 +53,12 @@ impl ModelHarness {
         let compaction =
             CompactionOptions::with_scaling_parameter([2, 0, -2][random.below(3) as usize]);
         let index_random = (seed % 2 == 1).then(|| SeededRandom::new(seed));
-        ModelHarness { index_random, ..ModelHarness::with_compaction(seed, fault, compaction) }
+        let harness = ModelHarness::with_compaction(seed, fault, compaction);
+        if seed % 8 >= 4 && index_random.is_some() {
+            // Index files then have the layout of feature level 3.
+            harness.db.engine().record_purge_state();
+        }
+        ModelHarness { index_random, ..harness }
     }
 
     pub(crate) fn with_compaction(

@@ -7,6 +7,8 @@
 //! group of equal vectors would fill the beam and trap searches. A vector with no defined score is
 //! only returned by the fallback scan.
 //!
+//! Index files of version 1 store a graph as follows. The `pages` module writes version 2.
+//!
 //! ```text
 //! graph      = set links entry:varint groups:varint duplicates * groups
 //! set        = see the `quantized` module
@@ -23,21 +25,16 @@ use std::ops::Range;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::Similarity;
+use super::beam::{Beam, UPPER_BEAM_WIDTH, search_width};
 use super::quantized::{Neighbor, Target, VectorSet};
 
 /// Links per node and layer. With its length, a list fills two cache lines.
-const LINKS_MAX: usize = 31;
+pub(super) const LINKS_MAX: usize = 31;
 /// Links that a new node selects per layer.
 const LINKS_INITIAL: usize = 16;
 /// Links kept when a list overflows. The slack amortizes pruning over several insertions.
 const LINKS_PRUNED: usize = 26;
 const BUILD_BEAM_WIDTH: usize = 64;
-/// The beam width on layers that only supply seeds to the next one.
-const UPPER_BEAM_WIDTH: usize = 12;
-const SEARCH_BEAM_WIDTH_MIN: usize = 64;
-const SEARCH_BEAM_WIDTH_PER_RESULT: usize = 2;
-/// The number of vectors that a scan compares in the time a search spends per beam entry.
-const SCANNED_PER_BEAM_ENTRY: usize = 24;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Links {
@@ -72,7 +69,7 @@ pub(crate) struct VectorGraph {
 }
 
 /// Returns the highest layer of `node`. Fibonacci hashing spreads each layer evenly over the ids.
-fn top_layer(node: u32) -> usize {
+pub(super) fn top_layer(node: u32) -> usize {
     node.wrapping_add(1).wrapping_mul(0x9e37_79b9).leading_zeros() as usize / 4
 }
 
@@ -141,13 +138,10 @@ impl VectorGraph {
     /// of [`Similarity::score`].
     pub(crate) fn search(&self, query: &[f32], count: usize, nodes: Range<u32>) -> Vec<(f32, u32)> {
         let nodes = nodes.start..nodes.end.min(self.len() as u32);
-        // The beam ignores `nodes`, so it widens with the share of the graph that is excluded.
-        let width = count.saturating_mul(SEARCH_BEAM_WIDTH_PER_RESULT * self.len());
-        let width = (width / nodes.len().max(1)).max(SEARCH_BEAM_WIDTH_MIN);
-        if width < nodes.len() / SCANNED_PER_BEAM_ENTRY {
+        if let Some(width) = search_width(count, nodes.len(), self.len()) {
             let layers = self.descend(&self.vectors.query_target(query), 0, width);
             let matches = layers.iter().take(1).flatten().flat_map(|neighbor| {
-                let duplicates = self.duplicates.get(&neighbor.node()).into_iter().flatten();
+                let duplicates = self.duplicates(neighbor.node()).iter();
                 let equal = std::iter::once(neighbor.node()).chain(duplicates.copied());
                 let score = self.vectors.score(*neighbor);
                 equal.filter(|node| nodes.contains(node)).map(move |node| (score, node))
@@ -160,7 +154,15 @@ impl VectorGraph {
         self.vectors.scan(query, count, nodes)
     }
 
-    fn links(&self, node: u32, layer: usize) -> &[u32] {
+    pub(super) fn entry(&self) -> Option<u32> {
+        self.entry
+    }
+
+    pub(super) fn duplicates(&self, node: u32) -> &[u32] {
+        self.duplicates.get(&node).map_or(&[], Vec::as_slice)
+    }
+
+    pub(super) fn links(&self, node: u32, layer: usize) -> &[u32] {
         self.links[self.first_links[node as usize] as usize + layer].as_slice()
     }
 
@@ -189,40 +191,22 @@ impl VectorGraph {
         layer: usize,
         width: usize,
     ) -> Vec<Neighbor> {
-        let mut visited = vec![0u64; self.len().div_ceil(64)];
-        let mut visit = |node: u32| {
-            let word = &mut visited[node as usize / 64];
-            let bit = 1 << (node % 64);
-            std::mem::replace(word, *word | bit) & bit == 0
-        };
-        // Sorted. The flag is set once the node is expanded, as are all nodes before `next`.
-        let mut beam = Vec::with_capacity(width + 1);
-        beam.extend(seeds.iter().filter(|seed| visit(seed.node())).map(|seed| (*seed, false)));
-        let mut next = 0;
+        let mut beam = Beam::new(self.len(), width, seeds);
         let mut unvisited = [0; LINKS_MAX];
-        while let Some((current, expanded)) = beam.get_mut(next) {
-            next += 1;
-            if std::mem::replace(expanded, true) {
-                continue;
-            }
+        while let Some(current) = beam.unexpanded() {
+            beam.mark_expanded();
             let mut count = 0;
-            for node in self.links(current.node(), layer) {
+            for node in self.links(current, layer) {
                 // Branch-free, because the outcome is unpredictable.
                 unvisited[count] = *node;
-                count += usize::from(visit(*node));
+                count += usize::from(beam.visit(*node));
             }
             self.vectors.prefetch(&unvisited[..count]);
             for node in &unvisited[..count] {
-                let neighbor = self.vectors.measure(target, *node);
-                if beam.get(width - 1).is_none_or(|(farthest, _)| neighbor < *farthest) {
-                    let position = beam.partition_point(|(other, _)| *other < neighbor);
-                    beam.insert(position, (neighbor, false));
-                    beam.truncate(width);
-                    next = next.min(position);
-                }
+                beam.offer(self.vectors.measure(target, *node));
             }
         }
-        beam.into_iter().map(|(neighbor, _)| neighbor).collect()
+        beam.nearest()
     }
 
     /// Selects up to `limit` of the sorted `candidates`, skipping any that is closer to a selected

@@ -3,14 +3,22 @@
 //! [`VectorSet`] and [`VectorGraph`] return approximate scores, so callers request more results
 //! than they need and rescore them with [`Similarity::score`]. Both are deterministic and use no
 //! threads.
+//!
+//! A graph is built in memory. [`write_pages`] then stores it in pages, which [`GraphSearch`] reads
+//! through the block cache.
 
+mod beam;
 mod graph;
+mod pages;
 mod quantized;
+mod search;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use graph::VectorGraph;
+pub(crate) use pages::write_pages;
 pub(crate) use quantized::VectorSet;
+pub(crate) use search::{GraphSearch, Rows};
 
 use super::options::Similarity;
 

@@ -33,7 +33,7 @@ const CACHE_LINE_BYTES: usize = 64;
 pub(super) struct Neighbor(i64);
 
 impl Neighbor {
-    fn new(distance: f32, node: u32) -> Neighbor {
+    pub(super) fn new(distance: f32, node: u32) -> Neighbor {
         Neighbor(i64::from(flip_negative(distance.to_bits() as i32)) << 32 | i64::from(node))
     }
 
@@ -43,6 +43,18 @@ impl Neighbor {
 
     pub(super) fn node(self) -> u32 {
         self.0 as u32
+    }
+}
+
+/// Adds `neighbor` to `nearest` if it is among the `count` nearest.
+#[inline]
+pub(super) fn keep_nearest(nearest: &mut BinaryHeap<Neighbor>, count: usize, neighbor: Neighbor) {
+    if nearest.len() < count {
+        nearest.push(neighbor);
+    } else if let Some(mut farthest) = nearest.peek_mut()
+        && neighbor < *farthest
+    {
+        *farthest = neighbor;
     }
 }
 
@@ -58,6 +70,8 @@ pub(super) struct Target {
     /// Widened once, rather than in every comparison.
     codes: Vec<i16>,
     factors: Factors,
+    /// Receives the components of an encoded vector during a comparison.
+    decoded: Vec<f32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -146,14 +160,7 @@ impl VectorSet {
     ) -> Vec<Neighbor> {
         let mut nearest = BinaryHeap::with_capacity(count.min(self.len));
         for node in nodes.filter(|node| (*node as usize) < self.len) {
-            let neighbor = self.measure(target, node);
-            if nearest.len() < count {
-                nearest.push(neighbor);
-            } else if let Some(mut farthest) = nearest.peek_mut()
-                && neighbor < *farthest
-            {
-                *farthest = neighbor;
-            }
+            keep_nearest(&mut nearest, count, self.measure(target, node));
         }
         nearest.into_sorted_vec()
     }
@@ -251,21 +258,51 @@ impl VectorSet {
 
     /// Measures the squared distance or the negated inner product; infinite if undefined.
     pub(super) fn measure(&self, target: &Target, node: u32) -> Neighbor {
+        if !self.is_quantized() {
+            return self.measure_exact(&target.components, self.row(&self.components, node), node);
+        }
+        let product = dot(&target.codes, self.row(&self.codes, node), |code| code);
+        self.measure_quantized(target.factors, self.factors[node as usize], product, node)
+    }
+
+    /// Like [`VectorSet::measure`], for the output of [`VectorSet::encode_vector`].
+    #[inline]
+    pub(super) fn measure_encoded(
+        &self,
+        target: &mut Target,
+        vector: &[u8],
+        node: u32,
+    ) -> Result<Neighbor, CodecError> {
+        if !self.is_quantized() {
+            let (components, _) = vector.as_chunks();
+            target.decoded.clear();
+            target.decoded.extend(components.iter().map(|bytes| f32::from_le_bytes(*bytes)));
+            return Ok(self.measure_exact(&target.components, &target.decoded, node));
+        }
+        let mut reader = Reader::new(vector);
+        let scale = f32::from_bits(reader.u32_le()?);
+        let factors = Factors { scale, squares: reader.u32_le()? as i32 };
+        let product = dot(&target.codes, reader.rest(), |code| code as i8);
+        Ok(self.measure_quantized(target.factors, factors, product, node))
+    }
+
+    #[inline]
+    fn measure_exact(&self, a: &[f32], b: &[f32], node: u32) -> Neighbor {
         let metric = match self.similarity {
             Similarity::DotProduct => Similarity::DotProduct,
             Similarity::Cosine | Similarity::Euclidean => Similarity::Euclidean,
         };
-        if !self.is_quantized() {
-            let score = metric.score(&target.components, self.row(&self.components, node));
-            return Neighbor::new(-score, node);
-        }
-        let a = target.factors;
-        let b = self.factors[node as usize];
+        Neighbor::new(-metric.score(a, b), node)
+    }
+
+    /// Measures two vectors whose codes have the inner product `product`.
+    #[inline]
+    fn measure_quantized(&self, a: Factors, b: Factors, product: i32, node: u32) -> Neighbor {
         // The terms nearly cancel for close vectors, so they need double precision.
         let a_scale = f64::from(a.scale);
         let b_scale = f64::from(b.scale);
-        let dot = a_scale * b_scale * f64::from(dot(&target.codes, self.row(&self.codes, node)));
-        let distance = if metric == Similarity::DotProduct {
+        let dot = a_scale * b_scale * f64::from(product);
+        let distance = if self.similarity == Similarity::DotProduct {
             -dot
         } else {
             a_scale * a_scale * f64::from(a.squares) + b_scale * b_scale * f64::from(b.squares)
@@ -307,6 +344,49 @@ impl VectorSet {
         }
         self.factors[a as usize] == self.factors[b as usize]
             && self.row(&self.codes, a) == self.row(&self.codes, b)
+    }
+
+    /// Returns the number of bytes that [`VectorSet::encode_vector`] appends.
+    pub(super) fn vector_bytes(&self) -> usize {
+        if self.is_quantized() {
+            size_of::<f32>() + size_of::<i32>() + self.dimension
+        } else {
+            size_of::<f32>() * self.dimension
+        }
+    }
+
+    /// Appends one vector for a page.
+    pub(super) fn encode_vector(&self, node: u32, out: &mut Vec<u8>) {
+        if !self.is_quantized() {
+            out.extend(self.row(&self.components, node).iter().flat_map(|x| x.to_le_bytes()));
+            return;
+        }
+        let factors = self.factors[node as usize];
+        out.put_u32_le(factors.scale.to_bits());
+        out.put_u32_le(factors.squares as u32);
+        out.extend(self.row(&self.codes, node).iter().map(|code| *code as u8));
+    }
+
+    /// Appends what is needed to compare a query with the encoded vectors.
+    pub(super) fn encode_representation(&self, out: &mut Vec<u8>) {
+        out.put_u8(self.is_quantized().into());
+        for component in &self.reference {
+            out.put_f32_be(*component);
+        }
+    }
+
+    /// Returns an empty set that compares vectors like the one whose representation was encoded.
+    pub(super) fn decode_representation(
+        reader: &mut Reader<'_>,
+        dimension: usize,
+        similarity: Similarity,
+    ) -> Result<VectorSet, CodecError> {
+        let reference = match reader.u8()? {
+            0 => Vec::new(),
+            1 => read_floats(reader, dimension)?,
+            _ => return Err(reader.error("vector representation")),
+        };
+        Ok(VectorSet { reference, ..VectorSet::new(dimension, similarity) })
     }
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
@@ -351,9 +431,10 @@ fn read_floats(reader: &mut Reader<'_>, count: usize) -> Result<Vec<f32>, CodecE
 
 /// Blocks of 32 compile to full-width `pmaddwd` on SSE2, twice as fast as a plain loop.
 #[inline(never)]
-fn dot(a: &[i16], b: &[i8]) -> i32 {
-    let sum = |a: &[i16], b: &[i8]| {
-        a.iter().zip(b).map(|(a, b)| i32::from(*a) * i32::from(*b)).fold(0, i32::wrapping_add)
+fn dot<T: Copy>(a: &[i16], b: &[T], to_code: impl Fn(T) -> i8) -> i32 {
+    let sum = |a: &[i16], b: &[T]| {
+        let products = a.iter().zip(b).map(|(a, b)| i32::from(*a) * i32::from(to_code(*b)));
+        products.fold(0, i32::wrapping_add)
     };
     let (a_blocks, a_tail) = a.as_chunks::<32>();
     let (b_blocks, b_tail) = b.as_chunks::<32>();

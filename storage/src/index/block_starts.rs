@@ -1,0 +1,68 @@
+//! The first key of each key block of a segment, in a form that is searched without decoding it.
+#![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
+
+use helenus_platform::codec::{Put, Reader};
+
+use super::file::{BLOCK_KEYS, put_key, read_key};
+use crate::error::Result;
+use crate::model::{PartitionKey, Slice, Token};
+use crate::read::RowKey;
+
+/// The encoded keys. docs/format/index.md specifies the layout.
+#[derive(Clone)]
+pub(super) struct BlockStarts(pub(super) Slice);
+
+impl BlockStarts {
+    pub(super) fn encode(keys: &[RowKey]) -> BlockStarts {
+        let keys_offset = size_of::<u32>() * (1 + keys.len());
+        let mut bytes = Vec::new();
+        let mut key_bytes = Vec::new();
+        bytes.put_u32_le(keys.len() as u32);
+        for key in keys {
+            bytes.put_u32_le((keys_offset + key_bytes.len()) as u32);
+            put_key(&mut key_bytes, Token(0), key);
+        }
+        bytes.extend(key_bytes);
+        BlockStarts(bytes.into())
+    }
+
+    fn len(&self) -> Result<u32> {
+        Ok(Reader::new(&self.0).u32_le()?)
+    }
+
+    pub(super) fn key(&self, block: u32) -> Result<RowKey> {
+        let mut offsets = Reader::new(&self.0);
+        offsets.skip(size_of::<u32>() * (1 + block as usize))?;
+        let mut reader = Reader::new(&self.0);
+        reader.skip(offsets.u32_le()? as usize)?;
+        let (token, key, position) = read_key(&mut reader, Token(0))?;
+        let partition = PartitionKey { token, key: self.0.slice_ref(key) };
+        Ok(RowKey { partition, position: self.0.slice_ref(position) })
+    }
+
+    /// Returns the first row id of the first block whose start does not satisfy `is_before`.
+    pub(super) fn partition_point(&self, is_before: impl Fn(&RowKey) -> bool) -> Result<u32> {
+        let mut low = 0;
+        let mut high = self.len()?;
+        while low < high {
+            let middle = low.midpoint(high);
+            if is_before(&self.key(middle)?) {
+                low = middle + 1;
+            } else {
+                high = middle;
+            }
+        }
+        Ok(low.saturating_mul(BLOCK_KEYS))
+    }
+
+    /// If all keys in the block of `row_id` are known to precede `key`, returns a higher row id up
+    /// to which all others do too.
+    pub(super) fn skip_to(&self, row_id: u32, key: &RowKey) -> Result<Option<u32>> {
+        let next_block = row_id / BLOCK_KEYS + 1;
+        if next_block >= self.len()? || self.key(next_block)? > *key {
+            return Ok(None);
+        }
+        let end = self.partition_point(|start| start <= key)?;
+        Ok(Some(end.saturating_sub(BLOCK_KEYS).max(row_id.saturating_add(1))))
+    }
+}

@@ -1,0 +1,270 @@
+//! Vector graphs that are read in pages: their results, memory, reads and corruption.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::path::PathBuf;
+
+use helenus_platform::disk::Disk;
+use helenus_platform::random::{Random, SeededRandom};
+use helenus_storage::index::{IndexKind, IndexOptions, Similarity};
+use helenus_storage::model::{
+    Cell, ColumnId, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
+    position,
+};
+use helenus_storage::read::{IndexLookup, NearestNeighbors};
+use helenus_storage::{ErrorKind, JobKind, Options, Partitions, ReadCommand, TableOptions};
+
+use crate::collect::{Paging, read};
+use crate::filter::{Target, TestFilter};
+use crate::harness::{KEYSPACE, TestDb, small_options};
+use crate::ops::WIDE;
+
+/// Enough for a search of most rows to follow links instead of scanning.
+const ROWS: u32 = 2400;
+const LIMIT: usize = 10;
+const NUMBER: Target = Target::Column(3);
+const VECTOR: Target = Target::Column(6);
+const SMALL_STEPS: Paging = Paging { budget_units: 20, ..Paging::NONE };
+
+/// A table in one SSTable, whose row `n` has the token `n` and the number `n % 100`.
+struct Fixture {
+    db: TestDb,
+    similarity: Similarity,
+    vectors: Vec<Option<Vec<f32>>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Scope {
+    All,
+    /// The rows with tokens in this inclusive range.
+    Tokens(u32, u32),
+    /// The rows with a number up to this one.
+    Numbers(u32),
+}
+
+/// Returns a vector near one of 20 centers.
+fn vector(seed: u32, dimension: usize) -> Vec<f32> {
+    let random = SeededRandom::new(1000 + u64::from(seed));
+    let uniform = |random: &SeededRandom| random.below(1 << 20) as f32 / (1 << 19) as f32 - 1.0;
+    let center = SeededRandom::new(random.below(20));
+    (0..dimension).map(|_| uniform(&center) + 0.5 * uniform(&random)).collect()
+}
+
+fn vectors(rows: u32, dimension: usize) -> Vec<Option<Vec<f32>>> {
+    (0..rows).map(|row| Some(vector(row, dimension))).collect()
+}
+
+impl Fixture {
+    fn new(vectors: Vec<Option<Vec<f32>>>, similarity: Similarity, is_paged: bool) -> Fixture {
+        let options = Options {
+            segment_bytes: 1 << 20,
+            log_bytes_max: 64 << 20,
+            memtable_bytes_max: 64 << 20,
+            memtable_total_bytes_max: 256 << 20,
+            sstable_bytes_target: 1 << 30,
+            sstable_bytes_min: 1 << 30,
+            block_cache_bytes: 0,
+            ..small_options()
+        };
+        let dimension = vectors.iter().flatten().next().unwrap().len();
+        let kind = IndexKind::Vectors { dimension, similarity };
+        let indexes = vec![IndexOptions { kind, ..VECTOR.index() }, NUMBER.index()];
+        let table = TableOptions { indexes, ..TableOptions::default() };
+        let mut db = TestDb::new(1, options, &[(WIDE, table)]);
+        db.disk.set_cache_miss_probability(1.0);
+        db.open().unwrap();
+        if is_paged {
+            db.engine().record_purge_state();
+        }
+        for (row, vector) in (0_u32..).zip(&vectors) {
+            let number = (row % 100).to_be_bytes();
+            let bytes: Vec<u8> = vector.iter().flatten().flat_map(|x| x.to_be_bytes()).collect();
+            let mut builder = RowBuilder::new();
+            builder.cell(Cell::live(ColumnId(NUMBER.id().0 as u32), 1, &number));
+            if vector.is_some() {
+                builder.cell(Cell::live(ColumnId(VECTOR.id().0 as u32), 1, &bytes));
+            }
+            let token = Token(row.into());
+            let key = PartitionKey { token, key: Slice::copy(&row.to_be_bytes()) };
+            let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
+            mutation.table(WIDE).row(&position::row(&[0x30, 0, 0]), &builder.finish().unwrap());
+            db.write(&[&mutation.finish().unwrap()]).unwrap();
+        }
+        db.flush().unwrap();
+        Fixture { db, similarity, vectors }
+    }
+
+    fn rebuild_paged(&self) {
+        self.db.engine().record_purge_state();
+        self.db.engine().rebuild_indexes(WIDE).unwrap();
+        self.db.run_jobs(JobKind::IndexBuild).unwrap();
+    }
+
+    /// Returns the nearest rows according to the index, ascending.
+    fn search(&self, query: &[f32], scope: Scope, paging: Paging) -> Vec<u32> {
+        let mut filter = TestFilter::default();
+        let mut partitions =
+            Partitions::Range { start: PartitionBound::Min, end: PartitionBound::Max };
+        match scope {
+            Scope::All => {}
+            Scope::Tokens(first, last) => {
+                let start = PartitionBound::Before(Token(first.into()));
+                let end = PartitionBound::After(Token(last.into()));
+                partitions = Partitions::Range { start, end };
+            }
+            Scope::Numbers(last) => {
+                let last = Some(last.to_be_bytes().to_vec());
+                let index = NUMBER.id();
+                let lookup = IndexLookup { index, first: vec![0; 4], last, infix: Vec::new() };
+                filter = filter.and(NUMBER, lookup);
+            }
+        }
+        let vector = query.to_vec();
+        filter.nearest = Some(NearestNeighbors { index: VECTOR.id(), vector, limit: LIMIT });
+        let command = filter.restrict(ReadCommand::new(WIDE, partitions, self.db.now()));
+        let found = read(self.db.engine(), &command, paging).unwrap();
+        found.iter().map(|partition| partition.key.token.0 as u32).collect()
+    }
+
+    /// Returns how many of `found` are among the nearest rows.
+    fn count_correct(&self, query: &[f32], scope: Scope, found: &[u32]) -> usize {
+        let is_in_scope = |row: &u32| match scope {
+            Scope::All => true,
+            Scope::Tokens(first, last) => (first..=last).contains(row),
+            Scope::Numbers(last) => row % 100 <= last,
+        };
+        let score =
+            |row: u32| Some(self.similarity.score(query, self.vectors[row as usize].as_deref()?));
+        assert!(found.len() == LIMIT && found.iter().all(is_in_scope), "{scope:?} {found:?}");
+        let rows = (0..self.vectors.len() as u32).filter(is_in_scope);
+        let mut scores: Vec<f32> = rows.filter_map(score).collect();
+        scores.sort_by(|a, b| b.total_cmp(a));
+        found.iter().filter(|row| score(**row).unwrap() >= scores[LIMIT - 1]).count()
+    }
+
+    fn heap_bytes(&self) -> u64 {
+        self.db.engine().index_status(WIDE, VECTOR.id()).unwrap().heap_bytes
+    }
+
+    fn index_file(&self) -> (PathBuf, u64) {
+        let mut files = self.db.files();
+        files.retain(|(path, _)| path.parent().unwrap().ends_with("index"));
+        assert_eq!(files.len(), 1);
+        files.remove(0)
+    }
+}
+
+#[test]
+fn both_layouts_return_the_same_rows_without_a_cache() {
+    // Vectors of 40 dimensions are quantized.
+    for (dimension, similarity) in [(40, Similarity::Cosine), (8, Similarity::DotProduct)] {
+        let mut fixture = Fixture::new(vectors(ROWS, dimension), similarity, false);
+        let scopes = [
+            Scope::All,
+            Scope::Tokens(300, ROWS),
+            Scope::Tokens(700, 900),
+            Scope::Numbers(5),
+            Scope::Numbers(60),
+        ];
+        let queries: Vec<_> =
+            (ROWS..ROWS + 20).map(|seed| vector(seed, dimension)).zip(scopes.repeat(4)).collect();
+        let search_all = |fixture: &Fixture, paging| -> Vec<Vec<u32>> {
+            queries.iter().map(|(query, scope)| fixture.search(query, *scope, paging)).collect()
+        };
+        let resident = search_all(&fixture, Paging::NONE);
+        let counts = queries.iter().zip(&resident);
+        let counts =
+            counts.map(|((query, scope), rows)| fixture.count_correct(query, *scope, rows));
+        assert!(counts.sum::<usize>() * 100 >= 97 * LIMIT * queries.len());
+
+        // A file of the previous release stays in service until it is rewritten.
+        fixture.db.engine().record_purge_state();
+        fixture.db.crash_and_reopen();
+        assert!(fixture.heap_bytes() > 150 * u64::from(ROWS));
+        fixture.rebuild_paged();
+        fixture.db.crash_and_reopen();
+        assert!(fixture.heap_bytes() < 2000, "{}", fixture.heap_bytes());
+        assert_eq!(search_all(&fixture, Paging::NONE), resident);
+        fixture.db.disk.set_cache_miss_probability(0.5);
+        assert_eq!(search_all(&fixture, SMALL_STEPS), resident);
+
+        let engine = fixture.db.engine();
+        // Only the selective filter is evaluated without the graph.
+        assert_eq!(engine.metrics().vector_searches_exhaustive.get(), 2 * 4);
+        engine.verify(WIDE).unwrap();
+        fixture.db.run_jobs(JobKind::Verification).unwrap();
+        assert_eq!(engine.corrupt_index_files(WIDE), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn duplicates_and_rows_without_a_score_or_vector_are_handled() {
+    let mut vectors = vectors(ROWS, 4);
+    for (row, vector) in vectors.iter_mut().enumerate() {
+        match row % 20 {
+            0..4 => *vector = Some(vec![1.0; 4]),
+            4 => *vector = Some(vec![0.0; 4]),
+            5 => *vector = None,
+            _ => {}
+        }
+    }
+    let fixture = Fixture::new(vectors, Similarity::Cosine, true);
+    for query in [vec![1.0; 4], vector(ROWS, 4)] {
+        for scope in
+            [Scope::All, Scope::Tokens(300, ROWS), Scope::Tokens(20, 30), Scope::Numbers(5)]
+        {
+            let found = fixture.search(&query, scope, SMALL_STEPS);
+            assert_eq!(fixture.count_correct(&query, scope, &found), LIMIT, "{scope:?}");
+        }
+    }
+}
+
+#[test]
+fn opening_and_searching_read_a_small_part_of_the_graph() {
+    // Points of a plane have few neighbors, so even a small graph is much larger than a search.
+    let point = |seed| [vector(seed, 2), vec![0.0; 30]].concat();
+    let mut costs = Vec::new();
+    for rows in [100, ROWS] {
+        let points = (0..rows).map(|row| Some(point(row))).collect();
+        let mut fixture = Fixture::new(points, Similarity::Euclidean, true);
+        fixture.db.options.block_cache_bytes = 8 << 20;
+        fixture.db.close().unwrap();
+        let io_ops = fixture.db.disk.io_ops();
+        fixture.db.open().unwrap();
+        costs.push((fixture.db.disk.io_ops() - io_ops, fixture.heap_bytes()));
+        if rows < ROWS {
+            continue;
+        }
+        let engine = fixture.db.engine();
+        let query = point(ROWS);
+        fixture.search(&query, Scope::All, Paging::NONE);
+        let cached_bytes = engine.block_cache().used_bytes();
+        let fetched = engine.metrics().blocks_fetched.get();
+        // In the order of the rows, the nodes that it visits would be spread over all pages.
+        let graph_bytes = u64::from(ROWS) * (140 + 4 * 32);
+        assert!(cached_bytes < graph_bytes * 3 / 4, "{cached_bytes}");
+        fixture.search(&query, Scope::All, Paging::NONE);
+        assert_eq!(engine.metrics().blocks_fetched.get(), fetched);
+    }
+    assert!(costs[1].0 <= costs[0].0 + 2 && costs[1].1 <= costs[0].1 + 100, "{costs:?}");
+}
+
+#[test]
+fn corrupt_page_loses_no_neighbor_and_is_rebuilt() {
+    let fixture = Fixture::new(vectors(ROWS, 4), Similarity::Euclidean, true);
+    let query = vector(ROWS, 4);
+    for (failures, scope) in (1..).zip([Scope::All, Scope::Tokens(700, 900), Scope::Numbers(5)]) {
+        // Key blocks and terms precede the pages. The root and the catalog follow them.
+        let (path, len) = fixture.index_file();
+        let zeros = vec![0; len as usize / 2];
+        fixture.db.disk.open_write(&path).unwrap().write_all_at(len / 4, &zeros).unwrap();
+        let found = fixture.search(&query, scope, SMALL_STEPS);
+        assert_eq!(fixture.count_correct(&query, scope, &found), LIMIT, "{scope:?}");
+        while let Err(error) = fixture.db.run_jobs(JobKind::IndexBuild) {
+            assert_eq!(error.kind(), ErrorKind::Corrupt);
+        }
+        let engine = fixture.db.engine();
+        assert_eq!(engine.metrics().index_files_corrupt.get(), failures);
+        assert!(engine.index_status(WIDE, VECTOR.id()).unwrap().is_built());
+        assert_eq!(engine.corrupt_sstables(), []);
+    }
+}
