@@ -181,6 +181,9 @@ impl Segment {
         let last_token = Token(reader.i64_be()?);
         // Copy the key, which would otherwise keep a whole block in memory.
         let first_key = KeyBlock::new(Slice::copy(reader.rest())).key(0)?;
+        if last_token < first_key.partition.token {
+            return Err(Error::corrupt("index segment ends before its first key"));
+        }
         Ok(Segment { first_key, last_token, block_starts: None, graphs: Vec::new() })
     }
 

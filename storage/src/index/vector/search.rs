@@ -269,6 +269,9 @@ fn map_rows(
         let Some(row_id) = next else { return Ok(true) };
         let node = Reader::new(pages.read(pages.root.rows, row_id, access)?).u32_le()?;
         if node != NO_NODE {
+            if nodes.len() >= pages.root.nodes.len as usize {
+                return Err(Error::corrupt("vector graph has more rows than nodes").into());
+            }
             nodes.push(node);
         }
         match rows {
