@@ -11,7 +11,7 @@ use super::expiry::shadowed_timestamp_max;
 use super::output::ShardedWriter;
 use super::planner::{CompactionPlanner, PlannedCompaction};
 use super::progress::CompactionProgress;
-use super::purge::{PurgePolicy, min_overlap_timestamp};
+use super::purge::{OverlapFilters, PurgePolicy, min_overlap_timestamp};
 use super::rewrite::Rewriter;
 use super::shadowed::ShadowedData;
 use super::strategy::{Plan, Reason};
@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Edit;
 use crate::model::{LogPosition, PartitionKey, SsTableId};
 use crate::read::Budget;
-use crate::sstable::{BlockingAccess, SsTable};
+use crate::sstable::{BlockAccess, BlockingAccess, PinnedMetadata, SsTable};
 
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Retry delay for SSTables whose merge produces an oversized row. By then, part of the row may
@@ -43,6 +43,7 @@ pub(crate) struct CompactionJob {
     space_error: Option<Error>,
     /// Created by the first step.
     rewriter: Option<Box<Rewriter>>,
+    filters: OverlapFilters,
     /// Set once the rewrite is complete.
     output: Option<UnindexedOutput>,
     /// Value of [`Table::cleanup_count`] when the rewrite started.
@@ -91,6 +92,7 @@ impl CompactionJob {
             progress,
             space_error,
             rewriter,
+            filters: OverlapFilters::default(),
             output: None,
             cleanup_count,
             charged_bytes,
@@ -112,11 +114,12 @@ impl CompactionJob {
         if let Err(error) = &result {
             shared.metrics.compaction_failures.add(1);
             shared.compactions.postpone(self.table.id);
+            let oversized = (error.kind() == ErrorKind::TooLarge).then(|| self.oversized_inputs());
             let mut compactions = self.table.compactions();
             compactions.aborted.failed += 1;
-            if error.kind() == ErrorKind::TooLarge {
+            if let Some(inputs) = oversized {
                 // A request continues with its other inputs.
-                self.exclude_oversized_inputs(&mut compactions);
+                self.exclude_inputs(&inputs, &mut compactions);
             } else if self.is_manual_compaction(&compactions) {
                 compactions.requested.pop_front();
             }
@@ -159,11 +162,12 @@ impl CompactionJob {
         let rewriter = self.rewriter.insert(rewriter);
         let blocks = BlockingAccess::new(Some(&shared.cache));
         let is_finished = {
-            let purge_for = purge_policy_fn(shared, &self.table, &self.plan.inputs);
+            let (table, inputs, filters) = (&self.table, &self.plan.inputs, &self.filters);
+            let purge_for = purge_policy_fn(shared, table, inputs, &self.inputs, filters, &blocks);
             let shadowed = (self.plan.reason == Reason::ExpiredRows).then(|| {
                 let timestamps = self.inputs.iter().map(|file| shadowed_timestamp_max(file));
                 let timestamp_max = timestamps.max().unwrap_or(i64::MAX);
-                ShadowedData::new(&self.table, &self.plan.inputs, timestamp_max, &blocks)
+                ShadowedData::new(table, inputs, timestamp_max, &blocks, filters)
             });
             let result = rewriter.step(&blocks, &purge_for, shadowed, budget);
             result.map_err(|error| explain_oversized_row(error, rewriter.current_key()))?
@@ -183,6 +187,7 @@ impl CompactionJob {
         }
         let files = rewriter.output.finish()?;
         drop(blocks);
+        self.filters = OverlapFilters::default();
         self.output = Some(UnindexedOutput::new(shared, files));
         self.index_output(shared, budget)
     }
@@ -238,17 +243,24 @@ impl CompactionJob {
         Ok(JobStep::Done)
     }
 
-    /// Temporarily excludes the inputs that may contain the partition with the oversized row, so
-    /// that they do not block compaction of the other SSTables.
-    fn exclude_oversized_inputs(&self, compactions: &mut CompactionState) {
+    /// Returns the inputs that may contain the partition with the oversized row. Reads filters.
+    fn oversized_inputs(&self) -> Vec<SsTableId> {
         let partition = self.rewriter.as_ref().and_then(|rewriter| rewriter.current_key());
-        let has_partition =
-            |file: &&Arc<SsTable>| partition.is_none_or(|key| file.may_contain(key));
+        let blocks = BlockingAccess::new(Some(&self.shared.cache));
+        let has_partition = |file: &&Arc<SsTable>| {
+            let probe = |key| PinnedMetadata::default().may_contain(file, &blocks, key);
+            partition.is_none_or(|key| probe(key).unwrap_or(true))
+        };
+        self.inputs.iter().filter(has_partition).map(|file| file.id()).collect()
+    }
+
+    /// Temporarily excludes `inputs`, so that they do not block compaction of the other SSTables.
+    fn exclude_inputs(&self, inputs: &[SsTableId], compactions: &mut CompactionState) {
         let until = self.shared.clock.monotonic() + OVERSIZED_RETRY_DELAY;
-        for file in self.inputs.iter().filter(has_partition) {
-            compactions.excluded_until.insert(file.id(), until);
+        for &input in inputs {
+            compactions.excluded_until.insert(input, until);
             if let Some(request) = compactions.requested.front_mut() {
-                request.exclude(|id| id == file.id());
+                request.exclude(|id| id == input);
             }
         }
     }
@@ -396,6 +408,9 @@ fn purge_policy_fn<'a>(
     shared: &'a EngineInner,
     table: &'a Table,
     inputs: &'a [SsTableId],
+    input_files: &[Arc<SsTable>],
+    filters: &'a OverlapFilters,
+    blocks: &'a dyn BlockAccess,
 ) -> impl Fn(&PartitionKey) -> PurgePolicy + 'a {
     let time = shared.purge_clock.now();
     let options = table.options.load();
@@ -403,16 +418,24 @@ fn purge_policy_fn<'a>(
     shared.raise_purge_horizon(table, &time);
     let has_applied_writes = Cell::new(false);
     let now = time.before(shared.options.expiry_margin_seconds);
+    // Otherwise no policy can purge anything, and reading the other files' filters would be wasted.
+    let has_purgeable_data = input_files.iter().map(|file| file.stats()).any(|stats| {
+        let earliest = stats.min_local_deletion_time;
+        // The grace period of an expired cell starts when it was written.
+        let may_have_ttls = stats.expiring > 0 || stats.cell_tombstones > 0;
+        earliest < past_grace || may_have_ttls && earliest <= now
+    });
     move |key| {
         let gc_before = past_grace.min(table.settled_before(key.token, key.token, &time));
         has_applied_writes.set(has_applied_writes.get() || table.has_applied_admitted_writes());
         let min_overlap_timestamp = if shared.skips_overlap_check() {
             None
-        } else if !table.ingests.is_empty() || !has_applied_writes.get() {
-            // A tombstone may shadow data that is about to be ingested or applied.
+        } else if !has_purgeable_data || !table.ingests.is_empty() || !has_applied_writes.get() {
+            // A tombstone may also shadow data that is about to be ingested or applied.
             Some(i64::MIN)
         } else {
-            min_overlap_timestamp(&table.view.load(), inputs, key, now)
+            let may_contain = |file: &SsTable| filters.may_contain(table, file, blocks, key);
+            min_overlap_timestamp(&table.view.load(), inputs, key, now, may_contain)
         };
         PurgePolicy { now, gc_before, min_overlap_timestamp }
     }

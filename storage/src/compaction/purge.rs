@@ -9,10 +9,14 @@
 //! - It cannot shadow live data elsewhere on this node: in a memtable, or in an SSTable outside the
 //!   compaction that may contain the partition, including unreadable ones.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
 use super::expiry::has_live_data;
-use crate::engine::TableView;
+use crate::engine::{Table, TableView};
 use crate::error::Result;
-use crate::model::{Deletion, DroppedColumns, PartitionKey, RowRef, SsTableId, purge_row};
+use crate::model::{Deletion, DroppedColumns, PartitionKey, RowRef, SsTableId, Token, purge_row};
+use crate::sstable::{BlockAccess, PinnedMetadata, SsTable};
 
 /// Decides which tombstones of one partition can be purged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +67,47 @@ impl PurgePolicy {
     }
 }
 
+/// The Bloom filters that a compaction consults, which belong to the SSTables outside it.
+///
+/// It keeps the current page of each, so that ascending keys read every page once without adding it
+/// to the block cache.
+#[derive(Default)]
+pub(crate) struct OverlapFilters {
+    /// By cache handle: the file's last token, and its filter unless that is unreadable.
+    files: RefCell<BTreeMap<u64, (Token, Option<PinnedMetadata>)>>,
+}
+
+impl OverlapFilters {
+    /// Returns whether `file` may contain `key`. Blocks on disk I/O. An unreadable filter is
+    /// reported to `table`, and then matches every key.
+    pub(super) fn may_contain(
+        &self,
+        table: &Table,
+        file: &SsTable,
+        blocks: &dyn BlockAccess,
+        key: &PartitionKey,
+    ) -> bool {
+        let Some((_, last)) = file.stats().keys.as_ref().filter(|_| file.spans(key)) else {
+            return false;
+        };
+        let mut files = self.files.borrow_mut();
+        if !files.contains_key(&file.handle()) {
+            files.retain(|_, (last_token, _)| *last_token >= key.token);
+        }
+        let unloaded = || (last.token, Some(PinnedMetadata::default()));
+        let (_, filter) = files.entry(file.handle()).or_insert_with(unloaded);
+        let Some(metadata) = filter else { return true };
+        match metadata.may_contain(file, blocks, key) {
+            Ok(may_contain) => may_contain,
+            Err(error) => {
+                table.report_error(error);
+                *filter = None;
+                true
+            }
+        }
+    }
+}
+
 /// Returns the minimum timestamp that the partition's live data may have outside the sorted
 /// `inputs`. Cells that expired before `now` are not live.
 pub(crate) fn min_overlap_timestamp(
@@ -70,13 +115,14 @@ pub(crate) fn min_overlap_timestamp(
     inputs: &[SsTableId],
     key: &PartitionKey,
     now: i64,
+    may_contain: impl Fn(&SsTable) -> bool,
 ) -> Option<i64> {
     let tables = view
         .sstables
         .near(key.token)
         .iter()
-        .filter(|table| inputs.binary_search(&table.id()).is_err() && table.may_contain(key))
-        .filter(|table| has_live_data(table, now))
+        .filter(|table| inputs.binary_search(&table.id()).is_err())
+        .filter(|table| has_live_data(table, now) && may_contain(table))
         .map(|table| table.stats().min_timestamp);
     // An unreadable SSTable may contain any timestamp.
     let unreadable = view.unreadable.iter().filter(|file| file.may_contain(key.token));

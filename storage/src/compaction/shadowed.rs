@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::expiry::has_live_data;
-use super::purge::PurgePolicy;
+use super::purge::{OverlapFilters, PurgePolicy};
 use super::rewrite::block_missing;
 use crate::engine::Table;
 use crate::error::Result;
@@ -25,6 +25,7 @@ pub(crate) struct ShadowedData<'a> {
     /// The highest timestamp that the inputs can shadow.
     timestamp_max: i64,
     blocks: &'a dyn BlockAccess,
+    filters: &'a OverlapFilters,
     /// Whether the writes that were admitted before this step have become visible.
     has_applied_writes: bool,
     partition: Option<PartitionKey>,
@@ -59,12 +60,14 @@ impl<'a> ShadowedData<'a> {
         inputs: &'a [SsTableId],
         timestamp_max: i64,
         blocks: &'a dyn BlockAccess,
+        filters: &'a OverlapFilters,
     ) -> ShadowedData<'a> {
         ShadowedData {
             table,
             inputs,
             timestamp_max,
             blocks,
+            filters,
             has_applied_writes: false,
             partition: None,
             sources: Vec::new(),
@@ -160,7 +163,7 @@ impl<'a> ShadowedData<'a> {
             if timestamp_min > self.timestamp_max
                 || self.inputs.binary_search(&file.id()).is_ok()
                 || !has_live_data(file, now)
-                || !file.may_contain(key)
+                || !self.filters.may_contain(self.table, file, self.blocks, key)
             {
                 continue;
             }

@@ -81,7 +81,7 @@ impl EngineInner {
             let empty_memtable = self.memory.new_memtable(id, position);
             let view = self.log.with_lock(|_| table.clear(&change_guard, empty_memtable));
             for file in view.sstables().iter() {
-                self.cache.evict_table(file.handle());
+                self.cache.evict_table(file);
             }
         } else {
             let position = self.log.with_lock(|tail| tail);

@@ -101,7 +101,7 @@ impl EngineInner {
     /// Deletes the index file of an SSTable. Running searches keep reading it.
     pub(crate) fn remove_index_file(&self, base: &SsTable) {
         if let Some(file) = base.index_file() {
-            self.cache.evict_table(file.sstable.handle());
+            self.cache.evict_table(&file.sstable);
             // A leftover file is removed when the engine is next opened.
             let _ = self.manifest.directory().disk.remove(file.sstable.path());
         }
@@ -122,7 +122,7 @@ impl EngineInner {
         };
         self.metrics.index_files_built.add(1);
         if let Some(replaced) = builder.base().replace_index_file(Some(file)) {
-            self.cache.evict_table(replaced.sstable.handle());
+            self.cache.evict_table(&replaced.sstable);
         }
         Ok(true)
     }

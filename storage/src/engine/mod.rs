@@ -223,6 +223,7 @@ impl EngineInner {
             compression_level: options.compression_level,
             compress_ratio_min: options.compress_ratio_min,
             bloom_fp_chance: options.bloom_fp_chance,
+            has_filter_pages: self.records_purge_state.load(Ordering::Relaxed),
             block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
             origin: self.options.host_id,
             written_at: u32::try_from(written_at).unwrap_or(0),
@@ -276,7 +277,7 @@ impl EngineInner {
     pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
         for file in files {
             self.remove_index_file(file);
-            self.cache.evict_table(file.handle());
+            self.cache.evict_table(file);
             let disk = &self.manifest.directory().disk;
             let result = disk.remove(file.path());
             result.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;

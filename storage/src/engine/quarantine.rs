@@ -313,7 +313,7 @@ impl Quarantine {
         inner.metrics.sstables_quarantined.add(1);
         if let Some(file) = &self.file {
             inner.remove_index_file(file);
-            inner.cache.evict_table(file.handle());
+            inner.cache.evict_table(file);
         }
         let directory = inner.manifest.directory();
         if directory.exists(&old_path)? {

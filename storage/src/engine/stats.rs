@@ -6,7 +6,9 @@ use std::sync::atomic::Ordering;
 use super::{Engine, EngineInner, Table, TableLatencies};
 use crate::compaction::{CompactionPlanner, candidate};
 use crate::model::{PartitionLabel, TableId, Token};
-use crate::sstable::{PartitionSizes, RowSketch, SizeEstimate};
+use crate::sstable::{
+    BlockAccess, BlockingAccess, CacheAccess, PartitionSizes, RowSketch, SizeEstimate,
+};
 
 /// Size and activity stats for one table.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -33,9 +35,9 @@ pub struct TableStats {
     pub droppable_ratio: f64,
     /// Estimated number of tombstones that are older than `gc_grace_seconds` but wait for a repair.
     pub tombstones_awaiting_repair: u64,
-    /// Memory used by Bloom filters.
+    /// Memory that Bloom filters occupy in the block cache.
     pub filter_bytes: u64,
-    /// Memory used by SSTable indexes, excluding cached blocks.
+    /// Memory that the SSTables' index blocks and summaries occupy in the block cache.
     pub index_bytes: u64,
     /// Size of the largest partition in any SSTable.
     pub largest_partition_bytes: u64,
@@ -100,50 +102,62 @@ impl Engine {
         self.inner.tables.get(table).ok().map(|table| TableLatencies::for_table(&table, now))
     }
 
-    /// Estimates the table's cumulative partition count and size up to each token, without disk
-    /// I/O.
+    /// Estimates the table's cumulative partition count and size up to each token, without waiting
+    /// for the disk. An SSTable whose summary is not in memory is assumed to be uniform.
     pub fn size_estimates(&self, table: TableId, tokens: &[Token]) -> Option<Vec<SizeEstimate>> {
-        self.inner.tables.get(table).ok().map(|table| size_estimates(&table, tokens))
+        let blocks = CacheAccess::new(&self.inner.cache);
+        self.inner.tables.get(table).ok().map(|table| size_estimates(&table, tokens, &blocks))
+    }
+
+    /// Like [`Engine::size_estimates`], but blocks on disk I/O to read the summaries.
+    pub fn size_estimates_blocking(
+        &self,
+        table: TableId,
+        tokens: &[Token],
+    ) -> Option<Vec<SizeEstimate>> {
+        let blocks = BlockingAccess::new(Some(&self.inner.cache));
+        self.inner.tables.get(table).ok().map(|table| size_estimates(&table, tokens, &blocks))
     }
 
     /// Returns the table's partition size distribution. A partition counts once per SSTable that
-    /// contains it.
+    /// contains it. Blocks on disk I/O, and omits the SSTables that turn out to be corrupt.
     pub fn partition_sizes(&self, table: TableId) -> Option<PartitionSizes> {
-        let view = self.inner.tables.get(table).ok()?.view.load();
+        let table = self.inner.tables.get(table).ok()?;
         let mut sizes = PartitionSizes::default();
-        for sstable in view.sstables().iter() {
-            sizes.merge(sstable.sizes());
+        for sstable in table.view.load_full().sstables() {
+            match sstable.sizes() {
+                Ok(sstable_sizes) => sizes.merge(&sstable_sizes),
+                Err(error) => drop(table.report_error(error)),
+            }
         }
         Some(sizes)
     }
 
     /// Returns the largest partitions of each SSTable with their uncompressed sizes in bytes, summed
-    /// across SSTables. The sums include overwritten rows and omit parts below 1 MiB.
+    /// across SSTables. The sums include overwritten rows and omit parts below 1 MiB. Blocks on
+    /// disk I/O, and omits the SSTables that turn out to be corrupt.
     pub fn large_partitions(&self, table: TableId) -> BTreeMap<PartitionLabel, u64> {
         let mut sizes = BTreeMap::<_, u64>::new();
         let Ok(table) = self.inner.tables.get(table) else { return sizes };
-        for sstable in table.view.load().sstables() {
-            for (partition, bytes) in sstable.largest_partitions() {
-                let size = sizes.entry(partition.clone()).or_default();
-                *size = size.saturating_add(*bytes);
+        for sstable in table.view.load_full().sstables() {
+            let largest = sstable.largest_partitions().map_err(|error| table.report_error(error));
+            for (partition, bytes) in largest.unwrap_or_default() {
+                let size = sizes.entry(partition).or_default();
+                *size = size.saturating_add(bytes);
             }
         }
         sizes
     }
 }
 
-fn size_estimates(table: &Table, tokens: &[Token]) -> Vec<SizeEstimate> {
+fn size_estimates(table: &Table, tokens: &[Token], blocks: &dyn BlockAccess) -> Vec<SizeEstimate> {
     let view = table.view.load();
     let mut estimates = vec![SizeEstimate::default(); tokens.len()];
     // Overwritten rows appear in several files. The row sketches estimate the overlap.
     let mut merged_sketch = RowSketch::default();
     let mut total_rows = 0.0;
     for sstable in view.sstables() {
-        for (estimate, token) in estimates.iter_mut().zip(tokens) {
-            let sstable_estimate = sstable.estimate_up_to(*token);
-            estimate.partitions += sstable_estimate.partitions;
-            estimate.bytes += sstable_estimate.bytes;
-        }
+        sstable.add_estimates(blocks, tokens, &mut estimates);
         total_rows += sstable.stats().row_sketch.count();
         merged_sketch.merge(&sstable.stats().row_sketch);
     }
@@ -193,10 +207,9 @@ fn table_stats(inner: &EngineInner, table: &Table) -> TableStats {
         let largest = sstable.stats().largest_partition_bytes;
         stats.largest_partition_bytes = stats.largest_partition_bytes.max(largest);
         stats.tombstones += sstable.stats().tombstones();
-        let heap_bytes = sstable.heap_bytes() as u64;
-        let filter_bytes = sstable.filter_bytes() as u64;
-        stats.filter_bytes += filter_bytes;
-        stats.index_bytes += heap_bytes - filter_bytes;
+        let cached = inner.cache.table_usage(sstable.handle());
+        stats.filter_bytes += cached.filter_bytes;
+        stats.index_bytes += cached.index_bytes;
         stats.tombstones_awaiting_repair += planner.tombstones_awaiting_repair(sstable);
         let ratio = planner.purgeable_ratio(sstable);
         droppable_bytes += ratio * sstable.file_bytes() as f64;

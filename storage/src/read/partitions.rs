@@ -100,6 +100,7 @@ impl PartitionScanner {
                     queue_index += 1;
                     continue;
                 }
+                SeekStatus::Absent if source.is_filtered_out() => metrics.skipped_by_filter.add(1),
                 SeekStatus::Absent => {}
                 SeekStatus::Found => {
                     self.newest_log_position =
@@ -145,9 +146,10 @@ impl PartitionScanner {
             .is_some_and(|table| overwrites.any(|newer| newer.hides(table)))
     }
 
-    /// Returns the number of SSTable sources.
+    /// Returns the number of SSTable sources that their filters have not excluded.
     pub(crate) fn sstable_count(&self) -> usize {
-        self.sources.iter().filter(|source| source.sstable().is_some()).count()
+        let sstables = self.sources.iter().filter(|source| source.sstable().is_some());
+        sstables.filter(|source| !source.is_filtered_out()).count()
     }
 
     fn newest_deletion(&self) -> Deletion {
@@ -168,9 +170,12 @@ impl PartitionScanner {
         self.sources
             .extend(view.memtables().map(|memtable| MergeSource::from_memtable(memtable.clone())));
         self.pending_sstables.clear();
-        let decide = |table: &SsTable| SourceDecision::for_range(table, start, end, command);
-        select_sstables(view, view.sstables.list(), metrics, decide, |table| {
-            self.pending_sstables.push(table.clone())
+        select_sstables(view, view.sstables.list(), metrics, |table| {
+            let decision = SourceDecision::for_range(table, start, end, command);
+            if decision == SourceDecision::Read {
+                self.pending_sstables.push(table.clone());
+            }
+            decision
         });
         let unreadable = view.unreadable.iter().filter(|file| file.overlaps(start, end));
         self.unreadable = unreadable.cloned().collect();

@@ -1,4 +1,4 @@
-//! Selection of the memtables and SSTables that a read needs, without reading any block.
+//! Selection of the memtables and SSTables that a read needs, without waiting for the disk.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use crate::engine::{SsTableList, TableView};
 use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::model::{PartitionBound, PartitionKey};
-use crate::sstable::SsTable;
+use crate::sstable::{BlockAccess, PinnedMetadata, Probe, SsTable};
 
 /// Maximum number of listed partitions that an explanation checks individually.
 const KEYS_MAX: usize = 16;
@@ -44,7 +44,13 @@ impl ReadExplanation {
             }
             partitions => {
                 let keys = partitions.keys().iter().take(KEYS_MAX);
-                let decisions = keys.map(|key| SourceDecision::for_key(table, key, command));
+                let decisions =
+                    keys.map(|key| match SourceDecision::for_key(table, key, command) {
+                        SourceDecision::Read if !table.may_contain(key) => {
+                            SourceDecision::SkippedByFilter
+                        }
+                        decision => decision,
+                    });
                 // If the keys differ, report the decision that passed the most checks.
                 decisions
                     .min_by_key(|decision| rank(*decision))
@@ -60,14 +66,13 @@ impl ReadExplanation {
 }
 
 impl SourceDecision {
+    /// Decides by everything but the filter, which may have to be loaded.
     #[inline]
     fn for_key(table: &SsTable, key: &PartitionKey, command: &ReadCommand) -> SourceDecision {
-        if table.may_contain(key) {
-            return SourceDecision::for_slices(table, command);
-        }
-        match &table.stats().keys {
-            Some((first, last)) if first <= key && key <= last => SourceDecision::SkippedByFilter,
-            _ => SourceDecision::SkippedByKey,
+        if table.spans(key) {
+            SourceDecision::for_slices(table, command)
+        } else {
+            SourceDecision::SkippedByKey
         }
     }
 
@@ -100,7 +105,8 @@ impl SourceDecision {
     }
 }
 
-/// Passes each source that may contain `key` to `add`.
+/// Passes each source that may contain `key` to `add`. If `blocks` cannot provide an SSTable's
+/// filter at once, the source consults it when it seeks.
 ///
 /// # Errors
 ///
@@ -110,42 +116,47 @@ pub(super) fn sources_for_key(
     view: &TableView,
     key: &PartitionKey,
     command: &ReadCommand,
+    blocks: &dyn BlockAccess,
     metrics: &Metrics,
     mut add: impl FnMut(MergeSource),
 ) -> Result<()> {
     view.check_token(key.token)?;
     let candidates = view.sstables.near(key.token);
-    // The filters' cache misses overlap with each other and with those of the memtables.
-    for table in candidates {
-        table.prefetch_filter(key.token);
-    }
     for memtable in view.memtables() {
         if let Some(partition) = memtable.partition(key) {
             add(MergeSource::from_memtable_partition(memtable.clone(), partition));
         }
     }
-    let decide = |table: &SsTable| SourceDecision::for_key(table, key, command);
-    select_sstables(view, candidates, metrics, decide, |table| {
-        add(MergeSource::from_sstable(table))
+    select_sstables(view, candidates, metrics, |table| {
+        let decision = SourceDecision::for_key(table, key, command);
+        if decision != SourceDecision::Read {
+            return decision;
+        }
+        let mut metadata = PinnedMetadata::default();
+        let probe = metadata.try_probe(table, blocks, key.token);
+        if probe == Probe::Absent {
+            return SourceDecision::SkippedByFilter;
+        }
+        add(MergeSource::from_probed_sstable(table, metadata, probe));
+        SourceDecision::Read
     });
     Ok(())
 }
 
-/// Passes the `candidates` to read to `add`, and counts all other SSTables in `metrics`.
+/// Passes the `candidates` to `select`, and counts the SSTables that are not read in `metrics`.
 #[inline]
 pub(super) fn select_sstables(
     view: &TableView,
     candidates: SsTableList<'_>,
     metrics: &Metrics,
-    decide: impl Fn(&SsTable) -> SourceDecision,
-    mut add: impl FnMut(&Arc<SsTable>),
+    mut select: impl FnMut(&Arc<SsTable>) -> SourceDecision,
 ) {
     let mut skipped_by_key = (view.sstables.list().len() - candidates.len()) as u64;
     let mut skipped_by_filter = 0;
     let mut skipped_by_position = 0;
     for table in candidates {
-        match decide(table) {
-            SourceDecision::Read => add(table),
+        match select(table) {
+            SourceDecision::Read => {}
             SourceDecision::SkippedByKey => skipped_by_key += 1,
             SourceDecision::SkippedByFilter => skipped_by_filter += 1,
             SourceDecision::SkippedByPosition => skipped_by_position += 1,
@@ -159,8 +170,8 @@ pub(super) fn select_sstables(
 fn rank(decision: SourceDecision) -> u8 {
     match decision {
         SourceDecision::Read => 0,
-        SourceDecision::SkippedByPosition => 1,
-        SourceDecision::SkippedByFilter => 2,
+        SourceDecision::SkippedByFilter => 1,
+        SourceDecision::SkippedByPosition => 2,
         SourceDecision::SkippedByKey => 3,
     }
 }

@@ -13,7 +13,7 @@ use crate::model::{
     Deletion, LARGE_ROW_BYTES, LogPosition, PartitionBound, PartitionHeader, PartitionKey,
     PositionRange, Unfiltered, UnfilteredRef,
 };
-use crate::sstable::{BlockAccess, ReadStop, SsTable, SsTableCursor};
+use crate::sstable::{BlockAccess, PinnedMetadata, Probe, ReadStop, SsTable, SsTableCursor};
 
 /// Block access for a source, with the list that collects missing blocks.
 pub(crate) struct SourceAccess<'a> {
@@ -145,6 +145,22 @@ impl MergeSource {
         MergeSource::new(SourceCursor::SsTable(Box::new(sstable.cursor())))
     }
 
+    /// Creates an SSTable source for a [`MergeSource::seek`] to the key that was probed.
+    #[inline]
+    pub(super) fn from_probed_sstable(
+        sstable: &Arc<SsTable>,
+        metadata: PinnedMetadata,
+        probe: Probe,
+    ) -> MergeSource {
+        let cursor = SsTableCursor::probed(sstable.clone(), metadata, probe);
+        MergeSource::new(SourceCursor::SsTable(Box::new(cursor)))
+    }
+
+    /// Returns whether a seek has loaded the SSTable's filter, and found that it excludes the key.
+    pub(super) fn is_filtered_out(&self) -> bool {
+        matches!(&self.cursor, SourceCursor::SsTable(cursor) if cursor.is_filtered_out())
+    }
+
     fn new(cursor: SourceCursor) -> MergeSource {
         MergeSource {
             cursor,
@@ -212,7 +228,7 @@ impl MergeSource {
             }
             SourceCursor::SsTable(cursor) => cursor,
         };
-        let result = cursor.seek_without_filter(access.blocks, key);
+        let result = cursor.seek_probed(access.blocks, key);
         Ok(match access.unwrap_or_record_miss(cursor, result)? {
             Some(header) => self.set_partition(header),
             None => SeekStatus::NeedsBlocks,

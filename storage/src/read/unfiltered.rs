@@ -430,7 +430,8 @@ impl<C: Consumer> ScanDriver<'_, C> {
         let scan = match &command.partitions {
             Partitions::Single(key) if key_index == 0 => {
                 let mut sources = SmallVec::<[MergeSource; 1]>::new();
-                sources_for_key(view, key, command, self.metrics, |source| sources.push(source))?;
+                let add = |source| sources.push(source);
+                sources_for_key(view, key, command, self.access.blocks, self.metrics, add)?;
                 if sources.len() <= 1 {
                     self.metrics.reads_fast.add(1);
                     let Some(source) = sources.pop() else { return Ok(ReadStatus::Done) };
@@ -576,7 +577,14 @@ impl<C: Consumer> ScanDriver<'_, C> {
                     let sources = &mut scan.partitions.sources;
                     sources.clear();
                     let add = |source| sources.push(source);
-                    sources_for_key(&scan.view, key, command, self.metrics, add)?;
+                    sources_for_key(
+                        &scan.view,
+                        key,
+                        command,
+                        self.access.blocks,
+                        self.metrics,
+                        add,
+                    )?;
                     scan.partitions.begin_lookup();
                     self.progress.enter_partition(key);
                     scan.stage = ScanStage::Seeking;

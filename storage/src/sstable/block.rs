@@ -5,8 +5,14 @@ use std::sync::Arc;
 use helenus_platform::codec::CodecError;
 
 use super::format::data_block::DataBlock;
+use super::format::filter::Filter;
 use super::format::frame::{BlockKind, Frame};
 use super::format::index_block::IndexBlock;
+use super::format::largest::LargestPartitions;
+use super::format::sizes::PartitionSizes;
+use super::format::summary::Summary;
+use super::format::top_index::TopIndex;
+use super::table::{BLOCKS, FILTER, INDEX, LARGEST, SIZES, SUMMARY};
 use crate::model::Slice;
 
 /// Identifies a block of an open SSTable.
@@ -19,6 +25,44 @@ pub struct BlockRef {
     pub offset: u64,
     /// On-disk size of the block in bytes.
     pub stored_len: u32,
+    pub(super) role: BlockRole,
+}
+
+/// Whether a [`BlockRef`] locates a framed block, or a section that is loaded and cached like one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum BlockRole {
+    /// A data block, index block or filter page. Its frame tells which.
+    Framed,
+    Summary,
+    /// The section `index`, which is decoded as a summary without filter pages.
+    TopIndex,
+    WholeFilter,
+    Sizes,
+    Largest,
+}
+
+impl BlockRole {
+    /// Returns the name of the section that holds the block.
+    pub(super) fn section(self) -> &'static str {
+        match self {
+            BlockRole::Framed => BLOCKS,
+            BlockRole::Summary => SUMMARY,
+            BlockRole::TopIndex => INDEX,
+            BlockRole::WholeFilter => FILTER,
+            BlockRole::Sizes => SIZES,
+            BlockRole::Largest => LARGEST,
+        }
+    }
+}
+
+/// What a block is used for, which determines how the cache treats it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BlockClass {
+    Filter,
+    /// Index blocks and summaries.
+    Index,
+    /// Data blocks and size statistics.
+    Data,
 }
 
 /// A verified, decompressed block.
@@ -31,6 +75,11 @@ pub struct Block {
 enum Content {
     Data(DataBlock),
     Index(IndexBlock),
+    /// A filter page, or a whole filter.
+    Filter(Filter),
+    Summary(Summary),
+    Sizes(PartitionSizes),
+    Largest(LargestPartitions),
 }
 
 /// Memory overhead per block: the struct, reference counts and cache entry.
@@ -43,25 +92,80 @@ impl Block {
         let content = match frame.kind {
             BlockKind::Data => Content::Data(DataBlock::parse(content)?),
             BlockKind::Index => Content::Index(IndexBlock::parse(content)?),
+            BlockKind::FilterPage => Content::Filter(Filter::decode(&content)?),
         };
         Ok(Arc::new(Block { content }))
     }
 
-    /// Returns the data block, or an error if this is an index block.
+    /// Parses a verified section.
+    pub(super) fn decode_section(role: BlockRole, bytes: &[u8]) -> Result<Arc<Block>, CodecError> {
+        let content = match role {
+            BlockRole::Framed => return Err(CodecError { offset: 0, expected: "section" }),
+            BlockRole::Summary => Content::Summary(Summary::decode(bytes)?),
+            BlockRole::TopIndex => {
+                Content::Summary(Summary { pages: Vec::new(), index: TopIndex::decode(bytes)? })
+            }
+            BlockRole::WholeFilter => Content::Filter(Filter::decode(bytes)?),
+            BlockRole::Sizes => Content::Sizes(PartitionSizes::decode(bytes)?),
+            BlockRole::Largest => Content::Largest(LargestPartitions::decode(bytes)?),
+        };
+        Ok(Arc::new(Block { content }))
+    }
+
+    /// Returns the data block, or an error if this is something else.
     #[inline]
     pub(crate) fn data(&self) -> Result<&DataBlock, CodecError> {
         match &self.content {
             Content::Data(block) => Ok(block),
-            Content::Index(_) => Err(CodecError { offset: 0, expected: "data block" }),
+            _ => Err(CodecError { offset: 0, expected: "data block" }),
         }
     }
 
-    /// Returns the index block, or an error if this is a data block.
+    /// Returns the index block, or an error if this is something else.
     #[inline]
     pub(crate) fn index(&self) -> Result<&IndexBlock, CodecError> {
         match &self.content {
             Content::Index(block) => Ok(block),
-            Content::Data(_) => Err(CodecError { offset: 0, expected: "index block" }),
+            _ => Err(CodecError { offset: 0, expected: "index block" }),
+        }
+    }
+
+    #[inline]
+    pub(super) fn filter(&self) -> Result<&Filter, CodecError> {
+        match &self.content {
+            Content::Filter(filter) => Ok(filter),
+            _ => Err(CodecError { offset: 0, expected: "filter page" }),
+        }
+    }
+
+    #[inline]
+    pub(super) fn summary(&self) -> Result<&Summary, CodecError> {
+        match &self.content {
+            Content::Summary(summary) => Ok(summary),
+            _ => Err(CodecError { offset: 0, expected: "summary" }),
+        }
+    }
+
+    pub(super) fn into_summary(self) -> Option<Summary> {
+        let Content::Summary(summary) = self.content else { return None };
+        Some(summary)
+    }
+
+    pub(super) fn sizes(&self) -> Option<&PartitionSizes> {
+        let Content::Sizes(sizes) = &self.content else { return None };
+        Some(sizes)
+    }
+
+    pub(super) fn largest(&self) -> Option<&LargestPartitions> {
+        let Content::Largest(largest) = &self.content else { return None };
+        Some(largest)
+    }
+
+    pub(super) fn class(&self) -> BlockClass {
+        match &self.content {
+            Content::Filter(_) => BlockClass::Filter,
+            Content::Index(_) | Content::Summary(_) => BlockClass::Index,
+            Content::Data(_) | Content::Sizes(_) | Content::Largest(_) => BlockClass::Data,
         }
     }
 
@@ -70,6 +174,10 @@ impl Block {
         let content = match &self.content {
             Content::Data(block) => block.heap_bytes(),
             Content::Index(block) => block.heap_bytes(),
+            Content::Filter(filter) => filter.heap_bytes(),
+            Content::Summary(summary) => summary.heap_bytes(),
+            Content::Sizes(sizes) => sizes.heap_bytes(),
+            Content::Largest(largest) => largest.heap_bytes(),
         };
         content + BLOCK_OVERHEAD_BYTES
     }

@@ -1,7 +1,8 @@
 //! Block-level cursor: seeks through the index and steps between adjacent data blocks.
 //!
-//! The cursor pins its most recent index block and data block. A call that is retried after a
-//! missing block does not need to look them up again, so it makes progress with any cache size.
+//! The cursor pins the summary, and its most recent index block and data block. A call that is
+//! retried after a missing block does not need to look them up again, so it makes progress with any
+//! cache size.
 
 use std::cmp::Ordering;
 use std::sync::Arc;
@@ -11,6 +12,8 @@ use helenus_platform::codec::CodecError;
 use super::access::{BlockAccess, ReadStop};
 use super::block::{Block, BlockRef};
 use super::format::index_block::IndexEntry;
+use super::format::top_index::TopIndex;
+use super::metadata::PinnedMetadata;
 use super::table::SsTable;
 use crate::error::Error;
 
@@ -35,6 +38,7 @@ pub(super) struct CurrentBlock {
 /// A position in an SSTable's sequence of data blocks.
 pub(super) struct BlockCursor {
     pub table: Arc<SsTable>,
+    pub metadata: PinnedMetadata,
     /// The most recently used index block, if it differs from that of `current`.
     leaf: Option<PinnedIndexBlock>,
     pub current: Option<CurrentBlock>,
@@ -42,8 +46,15 @@ pub(super) struct BlockCursor {
 }
 
 impl BlockCursor {
-    pub(super) fn new(table: Arc<SsTable>) -> BlockCursor {
-        BlockCursor { table, leaf: None, current: None, separator: Vec::new() }
+    pub(super) fn new(table: Arc<SsTable>, metadata: PinnedMetadata) -> BlockCursor {
+        BlockCursor { table, metadata, leaf: None, current: None, separator: Vec::new() }
+    }
+
+    /// Returns the top-level index, which the first seek has loaded.
+    #[inline]
+    fn top_index(&self) -> Result<&TopIndex, Error> {
+        let summary = self.metadata.loaded_summary();
+        Ok(&summary.ok_or_else(|| Error::invalid("SSTable cursor is not positioned"))?.index)
     }
 
     /// Adds the file location to an error from decoding a block.
@@ -60,7 +71,7 @@ impl BlockCursor {
         let is_target = |leaf: &PinnedIndexBlock| leaf.leaf_index == leaf_index;
         let is_current = self.current.as_ref().is_some_and(|position| is_target(&position.leaf));
         if !is_current && !self.leaf.as_ref().is_some_and(is_target) {
-            let entry = self.table.top_index().entry(leaf_index);
+            let entry = self.top_index()?.entry(leaf_index);
             let entry =
                 entry.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
             let block_ref = self.table.block_ref(entry.offset, entry.stored_len);
@@ -85,7 +96,7 @@ impl BlockCursor {
         access: &dyn BlockAccess,
         target: &[u8],
     ) -> Result<bool, ReadStop> {
-        let top_index = self.table.top_index();
+        let top_index = &self.metadata.summary(&self.table, access)?.index;
         if top_index.count() == 0 {
             return Ok(false);
         }
@@ -165,9 +176,7 @@ impl BlockCursor {
             true if position.entry + 1 < index.count() => {
                 Some((leaf_index, Some(position.entry + 1)))
             }
-            true if leaf_index + 1 < self.table.top_index().count() => {
-                Some((leaf_index + 1, Some(0)))
-            }
+            true if leaf_index + 1 < self.top_index()?.count() => Some((leaf_index + 1, Some(0))),
             false if position.entry > 0 => Some((leaf_index, Some(position.entry - 1))),
             // `None` selects the last entry of the previous index block.
             false if leaf_index > 0 => Some((leaf_index - 1, None)),
@@ -231,7 +240,7 @@ impl BlockCursor {
     ) -> Result<Ordering, ReadStop> {
         // An index block's first separator is also in the top-level index.
         if entry == 0 {
-            return Ok(self.table.top_index().separator(leaf_index).cmp(target));
+            return Ok(self.top_index()?.separator(leaf_index).cmp(target));
         }
         let Some(leaf) = self.current.as_ref().map(|position| &position.leaf) else {
             return Ok(Ordering::Less);

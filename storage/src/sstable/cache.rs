@@ -1,25 +1,41 @@
 //! The block cache: a size-bounded cache of decompressed blocks, shared by all SSTables.
+//!
+//! It also holds their filters and indexes. A byte of those saves far more disk reads than a byte
+//! of data, so they are not evicted while they fill less than [`PROTECTED_PERCENT`] of the cache.
+//! Beyond that, all entries compete by how often they are used.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
-use quick_cache::sync::{Cache, DefaultLifecycle};
-use quick_cache::{OptionsBuilder, Weighter};
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
+use smallvec::SmallVec;
 
-use super::block::{Block, BlockRef};
+use super::block::{Block, BlockClass, BlockRef};
 use super::large_rows::LargeRowMemory;
+use super::table::SsTable;
 
 /// SSTable handle and block offset.
 type Key = (u64, u64);
 
 /// Expected block size, used to presize the cache's hash tables.
 const TYPICAL_BLOCK_BYTES: u64 = 4 << 10;
-/// Minimum shard capacity, so that a large block fits in its shard.
-const SHARD_BYTES_MIN: u64 = 8 << 20;
+/// Shards have at least half this capacity, so that a large block or a whole filter fits in one.
+const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 64;
-/// Scans stop adding data blocks at this occupancy. The margin covers unevenly filled shards.
+/// Scans stop adding blocks at this occupancy. The margin covers unevenly filled shards.
 const SCAN_FILL_PERCENT: u64 = 75;
+/// The share of the cache that filters and indexes may fill before any of them is evicted.
+const PROTECTED_PERCENT: u64 = 75;
+/// An entry is protected only if a shard holds this many of its size. Larger entries are spread too
+/// unevenly, and could overfill a shard.
+const PROTECTED_ENTRIES_MIN: u64 = 16;
+/// The cache is searched for the blocks of removed SSTables once those could fill this part of it.
+const SWEEP_DIVISOR: u64 = 16;
 
 /// Reads of large rows may hold as much memory as the cache, but at least this much.
 const LARGE_READ_BYTES_MIN: u64 = 128 << 20;
@@ -30,10 +46,45 @@ pub(crate) enum Admission {
     /// Loaded blocks may evict others, and hits protect a block from eviction.
     #[default]
     Lookup,
-    /// Data blocks only fill free space, and hits are not recorded.
+    /// Blocks other than summaries only fill free space, and hits are not recorded.
     Scan,
     /// No block is added, and hits are not recorded.
     Bypass,
+}
+
+/// The bytes of the block cache that each kind of entry occupies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CacheUsage {
+    /// Bloom filters.
+    pub filter_bytes: u64,
+    /// Index blocks and the summaries that locate them.
+    pub index_bytes: u64,
+    /// Everything else: the data blocks of SSTables and of secondary indexes.
+    pub data_bytes: u64,
+}
+
+/// The cached bytes of one SSTable's filter and index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct MetadataUsage {
+    pub(crate) filter_bytes: u64,
+    pub(crate) index_bytes: u64,
+}
+
+impl MetadataUsage {
+    fn bytes_mut(&mut self, block: &Block) -> &mut u64 {
+        match block.class() {
+            BlockClass::Filter => &mut self.filter_bytes,
+            _ => &mut self.index_bytes,
+        }
+    }
+}
+
+/// SSTables whose blocks are no longer needed, but may still be cached.
+#[derive(Default)]
+struct RemovedTables {
+    handles: BTreeSet<u64>,
+    /// An estimate of the most that their blocks can occupy.
+    bytes: u64,
 }
 
 /// A size-bounded cache of decoded blocks.
@@ -41,7 +92,14 @@ pub(crate) enum Admission {
 /// Eviction is deterministic: the hasher is unseeded and the shard count does not depend on the
 /// machine, so simulations are reproducible.
 pub struct BlockCache {
-    blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>>,
+    blocks: Cache<Key, Arc<Block>, BlockWeighter, BuildHasherDefault<KeyHasher>, EvictionPolicy>,
+    /// By SSTable handle. This lock is never held while a shard is accessed.
+    metadata_usage: Mutex<BTreeMap<u64, MetadataUsage>>,
+    /// The sum of `metadata_usage`.
+    metadata_bytes: Arc<AtomicU64>,
+    removed: Mutex<RemovedTables>,
+    shard_bytes: u64,
+    this: Weak<BlockCache>,
     next_handle: AtomicU64,
     large_rows: Arc<LargeRowMemory>,
 }
@@ -49,7 +107,7 @@ pub struct BlockCache {
 impl BlockCache {
     /// Creates a cache with a capacity of about `bytes`.
     pub fn new(bytes: u64) -> Arc<BlockCache> {
-        let shards = (bytes / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX).next_power_of_two();
+        let shards = (bytes / SHARD_BYTES).clamp(1, SHARDS_MAX).next_power_of_two();
         let blocks = bytes / TYPICAL_BLOCK_BYTES + 1;
         let options = OptionsBuilder::new()
             .shards(shards as usize)
@@ -57,19 +115,41 @@ impl BlockCache {
             .weight_capacity(bytes)
             .build();
         let hasher = BuildHasherDefault::default();
+        let shard_bytes = bytes / shards;
+        let metadata_bytes = Arc::new(AtomicU64::new(0));
+        let policy = EvictionPolicy {
+            metadata_bytes: metadata_bytes.clone(),
+            protected_bytes: bytes / 100 * PROTECTED_PERCENT,
+            protected_entry_bytes: shard_bytes / PROTECTED_ENTRIES_MIN,
+        };
         let blocks = match options {
-            Ok(options) => {
-                Cache::with_options(options, BlockWeighter, hasher, DefaultLifecycle::default())
-            }
-            Err(_) => {
-                let lifecycle = DefaultLifecycle::default();
-                Cache::with(blocks as usize, bytes, BlockWeighter, hasher, lifecycle)
-            }
+            Ok(options) => Cache::with_options(options, BlockWeighter, hasher, policy),
+            Err(_) => Cache::with(blocks as usize, bytes, BlockWeighter, hasher, policy),
         };
         let large_read_bytes = bytes.max(LARGE_READ_BYTES_MIN);
         let large_rows =
             LargeRowMemory::new(usize::try_from(large_read_bytes).unwrap_or(usize::MAX));
-        Arc::new(BlockCache { blocks, next_handle: AtomicU64::new(1), large_rows })
+        Arc::new_cyclic(|this| BlockCache {
+            blocks,
+            metadata_usage: Mutex::default(),
+            metadata_bytes,
+            removed: Mutex::default(),
+            shard_bytes,
+            this: this.clone(),
+            next_handle: AtomicU64::new(1),
+            large_rows,
+        })
+    }
+
+    /// Returns another reference to this cache.
+    pub(super) fn shared(&self) -> Arc<BlockCache> {
+        // The fallback is unreachable: a cache exists only in its `Arc`, which outlives `self`.
+        self.this.upgrade().unwrap_or_else(|| BlockCache::new(0))
+    }
+
+    /// Returns the size up to which an entry can be expected to stay cached while it is in use.
+    pub(super) fn entry_bytes_max(&self) -> u64 {
+        self.shard_bytes / 2
     }
 
     /// Returns the limits on the large blocks and rows that are held outside the cache.
@@ -95,7 +175,41 @@ impl BlockCache {
 
     /// Inserts a block, unless it exceeds the cache's capacity.
     pub fn insert(&self, block_ref: BlockRef, block: Arc<Block>) {
-        self.blocks.insert((block_ref.table, block_ref.offset), block);
+        let key = (block_ref.table, block_ref.offset);
+        if block.class() != BlockClass::Data {
+            // The second insertion counts as a use, which moves the entry on from the queue of new
+            // entries. If protected entries stayed there, every eviction would have to skip them.
+            self.insert_once(key, block.clone());
+        }
+        self.insert_once(key, block);
+    }
+
+    fn insert_once(&self, key: Key, block: Arc<Block>) {
+        // Added before the insertion, because another thread may evict the block at once.
+        if block.class() != BlockClass::Data {
+            let bytes = block.heap_bytes() as u64;
+            *self.metadata_usage.lock().entry(key.0).or_default().bytes_mut(&block) += bytes;
+            self.metadata_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        let mut evicted = SmallVec::new();
+        self.blocks.insert_with_lifecycle(key, block, &mut evicted);
+        for (table, block) in evicted {
+            self.record_eviction(table, &block);
+        }
+    }
+
+    fn record_eviction(&self, table: u64, block: &Block) {
+        if block.class() == BlockClass::Data {
+            return;
+        }
+        let bytes = block.heap_bytes() as u64;
+        self.metadata_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let mut tables = self.metadata_usage.lock();
+        let usage = tables.entry(table).or_default();
+        *usage.bytes_mut(block) -= bytes;
+        if *usage == MetadataUsage::default() {
+            tables.remove(&table);
+        }
     }
 
     /// Inserts a block that a read has loaded, if `admission` allows it.
@@ -103,7 +217,7 @@ impl BlockCache {
         let is_admitted = match admission {
             Admission::Lookup => true,
             Admission::Scan => {
-                block.index().is_ok()
+                block.summary().is_ok()
                     || self.used_bytes() < self.capacity_bytes() / 100 * SCAN_FILL_PERCENT
             }
             Admission::Bypass => false,
@@ -113,9 +227,58 @@ impl BlockCache {
         }
     }
 
-    /// Evicts all blocks of an SSTable. Scans the whole cache, so avoid it on hot paths.
-    pub fn evict_table(&self, table: u64) {
-        self.blocks.retain(|key, _| key.0 != table);
+    /// Marks the blocks of a removed SSTable for eviction. Avoid it on hot paths.
+    ///
+    /// Finding them takes a pass over the whole cache. That waits until the removed files add up to
+    /// a sixteenth of its capacity, so the cost of a removal follows the size of the file.
+    pub fn evict_table(&self, table: &SsTable) {
+        let mut removed = self.removed.lock();
+        removed.handles.insert(table.handle());
+        let bytes = table.stats().uncompressed_bytes.max(table.file_bytes());
+        removed.bytes = removed.bytes.saturating_add(bytes).saturating_add(TYPICAL_BLOCK_BYTES);
+        if removed.bytes < self.capacity_bytes() / SWEEP_DIVISOR {
+            return;
+        }
+        let handles = std::mem::take(&mut *removed).handles;
+        drop(removed);
+        let evicted = RefCell::new(Vec::new());
+        self.blocks.retain(|(table, _), block| {
+            let is_removed = handles.contains(table);
+            if is_removed && block.class() != BlockClass::Data {
+                evicted.borrow_mut().push((*table, block.clone()));
+            }
+            !is_removed
+        });
+        for (table, block) in evicted.into_inner() {
+            self.record_eviction(table, &block);
+        }
+    }
+
+    /// Records that an SSTable has been closed. Its last readers may have loaded protected entries
+    /// after [`BlockCache::evict_table`], which the next pass then evicts.
+    pub(super) fn close_table(&self, table: u64) {
+        let usage = self.table_usage(table);
+        if usage != MetadataUsage::default() {
+            let mut removed = self.removed.lock();
+            removed.handles.insert(table);
+            removed.bytes = removed.bytes.saturating_add(usage.filter_bytes + usage.index_bytes);
+        }
+    }
+
+    /// Returns the cached bytes of an SSTable's filter and index.
+    pub(crate) fn table_usage(&self, table: u64) -> MetadataUsage {
+        self.metadata_usage.lock().get(&table).copied().unwrap_or_default()
+    }
+
+    /// Returns how [`BlockCache::used_bytes`] divides into filters, indexes and data.
+    pub fn usage(&self) -> CacheUsage {
+        let mut total = CacheUsage::default();
+        for usage in self.metadata_usage.lock().values() {
+            total.filter_bytes += usage.filter_bytes;
+            total.index_bytes += usage.index_bytes;
+        }
+        total.data_bytes = self.used_bytes().saturating_sub(total.filter_bytes + total.index_bytes);
+        total
     }
 
     /// Returns the number of cached blocks.
@@ -142,6 +305,29 @@ impl BlockCache {
 impl std::fmt::Debug for BlockCache {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "BlockCache({} of {} bytes)", self.used_bytes(), self.capacity_bytes())
+    }
+}
+
+/// Protects filters and indexes, and hands evicted blocks to the thread that displaced them.
+#[derive(Clone)]
+struct EvictionPolicy {
+    metadata_bytes: Arc<AtomicU64>,
+    protected_bytes: u64,
+    protected_entry_bytes: u64,
+}
+
+impl Lifecycle<Key, Arc<Block>> for EvictionPolicy {
+    /// The evicted blocks, with the handles of their SSTables.
+    type RequestState = SmallVec<[(u64, Arc<Block>); 4]>;
+
+    fn is_pinned(&self, _: &Key, block: &Arc<Block>) -> bool {
+        block.class() != BlockClass::Data
+            && self.metadata_bytes.load(Ordering::Relaxed) <= self.protected_bytes
+            && block.heap_bytes() as u64 <= self.protected_entry_bytes
+    }
+
+    fn on_evict(&self, evicted: &mut Self::RequestState, key: Key, block: Arc<Block>) {
+        evicted.push((key.0, block));
     }
 }
 

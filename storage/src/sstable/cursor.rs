@@ -13,6 +13,7 @@ use super::access::{BlockAccess, ReadStop};
 use super::block::BlockRef;
 use super::block_cursor::BlockCursor;
 use super::format::composite::{put_bound, put_partition};
+use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
 use super::slice_read::{SliceReader, SliceStep, with_data_block};
 use super::table::SsTable;
 use crate::model::{
@@ -29,6 +30,8 @@ pub struct SsTableCursor {
     current: SliceStep,
     /// Reusable buffer for the seek key.
     target: Vec<u8>,
+    /// What the filter says about the key of [`SsTableCursor::seek_probed`].
+    probe: Probe,
 }
 
 /// The cursor's current partition.
@@ -100,10 +103,20 @@ impl CursorPartition {
 
 impl SsTableCursor {
     pub(super) fn new(table: Arc<SsTable>) -> SsTableCursor {
-        let block_cursor = BlockCursor::new(table);
+        SsTableCursor::probed(table, PinnedMetadata::default(), Probe::Maybe)
+    }
+
+    /// Creates a cursor that continues from a probe of the filter, and keeps what that has loaded.
+    #[inline]
+    pub(crate) fn probed(
+        table: Arc<SsTable>,
+        metadata: PinnedMetadata,
+        probe: Probe,
+    ) -> SsTableCursor {
+        let block_cursor = BlockCursor::new(table, metadata);
         let slice = SliceReader::new();
         let current = SliceStep::End;
-        SsTableCursor { block_cursor, partition: None, slice, current, target: Vec::new() }
+        SsTableCursor { block_cursor, partition: None, slice, current, target: Vec::new(), probe }
     }
 
     /// Returns the SSTable being read.
@@ -122,21 +135,44 @@ impl SsTableCursor {
         self.partition.as_ref().map(|partition| &partition.header)
     }
 
-    /// Seeks to the partition with `key`, or returns `None` if it does not exist. No block is read
-    /// if the key range or bloom filter excludes the key.
+    /// Seeks to the partition with `key`, or returns `None` if it does not exist. No index or data
+    /// block is read if the key range or bloom filter excludes the key.
     pub fn seek_partition(
         &mut self,
         access: &dyn BlockAccess,
         key: &PartitionKey,
     ) -> Result<Option<PartitionHeader>, ReadStop> {
-        if !self.block_cursor.table.may_contain(key) {
+        let is_spanned = self.block_cursor.table.spans(key);
+        self.probe = if is_spanned { Probe::Unknown } else { Probe::Absent };
+        self.seek_probed(access, key)
+    }
+
+    /// Returns whether the filter has excluded the key of the last seek.
+    pub(crate) fn is_filtered_out(&self) -> bool {
+        self.probe == Probe::Absent
+    }
+
+    /// Like `seek_partition`, for the key that the cursor was [probed](SsTableCursor::probed) with.
+    /// Consults the filter only if that probe could not.
+    #[inline]
+    pub(crate) fn seek_probed(
+        &mut self,
+        access: &dyn BlockAccess,
+        key: &PartitionKey,
+    ) -> Result<Option<PartitionHeader>, ReadStop> {
+        if self.probe == Probe::Unknown {
+            let BlockCursor { table, metadata, .. } = &mut self.block_cursor;
+            let probe = metadata.probe(table, access, key.token, LoadWholeFilter::Amortized)?;
+            self.probe = if probe == Probe::Absent { Probe::Absent } else { Probe::Maybe };
+        }
+        if self.is_filtered_out() {
             self.clear_partition();
             return Ok(None);
         }
         self.seek_without_filter(access, key)
     }
 
-    /// Like `seek_partition`, for callers that have already checked `may_contain`.
+    /// Like `seek_partition`, but ignores the key range and the filter.
     pub(crate) fn seek_without_filter(
         &mut self,
         access: &dyn BlockAccess,

@@ -20,6 +20,7 @@ use super::format::histogram::TombstoneHistogram;
 use super::format::index_block::{IndexBlock, IndexBuilder, IndexEntry};
 use super::format::murmur3::murmur3_token;
 use super::format::stats::SsTableStats;
+use super::format::summary::{PageEntry, Summary};
 use super::format::top_index::TopIndex;
 use super::run::Run;
 use crate::model::{Deletion, PositionRange, Slice, SsTableId, Token};
@@ -181,9 +182,18 @@ fn fuzz_metadata_sections() {
         Ok(top)
     });
 
-    let mut builder = FilterBuilder::new(0.01);
+    let page = |n| PageEntry { first_token: Token(n), keys: 3000, offset: 77, stored_len: 4000 };
+    let summary = Summary { pages: (0..10).map(page).collect(), index: top };
+    fuzz_round_trip(&summary, Summary::encode, |bytes| {
+        let summary = Summary::decode(bytes)?;
+        black_box(summary.page(Token(5)));
+        Ok(summary)
+    });
+
+    let mut builder = FilterBuilder::new(0.01, true);
     (0..200).for_each(|token| builder.add(Token(token)));
-    fuzz_round_trip(&builder.finish(), Filter::encode, |bytes| {
+    builder.finish_segment();
+    fuzz_round_trip(&builder.take_segments(), Filter::encode, |bytes| {
         let filter = Filter::decode(bytes)?;
         let matches = (-300..300).filter(|token| filter.may_contain(Token(*token))).count();
         black_box((matches, filter.describe().count()));

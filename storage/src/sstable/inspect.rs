@@ -7,11 +7,12 @@ use std::sync::Arc;
 use helenus_platform::disk::Disk;
 use helenus_platform::histogram::bucket_upper_bound;
 
-use super::block::BlockRef;
+use super::block::{BlockRef, BlockRole};
 use super::cache::BlockCache;
 use super::format::header::Header;
 use super::format::sizes::PartitionSizes;
 use super::format::stats::SsTableStats;
+use super::format::summary::PageEntry;
 use super::salvage::{SalvageReader, Salvaged};
 use super::table::{SectionReader, SsTable};
 use crate::error::{Error, Result};
@@ -20,7 +21,7 @@ use crate::model::{Deletion, Entry, RowRef, Unfiltered};
 /// Level of detail of the dump.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct InspectOptions {
-    /// Print every index block and data block.
+    /// Print every filter page, index block and data block.
     pub blocks: bool,
     /// Print every partition, row, marker and cell.
     pub rows: bool,
@@ -61,16 +62,13 @@ pub fn inspect(
         emit_line(&format!("  {section_name}: {length} bytes at {offset}, checksum {crc}"));
     }
     describe_stats(table.stats(), emit_line);
-    describe_sizes(table.sizes(), emit_line);
-    emit_line("filter");
-    for text in table.filter().describe() {
-        emit_line(&format!("  {text}"));
-    }
+    let sizes_result = table.sizes().map(|sizes| describe_sizes(&sizes, emit_line));
+    let filter_result = describe_filter(&table, options.blocks, emit_line);
     let index_result = describe_index(&table, options.blocks, emit_line);
     if options.rows {
         describe_rows(&table, emit_line)?;
     }
-    index_result
+    sizes_result.and(filter_result).and(index_result)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -168,8 +166,33 @@ fn describe_sizes(sizes: &PartitionSizes, emit_line: &mut dyn FnMut(&str)) {
     }
 }
 
+fn describe_filter(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
+    emit_line("filter");
+    let describe_block = |block_ref, indent, emit_line: &mut dyn FnMut(&str)| {
+        let block = table.read_block(block_ref)?;
+        for text in block.filter().map_err(|e| table.block_error(block_ref, e))?.describe() {
+            emit_line(&format!("{indent}{text}"));
+        }
+        Ok(())
+    };
+    if let Some(filter) = table.section_ref(BlockRole::WholeFilter) {
+        return describe_block(filter, "  ", emit_line);
+    }
+    let pages = table.read_summary()?.pages;
+    let bytes: u64 = pages.iter().map(|page| u64::from(page.stored_len)).sum();
+    emit_line(&format!("  {} pages, {bytes} bytes", pages.len()));
+    if blocks {
+        for (number, page) in pages.iter().enumerate() {
+            let PageEntry { offset, stored_len, .. } = page;
+            emit_line(&format!("  filter page {number}: {stored_len} bytes at {offset}"));
+            describe_block(table.page_ref(page), "    ", emit_line)?;
+        }
+    }
+    Ok(())
+}
+
 fn describe_index(table: &SsTable, blocks: bool, emit_line: &mut dyn FnMut(&str)) -> Result<()> {
-    let top = table.top_index();
+    let top = table.read_summary()?.index;
     emit_line("index");
     emit_line(&format!("  {} index blocks, {} data blocks", top.count(), top.data_blocks()));
     for number in 0..top.count() {

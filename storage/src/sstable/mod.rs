@@ -7,7 +7,7 @@
 //!
 //! Suggested reading order: `format` (encoding; see docs/format/sstable.md), `writer`, `table`,
 //! `block_cursor` (blocks), `cursor` (partitions), `slice_read` and `run` (rows). `access` provides
-//! blocking and non-blocking block access.
+//! blocking and non-blocking block access, and `metadata` loads filters and summaries through it.
 
 mod access;
 mod block;
@@ -22,6 +22,7 @@ mod fuzz_tests;
 pub mod inspect;
 mod isolated;
 mod large_rows;
+mod metadata;
 mod options;
 mod output;
 mod run;
@@ -34,7 +35,7 @@ mod writer;
 pub use access::{BlockAccess, BlockingAccess, CacheAccess, ReadStop};
 pub use block::{Block, BlockRef};
 pub(crate) use cache::Admission;
-pub use cache::BlockCache;
+pub use cache::{BlockCache, CacheUsage};
 pub use cursor::SsTableCursor;
 pub use estimate::SizeEstimate;
 pub(crate) use format::columns::ColumnMask;
@@ -48,6 +49,7 @@ pub(crate) use format::sketch::PartitionHash;
 pub use format::sketch::RowSketch;
 pub use format::stats::SsTableStats;
 pub(crate) use large_rows::ReadReservation;
+pub(crate) use metadata::{PinnedMetadata, Probe};
 pub use options::{BLOCK_BYTES, BLOOM_FP_CHANCE, WriterOptions};
 pub(crate) use salvage::{SalvageReader, Salvaged};
 pub use salvage::{SalvagedCopy, salvage};

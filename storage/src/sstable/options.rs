@@ -22,12 +22,15 @@ pub struct WriterOptions {
     pub compression_level: i32,
     /// Minimum compression ratio; blocks that miss it are stored uncompressed.
     pub compress_ratio_min: f64,
-    /// Target uncompressed size of data and index blocks.
+    /// Target uncompressed size of data blocks, and of index blocks up to 4 KiB.
     pub block_bytes: usize,
     /// Larger rows are rejected. At most `ROW_BYTES_MAX`.
     pub row_bytes_max: usize,
     /// Bloom filter false-positive rate; 1 or more disables the filter.
     pub bloom_fp_chance: f64,
+    /// Whether the filter is stored in pages that can be read one at a time. Release 0.9.0 cannot
+    /// read such a file.
+    pub has_filter_pages: bool,
     /// Id of the host that first wrote the data.
     pub origin: [u8; 16],
     /// Intervals of that host's commit log that the SSTable covers.
@@ -55,6 +58,7 @@ impl WriterOptions {
             block_bytes: BLOCK_BYTES,
             row_bytes_max: ROW_BYTES_MAX,
             bloom_fp_chance: BLOOM_FP_CHANCE,
+            has_filter_pages: false,
             origin: [0; 16],
             log_intervals: Vec::new(),
             shards: 0,

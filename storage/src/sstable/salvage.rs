@@ -2,7 +2,8 @@
 //!
 //! A corrupt data block loses its own content, and a corrupt index block loses the data blocks that
 //! it locates. Range tombstones are clipped at such a gap, so the output is a valid partition
-//! stream that deletes nothing that the original did not.
+//! stream that deletes nothing that the original did not. A corrupt summary loses every block. The
+//! filter is not read.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -14,6 +15,7 @@ use helenus_platform::disk::Disk;
 use super::block::BlockRef;
 use super::cache::BlockCache;
 use super::format::data_block::{DataBlock, EntryBody};
+use super::format::top_index::TopIndex;
 use super::options::WriterOptions;
 use super::table::SsTable;
 use super::writer::SsTableWriter;
@@ -39,9 +41,14 @@ pub struct SalvagedCopy {
 pub fn salvage(disk: &Arc<dyn Disk>, path: &Path, dir: &Path) -> Result<SalvagedCopy> {
     let cache = BlockCache::new(0);
     let original = SsTable::open(disk.as_ref(), path, &cache)?;
+    // Nothing can be found without the summary.
+    original.read_summary()?;
     // The copy must not pass for the original.
     let id = SsTableId(original.id().0.map(|byte| !byte));
-    let options = WriterOptions::new(original.header().table);
+    let options = WriterOptions {
+        has_filter_pages: original.has_filter_pages(),
+        ..WriterOptions::new(original.header().table)
+    };
     let mut writer = SsTableWriter::create(disk, dir, id, options)?;
     let mut reader = SalvageReader::new(original);
     let mut has_more = true;
@@ -78,6 +85,8 @@ struct Fragment {
 /// See the module documentation.
 pub(crate) struct SalvageReader {
     file: Arc<SsTable>,
+    /// Read by the first step. Empty if it is unreadable.
+    top_index: Option<TopIndex>,
     next_leaf: usize,
     /// The remaining data blocks of the current index block.
     blocks: VecDeque<BlockRef>,
@@ -99,6 +108,7 @@ impl SalvageReader {
         SalvageReader {
             last_token: keys.map_or(Token(i64::MIN), |(first, _)| first.token),
             file,
+            top_index: None,
             next_leaf: 0,
             blocks: VecDeque::new(),
             partition: None,
@@ -130,7 +140,12 @@ impl SalvageReader {
             }
             return Ok(true);
         }
-        let Some(entry) = self.file.top_index().entry(self.next_leaf) else {
+        let Some(top_index) = &self.top_index else {
+            let top_index = self.top_index.insert(TopIndex::default());
+            *top_index = self.file.read_summary()?.index;
+            return Ok(true);
+        };
+        let Some(entry) = top_index.entry(self.next_leaf).copied() else {
             let keys = self.file.stats().keys.as_ref();
             self.end_gap(keys.map_or(Token(i64::MAX), |(_, last)| last.token), out);
             out.extend(self.partition.take().map(|_| Salvaged::PartitionEnd));

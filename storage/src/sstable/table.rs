@@ -13,28 +13,28 @@ use helenus_platform::codec::CodecError;
 use helenus_platform::disk::{Disk, File};
 use helenus_platform::encryption::{FileCipher, KeyId, existing_cipher};
 
-use super::block::{Block, BlockRef};
+use super::block::{Block, BlockRef, BlockRole};
 use super::cache::BlockCache;
 use super::cursor::SsTableCursor;
 use super::format::columns::ColumnMask;
-use super::format::filter::Filter;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
 };
 use super::format::frame::{FRAME_BYTES, Frame, SEALED_FRAME_BYTES, UNCOMPRESSED_BYTES_MAX, salt};
 use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
-use super::format::largest::LargestPartitions;
-use super::format::sizes::PartitionSizes;
 use super::format::stats::SsTableStats;
-use super::format::top_index::TopIndex;
+use super::format::summary::PageEntry;
+use super::metadata::CachedMetadata;
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
-use crate::model::{LARGE_ROW_BYTES, LogPosition, PartitionKey, PartitionLabel, SsTableId, Token};
+use crate::model::{LARGE_ROW_BYTES, LogPosition, SsTableId};
 
 /// Section names, in file order.
 pub(super) const BLOCKS: &str = "blocks";
 pub(super) const FILTER: &str = "filter";
 pub(super) const INDEX: &str = "index";
+/// Replaces `filter` and `index` in a file with filter pages.
+pub(super) const SUMMARY: &str = "summary";
 pub(super) const STATS: &str = "stats";
 /// The optional sections.
 pub(super) const SIZES: &str = "sizes";
@@ -45,7 +45,6 @@ pub(super) const COLUMNS: &str = "columns";
 pub struct SsTable {
     path: PathBuf,
     file: Arc<dyn File>,
-    handle: u64,
     header: Header,
     /// The id with which the file was written, and which salts its checksums.
     pub(super) salt_id: SsTableId,
@@ -55,11 +54,8 @@ pub struct SsTable {
     blocks: Range<u64>,
     file_bytes: u64,
     stats: SsTableStats,
-    sizes: PartitionSizes,
-    largest: LargestPartitions,
     columns: Option<ColumnMask>,
-    filter: Filter,
-    index: TopIndex,
+    pub(super) metadata: CachedMetadata,
     index_file: ArcSwapOption<IndexFile>,
 }
 
@@ -186,20 +182,28 @@ impl SectionReader<'_> {
         section: &Section,
     ) -> Result<Vec<u8>> {
         let mut bytes = self.read(&section.name, section.offset, section.length as usize)?;
-        if crc32_salted(salt(id, section.offset), &bytes) != section.crc {
+        let length = self.open_section(id, cipher, section, &mut bytes)?.len();
+        bytes.truncate(length);
+        Ok(bytes)
+    }
+
+    /// Verifies the stored bytes of a section, and decrypts them in place.
+    fn open_section<'b>(
+        &self,
+        id: &SsTableId,
+        cipher: Option<&FileCipher>,
+        section: &Section,
+        bytes: &'b mut [u8],
+    ) -> Result<&'b [u8]> {
+        if crc32_salted(salt(id, section.offset), bytes) != section.crc {
             let error = CodecError { offset: 0, expected: "checksum mismatch" };
             return Err(self.corrupt(&section.name, section.offset, error));
         }
-        if let Some(cipher) = cipher {
-            let name = section.name.as_bytes();
-            let Ok(plaintext) = cipher.open_tagged(section.offset, name, &mut bytes) else {
-                let error = CodecError { offset: 0, expected: "authentication failed" };
-                return Err(self.corrupt(&section.name, section.offset, error));
-            };
-            let length = plaintext.len();
-            bytes.truncate(length);
-        }
-        Ok(bytes)
+        let Some(cipher) = cipher else { return Ok(bytes) };
+        cipher.open_tagged(section.offset, section.name.as_bytes(), bytes).map_err(|_| {
+            let error = CodecError { offset: 0, expected: "authentication failed" };
+            self.corrupt(&section.name, section.offset, error)
+        })
     }
 }
 
@@ -211,7 +215,8 @@ thread_local! {
 }
 
 impl SsTable {
-    /// Opens an SSTable and validates its metadata. Blocks are validated when they are read.
+    /// Opens an SSTable and validates its header, directory and statistics. Everything else is
+    /// validated when it is read.
     pub fn open(disk: &dyn Disk, path: &Path, cache: &BlockCache) -> Result<Arc<SsTable>> {
         let file = disk.open(path).map_err(|e| Error::io("opening an SSTable", path, e))?;
         let reader = SectionReader { path, file: &*file };
@@ -221,7 +226,7 @@ impl SsTable {
             .map_err(|error| Error::missing_key(path, error))?;
         let sections = reader.directory(&footer, header_length)?;
         for section in &sections {
-            let is_known = [BLOCKS, FILTER, INDEX, STATS, SIZES, LARGEST, COLUMNS]
+            let is_known = [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS]
                 .contains(&section.name.as_str());
             if section.required && !is_known {
                 let name = &section.name;
@@ -249,29 +254,18 @@ impl SsTable {
             let is_present = sections.iter().any(|section| section.name == name);
             is_present.then(|| read_section(name)).transpose()
         };
-        let sizes = read_optional(SIZES)?.map(|(offset, bytes)| {
-            PartitionSizes::decode(&bytes).map_err(|e| reader.corrupt(SIZES, offset, e))
-        });
-        let largest = read_optional(LARGEST)?.map(|(offset, bytes)| {
-            LargestPartitions::decode(&bytes).map_err(|e| reader.corrupt(LARGEST, offset, e))
-        });
         let columns = read_optional(COLUMNS)?.map(|(offset, bytes)| {
             ColumnMask::decode(&bytes).map_err(|e| reader.corrupt(COLUMNS, offset, e))
         });
-        let sizes = sizes.transpose()?.unwrap_or_default();
         let columns = columns.transpose()?;
-        let (offset, bytes) = read_section(FILTER)?;
-        let filter = Filter::decode(&bytes).map_err(|e| reader.corrupt(FILTER, offset, e))?;
-        let (offset, bytes) = read_section(INDEX)?;
-        let index = TopIndex::decode(&bytes).map_err(|e| reader.corrupt(INDEX, offset, e))?;
         let blocks = find_section(BLOCKS)?;
         let blocks = blocks.offset..blocks.end();
+        let metadata = CachedMetadata::new(&sections, cache)
+            .map_err(|e| reader.corrupt("directory", footer.directory_offset, e))?;
         let path = path.to_owned();
-        let handle = cache.new_handle();
         Ok(Arc::new(SsTable {
             path,
             file,
-            handle,
             header,
             salt_id: footer.salt_id,
             cipher,
@@ -279,11 +273,8 @@ impl SsTable {
             blocks,
             file_bytes,
             stats,
-            sizes,
-            largest: largest.transpose()?.unwrap_or_default(),
             columns,
-            filter,
-            index,
+            metadata,
             index_file: ArcSwapOption::empty(),
         }))
     }
@@ -318,16 +309,6 @@ impl SsTable {
         &self.stats
     }
 
-    /// Returns the partition size histograms, which are empty if the file has no `sizes` section.
-    pub fn sizes(&self) -> &PartitionSizes {
-        &self.sizes
-    }
-
-    /// Returns up to 8 partitions of at least 1 MiB with their sizes in bytes, largest first.
-    pub fn largest_partitions(&self) -> &[(PartitionLabel, u64)] {
-        &self.largest.0
-    }
-
     /// Returns the columns of the rows, or `None` if the SSTable may contain anything else.
     pub(crate) fn columns(&self) -> Option<ColumnMask> {
         self.columns
@@ -345,40 +326,12 @@ impl SsTable {
 
     /// Returns the block cache handle, which is unique to each open.
     pub fn handle(&self) -> u64 {
-        self.handle
+        self.metadata.handle()
     }
 
-    /// Returns the memory usage in bytes, excluding cached blocks.
+    /// Returns the approximate memory usage in bytes, excluding what the block cache holds.
     pub fn heap_bytes(&self) -> usize {
-        size_of::<SsTable>() + self.filter_bytes() + self.index.heap_bytes()
-    }
-
-    /// Returns the bloom filter's memory usage in bytes.
-    pub fn filter_bytes(&self) -> usize {
-        self.filter.heap_bytes()
-    }
-
-    /// Returns whether the SSTable may contain the partition. Does no I/O and has no false
-    /// negatives.
-    #[inline]
-    pub fn may_contain(&self, key: &PartitionKey) -> bool {
-        let Some((first, last)) = &self.stats.keys else {
-            return false;
-        };
-        first <= key && key <= last && self.filter.may_contain(key.token)
-    }
-
-    /// Starts loading the memory that [`SsTable::may_contain`] reads into the CPU cache.
-    #[inline]
-    pub(crate) fn prefetch_filter(&self, token: Token) {
-        if self
-            .stats
-            .keys
-            .as_ref()
-            .is_some_and(|(first, last)| first.token <= token && token <= last.token)
-        {
-            self.filter.prefetch(token);
-        }
+        size_of::<SsTable>() + self.sections.capacity() * size_of::<Section>()
     }
 
     /// Returns an unpositioned cursor.
@@ -408,6 +361,10 @@ impl SsTable {
         reserve: impl Fn(usize) -> Result<()>,
     ) -> Result<Arc<Block>> {
         let length = self.checked_length(block)?;
+        if block.role != BlockRole::Framed {
+            let mut stored = self.reader().read(block.role.section(), block.offset, length)?;
+            return self.decode_section(&mut stored, block);
+        }
         if length >= LARGE_ROW_BYTES {
             reserve(length)?;
         }
@@ -423,9 +380,17 @@ impl SsTable {
     /// order, are coalesced into one read.
     pub fn read_blocks(&self, blocks: &[BlockRef]) -> Result<Vec<(BlockRef, Arc<Block>)>> {
         let end = |block: &BlockRef| block.offset.saturating_add(u64::from(block.stored_len));
-        let is_adjacent = |a: &BlockRef, b: &BlockRef| end(a) == b.offset || end(b) == a.offset;
+        let is_adjacent = |a: &BlockRef, b: &BlockRef| {
+            a.role == b.role && (end(a) == b.offset || end(b) == a.offset)
+        };
         let mut decoded_blocks: Vec<(BlockRef, Arc<Block>)> = Vec::with_capacity(blocks.len());
         for group in blocks.chunk_by(is_adjacent) {
+            if let [section] = group
+                && section.role != BlockRole::Framed
+            {
+                decoded_blocks.push((*section, self.read_block(*section)?));
+                continue;
+            }
             group.iter().try_for_each(|block| self.checked_length(*block).map(|_| ()))?;
             let start = group.iter().map(|block| block.offset).min().unwrap_or(0);
             let length = group.iter().map(end).max().unwrap_or(0).saturating_sub(start);
@@ -468,6 +433,9 @@ impl SsTable {
     fn try_read_into(&self, block: BlockRef, stored: &mut [u8]) -> Result<Option<Arc<Block>>> {
         match self.file.try_read_at(block.offset, stored) {
             Ok(Some(bytes_read)) if bytes_read == stored.len() => {
+                if block.role != BlockRole::Framed {
+                    return self.decode_section(stored, block).map(Some);
+                }
                 let frame = self.parse_frame(stored, block)?;
                 if frame.content_bytes >= LARGE_ROW_BYTES {
                     return Ok(None);
@@ -497,14 +465,30 @@ impl SsTable {
         Block::decode(frame).map_err(|error| self.reader().corrupt(BLOCKS, block.offset, error))
     }
 
+    /// Verifies and decodes a section that is loaded as one block.
+    fn decode_section(&self, stored: &mut [u8], block: BlockRef) -> Result<Arc<Block>> {
+        let reader = self.reader();
+        let name = block.role.section();
+        let corrupt = |error| reader.corrupt(name, block.offset, error);
+        let section = self.sections.iter().find(|section| section.name == name);
+        let missing = CodecError { offset: 0, expected: "missing section" };
+        let section = section.ok_or_else(|| corrupt(missing))?;
+        let bytes = reader.open_section(&self.salt_id, self.cipher.as_ref(), section, stored)?;
+        Block::decode_section(block.role, bytes).map_err(corrupt)
+    }
+
     /// Validates that the block lies within this SSTable and returns its length. Called before
     /// allocating.
     pub(super) fn checked_length(&self, block: BlockRef) -> Result<usize> {
         let length = block.stored_len as usize;
+        // The location of a section was validated with the directory.
+        if block.role != BlockRole::Framed && block.table == self.handle() {
+            return Ok(length);
+        }
         let end = block.offset.checked_add(u64::from(block.stored_len));
         let is_in_bounds = block.offset >= self.blocks.start && end <= Some(self.blocks.end);
         let valid_lengths = FRAME_BYTES..=UNCOMPRESSED_BYTES_MAX + SEALED_FRAME_BYTES;
-        if block.table == self.handle
+        if block.table == self.handle()
             && is_in_bounds
             && end.is_some()
             && valid_lengths.contains(&length)
@@ -528,14 +512,6 @@ impl SsTable {
         Error::corrupt(message).at_file(&self.path, Some(block.offset))
     }
 
-    pub(super) fn top_index(&self) -> &TopIndex {
-        &self.index
-    }
-
-    pub(super) fn filter(&self) -> &Filter {
-        &self.filter
-    }
-
     pub(super) fn sections(&self) -> &[Section] {
         &self.sections
     }
@@ -546,6 +522,10 @@ impl SsTable {
     }
 
     pub(super) fn block_ref(&self, offset: u64, stored: u32) -> BlockRef {
-        BlockRef { table: self.handle, offset, stored_len: stored }
+        BlockRef { table: self.handle(), offset, stored_len: stored, role: BlockRole::Framed }
+    }
+
+    pub(super) fn page_ref(&self, page: &PageEntry) -> BlockRef {
+        self.block_ref(page.offset, page.stored_len)
     }
 }

@@ -7,13 +7,15 @@ use helenus_platform::codec::CodecError;
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
 
-use super::block::{Block, BlockRef};
+use super::block::{Block, BlockRef, BlockRole};
 use super::cache::BlockCache;
 use super::format::composite::put_partition;
 use super::format::data_block::{DataBlock, EntryBody};
 use super::format::footer::Section;
 use super::format::frame::salt;
 use super::format::index_block::IndexEntry;
+use super::format::summary::{PageEntry, Summary};
+use super::format::top_index::TopIndex;
 use super::table::{BLOCKS, SsTable};
 use crate::error::{Error, Result};
 use crate::model::{PartitionKeyRef, RowRef};
@@ -46,6 +48,7 @@ struct ScanState {
     partitions: u64,
     rows: u64,
     data_blocks: u64,
+    filter_pages: usize,
     /// Composite key of the previous partition, row or marker.
     previous_key: Vec<u8>,
     /// Whether the previous block's last partition continues.
@@ -56,7 +59,7 @@ struct ScanState {
 #[derive(Debug, Default)]
 pub struct Verification {
     /// `None` until the metadata sections have been verified.
-    scan: Option<ScanState>,
+    scan: Option<(Summary, ScanState)>,
     /// The next index block.
     next_leaf: usize,
 }
@@ -74,11 +77,12 @@ impl SsTable {
 
     /// Reads the whole file and verifies every checksum, without decompressing any data block.
     pub(crate) fn verify_checksums(&self) -> Result<()> {
-        self.verify_sections()?;
+        let summary = self.verify_sections()?;
+        summary.pages.iter().try_for_each(|page| self.verify_page(page))?;
         let mut buffer = Vec::new();
         let mut buffered = 0..0;
         let mut separator = Vec::new();
-        let index = self.top_index();
+        let index = &summary.index;
         for top_entry in (0..index.count()).filter_map(|number| index.entry(number)) {
             let leaf_ref = self.block_ref(top_entry.offset, top_entry.stored_len);
             let leaf_error = |error| self.block_error(leaf_ref, error);
@@ -118,28 +122,47 @@ impl SsTable {
         }
     }
 
-    /// Verifies the next index block and its data blocks, about a megabyte. Returns whether more
-    /// work remains.
+    /// Verifies the next index block with its data blocks and filter pages, a few megabytes.
+    /// Returns whether more work remains.
     ///
     /// # Errors
     ///
     /// Like [`SsTable::verify`].
     pub fn verify_step(&self, progress: &mut Verification) -> Result<bool> {
-        let Some(scan) = &mut progress.scan else {
-            self.verify_sections()?;
-            progress.scan =
-                Some(ScanState { offset: self.blocks_range().start, ..ScanState::default() });
+        let Some((summary, scan)) = &mut progress.scan else {
+            let scan = ScanState { offset: self.blocks_range().start, ..ScanState::default() };
+            progress.scan = Some((self.verify_sections()?, scan));
             return Ok(true);
         };
-        if progress.next_leaf < self.top_index().count() {
-            self.verify_leaf(progress.next_leaf, scan)?;
+        if progress.next_leaf < summary.index.count() {
+            self.verify_leaf(&summary.index, progress.next_leaf, scan)?;
+            while let Some(page) = summary.pages.get(scan.filter_pages)
+                && page.offset == scan.offset
+            {
+                self.verify_page(page)?;
+                scan.filter_pages += 1;
+                scan.offset += u64::from(page.stored_len);
+            }
             progress.next_leaf += 1;
             return Ok(true);
         }
-        self.verify_counts(scan).map(|()| false)
+        self.verify_counts(summary, scan).map(|()| false)
     }
 
-    fn verify_sections(&self) -> Result<()> {
+    fn verify_page(&self, page: &PageEntry) -> Result<()> {
+        let block_ref = self.page_ref(page);
+        let block = self.read_block(block_ref)?;
+        let filter = block.filter().map_err(|e| self.block_error(block_ref, e))?;
+        if !filter.segments().eq([(page.first_token, u64::from(page.keys))]) {
+            let error =
+                CodecError { offset: 0, expected: "filter page does not match the summary" };
+            return Err(self.block_error(block_ref, error));
+        }
+        Ok(())
+    }
+
+    /// Verifies everything but the blocks, and returns the summary.
+    fn verify_sections(&self) -> Result<Summary> {
         let reader = self.reader();
         let (footer, _) = reader.footer()?;
         let (_, header_length) = reader.header(footer.directory_offset)?;
@@ -148,18 +171,24 @@ impl SsTable {
                 self.verify_section(&section)?;
             }
         }
-        Ok(())
+        for role in [BlockRole::WholeFilter, BlockRole::Sizes, BlockRole::Largest] {
+            if let Some(section) = self.section_ref(role) {
+                self.read_block(section)?;
+            }
+        }
+        self.read_summary()
     }
 
     /// Checks the scanned totals against the statistics and index.
-    fn verify_counts(&self, scan: &ScanState) -> Result<()> {
+    fn verify_counts(&self, summary: &Summary, scan: &ScanState) -> Result<()> {
         let stats = self.stats();
-        let index = self.top_index();
+        let Summary { pages, index } = summary;
         let counts = [
             (scan.offset, self.blocks_range().end, "blocks do not end at the section boundary"),
             (scan.partitions, stats.partitions, "partition count does not match the statistics"),
             (scan.rows, stats.rows, "row count does not match the statistics"),
             (scan.data_blocks, index.data_blocks(), "data block count does not match the index"),
+            (scan.filter_pages as u64, pages.len() as u64, "filter page is misplaced"),
         ];
         for (actual, expected, message) in counts {
             if actual != expected || scan.continues {
@@ -186,8 +215,8 @@ impl SsTable {
         Ok(())
     }
 
-    fn verify_leaf(&self, number: usize, scan: &mut ScanState) -> Result<()> {
-        let Some(top_entry) = self.top_index().entry(number) else {
+    fn verify_leaf(&self, top_index: &TopIndex, number: usize, scan: &mut ScanState) -> Result<()> {
+        let Some(top_entry) = top_index.entry(number) else {
             return Ok(());
         };
         let block_ref = self.block_ref(top_entry.offset, top_entry.stored_len);
@@ -198,7 +227,7 @@ impl SsTable {
             let data = leaf.index().and_then(|index| index.entry(entry, &mut separator));
             let data = data.map_err(|e| self.block_error(block_ref, e))?;
             let matches_top_index = entry > 0
-                || (self.top_index().separator(number) == separator
+                || (top_index.separator(number) == separator
                     && top_entry.rows_before == data.rows_before);
             if !matches_top_index || data.offset != scan.offset || data.rows_before != scan.rows {
                 let message = "index entry is inconsistent with its neighbors";

@@ -2,9 +2,9 @@
 //! file.
 //!
 //! The file is written sequentially under a temporary name: header, data blocks (each group
-//! followed by its index block), filter, top-level index, statistics, directory and footer. The
-//! writer keeps in memory one data block, one index block, about two bytes per partition for the
-//! filter, and one separator per index block.
+//! followed by its index block and the filter pages that are complete), summary, statistics,
+//! directory and footer. The writer keeps in memory one data block, one index block with its filter
+//! pages, and the summary. In the format of release 0.9.0, it keeps the whole filter.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,10 +23,12 @@ use super::format::frame::{BlockKind, salt};
 use super::format::header::{Header, LOG_INTERVALS_MAX};
 use super::format::index_block::{IndexBuilder, IndexEntry};
 use super::format::murmur3::murmur3_token;
-use super::format::top_index::TopIndex;
+use super::format::summary::{PageEntry, Summary};
 use super::options::WriterOptions;
 use super::output::FileWriter;
-use super::table::{BLOCKS, COLUMNS, FILTER, INDEX, LARGEST, SIZES, STATS, SsTable, file_name};
+use super::table::{
+    BLOCKS, COLUMNS, FILTER, INDEX, LARGEST, SIZES, STATS, SUMMARY, SsTable, file_name,
+};
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::memory;
 use crate::model::position::{check_bound_length, check_row_length};
@@ -65,7 +67,7 @@ pub struct SsTableWriter {
 
     // Output so far.
     output: FileWriter,
-    top_index: TopIndex,
+    summary: Summary,
     filter: FilterBuilder,
     collector: StatsCollector,
     /// Clustered rows in finished data blocks.
@@ -152,8 +154,8 @@ impl SsTableWriter {
             id,
             header_bytes: output.offset(),
             output,
-            top_index: TopIndex::default(),
-            filter: FilterBuilder::new(options.bloom_fp_chance),
+            summary: Summary::default(),
+            filter: FilterBuilder::new(options.bloom_fp_chance, options.has_filter_pages),
             collector: StatsCollector::default(),
             rows_before: 0,
             is_compressible: true,
@@ -415,7 +417,8 @@ impl SsTableWriter {
         let entry = IndexEntry { offset, stored_len, rows_before: self.rows_before, rows };
         self.leaf.add(&self.block_separator, entry);
         self.rows_before += u64::from(rows);
-        if self.leaf.len() >= self.options.block_bytes && self.leaf.count() >= INDEX_ENTRIES_MIN {
+        let leaf_bytes = self.options.block_bytes.min(PAGE_BYTES);
+        if self.leaf.len() >= leaf_bytes && self.leaf.count() >= INDEX_ENTRIES_MIN {
             self.finish_leaf()?;
         }
         Ok((offset, stored_len))
@@ -426,7 +429,23 @@ impl SsTableWriter {
         self.leaf.finish(&mut self.content);
         let location = self.output.append_block(BlockKind::Index, &self.content)?;
         let (separator, rows_before) = &self.leaf_start;
-        self.top_index.add(separator, location, *rows_before, blocks);
+        self.summary.index.add(separator, location, *rows_before, blocks);
+        self.append_filter_pages()
+    }
+
+    /// Appends the completed filter pages. They may only follow an index block, because the data
+    /// blocks that it locates must be contiguous.
+    fn append_filter_pages(&mut self) -> Result<()> {
+        if !self.options.has_filter_pages {
+            return Ok(());
+        }
+        let mut content = Vec::new();
+        for (first_token, keys, page) in self.filter.take_segments().into_pages() {
+            content.clear();
+            page.encode(&mut content);
+            let (offset, stored_len) = self.output.append_block(BlockKind::FilterPage, &content)?;
+            self.summary.pages.push(PageEntry { first_token, keys, offset, stored_len });
+        }
         Ok(())
     }
 
@@ -475,6 +494,8 @@ impl SsTableWriter {
         if self.leaf.count() > 0 {
             self.finish_leaf()?;
         }
+        self.filter.finish_segment();
+        self.append_filter_pages()?;
         let mut sections = vec![Section {
             name: BLOCKS.to_owned(),
             required: true,
@@ -483,16 +504,19 @@ impl SsTableWriter {
             length: self.output.offset() - self.header_bytes,
             crc: 0,
         }];
-        let filter = std::mem::replace(&mut self.filter, FilterBuilder::new(1.0)).finish();
+        let filter = self.filter.take_segments();
         let columns = self.collector.columns();
         let largest = std::mem::take(&mut self.collector.largest);
         let (stats, sizes) = std::mem::take(&mut self.collector).finish();
-        let top_index = std::mem::take(&mut self.top_index);
-        for name in [FILTER, INDEX, STATS, SIZES, LARGEST, COLUMNS] {
+        let summary = std::mem::take(&mut self.summary);
+        let lookup_sections: &[&str] =
+            if self.options.has_filter_pages { &[SUMMARY] } else { &[FILTER, INDEX] };
+        for &name in lookup_sections.iter().chain(&[STATS, SIZES, LARGEST, COLUMNS]) {
             let mut bytes = Vec::new();
             match (name, columns) {
                 (FILTER, _) => filter.encode(&mut bytes),
-                (INDEX, _) => top_index.encode(&mut bytes),
+                (INDEX, _) => summary.index.encode(&mut bytes),
+                (SUMMARY, _) => summary.encode(&mut bytes),
                 (STATS, _) => stats.encode(&mut bytes),
                 (SIZES, _) => sizes.encode(&mut bytes),
                 (LARGEST, _) if largest.0.is_empty() => continue,

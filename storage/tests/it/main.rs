@@ -16,6 +16,7 @@ mod encode;
 mod encryption;
 mod expiry;
 mod filter;
+mod filter_pages;
 mod format_docs;
 mod harness;
 mod indexes;

@@ -3,6 +3,7 @@
 
 mod corruption;
 mod docs;
+mod filters;
 mod model;
 mod reads;
 mod support;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Access;
 use crate::cli::args::NodeArgs;
 use crate::cli::layout::Out;
-use crate::command::{Command, Reply};
+use crate::command::{Command, Reply, run_blocking};
 use crate::error::Result;
 use crate::percentiles::{PERCENTILE_ROWS, Percentiles, percentiles};
 use crate::selection::resolve_names;
@@ -84,7 +84,8 @@ impl Command for TableHistograms {
 
     async fn run(&self, node: &Arc<ManagedServices>) -> Result<Reply<Self::Output>> {
         let tables = resolve_names(&node.store.metadata.schema(), &self.names)?;
-        Ok(Reply::Done(table_histograms(&node.store.engine, &tables)))
+        let report = run_blocking(node, move |store| Ok(table_histograms(&store.engine, &tables)));
+        Ok(Reply::Done(report.await?))
     }
 
     fn print(&self, out: Out<'_>, tables: Self::Output) -> io::Result<()> {

@@ -20,7 +20,7 @@ use crate::cli::args::NodeArgs;
 use crate::cli::layout::{
     Out, format_size, header_row, printable, write_columns, write_unreachable,
 };
-use crate::command::{Command, Filter, Gather, Invoke, Reply, Scope};
+use crate::command::{Command, Filter, Gather, Invoke, Reply, Scope, run_blocking};
 use crate::error::{AdminError, Result};
 use crate::peers::gather;
 use crate::selection::resolve_names;
@@ -238,8 +238,13 @@ impl Gather for TopPartitions {
                 (sampler.sample_during(ids, window).await, duration)
             }
         };
-        let large = tables.iter().flat_map(|table| {
-            let sizes = node.store.engine.large_partitions(table.id).into_iter();
+        let ids: Vec<_> = tables.iter().map(|table| table.id).collect();
+        let sizes: Vec<_> = run_blocking(node, move |store| {
+            Ok(ids.into_iter().map(|id| store.engine.large_partitions(id)).collect())
+        })
+        .await?;
+        let large = tables.iter().zip(sizes).flat_map(|(table, sizes)| {
+            let sizes = sizes.into_iter();
             let sizes = sizes.map(|(partition, bytes)| (partition_name(table, &partition), bytes));
             top_per_table(sizes.collect(), self.count, |(name, bytes)| (name, *bytes))
         });

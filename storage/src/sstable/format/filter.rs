@@ -15,6 +15,9 @@
 //! line, so a lookup touches one cache line. This needs slightly more bits per key for the same
 //! false-positive rate, which the sizing accounts for.
 //!
+//! A *filter page* is a block with the same layout and one segment of up to [`PAGE_LINES`] lines.
+//! Pages divide the keys by token, so a lookup needs one page, and a compaction reads each once.
+//!
 //! The hash is derived from the token, which is already a hash of the key. Keys with the same token
 //! share their bits, which can only cause false positives. A filter with no segments matches every
 //! key.
@@ -22,13 +25,14 @@
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 use parking_lot::Mutex;
-use prefetch_index::prefetch_index;
 
 use super::composite::{put_token, read_token};
 use crate::model::Token;
 
 /// Maximum keys per segment: 2 MiB of buffered hashes while writing.
-const SEGMENT_KEYS: usize = 1 << 18;
+pub(crate) const SEGMENT_KEYS: usize = 1 << 18;
+/// Maximum lines per filter page, which is then just under 4 KiB with its framing.
+const PAGE_LINES: u32 = 63;
 const LINE_WORDS: usize = 8;
 const LINE_BITS: f64 = 512.0;
 const PROBES_MAX: u32 = 16;
@@ -149,14 +153,6 @@ impl Filter {
         self.segment(token).is_some_and(|segment| segment.may_contain(mix(token)))
     }
 
-    /// Starts loading the token's line into the CPU cache.
-    #[inline]
-    pub(crate) fn prefetch(&self, token: Token) {
-        if let Some(FilterSegment { lines, .. }) = self.segment(token) {
-            prefetch_index(lines, line_index(mix(token), lines.len()));
-        }
-    }
-
     #[inline]
     fn segment(&self, token: Token) -> Option<&FilterSegment> {
         let next = self.segments.partition_point(|segment| segment.first_token <= token);
@@ -166,6 +162,13 @@ impl Filter {
     /// Returns each segment's first token and key count, in token order.
     pub(crate) fn segments(&self) -> impl DoubleEndedIterator<Item = (Token, u64)> + '_ {
         self.segments.iter().map(|segment| (segment.first_token, segment.keys))
+    }
+
+    /// Splits the filter into pages, and returns each with its first token and key count.
+    pub(crate) fn into_pages(self) -> impl Iterator<Item = (Token, u32, Filter)> {
+        self.segments.into_iter().map(|segment| {
+            (segment.first_token, segment.keys as u32, Filter { segments: vec![segment] })
+        })
     }
 
     /// Appends the section.
@@ -187,6 +190,7 @@ impl Filter {
             }
             filter.segments.push(segment);
         }
+        filter.segments.shrink_to_fit();
         if reader.is_empty() {
             Ok(filter)
         } else {
@@ -273,6 +277,7 @@ impl FilterParams {
 /// Builds a filter from tokens in ascending order.
 pub(crate) struct FilterBuilder {
     params: Option<FilterParams>,
+    segment_keys: usize,
     first_token: Token,
     hashes: Vec<u64>,
     filter: Filter,
@@ -280,11 +285,15 @@ pub(crate) struct FilterBuilder {
 
 impl FilterBuilder {
     /// Creates a builder for the given false-positive rate. A rate of 1 or more disables the
-    /// filter.
-    pub(crate) fn new(fp_rate: f64) -> FilterBuilder {
+    /// filter. If `is_paged`, each segment fits in a filter page.
+    pub(crate) fn new(fp_rate: f64, is_paged: bool) -> FilterBuilder {
         let params = (fp_rate < 1.0).then(|| FilterParams::for_fp_rate(fp_rate));
+        let page_keys = |params: FilterParams| {
+            (f64::from(PAGE_LINES) * LINE_BITS / params.bits_per_key) as usize
+        };
         FilterBuilder {
             params,
+            segment_keys: params.filter(|_| is_paged).map_or(SEGMENT_KEYS, page_keys),
             first_token: Token(i64::MIN),
             hashes: Vec::new(),
             filter: Filter::default(),
@@ -298,7 +307,7 @@ impl FilterBuilder {
         }
         let hash = mix(token);
         // Keys with the same token must share a segment, because a lookup probes only one.
-        if self.hashes.len() >= SEGMENT_KEYS && self.hashes.last() != Some(&hash) {
+        if self.hashes.len() >= self.segment_keys && self.hashes.last() != Some(&hash) {
             self.finish_segment();
         }
         if self.hashes.is_empty() {
@@ -309,17 +318,17 @@ impl FilterBuilder {
         }
     }
 
-    fn finish_segment(&mut self) {
+    /// Completes the current segment. Later keys must have higher tokens.
+    pub(crate) fn finish_segment(&mut self) {
         if let Some(params) = self.params.filter(|_| !self.hashes.is_empty()) {
             self.filter.segments.push(FilterSegment::new(self.first_token, &self.hashes, params));
             self.hashes.clear();
         }
     }
 
-    /// Returns the completed filter.
-    pub(crate) fn finish(mut self) -> Filter {
-        self.finish_segment();
-        self.filter
+    /// Removes the completed segments, and returns them as one filter.
+    pub(crate) fn take_segments(&mut self) -> Filter {
+        std::mem::take(&mut self.filter)
     }
 }
 
@@ -328,12 +337,13 @@ mod tests {
     use super::*;
 
     fn filter(fp_rate: f64, tokens: impl Iterator<Item = i64>) -> Filter {
-        let mut builder = FilterBuilder::new(fp_rate);
+        let mut builder = FilterBuilder::new(fp_rate, false);
         for token in tokens {
             builder.add(Token(token));
         }
         let mut section = Vec::new();
-        builder.finish().encode(&mut section);
+        builder.finish_segment();
+        builder.take_segments().encode(&mut section);
         for len in (0..section.len()).step_by(97) {
             assert!(Filter::decode(&section[..len]).is_err());
         }

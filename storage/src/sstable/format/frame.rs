@@ -1,7 +1,7 @@
 //! On-disk block framing: kind, compression, length and checksum.
 //!
 //! ```text
-//! 0      1  kind << 4 | codec     kind 1 = data, 2 = index; codec: 0 for none, see `codec.rs`
+//! 0      1  kind << 4 | codec     kind 1 = data, 2 = index, 3 = filter page; codec: see `codec.rs`
 //! 1      4  content length, little-endian: bytes after decompression
 //! 5      n  the content, compressed unless the codec is 0
 //! 5 + n  4  salted CRC-32 of all preceding bytes, little-endian
@@ -43,6 +43,8 @@ pub(crate) enum BlockKind {
     Data = 1,
     /// Separators of data blocks.
     Index = 2,
+    /// One segment of the Bloom filter.
+    FilterPage = 3,
 }
 
 /// Returns the checksum salt for data at `offset` in SSTable `id`.
@@ -113,6 +115,7 @@ impl<'a> Frame<'a> {
         let kind = match tag >> 4 {
             1 => BlockKind::Data,
             2 => BlockKind::Index,
+            3 => BlockKind::FilterPage,
             _ => return Err(error("unknown block kind")),
         };
         let compression =

@@ -33,6 +33,13 @@ impl LargestPartitions {
         }
     }
 
+    /// Returns the heap usage in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let keys = self.0.iter().filter_map(|(partition, _)| partition.key.as_deref());
+        keys.map(<[u8]>::len).sum::<usize>()
+            + self.0.capacity() * size_of::<(PartitionLabel, u64)>()
+    }
+
     /// Appends the section.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for (partition, bytes) in &self.0 {

@@ -21,4 +21,5 @@ pub(crate) mod murmur3;
 pub(crate) mod sizes;
 pub(crate) mod sketch;
 pub(crate) mod stats;
+pub(crate) mod summary;
 pub(crate) mod top_index;

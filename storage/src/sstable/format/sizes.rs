@@ -38,6 +38,12 @@ impl PartitionSizes {
         other.cells.bins().for_each(|(bucket, count)| _ = self.cells.add(bucket, count));
     }
 
+    /// Returns the approximate heap usage in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let buckets = |counts: &BucketCounts| counts.bins().last().map_or(0, |(last, _)| last + 1);
+        (buckets(&self.bytes) + buckets(&self.cells)) * size_of::<u64>()
+    }
+
     /// Appends the section.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         for counts in [&self.bytes, &self.cells] {

@@ -1,4 +1,4 @@
-//! The in-memory top-level index, with one separator per index block.
+//! The top-level index, with one separator per index block.
 //!
 //! ```text
 //! section `index` := varint number of index blocks

@@ -103,22 +103,25 @@ fn check_flips(disk: &dyn Disk, path: &Path, bits: impl Iterator<Item = u64>, al
     verify(disk, path).unwrap();
 }
 
-fn small_sstable() -> (Arc<dyn Disk>, PathBuf) {
+fn small_sstable(has_filter_pages: bool) -> (Arc<dyn Disk>, PathBuf) {
     let disk = memory_disk();
     let mut partitions = vec![numbered_rows(key(-3, b"wide"), 40, 10)];
     partitions.extend((0..6).map(|n| numbered_rows(key(n, b"narrow"), 1, 20)));
     let mut options = options();
     options.block_bytes = 300;
+    options.has_filter_pages = has_filter_pages;
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     (disk, table.path().to_owned())
 }
 
 #[test]
 fn every_bit_flip_in_small_file_is_detected() {
-    let (disk, path) = small_sstable();
-    let length = disk.open(&path).unwrap().len().unwrap();
-    assert!(length < 4096, "{length} bytes is too large to test every bit");
-    check_flips(&*disk, &path, 0..length * 8, true);
+    for has_filter_pages in [false, true] {
+        let (disk, path) = small_sstable(has_filter_pages);
+        let length = disk.open(&path).unwrap().len().unwrap();
+        assert!(length < 4096, "{length} bytes is too large to test every bit");
+        check_flips(&*disk, &path, 0..length * 8, true);
+    }
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn random_bit_flips_in_large_file_are_detected() {
 
 #[test]
 fn truncated_or_extended_file_is_rejected() {
-    let (disk, path) = small_sstable();
+    let (disk, path) = small_sstable(true);
     let file = disk.open_write(&path).unwrap();
     let length = file.len().unwrap();
     let mut bytes = vec![0; length as usize];

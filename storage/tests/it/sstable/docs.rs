@@ -23,17 +23,19 @@ fn code_block(heading: &str) -> Vec<&'static str> {
     lines.take_while(|line| !line.starts_with("```")).collect()
 }
 
-/// Parses the hex dump, checking each line's offset.
-fn dump_bytes() -> Vec<u8> {
+const WHOLE_FILE: &str = "## A whole file, byte by byte";
+
+/// Parses a hex dump that begins at the file offset `start`, checking each line's offset.
+fn dump_bytes(heading: &str, start: usize) -> Vec<u8> {
     let mut bytes = Vec::new();
-    for line in code_block("## A whole file, byte by byte") {
+    for line in code_block(heading) {
         let Some((offset, rest)) = line.split_once("  ") else {
             continue;
         };
         let Ok(offset) = usize::from_str_radix(offset, 16) else {
             continue;
         };
-        assert_eq!(offset, bytes.len(), "{line}");
+        assert_eq!(offset, start + bytes.len(), "{line}");
         let hex = rest.split(';').next().unwrap();
         bytes.extend(hex.split_whitespace().map(|byte| u8::from_str_radix(byte, 16).unwrap()));
     }
@@ -85,7 +87,21 @@ fn writer_output_matches_dump() {
     let mut written = vec![0; table.file_bytes() as usize];
     disk.open(table.path()).unwrap().read_exact_at(0, &mut written).unwrap();
     let text: Vec<_> = written.iter().map(|byte| format!("{byte:02x}")).collect();
-    assert!(dump_bytes() == written, "writer output: {}", text.join(" "));
+    assert!(dump_bytes(WHOLE_FILE, 0) == written, "writer output: {}", text.join(" "));
+}
+
+#[test]
+fn summary_matches_dump() {
+    let disk = memory_disk();
+    let mut options = options();
+    options.compression = Compression::None;
+    options.log_intervals = vec![(LogPosition(0), LogPosition(4096))];
+    options.has_filter_pages = true;
+    let table = write(&disk, 0x11, options, &example(), &BlockCache::new(0));
+    let expected = dump_bytes("## Filter pages, byte by byte", 0x111);
+    let mut written = vec![0; expected.len()];
+    disk.open(table.path()).unwrap().read_exact_at(0x111, &mut written).unwrap();
+    assert!(expected == written, "writer output: {written:02x?}");
 }
 
 #[test]
@@ -93,7 +109,7 @@ fn inspect_output_matches_listing() {
     let disk = MemoryDisk::new();
     let path = Path::new("/example").join(format!("{}.sst", SsTableId([0x11; 16])));
     disk.create_dir_all(Path::new("/example")).unwrap();
-    disk.create(&path).unwrap().write_all_at(0, &dump_bytes()).unwrap();
+    disk.create(&path).unwrap().write_all_at(0, &dump_bytes(WHOLE_FILE, 0)).unwrap();
     verify(&disk, &path).unwrap();
     let mut lines = Vec::new();
     let inspect_options = InspectOptions { blocks: true, rows: true };

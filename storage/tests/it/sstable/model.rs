@@ -52,6 +52,7 @@ fn check(seed: u64) {
     options.block_bytes = [64, 500, 4096, 16 << 10][generator.below(4) as usize];
     options.compression = Compression::ALL[generator.below(5) as usize];
     options.bloom_fp_chance = [0.01, 1.0][generator.below(2) as usize];
+    options.has_filter_pages = seed.is_multiple_of(2);
     let disk = memory_disk();
     let table = write(&disk, 1, options, &partitions, &BlockCache::new(0));
     table.verify().unwrap();

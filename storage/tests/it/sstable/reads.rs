@@ -23,7 +23,7 @@ fn single_row_partitions(count: i64) -> Vec<ModelPartition> {
 }
 
 #[test]
-fn absent_key_reads_no_block_and_present_key_reads_two() {
+fn cursor_requests_only_the_blocks_that_it_has_not_pinned() {
     let table =
         write(&memory_disk(), 1, options(), &single_row_partitions(10_000), &BlockCache::new(0));
     let access = FlakyAccess::new(&table, 0, 1);
@@ -36,6 +36,7 @@ fn absent_key_reads_no_block_and_present_key_reads_two() {
     for token_out_of_range in [-1, 99_991, i64::MAX, i64::MIN] {
         assert_eq!(find(token_out_of_range, b"some key"), (false, 0));
     }
+    assert_eq!(find(0, b"some key"), (true, 4), "filter, top-level index, index and data block");
     let false_positives = (0..10_000).filter(|n| find(n * 10 + 1, b"some key").1 > 0).count();
     assert!(false_positives < 200, "{false_positives}");
     assert!(!find(50_000, b"some other key").0);
@@ -45,16 +46,15 @@ fn absent_key_reads_no_block_and_present_key_reads_two() {
     let mut new_cursor = table.cursor();
     let target = key(70_000, b"some key");
     assert!(access.retry(|access| new_cursor.seek_partition(access, &target)).is_some());
-    assert_eq!(access.requests.get(), 2);
+    assert_eq!(access.requests.get(), 4);
     new_cursor.slice(&PositionRange::full(), false);
     assert!(access.retry(|access| new_cursor.next(access)).is_some());
     assert!(access.retry(|access| new_cursor.next(access)).is_none());
-    assert_eq!(access.requests.get(), 2, "a small partition is read from one block");
+    assert_eq!(access.requests.get(), 4, "a small partition is read from one block");
 }
 
 #[test]
 fn only_uncompressed_small_partitions_get_small_blocks() {
-    // Includes a small index block.
     let kib_loaded = |compression, partitions: &[ModelPartition]| {
         let cache = BlockCache::new(1 << 20);
         let mut options = options();
@@ -62,7 +62,7 @@ fn only_uncompressed_small_partitions_get_small_blocks() {
         let table = write(&memory_disk(), 1, options, partitions, &cache);
         let middle = &partitions[partitions.len() / 2].header.key;
         table.cursor().seek_partition(&CacheAccess::new(&cache), middle).unwrap().unwrap();
-        cache.used_bytes() >> 10
+        cache.usage().data_bytes >> 10
     };
     let (small, wide) = (single_row_partitions(500), [numbered_rows(key(0, b"k"), 500, 100)]);
     assert!((4..6).contains(&kib_loaded(Compression::None, &small)));
@@ -186,7 +186,7 @@ fn cache_respects_capacity_and_blocking_scans_bypass_it() {
     assert_eq!(cache.used_bytes(), 0);
     scan(&CacheAccess::new(&cache));
     assert!((1 << 19..=1 << 20).contains(&cache.used_bytes()), "{cache:?}");
-    cache.evict_table(table.handle());
+    cache.evict_table(&table);
     assert_eq!(cache.used_bytes(), 0);
 }
 
@@ -212,7 +212,7 @@ fn cold_block_is_missing_until_fetched_even_without_cache() {
         }
     };
     assert!(seek_result.is_some());
-    assert_eq!(missing, 2, "an index block and a data block");
+    assert_eq!(missing, 4, "filter, top-level index, index and data block");
 }
 
 #[test]

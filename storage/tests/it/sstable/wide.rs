@@ -65,10 +65,10 @@ fn slice_cost_is_independent_of_position() {
     let header = partition.header.clone();
     let table = write(&disk, 1, options(), &[before, partition, after], &BlockCache::new(0));
     for reversed in [false, true] {
-        // A slice needs at most the index and data blocks of the partition header, those of the
-        // slice, and the following block.
+        // A slice needs at most the filter, the top-level index, the index and data blocks of the
+        // partition header, those of the slice, and the following block.
         let (min, max) = blocks_per_slice(&table, &header, reversed);
-        assert!(min >= 2 && max <= 6, "{min} to {max} blocks for a slice");
+        assert!(min >= 4 && max <= 8, "{min} to {max} blocks for a slice");
     }
     let data_blocks = table.stats().uncompressed_bytes / (16 << 10);
     assert!(data_blocks > 500, "too few data blocks: {data_blocks}");

@@ -1,0 +1,272 @@
+//! The metadata of an SSTable that is loaded on demand: its summary, its Bloom filter and its size
+//! statistics. All of it is held by the block cache, and pinned only by the readers that use it.
+//!
+//! Files of release 0.9.0 have a *whole filter* instead of filter pages. It has one checksum, so it
+//! can only be read in full. Requests do without a large one until that has cost about as much as
+//! reading it, and for good if it does not fit in the cache.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use helenus_platform::codec::CodecError;
+
+use super::access::{BlockAccess, CacheAccess, ReadStop};
+use super::block::{Block, BlockRef, BlockRole};
+use super::cache::{Admission, BlockCache};
+use super::format::footer::Section;
+use super::format::sizes::PartitionSizes;
+use super::format::summary::Summary;
+use super::table::SsTable;
+use crate::error::Result;
+use crate::model::{PartitionKey, PartitionLabel, Token};
+
+/// The bytes of a whole filter that cost about as much to read as one lookup without the filter.
+const UNFILTERED_LOOKUP_BYTES: u32 = 16 << 10;
+
+/// Locates the sections that every point read needs, and identifies the file to its cache.
+pub(super) struct CachedMetadata {
+    cache: Arc<BlockCache>,
+    summary: BlockRef,
+    whole_filter: Option<BlockRef>,
+    /// Lookups that did without the whole filter since it was last requested.
+    unfiltered_lookups: AtomicU32,
+}
+
+impl CachedMetadata {
+    /// Allocates a cache handle for a file with these sections. Does no I/O.
+    pub(super) fn new(
+        sections: &[Section],
+        cache: &BlockCache,
+    ) -> Result<CachedMetadata, CodecError> {
+        let handle = cache.new_handle();
+        let find = |role| find_section(sections, handle, role);
+        let (summary, whole_filter) = match find(BlockRole::Summary) {
+            Some(summary) => (Some(summary), None),
+            None => (find(BlockRole::TopIndex), find(BlockRole::WholeFilter)),
+        };
+        let error = CodecError { offset: 0, expected: "missing required section" };
+        Ok(CachedMetadata {
+            cache: cache.shared(),
+            summary: summary.ok_or(error)?,
+            whole_filter,
+            unfiltered_lookups: AtomicU32::new(0),
+        })
+    }
+
+    pub(super) fn handle(&self) -> u64 {
+        self.summary.table
+    }
+
+    /// Records a lookup without the uncached whole `filter`, unless it is time to read it.
+    fn is_worth_reading(&self, filter: BlockRef) -> bool {
+        if u64::from(filter.stored_len) > self.cache.entry_bytes_max() {
+            return false;
+        }
+        let lookups = self.unfiltered_lookups.fetch_add(1, Ordering::Relaxed);
+        // Only one of several concurrent lookups sees this exact count.
+        if lookups != filter.stored_len / UNFILTERED_LOOKUP_BYTES {
+            return false;
+        }
+        self.unfiltered_lookups.store(0, Ordering::Relaxed);
+        true
+    }
+}
+
+impl Drop for CachedMetadata {
+    fn drop(&mut self) {
+        self.cache.close_table(self.handle());
+    }
+}
+
+/// Returns `None` if the section is absent, or too large to be loaded.
+fn find_section(sections: &[Section], table: u64, role: BlockRole) -> Option<BlockRef> {
+    let section = sections.iter().find(|section| section.name == role.section())?;
+    let stored_len = u32::try_from(section.length).ok()?;
+    Some(BlockRef { table, offset: section.offset, stored_len, role })
+}
+
+/// What a Bloom filter says about a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Probe {
+    /// The SSTable does not contain the key.
+    Absent,
+    /// It may contain the key, or has no filter.
+    Maybe,
+    /// The filter was not loaded.
+    Unknown,
+}
+
+/// When a probe reads a large whole filter that is not cached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LoadWholeFilter {
+    Never,
+    /// Once enough lookups have done without it.
+    Amortized,
+    Always,
+}
+
+/// The summary and the most recent filter page of one SSTable. A call that is retried after a
+/// missing block finds them here, so it makes progress with any cache size.
+#[derive(Default)]
+pub(crate) struct PinnedMetadata {
+    summary: Option<Arc<Block>>,
+    /// A filter page or the whole filter, and its file offset.
+    filter: Option<(u64, Arc<Block>)>,
+}
+
+impl PinnedMetadata {
+    /// Returns the summary, if it has been loaded.
+    #[inline]
+    pub(super) fn loaded_summary(&self) -> Option<&Summary> {
+        self.summary.as_ref()?.summary().ok()
+    }
+
+    /// Returns the summary, loading and pinning it if necessary.
+    #[inline]
+    pub(super) fn summary(
+        &mut self,
+        table: &SsTable,
+        access: &dyn BlockAccess,
+    ) -> Result<&Summary, ReadStop> {
+        let block_ref = table.metadata.summary;
+        let block = match &mut self.summary {
+            Some(block) => block,
+            empty => empty.insert(access.block(table, block_ref)?),
+        };
+        block.summary().map_err(|error| table.block_error(block_ref, error).into())
+    }
+
+    /// Probes the filter with whatever `access` provides at once. A missing or corrupt page yields
+    /// [`Probe::Unknown`], and is reported to the cursor that then seeks the key.
+    #[inline]
+    pub(crate) fn try_probe(
+        &mut self,
+        table: &SsTable,
+        access: &dyn BlockAccess,
+        token: Token,
+    ) -> Probe {
+        self.probe(table, access, token, LoadWholeFilter::Never).unwrap_or(Probe::Unknown)
+    }
+
+    /// Returns whether `table` may contain `key`, and loads a filter of any size to find out. Keys
+    /// in ascending order load each filter page once.
+    pub(crate) fn may_contain(
+        &mut self,
+        table: &SsTable,
+        access: &dyn BlockAccess,
+        key: &PartitionKey,
+    ) -> Result<bool> {
+        if !table.spans(key) {
+            return Ok(false);
+        }
+        let probe = self.probe(table, access, key.token, LoadWholeFilter::Always);
+        Ok(probe.map_err(|stop| stop.into_error(table))? != Probe::Absent)
+    }
+
+    #[inline]
+    pub(super) fn probe(
+        &mut self,
+        table: &SsTable,
+        access: &dyn BlockAccess,
+        token: Token,
+        load: LoadWholeFilter,
+    ) -> Result<Probe, ReadStop> {
+        let block_ref = match table.metadata.whole_filter {
+            Some(filter) => filter,
+            None => match self.summary(table, access)?.page(token) {
+                Some(page) => table.page_ref(page),
+                None => return Ok(Probe::Maybe),
+            },
+        };
+        let block = match &mut self.filter {
+            Some((offset, block)) if *offset == block_ref.offset => block,
+            other => match load_filter(table, access, block_ref, load)? {
+                Some(block) => &other.insert((block_ref.offset, block)).1,
+                None => return Ok(Probe::Unknown),
+            },
+        };
+        let filter = block.filter().map_err(|error| table.block_error(block_ref, error))?;
+        Ok(if filter.may_contain(token) { Probe::Maybe } else { Probe::Absent })
+    }
+}
+
+/// Returns a filter page or a whole filter, or `None` if the lookup should do without it.
+#[inline]
+fn load_filter(
+    table: &SsTable,
+    access: &dyn BlockAccess,
+    block: BlockRef,
+    load: LoadWholeFilter,
+) -> Result<Option<Arc<Block>>, ReadStop> {
+    if block.stored_len > UNFILTERED_LOOKUP_BYTES && load != LoadWholeFilter::Always {
+        let cached = table.metadata.cache.get(block);
+        if cached.is_some()
+            || load == LoadWholeFilter::Never
+            || !table.metadata.is_worth_reading(block)
+        {
+            return Ok(cached);
+        }
+    }
+    access.block(table, block).map(Some)
+}
+
+impl SsTable {
+    /// Returns whether the key lies between the SSTable's first and last key.
+    #[inline]
+    pub(crate) fn spans(&self, key: &PartitionKey) -> bool {
+        self.stats().keys.as_ref().is_some_and(|(first, last)| first <= key && key <= last)
+    }
+
+    /// Returns whether the SSTable may contain the partition. There are no false negatives.
+    ///
+    /// This never waits for the disk, and skips the Bloom filter if it would have to.
+    pub fn may_contain(&self, key: &PartitionKey) -> bool {
+        let access = CacheAccess::new(&self.metadata.cache);
+        self.spans(key)
+            && PinnedMetadata::default().try_probe(self, &access, key.token) != Probe::Absent
+    }
+
+    /// Returns whether the file has the format of
+    /// [`WriterOptions::has_filter_pages`](super::WriterOptions::has_filter_pages).
+    pub fn has_filter_pages(&self) -> bool {
+        self.metadata.summary.role == BlockRole::Summary
+    }
+
+    /// Returns the partition size histograms, which are empty if the file has no `sizes` section.
+    /// Blocks on disk I/O.
+    pub fn sizes(&self) -> Result<PartitionSizes> {
+        let block = self.load_statistics(BlockRole::Sizes)?;
+        Ok(block.and_then(|block| block.sizes().cloned()).unwrap_or_default())
+    }
+
+    /// Returns up to 8 partitions of at least 1 MiB with their sizes in bytes, largest first.
+    /// Blocks on disk I/O.
+    pub fn largest_partitions(&self) -> Result<Vec<(PartitionLabel, u64)>> {
+        let block = self.load_statistics(BlockRole::Largest)?;
+        Ok(block.and_then(|block| Some(block.largest()?.0.clone())).unwrap_or_default())
+    }
+
+    fn load_statistics(&self, role: BlockRole) -> Result<Option<Arc<Block>>> {
+        let Some(block_ref) = self.section_ref(role) else { return Ok(None) };
+        let cache = &self.metadata.cache;
+        if let Some(block) = cache.peek(block_ref) {
+            return Ok(Some(block));
+        }
+        let block = self.read_block(block_ref)?;
+        cache.admit(block_ref, &block, Admission::Scan);
+        Ok(Some(block))
+    }
+
+    /// Returns the location of a section that is loaded as one block, if the file has it.
+    pub(super) fn section_ref(&self, role: BlockRole) -> Option<BlockRef> {
+        find_section(self.sections(), self.handle(), role)
+    }
+
+    /// Reads the summary from the file, even if it is cached. Blocks on disk I/O.
+    pub(super) fn read_summary(&self) -> Result<Summary> {
+        let block_ref = self.metadata.summary;
+        let summary = Arc::into_inner(self.read_block(block_ref)?).and_then(Block::into_summary);
+        let error = CodecError { offset: 0, expected: "summary" };
+        summary.ok_or_else(|| self.block_error(block_ref, error))
+    }
+}
