@@ -210,9 +210,9 @@ impl CandidateRanking {
         candidates: Vec<(RowKey, Option<RowLocation>)>,
     ) -> CandidateRanking {
         let has_one_source = |key: &RowKey| {
+            let near = view.sstables.near(key.partition.token);
             view.memtables().all(|memtable| memtable.partition(&key.partition).is_none())
-                && view.sstables().iter().filter(|base| base.may_contain(&key.partition)).count()
-                    == 1
+                && near.iter().filter(|base| base.may_contain(&key.partition)).count() == 1
         };
         let mut segments = BTreeMap::new();
         for (number, (key, location)) in candidates.iter().enumerate() {
