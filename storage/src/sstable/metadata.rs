@@ -16,6 +16,7 @@ use super::cache::{Admission, BlockCache};
 use super::format::footer::Section;
 use super::format::sizes::PartitionSizes;
 use super::format::summary::Summary;
+use super::format::top_index::TopIndex;
 use super::table::SsTable;
 use crate::error::Result;
 use crate::model::{PartitionKey, PartitionLabel, Token};
@@ -260,6 +261,18 @@ impl SsTable {
     /// Returns the location of a section that is loaded as one block, if the file has it.
     pub(super) fn section_ref(&self, role: BlockRole) -> Option<BlockRef> {
         find_section(self.sections(), self.handle(), role)
+    }
+
+    /// Returns the top-level index for a salvage, which loses the whole file without it. The cached
+    /// copy may have outlived the stored one, and a failed read is repeated. Blocks on disk I/O.
+    pub(super) fn recover_top_index(&self) -> Result<TopIndex> {
+        if let Some(block) = self.metadata.cache.peek(self.metadata.summary)
+            && let Ok(summary) = block.summary()
+        {
+            return Ok(summary.index.clone());
+        }
+        let summary = self.read_summary().or_else(|_| self.read_summary())?;
+        Ok(summary.index)
     }
 
     /// Reads the summary from the file, even if it is cached. Blocks on disk I/O.

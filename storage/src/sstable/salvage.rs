@@ -142,7 +142,7 @@ impl SalvageReader {
         }
         let Some(top_index) = &self.top_index else {
             let top_index = self.top_index.insert(TopIndex::default());
-            *top_index = self.file.read_summary()?.index;
+            *top_index = self.file.recover_top_index()?;
             return Ok(true);
         };
         let Some(entry) = top_index.entry(self.next_leaf).copied() else {

@@ -27,7 +27,7 @@ pub(crate) struct TopEntry {
 }
 
 /// The top-level index.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TopIndex {
     separators: Vec<u8>,
     entries: Vec<TopEntry>,
