@@ -130,13 +130,18 @@ impl Error {
 
     /// Wraps a failed disk operation on `path`. A full device maps to [`ErrorKind::DiskFull`].
     pub fn io(message: impl Into<Cow<'static, str>>, path: &Path, source: io::Error) -> Error {
-        let kind = match source.kind() {
+        let wrapped = source.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
+        let kind = wrapped.map_or_else(|| Error::kind_of(&source), Error::kind);
+        Error::new(kind, message).at_file(path, None).caused_by(source)
+    }
+
+    fn kind_of(source: &io::Error) -> ErrorKind {
+        match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => ErrorKind::DiskFull,
             io::ErrorKind::NotFound => ErrorKind::NotFound,
-            _ if is_descriptor_shortage(&source) => ErrorKind::TooManyOpenFiles,
+            _ if is_descriptor_shortage(source) => ErrorKind::TooManyOpenFiles,
             _ => ErrorKind::Io,
-        };
-        Error::new(kind, message).at_file(path, None).caused_by(source)
+        }
     }
 
     /// Creates an [`ErrorKind::MissingKey`] error for the file at `path`.

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use helenus_platform::fork_join::{ForkJoin, SequentialExecutor};
+use helenus_platform::open_files::{client_connections_max, is_rationed};
 
 use crate::index::IndexOptions;
 pub use crate::log::Durability;
@@ -42,6 +43,11 @@ pub struct Options {
     pub memtable_shards: usize,
     /// Capacity of the block cache.
     pub block_cache_bytes: usize,
+    /// Maximum descriptors for reading SSTables and index files. Others are opened on demand.
+    ///
+    /// The default is a quarter to half of the process's limit if that was
+    /// [raised](helenus_platform::open_files::raise_open_file_limit), and otherwise 256.
+    pub open_files_max: usize,
     /// Target uncompressed size of an SSTable data block.
     pub block_bytes: usize,
     /// Memory that an index build fills before it writes a segment.
@@ -95,6 +101,7 @@ impl Options {
             memtable_total_bytes_max: 256 << 20,
             memtable_shards: 16,
             block_cache_bytes: 64 << 20,
+            open_files_max: if is_rationed() { client_connections_max(0) / 2 } else { 256 },
             block_bytes: 16 << 10,
             index_segment_bytes: 48 << 20,
             sstable_bytes_target: 1 << 30,

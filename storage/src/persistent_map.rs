@@ -8,7 +8,7 @@ const LEAF_ENTRIES_MAX: usize = 64;
 
 type Leaf<K, V> = Arc<Vec<(K, V)>>;
 
-/// An ordered map for immutable snapshots with an entry per table or keyspace.
+/// An ordered map for immutable snapshots with an entry per table, keyspace or SSTable.
 ///
 /// It is a B+tree of two levels. A clone copies one pointer per leaf of up to 64 entries, and an
 /// update copies the leaf that it changes.

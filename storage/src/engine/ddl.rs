@@ -80,9 +80,8 @@ impl EngineInner {
             self.flushes.signal.notify_all();
             let empty_memtable = self.memory.new_memtable(id, position);
             let view = self.log.with_lock(|_| table.clear(&change_guard, empty_memtable));
-            for file in view.sstables().iter() {
-                self.cache.evict_table(file);
-            }
+            // This keeps the files readable for running reads. Any others go with the directory.
+            let _ = self.remove_files(view.sstables());
         } else {
             let position = self.log.with_lock(|tail| tail);
             self.commit(vec![Edit::DropTable { table: id, position }])?;

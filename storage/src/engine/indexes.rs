@@ -5,6 +5,7 @@
 //! indexes, streamed and restored files, and builds that a crash interrupted. An index file belongs
 //! to the table for as long as the manifest lists its SSTable.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::index::{DIRECTORY_NAME, IndexBuilder, IndexFile, IndexId, IndexOptions, IndexVersion};
 use crate::model::{SsTableId, TableId};
 use crate::read::Budget;
-use crate::sstable::{BlockCache, SsTable, file_name};
+use crate::sstable::{BlockCache, SsTable, parse_file_name};
 use crate::worklist::Worklists;
 
 /// Delay before a table's failed build is retried.
@@ -70,9 +71,10 @@ pub(super) fn open_index_files(
     if !disk.exists(&dir).map_err(io_error)? {
         return Ok(discarded);
     }
+    let bases: BTreeMap<_, _> = view.sstables().iter().map(|base| (base.id(), base)).collect();
     for entry in disk.list(&dir).map_err(io_error)? {
         let path = dir.join(&entry.name);
-        let base = view.sstables().iter().find(|base| file_name(base.id()) == entry.name);
+        let base = parse_file_name(&entry.name).and_then(|id| bases.get(&id).copied());
         let attach = |base: &Arc<SsTable>| {
             let file = SsTable::open(disk, &path, cache)?;
             if file.id() != base.id() {
@@ -103,7 +105,7 @@ impl EngineInner {
         if let Some(file) = base.index_file() {
             self.cache.evict_table(&file.sstable);
             // A leftover file is removed when the engine is next opened.
-            let _ = self.manifest.directory().disk.remove(file.sstable.path());
+            let _ = file.sstable.file().remove();
         }
     }
 
@@ -235,6 +237,19 @@ impl IndexBuildJob {
                 self.base.replace_index_file(None);
             }
             return Ok(JobStep::Done);
+        }
+        // The new file will take the name of the outdated one, which searches may still read.
+        if self.builder.is_none()
+            && let Some(outdated) = self.base.index_file()
+        {
+            match outdated.sstable.file().keep_open() {
+                Ok(()) => {}
+                Err(error) if error.kind().is_shortage() => return Err(error),
+                Err(error) => {
+                    outdated.fail(error);
+                    return Ok(JobStep::Again);
+                }
+            }
         }
         let builder = match &mut self.builder {
             Some(builder) => builder,

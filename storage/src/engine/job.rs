@@ -61,6 +61,8 @@ pub(super) enum JobState {
     LogSync,
     Flush(Box<FlushJob>),
     Compaction(Box<CompactionJob>),
+    /// Deletes obsolete files after their last reader.
+    Deletion,
     IndexBuild(Box<IndexBuildJob>),
     Verification(Box<VerifyJob>),
 }
@@ -83,7 +85,14 @@ impl Job {
                 SyncStep::WaitUntil(deadline) => JobStep::WaitUntil(deadline),
             }),
             JobState::Flush(job) => job.step(&self.inner, budget),
-            JobState::Compaction(job) => job.step(&self.inner, budget),
+            JobState::Compaction(job) => {
+                // Long compactions may occupy every worker.
+                self.inner.files.delete_unused();
+                job.step(&self.inner, budget)
+            }
+            JobState::Deletion => {
+                Ok(if self.inner.files.delete_unused() { JobStep::Again } else { JobStep::Done })
+            }
             JobState::IndexBuild(job) => job.step(&self.inner, budget),
             JobState::Verification(job) => job.step(self.inner.manifest.directory().disk.as_ref()),
         }

@@ -99,7 +99,7 @@ use crate::read::{
     BlockList, Budget, Cursor, ReadCommand, ReadContext, ReadExplanation, ReadStatus, Sink,
 };
 use crate::replica::ReplicaRead;
-use crate::sstable::{BlockCache, SsTable, WriterOptions};
+use crate::sstable::{BlockCache, FileCache, SsTable, WriterOptions};
 use crate::worklist::Worklists;
 pub(crate) use clock::{PurgeTime, TrustedClock};
 use compaction_scheduler::CompactionScheduler;
@@ -139,6 +139,7 @@ pub(crate) struct EngineInner {
     pub(crate) log: CommitLog,
     pub(crate) manifest: Arc<Manifest>,
     pub(crate) cache: Arc<BlockCache>,
+    files: Arc<FileCache>,
     pub(crate) memory: Arc<MemtablePool>,
     pub(crate) purge_clock: TrustedClock,
     /// See [`Engine::record_purge_state`].
@@ -273,14 +274,12 @@ impl EngineInner {
         }
     }
 
-    /// Deletes SSTables that neither the engine nor the manifest references.
+    /// Deletes SSTables that neither the engine nor the manifest references. Running reads continue.
     pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
         for file in files {
             self.remove_index_file(file);
             self.cache.evict_table(file);
-            let disk = &self.manifest.directory().disk;
-            let result = disk.remove(file.path());
-            result.map_err(|e| Error::io("removing an SSTable", file.path(), e))?;
+            file.file().remove()?;
         }
         Ok(())
     }
@@ -557,6 +556,7 @@ impl Engine {
                 let claim = inner.flushes.claim_next(&inner.tables, &inner.log);
                 claim.map(|claim| JobState::Flush(Box::new(FlushJob::new(claim))))
             }
+            JobKind::Compaction if inner.files.has_unused() => Some(JobState::Deletion),
             JobKind::Compaction => inner.compactions.next_job(&inner.tables, |table, state| {
                 let job = CompactionJob::plan(inner, table, state)?;
                 Some(JobState::Compaction(Box::new(job)))
@@ -788,6 +788,7 @@ impl Engine {
         inner.memory.progress_signal.notify_all();
         let _exclusive = inner.lifecycle.exclude_writers();
         let result = inner.log.close().and_then(|()| after_log_closed());
+        while inner.files.delete_unused() {}
         inner.manifest.directory().unlock();
         result
     }

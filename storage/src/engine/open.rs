@@ -38,7 +38,9 @@ use crate::manifest::{Directory, Edit, Manifest, ManifestState, SsTableState};
 use crate::metrics::Metrics;
 use crate::model::{KeyspaceId, LogPosition, TableId};
 use crate::options::{Options, TableOptions};
-use crate::sstable::{BlockCache, SsTable, UNFINISHED_SUFFIX, file_name, parse_file_name};
+use crate::sstable::{
+    BlockCache, FileCache, SsTable, UNFINISHED_SUFFIX, file_name, parse_file_name,
+};
 use crate::worklist::Worklists;
 
 pub(super) fn open(
@@ -63,6 +65,11 @@ pub(super) fn open(
     let cache = BlockCache::new(options.block_cache_bytes as u64);
     let memory = MemtablePool::new(&options);
     let worklists = Arc::new(Worklists::default());
+    let obsolete_dir = manifest.directory().obsolete_dir();
+    let files = cache.files.get_or_init(|| {
+        FileCache::new(disk.clone(), options.open_files_max, obsolete_dir, worklists.clone())
+    });
+    let files = files.clone();
     let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
     let mut tables = Tables::new();
     let mut discarded_index_files = Vec::new();
@@ -99,6 +106,7 @@ pub(super) fn open(
         log,
         manifest,
         cache,
+        files,
         memory,
         metrics,
         tables: TableRegistry::new(tables),
@@ -204,10 +212,15 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
     Ok((files, unreadable))
 }
 
-/// Deletes dropped tables' directories and orphan files.
+/// Deletes obsolete files, dropped tables' directories and orphan files.
 fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
+    let obsolete_dir = directory.obsolete_dir();
+    if directory.exists(&obsolete_dir)? {
+        let result = directory.disk.remove_dir_all(&obsolete_dir);
+        result.map_err(|e| Error::io("removing obsolete files", &obsolete_dir, e))?;
+    }
     for entry in list_dir(directory, &directory.tables_dir())? {
         let Some(table) = parse_table(&entry) else { continue };
         let path = directory.table_dir(table);

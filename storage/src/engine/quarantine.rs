@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::manifest::Edit;
 use crate::model::{LogPosition, SsTableId, TableId, Token, TokenRanges};
 use crate::read::Partitions;
-use crate::sstable::{SalvageReader, Salvaged, SsTable, Verification, file_name};
+use crate::sstable::{Descriptor, SalvageReader, Salvaged, SsTable, Verification, file_name};
 
 const MICROS_PER_SECOND: i64 = 1_000_000;
 
@@ -62,6 +62,8 @@ pub struct Quarantine {
     id: SsTableId,
     /// `None` if the file could not be opened.
     file: Option<Arc<SsTable>>,
+    /// Keeps the file open, so that a shortage of descriptors cannot pass for a lost block.
+    descriptor: Option<Arc<Descriptor>>,
     mode: SalvageMode,
 }
 
@@ -80,7 +82,8 @@ impl Engine {
         let file = table.view.load().sstables().iter().find(|file| file.id() == id).cloned();
         let stage =
             if file.is_some() { Stage::Verify(Verification::default()) } else { Stage::Discarded };
-        Ok(Quarantine { stage, inner: self.inner.clone(), table, id, file, mode })
+        let inner = self.inner.clone();
+        Ok(Quarantine { stage, inner, table, id, file, descriptor: None, mode })
     }
 
     /// Removes a corrupt SSTable from a table that has no other replica, and returns the path where
@@ -200,6 +203,10 @@ impl Quarantine {
 
     fn advance(&mut self) -> Result<bool> {
         let Some(file) = &self.file else { return Ok(false) };
+        match file.file().pin() {
+            Err(error) if error.kind().is_shortage() => return Err(error),
+            result => self.descriptor = result.ok(),
+        }
         let disk = self.inner.manifest.directory().disk.as_ref();
         match &mut self.stage {
             Stage::Verify(progress) => match file.verify_step_on(disk, progress) {
@@ -209,6 +216,7 @@ impl Quarantine {
                     self.inner.compactions.schedule(&self.table);
                     self.stage = Stage::Intact;
                 }
+                Err(error) if error.kind().is_shortage() => return Err(error),
                 Err(_) if self.mode == SalvageMode::Discard => self.stage = Stage::Discarded,
                 Err(_) => {
                     let inner = &self.inner;
@@ -312,8 +320,7 @@ impl Quarantine {
         inner.compactions.schedule(&table);
         inner.metrics.sstables_quarantined.add(1);
         if let Some(file) = &self.file {
-            inner.remove_index_file(file);
-            inner.cache.evict_table(file);
+            inner.remove_files(std::slice::from_ref(file))?;
         }
         let directory = inner.manifest.directory();
         if directory.exists(&old_path)? {

@@ -246,9 +246,9 @@ impl IndexFile {
         self.failure.get()
     }
 
-    /// Takes the file out of service and requests a rebuild.
+    /// Takes the file out of service and requests a rebuild, unless `error` is only a shortage.
     pub(crate) fn fail(&self, error: Error) {
-        if self.failure.set(error).is_ok() {
+        if !error.kind().is_shortage() && self.failure.set(error).is_ok() {
             self.worklists.request_index_build(self.sstable.header().table);
         }
     }

@@ -8,6 +8,7 @@
 //! <dir>/log/                    the commit log
 //! <dir>/tables/0000002a/        the SSTables of table 42
 //! <dir>/quarantine/0000002a/    quarantined SSTables of table 42
+//! <dir>/obsolete/               files that have left their table, but may still have readers
 //! ```
 //!
 //! A directory without FORMAT is initialized only if it is empty. FORMAT is written first, via a
@@ -86,6 +87,11 @@ impl Directory {
     /// Returns the directory for a table's quarantined SSTables.
     pub(crate) fn quarantine_dir(&self, table: TableId) -> PathBuf {
         self.path.join("quarantine").join(format!("{:08x}", table.0))
+    }
+
+    /// Returns the directory for files that have left their table, but may still have readers.
+    pub(crate) fn obsolete_dir(&self) -> PathBuf {
+        self.path.join("obsolete")
     }
 
     fn initialize_or_check(&self) -> Result<()> {

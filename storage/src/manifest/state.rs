@@ -1,6 +1,6 @@
 //! The manifest's state: the result of applying all edits.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
@@ -43,7 +43,7 @@ pub(crate) struct TableState {
     /// Log intervals that replay must not apply again.
     pub(crate) flushed_intervals: IntervalSet,
     /// Live SSTables.
-    pub(crate) sstables: BTreeMap<SsTableId, SsTableState>,
+    pub(crate) sstables: PersistentMap<SsTableId, SsTableState>,
     /// Corrupt SSTables that were removed from the table.
     pub(crate) quarantined: BTreeSet<SsTableId>,
     /// Cleanups whose data may still be in SSTables or the log, oldest first.
@@ -131,7 +131,7 @@ impl ManifestState {
                     created_at: *position,
                     truncated_at: LogPosition(0),
                     flushed_intervals: IntervalSet::default(),
-                    sstables: BTreeMap::new(),
+                    sstables: PersistentMap::new(),
                     quarantined: BTreeSet::new(),
                     cleanups: Vec::new(),
                     late_tombstones: LateTombstones::default(),

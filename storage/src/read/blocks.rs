@@ -79,6 +79,7 @@ impl PinnedBlocks {
                 None => table.read_block_reserving(block, |bytes| self.reserve(cache, bytes))?,
                 Some(file) => match table.read_block(block) {
                     Ok(data) => data,
+                    Err(error) if error.kind().is_shortage() => return Err(error),
                     // The read continues without the index.
                     Err(error) => {
                         file.fail(error);

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
@@ -16,6 +16,7 @@ use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
 use smallvec::SmallVec;
 
 use super::block::{Block, BlockClass, BlockRef};
+use super::file_cache::FileCache;
 use super::large_rows::LargeRowMemory;
 use super::table::SsTable;
 
@@ -102,6 +103,8 @@ pub struct BlockCache {
     this: Weak<BlockCache>,
     next_handle: AtomicU64,
     large_rows: Arc<LargeRowMemory>,
+    /// Limits the descriptors of the SSTables that are opened with this cache. Set by an engine.
+    pub(crate) files: OnceLock<Arc<FileCache>>,
 }
 
 impl BlockCache {
@@ -138,6 +141,7 @@ impl BlockCache {
             this: this.clone(),
             next_handle: AtomicU64::new(1),
             large_rows,
+            files: OnceLock::new(),
         })
     }
 

@@ -16,6 +16,7 @@ mod cache;
 mod collector;
 mod cursor;
 mod estimate;
+mod file_cache;
 mod format;
 #[cfg(test)]
 mod fuzz_tests;
@@ -38,6 +39,7 @@ pub(crate) use cache::Admission;
 pub use cache::{BlockCache, CacheUsage};
 pub use cursor::SsTableCursor;
 pub use estimate::SizeEstimate;
+pub(crate) use file_cache::{Descriptor, FileCache};
 pub(crate) use format::columns::ColumnMask;
 pub use format::header::Header;
 pub(crate) use format::header::SHARDS_MAX;

@@ -16,6 +16,7 @@ use helenus_platform::encryption::{FileCipher, KeyId, existing_cipher};
 use super::block::{Block, BlockRef, BlockRole};
 use super::cache::BlockCache;
 use super::cursor::SsTableCursor;
+use super::file_cache::CachedFile;
 use super::format::columns::ColumnMask;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
@@ -44,7 +45,7 @@ pub(super) const COLUMNS: &str = "columns";
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
     path: PathBuf,
-    file: Arc<dyn File>,
+    file: Arc<CachedFile>,
     header: Header,
     /// The id with which the file was written, and which salts its checksums.
     pub(super) salt_id: SsTableId,
@@ -218,7 +219,9 @@ impl SsTable {
     /// Opens an SSTable and validates its header, directory and statistics. Everything else is
     /// validated when it is read.
     pub fn open(disk: &dyn Disk, path: &Path, cache: &BlockCache) -> Result<Arc<SsTable>> {
-        let file = disk.open(path).map_err(|e| Error::io("opening an SSTable", path, e))?;
+        let files = cache.files.get();
+        let file = files.map_or_else(|| disk.open(path), |files| files.open(path));
+        let file = file.map_err(|e| Error::io("opening an SSTable", path, e))?;
         let reader = SectionReader { path, file: &*file };
         let (footer, file_bytes) = reader.footer()?;
         let (header, header_length) = reader.header(footer.directory_offset)?;
@@ -262,6 +265,7 @@ impl SsTable {
         let blocks = blocks.offset..blocks.end();
         let metadata = CachedMetadata::new(&sections, cache)
             .map_err(|e| reader.corrupt("directory", footer.directory_offset, e))?;
+        let file = CachedFile::new(files, path.to_owned(), footer.clone(), Some(file));
         let path = path.to_owned();
         Ok(Arc::new(SsTable {
             path,
@@ -317,6 +321,10 @@ impl SsTable {
     /// Returns the file path.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub(crate) fn file(&self) -> &CachedFile {
+        &self.file
     }
 
     /// Returns the file size in bytes.

@@ -72,6 +72,7 @@ impl Script {
             durability,
             segment_bytes: 2 << 10,
             memtable_shards: 1,
+            open_files_max: 2,
             injected_fault: fault,
             ..small_options()
         };

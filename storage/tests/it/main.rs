@@ -32,6 +32,7 @@ mod log_script;
 mod log_threads;
 mod model;
 mod model_test;
+mod open_files;
 mod ops;
 mod overwrites;
 mod planning_cost;

@@ -79,6 +79,7 @@ impl ModelHarness {
             expiry_margin_seconds: CLOCK_LAG_MAX_SECONDS,
             index_segment_bytes: [200, 1 << 20][(seed / 2 % 2) as usize],
             cut_bytes_min: 16 << (seed % 5),
+            open_files_max: [1, 4, 256][(seed % 3) as usize],
             injected_fault: fault,
             ..small_options()
         };
