@@ -144,6 +144,8 @@ pub(crate) struct EngineInner {
     pub(crate) purge_clock: TrustedClock,
     /// See [`Engine::record_purge_state`].
     records_purge_state: AtomicBool,
+    /// See [`EngineInner::record_missing_properties`].
+    has_checked_properties: AtomicBool,
     pub(crate) metrics: Metrics,
     pub(crate) tables: TableRegistry,
     pub(crate) compactions: CompactionScheduler,
@@ -234,7 +236,12 @@ impl EngineInner {
 
     /// Commits edits that add `files`, and deletes the files if the commit definitely did not take
     /// effect.
-    pub(crate) fn commit_files(&self, edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
+    pub(crate) fn commit_files(&self, mut edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
+        if self.records_purge_state.load(Ordering::Relaxed) {
+            edits.extend(
+                files.iter().map(|file| Edit::SsTableProperties(file.properties().clone())),
+            );
+        }
         let result = self.commit(edits);
         if result.is_err() && self.manifest.failure().is_none() {
             // The commit error is more informative than a removal error.
@@ -262,8 +269,31 @@ impl EngineInner {
     /// Commits `edits` along with the trusted time and the durable log position.
     pub(crate) fn commit(&self, edits: Vec<Edit>) -> Result<()> {
         let result = self.manifest.commit(&self.with_clock_and_log_edits(edits));
+        if result.is_ok()
+            && self.records_purge_state.load(Ordering::Relaxed)
+            && !self.has_checked_properties.swap(true, Ordering::Relaxed)
+        {
+            // The next run tries again, and opens the files meanwhile.
+            let _ = self.record_missing_properties();
+        }
         self.propagate_manifest_failure();
         result
+    }
+
+    /// Adds the properties of the SSTables that were written before the manifest could hold them.
+    fn record_missing_properties(&self) -> Result<()> {
+        const EDITS_PER_COMMIT: usize = 1024;
+        let state = self.manifest.state();
+        let mut edits = Vec::new();
+        for table in self.tables.load_full().values() {
+            let Some(table_state) = state.tables.get(&table.id) else { continue };
+            for file in table.view.load().sstables() {
+                if table_state.sstables.get(&file.id()).is_some_and(|s| s.properties.is_none()) {
+                    edits.push(Edit::SsTableProperties(file.properties().clone()));
+                }
+            }
+        }
+        edits.chunks(EDITS_PER_COMMIT).try_for_each(|edits| self.manifest.commit(edits))
     }
 
     /// Fails the engine if the manifest has failed, which can happen even after a successful
@@ -677,7 +707,8 @@ impl Engine {
     }
 
     /// Makes the manifest record, from now on, what the tables have purged and whether the clock is
-    /// in doubt, so that both survive a restart. Release 0.9.0 cannot read such a manifest.
+    /// in doubt, so that both survive a restart. It also records the properties of SSTables, so
+    /// that a restart need not open them. Release 0.9.0 cannot read such a manifest.
     pub fn record_purge_state(&self) {
         self.inner.records_purge_state.store(true, Ordering::Relaxed);
     }

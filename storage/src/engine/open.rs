@@ -3,8 +3,10 @@
 //! 1. Lock the directory, check its identity and format, and read the manifest (`manifest`).
 //! 2. Reconcile tables. Those listed by the caller but unknown to the manifest are created.
 //!    Unlisted ones are left untouched, or dropped if the options request it.
-//! 3. Open every SSTable in the manifest. A corrupt or missing one stays in its table, and reads
-//!    that need it fail (`corruption`). A newer format or a missing table directory fails the open.
+//! 3. Load every SSTable from its properties in the manifest. Open its file only if there are none, or
+//!    the directory listing disagrees. A corrupt or missing one stays in its table, and reads that
+//!    need it fail (`corruption`). A newer format, a missing key or a missing table directory fails
+//!    the open.
 //! 4. Open the commit log, which must exist if it was ever created.
 //! 5. Delete files that the manifest proves obsolete: directories of dropped tables, and
 //!    unreferenced files with ids issued by this directory. Unknown files are kept, as are all
@@ -102,6 +104,7 @@ pub(super) fn open(
         options,
         purge_clock,
         records_purge_state: state.clock_doubt.is_some().into(),
+        has_checked_properties: false.into(),
         clock,
         log,
         manifest,
@@ -181,14 +184,27 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
     let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
     let directory = manifest.directory();
     let (mut files, mut unreadable) = OpenedSsTables::default();
-    if !table_state.sstables.is_empty() && !directory.exists(&directory.table_dir(table))? {
+    if table_state.sstables.is_empty() {
+        return Ok((files, unreadable));
+    }
+    let dir = directory.table_dir(table);
+    if !directory.exists(&dir)? {
         let message = "table directory is missing with all of its SSTables; check that the volume is \
             mounted";
-        return Err(Error::corrupt(message).at_file(&directory.table_dir(table), None));
+        return Err(Error::corrupt(message).at_file(&dir, None));
     }
-    for (id, SsTableState { file_bytes, tokens }) in &table_state.sstables {
-        let path = directory.table_dir(table).join(file_name(*id));
-        let open_result = SsTable::open(directory.disk.as_ref(), &path, cache).and_then(|file| {
+    let entries = list_dir(directory, &dir)?;
+    let disk = directory.disk.as_ref();
+    for (id, SsTableState { file_bytes, tokens, properties }) in &table_state.sstables {
+        let name = file_name(*id);
+        let path = dir.join(&name);
+        let position = entries.binary_search_by(|entry| entry.name.cmp(&name));
+        let is_present = position.is_ok_and(|position| entries[position].len == *file_bytes);
+        let open_result = match properties.clone().filter(|_| is_present) {
+            Some(properties) => SsTable::from_properties(disk, &path, cache, properties, None),
+            None => SsTable::open(disk, &path, cache),
+        };
+        let open_result = open_result.and_then(|file| {
             let matches_manifest = file.id() == *id
                 && file.header().table == table
                 && file.file_bytes() == *file_bytes;

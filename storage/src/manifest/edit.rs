@@ -28,6 +28,7 @@
 //! | 23 | repair started | table, zigzag time: raises the latest repair start |
 //! | 24 | clock doubt | three zigzag times: see [`ClockDoubt`] |
 //! | 25 | purge horizon | table, zigzag time: the earliest request time that the table accepts |
+//! | 26 | SSTable properties | see [`SsTableProperties`]; the header names the table and the SSTable |
 //!
 //! In a cleanup, each token range is a pair of zigzag varints. Partitions in those inclusive ranges
 //! are removed from log records before the position and from the listed SSTables.
@@ -37,10 +38,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::sync::Arc;
 
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token};
+use crate::sstable::SsTableProperties;
 
 /// Tombstones that arrived after a repair with a later time had started (see `engine::repair`).
 /// Times are in seconds since the Unix epoch.
@@ -129,6 +132,8 @@ pub(crate) enum Edit {
         first: Token,
         last: Token,
     },
+    /// Ignored if the SSTable is no longer live.
+    SsTableProperties(Arc<SsTableProperties>),
     Quarantine {
         table: TableId,
         id: SsTableId,
@@ -189,6 +194,7 @@ const LATE_WRITES: u8 = 22;
 const REPAIR_STARTED: u8 = 23;
 const CLOCK_DOUBT: u8 = 24;
 const PURGE_HORIZON: u8 = 25;
+const SSTABLE_PROPERTIES: u8 = 26;
 /// Maximum length of a commit log file name.
 const NAME_BYTES_MAX: usize = 255;
 
@@ -245,6 +251,10 @@ impl Edit {
                 out.put_bytes(&id.0);
                 out.put_zigzag(first.0);
                 out.put_zigzag(last.0);
+            }
+            Edit::SsTableProperties(properties) => {
+                out.put_u8(SSTABLE_PROPERTIES);
+                properties.encode(out);
             }
             Edit::Quarantine { table, id } => {
                 put_varints(out, QUARANTINE, &[table.0.into()]);
@@ -349,6 +359,9 @@ impl Edit {
                 first: Token(reader.zigzag()?),
                 last: Token(reader.zigzag()?),
             },
+            SSTABLE_PROPERTIES => {
+                Edit::SsTableProperties(Arc::new(SsTableProperties::decode(reader)?))
+            }
             QUARANTINE => Edit::Quarantine {
                 table: read_table_id(reader)?,
                 id: SsTableId(read_array(reader)?),
@@ -438,6 +451,10 @@ impl fmt::Display for Edit {
             Edit::SsTableTokens { table, id, first, last } => {
                 write!(f, "table {}: SSTable {id} has tokens", table.0)?;
                 write!(f, " {} to {}", first.0, last.0)
+            }
+            Edit::SsTableProperties(properties) => {
+                let header = properties.header();
+                write!(f, "table {}: properties of SSTable {}", header.table.0, header.id)
             }
             Edit::Quarantine { table, id } => {
                 write!(f, "quarantine corrupt SSTable {id} of table {}", table.0)

@@ -45,8 +45,12 @@ const HEADER_BYTES: usize = 28;
 const FRAME_HEADER_BYTES: usize = 8;
 const KIND_EDITS: u8 = 1;
 const KIND_CONFIRMATION: u8 = 2;
-/// Sanity limit on the size of a manifest read into memory.
+/// Sanity limit on the part of a manifest that is read into memory at once.
 const FILE_BYTES_MAX: u64 = 1 << 30;
+/// The part that is read at once, unless a frame is larger.
+const READ_BYTES: u64 = 4 << 20;
+/// Edits per frame of a snapshot, which is thus never in memory as a whole.
+const SNAPSHOT_FRAME_EDITS: usize = 1024;
 const NAME_PREFIX: &str = "manifest-";
 /// Minimum bytes of edits before rolling over to a new file.
 const EDITS_BYTES_MIN: u64 = 1 << 20;
@@ -190,10 +194,16 @@ fn write_snapshot(
     }
     let file = directory.disk.create(path).map_err(io_error)?;
     let mut bytes = encode_header(number, salt);
-    put_frame(&mut bytes, salt, 0, |out| put_edits(out, &state.snapshot()));
-    file.write_all_at(0, &bytes).and_then(|()| file.sync_data()).map_err(io_error)?;
+    let mut end = 0;
+    for edits in state.snapshot().chunks(SNAPSHOT_FRAME_EDITS) {
+        put_frame(&mut bytes, salt, end, |out| put_edits(out, edits));
+        file.write_all_at(end, &bytes).map_err(io_error)?;
+        end += bytes.len() as u64;
+        bytes.clear();
+    }
+    file.sync_data().map_err(io_error)?;
     directory.disk.sync_dir(&directory.path).map_err(io_error)?;
-    Ok((file, bytes.len() as u64))
+    Ok((file, end))
 }
 
 /// Reads the active manifest and returns its number and state.
@@ -205,11 +215,34 @@ pub(super) fn load_active_manifest(directory: &Directory) -> Result<(u64, Manife
         Error::corrupt("CURRENT contains an invalid manifest name").at_file(&path, None)
     })?;
     let path = directory.path.join(&name);
-    let bytes = read_file(disk, &path)?;
-    let mut parser = ManifestParser::new(&path, &bytes);
-    parser.parse_header(Some(number))?;
-    parser.apply_frames(durable)?;
-    Ok((number, parser.state))
+    let file = disk.open(&path).map_err(|e| Error::io("opening the manifest", &path, e))?;
+    let io_error = |error| Error::io("reading the manifest", &path, error);
+    let file_bytes = file.len().map_err(io_error)?;
+    let mut state = ManifestState::default();
+    let (mut start, mut salt) = (0, 0);
+    let mut bytes = Vec::new();
+    let mut read_bytes = READ_BYTES;
+    loop {
+        bytes.resize(read_bytes.min(file_bytes - start as u64) as usize, 0);
+        file.read_exact_at(start as u64, &mut bytes).map_err(io_error)?;
+        let mut parser = ManifestParser { path: &path, bytes: &bytes, start, salt, state };
+        if start == 0 {
+            (_, salt) = parser.parse_header(Some(number))?;
+        }
+        let end = parser.apply_frames(start.max(HEADER_BYTES))?;
+        if (start + bytes.len()) as u64 == file_bytes {
+            parser.check_end(end, durable)?;
+            return Ok((number, parser.state));
+        }
+        if end == start {
+            // The frame is either large or invalid.
+            read_bytes *= 2;
+        }
+        if read_bytes > FILE_BYTES_MAX {
+            return Err(parser.corrupt_error(end, "the manifest is corrupt"));
+        }
+        (start, state) = (end, parser.state);
+    }
 }
 
 /// Points CURRENT at this manifest and records its durable length.
@@ -293,6 +326,8 @@ fn frame_crc(salt: u32, offset: u64, payload: &[u8]) -> u32 {
 pub(super) struct ManifestParser<'a> {
     path: &'a Path,
     bytes: &'a [u8],
+    /// The file offset of `bytes`.
+    start: usize,
     salt: u32,
     pub(super) state: ManifestState,
 }
@@ -306,7 +341,7 @@ pub(super) enum FramePayload {
 
 impl<'a> ManifestParser<'a> {
     pub(super) fn new(path: &'a Path, bytes: &'a [u8]) -> ManifestParser<'a> {
-        ManifestParser { path, bytes, salt: 0, state: ManifestState::default() }
+        ManifestParser { path, bytes, start: 0, salt: 0, state: ManifestState::default() }
     }
 
     pub(super) fn first_frame_offset() -> usize {
@@ -344,18 +379,22 @@ impl<'a> ManifestParser<'a> {
         Ok((number, salt))
     }
 
-    /// Applies all frames up to the end of the file or a torn tail. Fails if the valid frames end
-    /// before offset `durable`.
-    fn apply_frames(&mut self, durable: u64) -> Result<()> {
-        let mut offset = HEADER_BYTES;
-        while offset < self.bytes.len() {
-            let Some((payload, next)) = self.decode_frame(offset)? else {
-                return self.check_torn(offset, durable);
-            };
+    /// Applies the frames from `offset` on, and returns the offset of the first that is incomplete
+    /// or invalid.
+    fn apply_frames(&mut self, mut offset: usize) -> Result<usize> {
+        while let Some((payload, next)) = self.decode_frame(offset)? {
             if let FramePayload::Edits(edits) = payload {
                 edits.iter().try_for_each(|edit| self.apply(offset, edit))?;
             }
             offset = next;
+        }
+        Ok(offset)
+    }
+
+    /// Fails if the valid frames, which end at `offset`, lack one that was durable.
+    fn check_end(&self, offset: usize, durable: u64) -> Result<()> {
+        if offset < self.start + self.bytes.len() {
+            return self.check_torn(offset, durable);
         }
         if (offset as u64) < durable {
             return Err(self.corrupt_error(offset, "the manifest is truncated"));
@@ -394,7 +433,7 @@ impl<'a> ManifestParser<'a> {
 
     /// Returns the payload of the frame at `offset` if its checksum is valid.
     fn valid_payload(&self, offset: usize) -> Option<&'a [u8]> {
-        let mut reader = Reader::new(self.bytes.get(offset..)?);
+        let mut reader = Reader::new(self.bytes.get(offset - self.start..)?);
         let len = reader.u32_le().ok()? as usize;
         let crc = reader.u32_le().ok()?;
         let payload = reader.bytes(len).ok()?;
@@ -404,7 +443,7 @@ impl<'a> ManifestParser<'a> {
     /// Accepts the invalid frame at `offset` as a torn tail, unless it is known to have been
     /// durable.
     pub(super) fn check_torn(&self, offset: usize, durable: u64) -> Result<()> {
-        let later_confirmations = (offset + 1..self.bytes.len())
+        let later_confirmations = (offset + 1..self.start + self.bytes.len())
             .filter_map(|frame_offset| self.confirmation_at(frame_offset));
         let durable = later_confirmations.max().unwrap_or(0).max(durable);
         if (offset as u64) < durable {
@@ -414,7 +453,7 @@ impl<'a> ManifestParser<'a> {
     }
 
     fn confirmation_at(&self, offset: usize) -> Option<u64> {
-        let kind = self.bytes.get(offset + FRAME_HEADER_BYTES)?;
+        let kind = self.bytes.get(offset - self.start + FRAME_HEADER_BYTES)?;
         if *kind != KIND_CONFIRMATION {
             return None;
         }

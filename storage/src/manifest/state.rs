@@ -7,6 +7,7 @@ use super::edit::{ClockDoubt, Edit, LateTombstones, LateWrites};
 use super::intervals::IntervalSet;
 use crate::model::{KeyspaceId, LogPosition, SsTableId, TableId, Token, TokenRanges};
 use crate::persistent_map::PersistentMap;
+use crate::sstable::SsTableProperties;
 
 /// The persistent metadata of a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,11 +99,13 @@ impl TableState {
 }
 
 /// The manifest's metadata for a live SSTable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SsTableState {
     pub(crate) file_bytes: u64,
     /// Tokens of the first and last partition, if recorded.
     pub(crate) tokens: Option<(Token, Token)>,
+    /// Recorded from feature level 3.
+    pub(crate) properties: Option<Arc<SsTableProperties>>,
 }
 
 impl ManifestState {
@@ -178,7 +181,8 @@ impl ManifestState {
                 self.table_mut(table)?.incomplete = TokenRanges::new(tokens);
             }
             Edit::AddSsTable { table, id, file_bytes } => {
-                let sstable = SsTableState { file_bytes: *file_bytes, tokens: None };
+                let sstable =
+                    SsTableState { file_bytes: *file_bytes, tokens: None, properties: None };
                 let previous = self.table_mut(table)?.sstables.insert(*id, sstable);
                 if previous.is_some() {
                     return Err("SSTable added twice");
@@ -192,6 +196,7 @@ impl ManifestState {
                 let sstable = self.table_mut(table)?.sstables.get_mut(id);
                 sstable.ok_or("token range for an unknown SSTable")?.tokens = Some((*first, *last));
             }
+            Edit::SsTableProperties(properties) => self.set_properties(properties),
             // A manifest snapshot has no `AddSsTable` edit for a quarantined SSTable, so it may be
             // absent.
             Edit::Quarantine { table, id } => {
@@ -214,6 +219,15 @@ impl ManifestState {
             Edit::LogDurable { position } => self.log_durable = self.log_durable.max(*position),
         }
         Ok(())
+    }
+
+    fn set_properties(&mut self, properties: &Arc<SsTableProperties>) {
+        let header = properties.header();
+        if let Ok(table) = self.table_mut(&header.table)
+            && let Some(sstable) = table.sstables.get_mut(&header.id)
+        {
+            sstable.properties = Some(properties.clone());
+        }
     }
 
     fn table_mut(&mut self, table: &TableId) -> Result<&mut TableState, &'static str> {
@@ -245,11 +259,12 @@ impl ManifestState {
             for (start, end) in state.flushed_intervals.iter() {
                 edits.push(Edit::FlushedInterval { table, start, end });
             }
-            for (&id, &SsTableState { file_bytes, tokens }) in &state.sstables {
+            for (&id, &SsTableState { file_bytes, tokens, ref properties }) in &state.sstables {
                 edits.push(Edit::AddSsTable { table, id, file_bytes });
                 let tokens_edit =
                     tokens.map(|(first, last)| Edit::SsTableTokens { table, id, first, last });
                 edits.extend(tokens_edit);
+                edits.extend(properties.clone().map(Edit::SsTableProperties));
             }
             edits.extend(state.quarantined.iter().map(|&id| Edit::Quarantine { table, id }));
             edits.extend(state.cleanups.iter().cloned().map(|cleanup| {

@@ -51,6 +51,27 @@ fn edits_survive_reopen_and_old_manifests_are_deleted() {
 }
 
 #[test]
+fn manifest_is_read_in_parts() {
+    let disk = MemoryDisk::new();
+    let manifest = open(&disk).unwrap();
+    manifest.commit(&[Edit::LogCreated]).unwrap();
+    manifest.commit(&(1..3000).map(create).collect::<Vec<_>>()).unwrap();
+    // One frame exceeds a read, and others straddle the end of one.
+    for count in [20_000, 4000, 4000, 4000, 4000] {
+        manifest.commit(&[Edit::LogClosed { files: vec!["x".repeat(255); count] }]).unwrap();
+    }
+    let state = manifest.state();
+    drop(manifest);
+    let corrupted = copy_disk(&disk);
+    let path = Path::new(DIR).join(file_names(&disk).pop().unwrap());
+    corrupted.open_write(&path).unwrap().write_all_at(8 << 20, b"y").unwrap();
+    assert_eq!(open(&corrupted).err().unwrap().kind(), ErrorKind::Corrupt);
+    for _ in 0..2 {
+        assert!(open(&disk).unwrap().state() == state);
+    }
+}
+
+#[test]
 fn sstable_ids_are_never_reused() {
     let disk = MemoryDisk::new();
     let mut seen = std::collections::BTreeSet::new();

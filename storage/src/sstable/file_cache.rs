@@ -152,7 +152,7 @@ pub(crate) struct CachedFile {
     this: Weak<CachedFile>,
     /// Without one, the descriptor is never closed.
     cache: Option<Arc<FileCache>>,
-    path: PathBuf,
+    path: Arc<Path>,
     /// Distinguishes the file from another that has taken its name.
     footer: Footer,
     descriptor: ArcSwapOption<Descriptor>,
@@ -165,7 +165,7 @@ impl CachedFile {
     /// Creates a file that is closed, unless `file` is given.
     pub(super) fn new(
         cache: Option<&Arc<FileCache>>,
-        path: PathBuf,
+        path: Arc<Path>,
         footer: Footer,
         file: Option<Arc<dyn File>>,
     ) -> Arc<CachedFile> {
@@ -207,7 +207,7 @@ impl CachedFile {
         if let Some(descriptor) = self.descriptor.load_full() {
             return Ok(descriptor);
         }
-        let path = if let Location::Obsolete(path) = location { path } else { &self.path };
+        let path: &Path = if let Location::Obsolete(path) = location { path } else { &self.path };
         let file = self.cache()?.open(path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => missing_file(path),
             _ => Error::io("opening an SSTable", path, error),

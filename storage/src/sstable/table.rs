@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
@@ -26,6 +26,7 @@ use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
 use super::format::stats::SsTableStats;
 use super::format::summary::PageEntry;
 use super::metadata::CachedMetadata;
+use super::properties::{SectionError, SsTableProperties, Statistics};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
 use crate::model::{LARGE_ROW_BYTES, LogPosition, SsTableId};
@@ -44,17 +45,16 @@ pub(super) const COLUMNS: &str = "columns";
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
-    path: PathBuf,
+    path: Arc<Path>,
     file: Arc<CachedFile>,
-    header: Header,
+    properties: Arc<SsTableProperties>,
     /// The id with which the file was written, and which salts its checksums.
     pub(super) salt_id: SsTableId,
     cipher: Option<FileCipher>,
-    sections: Vec<Section>,
     /// File range of the blocks section.
     blocks: Range<u64>,
     file_bytes: u64,
-    stats: SsTableStats,
+    stats: Arc<SsTableStats>,
     columns: Option<ColumnMask>,
     pub(super) metadata: CachedMetadata,
     index_file: ArcSwapOption<IndexFile>,
@@ -175,17 +175,16 @@ impl SectionReader<'_> {
         decode_directory(&bytes, header_length, offset).map_err(corrupt)
     }
 
-    /// Reads a whole section, verifies its checksum and decrypts it.
-    fn section(
-        &self,
-        id: &SsTableId,
-        cipher: Option<&FileCipher>,
-        section: &Section,
-    ) -> Result<Vec<u8>> {
+    /// Reads a whole section and verifies its checksum. Does not decrypt it.
+    fn section(&self, id: &SsTableId, section: &Section) -> Result<Vec<u8>> {
         let mut bytes = self.read(&section.name, section.offset, section.length as usize)?;
-        let length = self.open_section(id, cipher, section, &mut bytes)?.len();
-        bytes.truncate(length);
+        self.open_section(id, None, section, &mut bytes)?;
         Ok(bytes)
+    }
+
+    fn section_error(&self, sections: &[Section], (name, error): SectionError) -> Error {
+        let section = sections.iter().find(|section| section.name == name);
+        self.corrupt(name, section.map_or(0, |section| section.offset), error)
     }
 
     /// Verifies the stored bytes of a section, and decrypts them in place.
@@ -208,6 +207,17 @@ impl SectionReader<'_> {
     }
 }
 
+/// Fails if the file requires a section that this binary does not know.
+fn check_supported(sections: &[Section], path: &Path) -> Result<()> {
+    const KNOWN: [&str; 8] = [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS];
+    let is_unknown = |section: &&Section| !KNOWN.contains(&section.name.as_str());
+    let Some(Section { name, .. }) = sections.iter().filter(is_unknown).find(|s| s.required) else {
+        return Ok(());
+    };
+    let message = format!("SSTable requires section `{name}`, which this binary does not support");
+    Err(Error::new(ErrorKind::NewerFormat, message).at_file(path, None))
+}
+
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 thread_local! {
@@ -223,64 +233,61 @@ impl SsTable {
         let file = files.map_or_else(|| disk.open(path), |files| files.open(path));
         let file = file.map_err(|e| Error::io("opening an SSTable", path, e))?;
         let reader = SectionReader { path, file: &*file };
-        let (footer, file_bytes) = reader.footer()?;
+        let (footer, _) = reader.footer()?;
         let (header, header_length) = reader.header(footer.directory_offset)?;
+        let sections = reader.directory(&footer, header_length)?;
+        check_supported(&sections, path)?;
+        let read_stored = |name: &str| {
+            let section = sections.iter().find(|section| section.name == name);
+            section.map(|section| reader.section(&footer.salt_id, section)).transpose()
+        };
+        let stats = read_stored(STATS)?.unwrap_or_default();
+        let columns = read_stored(COLUMNS)?.unwrap_or_default();
+        let properties = SsTableProperties::new(header, footer, &sections, &stats, &columns)
+            .map_err(|error| reader.section_error(&sections, error))?;
+        SsTable::from_properties(disk, path, cache, Arc::new(properties), Some(file))
+    }
+
+    /// Creates an SSTable without any I/O. If `file` is `None`, the first read opens it, which needs
+    /// the `cache` of an engine.
+    pub(crate) fn from_properties(
+        disk: &dyn Disk,
+        path: &Path,
+        cache: &BlockCache,
+        properties: Arc<SsTableProperties>,
+        file: Option<Arc<dyn File>>,
+    ) -> Result<Arc<SsTable>> {
+        let SsTableProperties { header, footer, sections, .. } = &*properties;
         let cipher = existing_cipher(disk, header.encryption.as_ref())
             .map_err(|error| Error::missing_key(path, error))?;
-        let sections = reader.directory(&footer, header_length)?;
-        for section in &sections {
-            let is_known = [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS]
-                .contains(&section.name.as_str());
-            if section.required && !is_known {
-                let name = &section.name;
-                let message = format!(
-                    "SSTable requires section `{name}`, which this binary does not support"
-                );
-                return Err(Error::new(ErrorKind::NewerFormat, message).at_file(path, None));
-            }
-        }
-        let find_section = |name: &str| {
-            let error = CodecError { offset: 0, expected: "missing required section" };
-            let found = sections.iter().find(|section| section.name == name);
-            found.ok_or_else(|| reader.corrupt("directory", footer.directory_offset, error))
-        };
-        let read_section = |name: &str| {
-            let section = find_section(name)?;
-            Ok::<_, Error>((
-                section.offset,
-                reader.section(&footer.salt_id, cipher.as_ref(), section)?,
-            ))
-        };
-        let (offset, bytes) = read_section(STATS)?;
-        let stats = SsTableStats::decode(&bytes).map_err(|e| reader.corrupt(STATS, offset, e))?;
-        let read_optional = |name: &str| {
-            let is_present = sections.iter().any(|section| section.name == name);
-            is_present.then(|| read_section(name)).transpose()
-        };
-        let columns = read_optional(COLUMNS)?.map(|(offset, bytes)| {
-            ColumnMask::decode(&bytes).map_err(|e| reader.corrupt(COLUMNS, offset, e))
-        });
-        let columns = columns.transpose()?;
-        let blocks = find_section(BLOCKS)?;
-        let blocks = blocks.offset..blocks.end();
-        let metadata = CachedMetadata::new(&sections, cache)
-            .map_err(|e| reader.corrupt("directory", footer.directory_offset, e))?;
-        let file = CachedFile::new(files, path.to_owned(), footer.clone(), Some(file));
-        let path = path.to_owned();
+        check_supported(sections, path)?;
+        let shared_path: Arc<Path> = path.into();
+        let file = CachedFile::new(cache.files.get(), shared_path.clone(), footer.clone(), file);
+        let reader = SectionReader { path, file: &*file };
+        let Statistics { stats, columns } = properties
+            .statistics(cipher.as_ref())
+            .map_err(|error| reader.section_error(sections, error))?;
+        let corrupt = |error| reader.corrupt("directory", footer.directory_offset, error);
+        let missing = CodecError { offset: 0, expected: "missing required section" };
+        let blocks = properties.section(BLOCKS).ok_or_else(|| corrupt(missing))?;
+        let metadata = CachedMetadata::new(sections, cache).map_err(corrupt)?;
         Ok(Arc::new(SsTable {
-            path,
+            path: shared_path,
             file,
-            header,
             salt_id: footer.salt_id,
             cipher,
-            sections,
-            blocks,
-            file_bytes,
+            blocks: blocks.offset..blocks.end(),
+            file_bytes: footer.file_length,
             stats,
             columns,
             metadata,
             index_file: ArcSwapOption::empty(),
+            properties,
         }))
+    }
+
+    pub(crate) fn properties(&self) -> &Arc<SsTableProperties> {
+        &self.properties
     }
 
     /// Returns the file that holds the SSTable's secondary indexes, if it has one.
@@ -295,17 +302,17 @@ impl SsTable {
 
     /// Returns the SSTable's unique id.
     pub fn id(&self) -> SsTableId {
-        self.header.id
+        self.properties.header.id
     }
 
     /// Returns the header.
     pub fn header(&self) -> &Header {
-        &self.header
+        &self.properties.header
     }
 
     /// Returns the data key of the file, or `None` if it is not encrypted.
     pub fn data_key(&self) -> Option<KeyId> {
-        self.header.encryption.map(|encryption| encryption.key)
+        self.properties.header.encryption.map(|encryption| encryption.key)
     }
 
     /// Returns the summary statistics.
@@ -339,7 +346,7 @@ impl SsTable {
 
     /// Returns the approximate memory usage in bytes, excluding what the block cache holds.
     pub fn heap_bytes(&self) -> usize {
-        size_of::<SsTable>() + self.sections.capacity() * size_of::<Section>()
+        size_of::<SsTable>() + size_of_val(self.sections())
     }
 
     /// Returns an unpositioned cursor.
@@ -478,7 +485,7 @@ impl SsTable {
         let reader = self.reader();
         let name = block.role.section();
         let corrupt = |error| reader.corrupt(name, block.offset, error);
-        let section = self.sections.iter().find(|section| section.name == name);
+        let section = self.sections().iter().find(|section| section.name == name);
         let missing = CodecError { offset: 0, expected: "missing section" };
         let section = section.ok_or_else(|| corrupt(missing))?;
         let bytes = reader.open_section(&self.salt_id, self.cipher.as_ref(), section, stored)?;
@@ -521,7 +528,7 @@ impl SsTable {
     }
 
     pub(super) fn sections(&self) -> &[Section] {
-        &self.sections
+        &self.properties.sections
     }
 
     /// Returns the file range of the blocks section.

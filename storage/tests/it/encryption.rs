@@ -24,7 +24,7 @@ fn empty_keyring(seed: u64) -> Arc<Keyring> {
     Arc::new(Keyring::new(master, None, Arc::new(SeededRandom::new(seed))))
 }
 
-fn keyring(seed: u64) -> Arc<Keyring> {
+pub(crate) fn keyring(seed: u64) -> Arc<Keyring> {
     let keyring = empty_keyring(seed);
     keyring.install(&[keyring.generate()]).unwrap();
     keyring

@@ -7,18 +7,20 @@ use std::sync::{Arc, Weak};
 
 use helenus_platform::disk::{Disk, DiskLock, Entry, FaultyDisk, File, LockError};
 use helenus_platform::encryption::KeyringDisk;
-use helenus_storage::model::PartitionBound;
+use helenus_platform::murmur3;
+use helenus_storage::model::{Liveness, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token};
 use helenus_storage::read::{Cursor, IndexLookup, ReadStatus};
 use helenus_storage::{
-    Budget, CompactionOptions, Engine, ErrorKind, JobKind, Options, Partitions, ReadCommand,
+    Budget, CompactionOptions, Engine, Error, ErrorKind, JobKind, Options, Partitions, ReadCommand,
     Result, SalvageMode, TableOptions,
 };
 use parking_lot::Mutex;
 
-use crate::behaviors::{TABLE, partition_read_command, put, row_count};
+use crate::behaviors::{TABLE, partition_read_command, position, put, row_count};
 use crate::collect::{Collector, Paging, read};
+use crate::encryption::keyring;
 use crate::filter::{Target, TestFilter};
-use crate::harness::{TestDb, small_options};
+use crate::harness::{KEYSPACE, TestDb, small_options};
 
 const FILES: u8 = 20;
 const LIMIT: usize = 4;
@@ -268,4 +270,72 @@ fn running_search_keeps_the_index_files_that_are_rebuilt() {
     assert_eq!(row_count(&sink.partitions), usize::from(FILES));
     assert_eq!(db.engine().metrics().index_sstables_scanned.get(), 0);
     assert_eq!(row_count(&read(db.engine(), &search, Paging::NONE).unwrap()), usize::from(FILES));
+}
+
+fn opens_at_restart(db: &mut TestDb) -> usize {
+    db.close().unwrap();
+    let disk = open(db);
+    disk.opened.lock().len()
+}
+
+#[test]
+fn restart_opens_only_files_without_properties_in_the_manifest() {
+    let mut db = loaded_db();
+    assert_eq!(opens_at_restart(&mut db), usize::from(FILES));
+    db.engine().record_purge_state();
+    assert_eq!(opens_at_restart(&mut db), 0);
+    db.write(&[&put(0, FILES.into(), 5, 10)]).unwrap();
+    db.flush().unwrap();
+    db.write(&[&put(0, u32::from(FILES) + 1, 5, 10)]).unwrap();
+    db.flush().unwrap();
+    db.disk.crash_process();
+    assert_eq!(open(&mut db).opened.lock().len(), 0);
+    assert_eq!(opens_at_restart(&mut db), 0);
+    assert_eq!(rows(&db).unwrap(), usize::from(FILES) + 2);
+}
+
+#[test]
+fn restart_reports_missing_and_truncated_files_despite_their_properties() {
+    let mut db = loaded_db();
+    db.engine().record_purge_state();
+    let paths = [sstable_path(&db, 0), sstable_path(&db, 1)];
+    db.disk.remove(&paths[0]).unwrap();
+    db.disk.open_write(&paths[1]).unwrap().set_len(100).unwrap();
+    assert_eq!(opens_at_restart(&mut db), 1);
+    assert!(db.engine().corrupt_sstables().iter().map(|file| &file.path).eq(&paths));
+    assert_eq!(rows(&db).unwrap_err().kind(), ErrorKind::Corrupt);
+}
+
+#[test]
+fn properties_of_encrypted_files_needs_their_key() {
+    const KEY: &[u8] = b"a key that must not reach the disk";
+    for is_encrypted in [false, true] {
+        let mut db = new_db();
+        db.keyring = is_encrypted.then(|| keyring(1));
+        open(&mut db);
+        db.engine().record_purge_state();
+        db.write(&[&put_in_partition(KEY)]).unwrap();
+        load(&db);
+        assert_eq!(opens_at_restart(&mut db), 0);
+        assert_eq!(rows(&db).unwrap(), usize::from(FILES));
+        let is_manifest = |path: &PathBuf| path.to_str().unwrap().contains("manifest-");
+        let path = db.files().into_iter().map(|(path, _)| path).find(is_manifest).unwrap();
+        let manifest = db.disk.read_file(&path, u64::MAX).unwrap();
+        assert_eq!(manifest.windows(KEY.len()).any(|bytes| bytes == KEY), !is_encrypted);
+        db.close().unwrap();
+        db.keyring = Some(keyring(2));
+        let error = db.open().err();
+        assert_eq!(error.as_ref().map(Error::kind), is_encrypted.then_some(ErrorKind::MissingKey));
+        assert!(error.is_none_or(|error| error.to_string().contains(".sst")));
+    }
+}
+
+fn put_in_partition(key: &[u8]) -> Vec<u8> {
+    let key = PartitionKey { token: Token(murmur3::token(key)), key: Slice::copy(key) };
+    let mut row = RowBuilder::new();
+    row.liveness(Liveness::new(10));
+    let row = row.finish().unwrap();
+    let mut mutation = MutationBuilder::new(KEYSPACE, key.as_ref());
+    mutation.table(TABLE).row(&position(0), &row);
+    mutation.finish().unwrap()
 }
