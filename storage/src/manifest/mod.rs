@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use helenus_platform::disk::Disk;
+use helenus_platform::encryption::active_key;
 use helenus_platform::random::Random;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -51,6 +52,8 @@ struct ManifestWriter {
     failure: Option<Arc<Error>>,
     /// Whether a power loss could still bring back the previous file, which has the same state.
     is_rollover_pending: bool,
+    /// Whether the file has held the properties of an unencrypted SSTable, which include keys.
+    has_plaintext: bool,
 }
 
 impl ManifestWriter {
@@ -102,7 +105,14 @@ impl Manifest {
         directory.sync()?;
         remove_other_manifests(&directory, file.number)?;
         let next_id = state.reserved_id_limit;
-        let writer = ManifestWriter { file, next_id, failure: None, is_rollover_pending: false };
+        let has_plaintext = state.has_plaintext();
+        let writer = ManifestWriter {
+            file,
+            next_id,
+            failure: None,
+            is_rollover_pending: false,
+            has_plaintext,
+        };
         let writer = Mutex::new(writer);
         Ok(Manifest { directory, random, writer, state: Mutex::new(Arc::new(state)) })
     }
@@ -138,6 +148,9 @@ impl Manifest {
         for edit in edits {
             state.apply(edit).map_err(Error::invalid)?;
         }
+        writer.has_plaintext |= edits.iter().any(|edit| {
+            matches!(edit, Edit::SsTableProperties(file) if file.header().encryption.is_none())
+        });
         match writer.file.append(&self.directory, edits) {
             Ok(()) => {}
             Err(AppendError::Aborted(error)) => return Err(error),
@@ -151,7 +164,11 @@ impl Manifest {
         }
         let state = Arc::new(state);
         *self.state.lock() = state.clone();
-        if writer.file.needs_rollover() {
+        // Once the last unencrypted SSTable is gone, the earlier edits must not reveal its keys.
+        let has_stale_plaintext = writer.has_plaintext
+            && active_key(self.directory.disk.as_ref()).is_some()
+            && !state.has_plaintext();
+        if has_stale_plaintext || writer.file.needs_rollover() {
             // The edits are durable in the old file, so this commit has not failed.
             match self.roll_over(writer, &state) {
                 Ok(()) => {}
@@ -176,6 +193,7 @@ impl Manifest {
         let salt = self.random.next_u64() as u32;
         writer.file = ManifestFile::create(&self.directory, number, salt, state)?;
         writer.is_rollover_pending = true;
+        writer.has_plaintext = state.has_plaintext();
         // A failure has been recorded, or else the next commit tries again.
         let _ = self.finish_rollover(writer);
         Ok(())
@@ -215,6 +233,12 @@ impl Manifest {
 }
 
 impl ManifestState {
+    fn has_plaintext(&self) -> bool {
+        let files = self.tables.values().flat_map(|table| table.sstables.values());
+        let mut properties = files.filter_map(|file| file.properties.as_ref());
+        properties.any(|file| file.header().encryption.is_none())
+    }
+
     /// Returns whether this directory issued the id. If the manifest does not list such an SSTable,
     /// it is an orphan and may be deleted.
     pub(crate) fn is_own_id(&self, id: &SsTableId) -> bool {

@@ -8,7 +8,9 @@ use std::sync::{Arc, Weak};
 use helenus_platform::disk::{Disk, DiskLock, Entry, FaultyDisk, File, LockError};
 use helenus_platform::encryption::KeyringDisk;
 use helenus_platform::murmur3;
-use helenus_storage::model::{Liveness, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token};
+use helenus_storage::model::{
+    Liveness, MutationBuilder, PartitionBound, PartitionKey, RowBuilder, Slice, Token,
+};
 use helenus_storage::read::{Cursor, IndexLookup, ReadStatus};
 use helenus_storage::{
     Budget, CompactionOptions, Engine, Error, ErrorKind, JobKind, Options, Partitions, ReadCommand,

@@ -146,6 +146,7 @@ fn kinds_with_marker(cluster: &SimCluster, shared: &dyn Disk) -> BTreeSet<String
         "/hints/",
         "/sstables/",
         "/archive/",
+        "/manifest-",
     ];
     let mut paths = files_containing(shared, "/shared", MARKER.as_bytes());
     for node in cluster.nodes() {
@@ -153,7 +154,7 @@ fn kinds_with_marker(cluster: &SimCluster, shared: &dyn Disk) -> BTreeSet<String
     }
     let kind = |path: String| {
         let kind = kinds.iter().find(|kind| path.contains(**kind));
-        kind.map_or(path.clone(), |kind| kind.trim_matches('/').to_owned())
+        kind.map_or(path.clone(), |kind| kind.trim_matches(['/', '-']).to_owned())
     };
     paths.into_iter().map(kind).collect()
 }
@@ -225,8 +226,17 @@ fn run_workload(keys: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn marker_is_in_every_kind_of_file_without_encryption() {
-    let kinds =
-        ["archive", "hints", "index", "log", "quarantine", "snapshots", "sstables", "tables"];
+    let kinds = [
+        "archive",
+        "hints",
+        "index",
+        "log",
+        "manifest",
+        "quarantine",
+        "snapshots",
+        "sstables",
+        "tables",
+    ];
     assert_eq!(run_workload(&[]), kinds.map(str::to_owned).into());
 }
 
