@@ -94,7 +94,7 @@ impl Job {
                 Ok(if self.inner.files.delete_unused() { JobStep::Again } else { JobStep::Done })
             }
             JobState::IndexBuild(job) => job.step(&self.inner, budget),
-            JobState::Verification(job) => job.step(self.inner.manifest.directory().disk.as_ref()),
+            JobState::Verification(job) => job.step(&self.inner),
         }
     }
 }

@@ -246,21 +246,26 @@ fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Re
             metrics.orphans_removed.add(1);
             continue;
         }
-        let has_unreadable =
-            tables.get(&table).is_some_and(|table| !table.view.load().unreadable.is_empty());
-        if has_unreadable {
+        let mut orphans = list_dir(directory, &path)?;
+        orphans.retain(|file| is_orphan(&state, table, &file.name));
+        if orphans.is_empty() || tables.get(&table).is_some_and(|table| has_unreadable_file(table))
+        {
             continue;
         }
-        for file in list_dir(directory, &path)? {
-            if is_orphan(&state, table, &file.name) {
-                let path = path.join(&file.name);
-                let result = directory.disk.remove(&path);
-                result.map_err(|e| Error::io("removing an orphan", &path, e))?;
-                metrics.orphans_removed.add(1);
-            }
+        for file in orphans {
+            let path = path.join(&file.name);
+            let result = directory.disk.remove(&path);
+            result.map_err(|e| Error::io("removing an orphan", &path, e))?;
+            metrics.orphans_removed.add(1);
         }
     }
     Ok(())
+}
+
+/// Opens each SSTable of `table` to find out.
+fn has_unreadable_file(table: &Table) -> bool {
+    let view = table.view.load();
+    !view.unreadable.is_empty() || view.sstables().iter().any(|file| file.file().pin().is_err())
 }
 
 fn list_dir(directory: &Directory, path: &Path) -> Result<Vec<Entry>> {

@@ -203,10 +203,7 @@ impl Quarantine {
 
     fn advance(&mut self) -> Result<bool> {
         let Some(file) = &self.file else { return Ok(false) };
-        match file.file().pin() {
-            Err(error) if error.kind().is_shortage() => return Err(error),
-            result => self.descriptor = result.ok(),
-        }
+        self.descriptor = file.file().pin_for_salvage()?;
         let disk = self.inner.manifest.directory().disk.as_ref();
         match &mut self.stage {
             Stage::Verify(progress) => match file.verify_step_on(disk, progress) {
@@ -233,7 +230,7 @@ impl Quarantine {
                 let mut elements = Vec::new();
                 let has_more = reader.read_block(&mut elements).or_else(|error| {
                     let is_lost = error.kind() == ErrorKind::Corrupt
-                        || self.mode == SalvageMode::SkipUnreadable;
+                        || self.mode == SalvageMode::SkipUnreadable && !error.kind().is_shortage();
                     if is_lost { Ok(true) } else { Err(error) }
                 })?;
                 elements.iter().try_for_each(|element| match element {

@@ -236,7 +236,9 @@ fn link_sstables(
             Err(error) => return Err(Error::io("linking an SSTable into a snapshot", from, error)),
         };
         if is_missing {
-            table.record_corruption(&missing_file(from), view.sstables());
+            let file = view.sstables().iter().find(|file| file.id() == id);
+            let error = file.map_or_else(|| missing_file(from), |file| file.report_missing());
+            table.record_corruption(&error, view.sstables());
         }
         let tokens = (bounds.token_min, bounds.token_max);
         let source = from.to_owned();

@@ -2,15 +2,17 @@
 //! if a read had detected it.
 
 use std::sync::Arc;
-
-use helenus_platform::disk::Disk;
+use std::time::Duration;
 
 use super::registry::TableRegistry;
-use super::{JobStep, Table};
+use super::{EngineInner, JobStep, Table};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
 use crate::sstable::{SsTable, Verification};
 use crate::worklist::Worklist;
+
+/// The wait for a free descriptor, after which the current file is verified from its start.
+const SHORTAGE_DELAY: Duration = Duration::from_secs(1);
 
 /// Verification state of a table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,14 +56,19 @@ impl VerifyJob {
     }
 
     /// Verifies the next chunk of the current file.
-    pub(super) fn step(&mut self, disk: &dyn Disk) -> Result<JobStep> {
+    pub(super) fn step(&mut self, inner: &EngineInner) -> Result<JobStep> {
         let Some(base) = self.remaining.last().filter(|_| !self.table.is_dropped()).cloned() else {
             return Ok(JobStep::Done);
         };
         let file = self.index_file.as_ref().map_or(&base, |file| &file.sstable);
-        match file.verify_step_on(disk, &mut self.progress) {
+        match file.verify_step_on(inner.disk(), &mut self.progress) {
             Ok(true) => return Ok(JobStep::Again),
             Ok(false) => {}
+            // To end the job would report the remaining files as intact.
+            Err(error) if error.kind().is_shortage() => {
+                self.progress = Verification::default();
+                return Ok(JobStep::WaitUntil(inner.clock.monotonic() + SHORTAGE_DELAY));
+            }
             // Record the corruption and continue with the remaining files.
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Io) => {
                 self.record(&base, error);

@@ -193,6 +193,25 @@ impl CachedFile {
         self.open_at(&self.location.lock())
     }
 
+    /// Like [`CachedFile::pin`], but accepts an unreadable footer, and returns `None` if the file is
+    /// missing. The blocks of another file would fail their salted checksums.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file may be intact, for example if the permission to open it is missing.
+    pub(crate) fn pin_for_salvage(&self) -> Result<Option<Arc<Descriptor>>> {
+        let location = self.location.lock();
+        match self.open_at(&location) {
+            Err(error) if error.kind() != ErrorKind::NewerFormat => {}
+            result => return result.map(Some),
+        }
+        match self.open_path(self.current_path(&location)) {
+            Ok(file) => Ok(Some(self.install(file))),
+            Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Keeps the file open from now on, so that another may take its name.
     pub(crate) fn keep_open(&self) -> Result<()> {
         let mut location = self.location.lock();
@@ -207,16 +226,24 @@ impl CachedFile {
         if let Some(descriptor) = self.descriptor.load_full() {
             return Ok(descriptor);
         }
-        let path: &Path = if let Location::Obsolete(path) = location { path } else { &self.path };
-        let file = self.cache()?.open(path).map_err(|error| match error.kind() {
+        let path = self.current_path(location);
+        let file = self.open_path(path)?;
+        let (footer, _) = SectionReader { path, file: &*file }.footer()?;
+        if footer != self.footer {
+            return Err(Error::corrupt("the file was replaced by another").at_file(path, None));
+        }
+        Ok(self.install(file))
+    }
+
+    fn current_path<'a>(&'a self, location: &'a Location) -> &'a Path {
+        if let Location::Obsolete(path) = location { path } else { &self.path }
+    }
+
+    fn open_path(&self, path: &Path) -> Result<Arc<dyn File>> {
+        self.cache()?.open(path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => missing_file(path),
             _ => Error::io("opening an SSTable", path, error),
-        })?;
-        match (SectionReader { path, file: &*file }).footer() {
-            Ok((footer, _)) if footer == self.footer => Ok(self.install(file)),
-            Err(error) if error.kind() != ErrorKind::NewerFormat => Err(error),
-            _ => Err(Error::corrupt("the file was replaced by another").at_file(path, None)),
-        }
+        })
     }
 
     fn cache(&self) -> Result<&FileCache> {

@@ -105,6 +105,12 @@ impl SsTable {
         Ok(())
     }
 
+    /// Returns the error for a file that has lost its name. If it is still open, it stays so, because
+    /// a salvage can still copy it.
+    pub(crate) fn report_missing(&self) -> Error {
+        self.file().keep_open().err().unwrap_or_else(|| missing_file(self.path()))
+    }
+
     /// Like [`SsTable::verify_step`], but the last step also fails if the file has been deleted. It
     /// stays readable only until it is closed.
     pub(crate) fn verify_step_on(
@@ -117,7 +123,7 @@ impl SsTable {
         }
         match disk.exists(self.path()) {
             Ok(true) => Ok(false),
-            Ok(false) => Err(missing_file(self.path())),
+            Ok(false) => Err(self.report_missing()),
             Err(error) => Err(Error::io("checking whether a file exists", self.path(), error)),
         }
     }
