@@ -327,8 +327,7 @@ async fn corrupt_sstable_is_reported_and_quarantined() {
     drop(shop);
     assert_eq!(node.stop().code(), Some(0));
     let mut bytes = std::fs::read(&corrupted_path).unwrap();
-    let footer = bytes.len() - 30;
-    bytes[footer] ^= 1;
+    bytes.truncate(bytes.len() - 30);
     std::fs::write(&corrupted_path, &bytes).unwrap();
 
     let node = Node::start(dir.path(), &[]);

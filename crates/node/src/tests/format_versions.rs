@@ -219,6 +219,8 @@ fn bump_segment(mut bytes: Vec<u8>) -> Vec<u8> {
 
 fn bump_sstable(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[8] = FUTURE_VERSION;
+    // The start opens only the files whose length differs from the manifest's.
+    bytes.insert(bytes.len() - 64, 0);
     let footer = bytes.len() - 64;
     bytes[footer + 48] = FUTURE_VERSION;
     let crc = crc32(&bytes[footer..footer + 52]).to_le_bytes();

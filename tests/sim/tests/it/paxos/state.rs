@@ -6,6 +6,7 @@ use cql_lite::wire::Consistency;
 use helenus_admin::Repair;
 use helenus_fault_injection::InjectedFault;
 use helenus_node::config::DurabilityMode;
+use helenus_platform::disk::Disk;
 use helenus_replica::paxos_table;
 use helenus_sim::cluster::transaction::{Cell, Outcome, Transaction};
 
@@ -176,7 +177,7 @@ fn chosen_value_survives_corrupt_paxos_sstable() {
     let (file, _) = cluster.node(1).engine().table_files(table).pop().unwrap();
     cluster.stop(1);
     let path = format!("/data/engine/tables/{:08x}/{file}", table.0);
-    cluster.disk(1).flip_bit(path.as_ref(), 32 * 8).unwrap();
+    cluster.disk(1).open_write(path.as_ref()).unwrap().set_len(32).unwrap();
     cluster.start(1);
     cluster.await_all_up();
     cluster.run_until("the SSTable is quarantined", || {
