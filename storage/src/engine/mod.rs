@@ -304,7 +304,7 @@ impl EngineInner {
         }
     }
 
-    /// Deletes SSTables that neither the engine nor the manifest references. Running reads continue.
+    /// Deletes SSTables that neither the engine nor the manifest references. Reads continue.
     pub(crate) fn remove_files(&self, files: &[Arc<SsTable>]) -> Result<()> {
         for file in files {
             self.remove_index_file(file);

@@ -3,10 +3,10 @@
 //! 1. Lock the directory, check its identity and format, and read the manifest (`manifest`).
 //! 2. Reconcile tables. Those listed by the caller but unknown to the manifest are created.
 //!    Unlisted ones are left untouched, or dropped if the options request it.
-//! 3. Load every SSTable from its properties in the manifest. Open its file only if there are none, or
-//!    the directory listing disagrees. A corrupt or missing one stays in its table, and reads that
-//!    need it fail (`corruption`). A newer format, a missing key or a missing table directory fails
-//!    the open.
+//! 3. Load every SSTable from its properties in the manifest. Open its file only if there are none,
+//!    or the directory listing disagrees. A corrupt or missing one stays in its table, and reads
+//!    that need it fail (`corruption`). A newer format, a missing key or a missing table directory
+//!    fails the open.
 //! 4. Open the commit log, which must exist if it was ever created.
 //! 5. Delete files that the manifest proves obsolete: directories of dropped tables, and
 //!    unreferenced files with ids issued by this directory. Unknown files are kept, as are all

@@ -28,7 +28,7 @@
 //! | 23 | repair started | table, zigzag time: raises the latest repair start |
 //! | 24 | clock doubt | three zigzag times: see [`ClockDoubt`] |
 //! | 25 | purge horizon | table, zigzag time: the earliest request time that the table accepts |
-//! | 26 | SSTable properties | see [`SsTableProperties`]; the header names the table and the SSTable |
+//! | 26 | SSTable properties | see [`SsTableProperties`], whose header names the SSTable |
 //!
 //! In a cleanup, each token range is a pair of zigzag varints. Partitions in those inclusive ranges
 //! are removed from log records before the position and from the listed SSTables.

@@ -248,8 +248,8 @@ impl SsTable {
         SsTable::from_properties(disk, path, cache, Arc::new(properties), Some(file))
     }
 
-    /// Creates an SSTable without any I/O. If `file` is `None`, the first read opens it, which needs
-    /// the `cache` of an engine.
+    /// Creates an SSTable without any I/O. If `file` is `None`, the first read opens it, which
+    /// needs the `cache` of an engine.
     pub(crate) fn from_properties(
         disk: &dyn Disk,
         path: &Path,

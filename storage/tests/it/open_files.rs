@@ -309,7 +309,7 @@ fn restart_reports_missing_and_truncated_files_despite_their_properties() {
 }
 
 #[test]
-fn properties_of_encrypted_files_needs_their_key() {
+fn properties_of_encrypted_files_need_their_key() {
     const KEY: &[u8] = b"a key that must not reach the disk";
     for is_encrypted in [false, true] {
         let mut db = new_db();
