@@ -2,6 +2,7 @@
 //! the coordinator then writes the manifest.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,6 +37,7 @@ use crate::manifest::absent::{AbsentTable, list_names};
 use crate::manifest::{ArchiveBase, ClockSpread, FileEntry, Manifest, NodeEntry, user_tables};
 use crate::message::{BackupStep, StepOutput};
 use crate::repository::{self, BackupKind, ListedBackup, SSTABLES};
+use crate::rotation::Rotation;
 use crate::steps::{self, StepRunner};
 use crate::store::{self, Store};
 
@@ -549,15 +551,21 @@ pub(crate) async fn upload(
     task.set_total(files.iter().map(|file| file.bytes).sum(), "bytes");
     let prefix = format!("{SSTABLES}/{}", node.host_id);
     let existing = store.list(&prefix).await?;
+    let rotation = if context.config.verify_reused {
+        Some(Rotation::load(context, &*store).await?)
+    } else {
+        None
+    };
     let resumed_at = Mutex::new(context.clock.monotonic());
-    let uploader = Uploader { context, resumed_at, store: &*store, prefix, existing, task };
+    let store = &*store;
+    let uploader = Uploader { context, resumed_at, store, prefix, existing, rotation, task };
     let mut entries = BTreeMap::<u32, Vec<FileEntry>>::new();
     let mut file_errors = Vec::new();
     let mut completed_bytes = 0;
     for file in &files {
         check_cancelled(task)?;
         let table_entries = entries.entry(file.table.0).or_default();
-        match uploader.upload(&file.path).await {
+        match uploader.reuse_or_upload(file).await {
             Ok(entry) => table_entries.push(entry),
             Err(BackupError::Engine(error)) if !error.kind().is_shortage() => {
                 let error = context.engine.report_snapshot_error(file, error);
@@ -648,6 +656,8 @@ struct Uploader<'a> {
     prefix: String,
     /// This node's objects in the repository, with their sizes.
     existing: BTreeMap<String, u64>,
+    /// `None` if reused objects are not verified.
+    rotation: Option<Rotation>,
     task: &'a Task,
 }
 
@@ -693,13 +703,17 @@ impl Uploader<'_> {
         }
     }
 
-    /// Returns whether an existing object may be reused.
-    async fn is_intact(&self, key: &str, bytes: u64, expected_crc: u32) -> Result<bool> {
-        if !self.context.config.verify_reused {
+    /// Returns whether the existing object of `source` may be reused.
+    async fn is_intact(&self, source: &Source<'_>, key: &str, expected_crc: u32) -> Result<bool> {
+        let Some(rotation) = &self.rotation else { return Ok(true) };
+        // After a difference or an error, the checksum tells which copy is damaged.
+        if let Some(ranges) = rotation.due_ranges(key, source.bytes)
+            && matches!(self.has_same_bytes(source, key, ranges).await, Ok(true))
+        {
             return Ok(true);
         }
         let completed = self.task.status().completed;
-        let error = match self.checksum(key, bytes).await {
+        let error = match self.checksum(key, source.bytes).await {
             Ok(crc) if crc == expected_crc => return Ok(true),
             Ok(_) => BackupError::corrupt(self.store.location(key), "checksum mismatch"),
             Err(error) => error,
@@ -708,6 +722,31 @@ impl Uploader<'_> {
         tracing::warn!(%error, "replacing an object in the backup repository");
         self.task.set_completed(completed);
         Ok(false)
+    }
+
+    /// Compares parts of an object with the local file, since they have no checksums of their own.
+    async fn has_same_bytes(
+        &self,
+        source: &Source<'_>,
+        key: &str,
+        ranges: [Range<u64>; 2],
+    ) -> Result<bool> {
+        for range in ranges {
+            for start in range.clone().step_by(DOWNLOAD_CHUNK_BYTES as usize) {
+                let end = range.end.min(start + DOWNLOAD_CHUNK_BYTES);
+                self.admit(end - start).await?;
+                let stored = self.store.get(key, start..end).await?;
+                let mut offset = start;
+                for part in stored.chunks(CHUNK_BYTES as usize) {
+                    self.pace(0).await?;
+                    if source.read(offset, part.len() as u64)? != part {
+                        return Ok(false);
+                    }
+                    offset += part.len() as u64;
+                }
+            }
+        }
+        Ok(true)
     }
 
     async fn checksum(&self, key: &str, bytes: u64) -> Result<u32> {
@@ -721,34 +760,51 @@ impl Uploader<'_> {
         Ok(crc.finish())
     }
 
-    /// Uploads an SSTable as `<id>-<tail checksum>-<file checksum>.sst`, unless an intact object
-    /// exists. Fails with [`BackupError::Engine`] if the local file is unreadable.
+    /// Returns the start of the keys of the objects that may be copies of `source`.
     ///
     /// The tail checksum distinguishes files with the same id, which a node creates if its disk is
-    /// rolled back. The file checksum is in the name so that reuse does not read the local file.
-    async fn upload(&self, path: &Path) -> Result<FileEntry> {
-        let context = self.context;
-        let task = self.task;
-        let sstable = SsTable::open(&*context.disk, path, &BlockCache::new(0))?;
-        let sstable = &*sstable;
-        let file_bytes = sstable.file_bytes();
-        let tokens =
-            sstable.stats().keys.as_ref().map(|(first, last)| (first.token.0, last.token.0));
-        let entry = |path, crc| FileEntry { path, bytes: file_bytes, crc32: Some(crc), tokens };
-        let failed = |error| helenus_storage::Error::io("opening an SSTable", path, error);
-        let source = context.disk.open(path).map_err(failed)?;
-        let tail = read_chunk(&*source, sstable, file_bytes.saturating_sub(TAIL_BYTES))?;
-        let stem = format!("{}/{}-{:08x}-", self.prefix, sstable.id(), crc32(&tail));
+    /// rolled back.
+    fn key_stem(&self, source: &Source<'_>) -> Result<String> {
+        let id = source.path.file_stem().unwrap_or_default().display();
+        let tail = source.read(source.bytes.saturating_sub(TAIL_BYTES), TAIL_BYTES)?;
+        Ok(format!("{}/{id}-{:08x}-", self.prefix, crc32(&tail)))
+    }
+
+    /// Uploads `file` unless an intact object exists. Fails with [`BackupError::Engine`] if the
+    /// local file is unreadable.
+    ///
+    /// The file checksum is in the object's name so that reuse does not read the local file.
+    async fn reuse_or_upload(&self, file: &SnapshotFile) -> Result<FileEntry> {
+        // The upload classifies the error of a missing or truncated file.
+        let opened = Source::open(self.context, &file.path, file.bytes)
+            .and_then(|source| Ok((self.key_stem(&source)?, source)));
+        let Ok((stem, source)) = opened else { return self.upload(&file.path).await };
         let candidates = self.existing.range(stem.clone()..);
         for (key, bytes) in candidates.take_while(|(key, _)| key.starts_with(&stem)) {
             let crc = key.strip_prefix(&stem).and_then(|rest| rest.strip_suffix(".sst"));
             if let Some(crc) = crc.and_then(|crc| u32::from_str_radix(crc, 16).ok())
-                && *bytes == file_bytes
-                && self.is_intact(key, file_bytes, crc).await?
+                && *bytes == file.bytes
+                && self.is_intact(&source, key, crc).await?
             {
-                return Ok(entry(key.clone(), crc));
+                let (first, last) = file.tokens;
+                let tokens = Some((first.0, last.0));
+                let path = key.clone();
+                return Ok(FileEntry { path, bytes: file.bytes, crc32: Some(crc), tokens });
             }
         }
+        drop(source);
+        self.upload(&file.path).await
+    }
+
+    /// Uploads an SSTable as `<id>-<tail checksum>-<file checksum>.sst`.
+    async fn upload(&self, path: &Path) -> Result<FileEntry> {
+        let context = self.context;
+        let task = self.task;
+        let sstable = SsTable::open(&*context.disk, path, &BlockCache::new(0))?;
+        let file_bytes = sstable.file_bytes();
+        let tokens =
+            sstable.stats().keys.as_ref().map(|(first, last)| (first.token.0, last.token.0));
+        let source = &Source::open(context, path, file_bytes)?;
         // The checksum would otherwise vouch for a file that is already corrupt.
         let mut verification = Verification::default();
         while sstable.verify_step(&mut verification)? {
@@ -758,13 +814,12 @@ impl Uploader<'_> {
         let mut crc = Crc32::new();
         for offset in offsets.clone() {
             self.pace(0).await?;
-            crc.update(&read_chunk(&*source, sstable, offset)?);
+            crc.update(&source.read(offset, CHUNK_BYTES)?);
         }
         let crc = crc.finish();
-        let source = &*source;
-        let key = format!("{stem}{crc:08x}.sst");
+        let key = format!("{}{crc:08x}.sst", self.key_stem(source)?);
         let chunks = futures_util::stream::iter(offsets).then(|offset| async move {
-            let chunk = read_chunk(source, sstable, offset)?;
+            let chunk = source.read(offset, CHUNK_BYTES)?;
             let bytes = chunk.len() as u64;
             self.admit(bytes).await?;
             task.advance(bytes);
@@ -772,16 +827,32 @@ impl Uploader<'_> {
             Ok(chunk)
         });
         self.store.put(&key, file_bytes, Box::pin(chunks)).await?;
-        Ok(entry(key, crc))
+        Ok(FileEntry { path: key, bytes: file_bytes, crc32: Some(crc), tokens })
     }
 }
 
-fn read_chunk(source: &dyn File, sstable: &SsTable, offset: u64) -> Result<Bytes> {
-    yield_cpu();
-    let path = sstable.path();
-    let mut chunk = vec![0; (sstable.file_bytes() - offset).min(CHUNK_BYTES) as usize];
-    source.read_exact_at(offset, &mut chunk).map_err(|error| {
-        helenus_storage::Error::io("reading an SSTable", path, error).at_file(path, Some(offset))
-    })?;
-    Ok(chunk.into())
+/// The bytes of a local SSTable.
+struct Source<'a> {
+    file: Arc<dyn File>,
+    path: &'a Path,
+    bytes: u64,
+}
+
+impl<'a> Source<'a> {
+    fn open(context: &BackupContext, path: &'a Path, bytes: u64) -> Result<Source<'a>> {
+        let failed = |error| helenus_storage::Error::io("opening an SSTable", path, error);
+        Ok(Source { file: context.disk.open(path).map_err(failed)?, path, bytes })
+    }
+
+    /// Reads `length` bytes, or fewer at the end of the file.
+    fn read(&self, offset: u64, length: u64) -> Result<Bytes> {
+        yield_cpu();
+        let path = self.path;
+        let mut chunk = vec![0; (self.bytes - offset).min(length) as usize];
+        self.file.read_exact_at(offset, &mut chunk).map_err(|error| {
+            let error = helenus_storage::Error::io("reading an SSTable", path, error);
+            error.at_file(path, Some(offset))
+        })?;
+        Ok(chunk.into())
+    }
 }

@@ -28,7 +28,8 @@ config_section! {
         archive_backlog: u64 = 4 * GIB => key("backup.archive_backlog", Size(MIB, TIB)),
         /// Cap on the rate at which this node uploads backups; 0 means none.
         throughput: u64 = 0 => key("backup.throughput", Rate(0, TIB)),
-        /// Reads each file that a backup reuses, within backup.throughput, and replaces a corrupt one.
+        /// Verifies a share of the files that a backup reuses, so that all are checked in 30 days,
+        /// and replaces a corrupt one.
         verify_reused: bool = true => key("backup.verify_reused", Switch),
     }
 }

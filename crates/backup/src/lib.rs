@@ -23,6 +23,7 @@
 //! | `member_source`, `member_store` | Reads snapshots that stay in the members' data directories |
 //! | `auto_snapshot` | Matches the automatic snapshots of different nodes |
 //! | `source` | Opens a backup or a set of snapshots |
+//! | `rotation` | Selects the share of the reused files that a backup verifies |
 //! | `repository` | Lists and prunes backups |
 //! | `archive` | Archives the commit log, and finds the restorable window of each table |
 //! | `steps`, `message` | Starts and polls the steps on each node |
@@ -55,6 +56,7 @@ mod restore_members;
 mod restore_plan;
 mod restore_point;
 mod restore_roles;
+mod rotation;
 mod schedule;
 mod service;
 mod source;

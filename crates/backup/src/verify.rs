@@ -88,7 +88,7 @@ pub(crate) async fn verify(
                 corrupt.push(CorruptCopy { host_id, table, error });
             } else if error.is_corruption() {
                 return Err(BackupError::Rejected(format!(
-                    "{error}; take a new backup with backup.verify_reused enabled"
+                    "{error}; move it out of the repository, and take a new backup"
                 )));
             } else {
                 return Err(error);

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_admin::{Decommission, serve_remote};
@@ -92,6 +92,8 @@ pub struct Machine {
     pub disk: FaultyDisk,
     /// The file system to mount at `/shared` from the next start.
     pub shared_disk: Option<Arc<dyn Disk>>,
+    /// The bytes that a node with a shared disk has read from read-only files, on either disk.
+    pub bytes_read: Arc<AtomicU64>,
     /// The node's tasks and clock, for pauses, slow disks and clock skew.
     pub group: SimGroup,
     /// The feature level of the binary for the next start.
@@ -150,6 +152,7 @@ impl Machine {
             config,
             disk: FaultyDisk::new(random.next_u64()),
             shared_disk: None,
+            bytes_read: Arc::default(),
             binary_level: Cell::new(FEATURE_LEVEL),
             group: runtime.group(&name),
             blocking_io: BlockingIoCheck::new(runtime, Some(name)),
@@ -191,7 +194,9 @@ impl Machine {
             None => Arc::new(disk),
         };
         let disk = match self.shared_disk.clone() {
-            Some(shared) => Arc::new(MountedDisk { local: disk, shared }),
+            Some(shared) => {
+                Arc::new(MountedDisk { local: disk, shared, bytes_read: self.bytes_read.clone() })
+            }
             None => disk,
         };
         let platform = Platform {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use helenus_platform::disk::{Disk, DiskLock, Entry, File, LockError};
 
@@ -10,6 +11,7 @@ use helenus_platform::disk::{Disk, DiskLock, Entry, File, LockError};
 pub(super) struct MountedDisk {
     pub(super) local: Arc<dyn Disk>,
     pub(super) shared: Arc<dyn Disk>,
+    pub(super) bytes_read: Arc<AtomicU64>,
 }
 
 impl MountedDisk {
@@ -24,7 +26,8 @@ impl Disk for MountedDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>> {
-        self.at(path).open(path)
+        let file = self.at(path).open(path)?;
+        Ok(Arc::new(CountedFile { file, bytes_read: self.bytes_read.clone() }))
     }
 
     fn open_write(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -69,5 +72,48 @@ impl Disk for MountedDisk {
 
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
         self.at(path).free_bytes(path)
+    }
+}
+
+struct CountedFile {
+    file: Arc<dyn File>,
+    bytes_read: Arc<AtomicU64>,
+}
+
+impl File for CountedFile {
+    fn read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read_at(offset, out)?;
+        self.bytes_read.fetch_add(length as u64, Ordering::Relaxed);
+        Ok(length)
+    }
+
+    fn try_read_at(&self, offset: u64, out: &mut [u8]) -> io::Result<Option<usize>> {
+        let length = self.file.try_read_at(offset, out)?;
+        self.bytes_read.fetch_add(length.unwrap_or(0) as u64, Ordering::Relaxed);
+        Ok(length)
+    }
+
+    fn write_all_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(offset, bytes)
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        self.file.sync_data()
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn allocate(&self, len: u64) -> io::Result<()> {
+        self.file.allocate(len)
+    }
+
+    fn drop_cache(&self, offset: u64, len: u64) {
+        self.file.drop_cache(offset, len);
     }
 }

@@ -3,6 +3,7 @@
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cql_lite::wire::Consistency::{All, One, Quorum};
@@ -561,20 +562,69 @@ fn backup_fails_if_the_only_replica_is_corrupt() {
     assert!(list(&cluster, 0).is_empty());
 }
 
-#[test]
-fn corrupt_object_is_replaced_instead_of_reused() {
-    let shared = shared_disk();
-    let cluster = start(28, 1, &shared);
-    populate(&cluster, 1);
-    backup(&cluster).unwrap();
-    let path = files(&*shared, "/shared/backups/sstables").remove(0);
-    shared.open_write(&path).unwrap().write_all_at(200, b"damage").unwrap();
-    cluster.run_for(Duration::from_secs(1));
-    backup(&cluster).unwrap();
-    for listed in list(&cluster, 0) {
-        let name = listed["name"].as_str().map(str::to_owned);
-        cluster.admin(0, command(BackupAction::Verify { name })).unwrap();
+/// Backs up 5 MB in one SSTable, and returns the path of its object.
+fn back_up_large_table(shared: &Arc<dyn Disk>) -> (SimCluster, PathBuf) {
+    let cluster = start_with(28, 1, shared, |_, config| {
+        config.commit_log.segment_size = 1 << 20;
+        config.set("clock.max_offset", "0").unwrap();
+    });
+    cluster.create_keyspace("k", 1);
+    let options = "compression = {'enabled': false}";
+    cluster.ddl(&format!("CREATE TABLE k.t (a int PRIMARY KEY, v text) WITH {options}"));
+    for key in 0..100 {
+        run(&cluster, &format!("INSERT INTO k.t (a, v) VALUES ({key}, '{key:050000}')"));
     }
+    flush(&cluster, 0);
+    compact(&cluster, 0);
+    backup(&cluster).unwrap();
+    let [path] = files(&**shared, "/shared/backups/sstables").try_into().unwrap();
+    (cluster, path)
+}
+
+fn pass_hours(cluster: &SimCluster, hours: i64) {
+    cluster.machines[0].group.step_wall_clock(hours * 3_600_000_000);
+    cluster.run_for(Duration::from_secs(1));
+}
+
+#[test]
+fn daily_backup_of_unchanged_data_reads_under_a_tenth_of_it() {
+    let (cluster, _) = back_up_large_table(&shared_disk());
+    for day in 0..5 {
+        pass_hours(&cluster, 24);
+        cluster.machines[0].bytes_read.store(0, Ordering::Relaxed);
+        backup(&cluster).unwrap();
+        let bytes = cluster.machines[0].bytes_read.load(Ordering::Relaxed);
+        assert!((250_000..500_000).contains(&bytes), "day {day}: {bytes}");
+    }
+}
+
+#[test]
+fn corrupt_object_is_replaced_within_thirty_days_on_any_schedule() {
+    let shared = shared_disk();
+    let (cluster, path) = back_up_large_table(&shared);
+    let intact = shared.read_file(&path, u64::MAX).unwrap();
+    let schedules: [&[i64]; 4] = [&[720], &[120; 6], &[1, 400, 2, 17, 300], &[360, 360]];
+    let offsets = [200, intact.len() as u64 - 6, 1_500_000, 3_000_000];
+    for (schedule, offset) in schedules.into_iter().zip(offsets) {
+        shared.open_write(&path).unwrap().write_all_at(offset, b"damage").unwrap();
+        for hours in schedule {
+            pass_hours(&cluster, *hours);
+            backup(&cluster).unwrap();
+        }
+        assert!(shared.read_file(&path, u64::MAX).unwrap() == intact, "{schedule:?}");
+    }
+    let name = Some(name_of(&list(&cluster, 0)[0]));
+    cluster.admin(0, command(BackupAction::Verify { name })).unwrap();
+}
+
+#[test]
+fn object_that_no_backup_contains_is_verified_whole() {
+    let shared = shared_disk();
+    let (cluster, path) = back_up_large_table(&shared);
+    shared.remove(&files(&*shared, "/shared/backups/backups")[0]).unwrap();
+    shared.open_write(&path).unwrap().write_all_at(200, b"damage").unwrap();
+    backup(&cluster).unwrap();
+    cluster.admin(0, command(BackupAction::Verify { name: None })).unwrap();
 }
 
 fn has_keyspace(cluster: &SimCluster, name: &str) -> bool {
