@@ -267,6 +267,7 @@ fn open_hints(
         internode: messaging.internode.clone(),
         locator: services.locator.clone(),
         replica: services.replica.clone(),
+        available_bytes: store.available_bytes.clone(),
     };
     let host_id = store.metadata.host_id();
     Ok(Arc::new(Hints::new(hint_store, downtime, host_id, hints_context)))

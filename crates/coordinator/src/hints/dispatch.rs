@@ -5,6 +5,9 @@
 //! ([`super::HintStore::read`]), sends them, and then calls [`HintDispatch::on_delivered`] or
 //! [`HintDispatch::on_failed`]. If there are none, it calls [`HintDispatch::on_drained`]. Each target
 //! has at most one batch in flight, so hints arrive in order and acknowledgements have no gaps.
+//!
+//! The hints of a batch are sent without waiting for each other, so a batch is a congestion window.
+//! As in TCP Vegas, it grows while its round trip is mostly latency, and shrinks once hints queue.
 #![deny(clippy::indexing_slicing)]
 
 use std::collections::BTreeMap;
@@ -20,8 +23,11 @@ const BATCH_HALVINGS_MAX: u32 = 7;
 /// it recovers.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(10));
 
-/// Approximate batch size in bytes.
+/// Approximate size of the first batch in bytes. Only failures make a batch smaller.
 const BATCH_BYTES: u64 = 128 << 10;
+const BATCH_BYTES_MAX: u64 = 2 << 20;
+/// A batch that takes longer shrinks, so that it stays far below its timeout.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of batches in flight across all targets.
 const IN_FLIGHT_MAX: usize = 8;
 
@@ -53,6 +59,9 @@ struct TargetState {
     backoff: Backoff,
     /// Toggled by each failure.
     uses_alternate_route: bool,
+    batch_bytes: u64,
+    /// The fastest batch since the target was last drained, or failed.
+    round_trip_min: Duration,
 }
 
 impl HintDispatch {
@@ -115,7 +124,8 @@ impl HintDispatch {
             target.is_in_flight = true;
             // Shrink the batch: the target may accept a smaller one, and a failed probe should be
             // cheap.
-            let bytes_max = BATCH_BYTES >> target.backoff.failures().min(BATCH_HALVINGS_MAX);
+            let halvings = target.backoff.failures().min(BATCH_HALVINGS_MAX);
+            let bytes_max = target.batch_bytes >> halvings;
             batches.push(ScheduledBatch { target: id, bytes_max });
         }
         batches
@@ -136,7 +146,17 @@ impl HintDispatch {
     pub fn on_drained(&mut self, target: HostId) {
         if let Some(state) = self.targets.get_mut(&target) {
             (state.has_hints, state.is_in_flight) = (false, false);
+            state.reset_batch_size();
         }
+    }
+
+    /// Adjusts the size of the next batch to the time that `target` took to acknowledge the last.
+    pub fn record_round_trip(&mut self, target: HostId, elapsed: Duration) {
+        let Some(state) = self.targets.get_mut(&target) else { return };
+        state.round_trip_min = state.round_trip_min.min(elapsed);
+        let is_queueing = elapsed > ROUND_TRIP_MAX.min(state.round_trip_min * 2);
+        let batch_bytes = if is_queueing { state.batch_bytes / 2 } else { state.batch_bytes * 2 };
+        state.batch_bytes = batch_bytes.clamp(BATCH_BYTES, BATCH_BYTES_MAX);
     }
 
     /// Records that `target` acknowledged its batch. The next one is due at `resume_at`.
@@ -154,6 +174,7 @@ impl HintDispatch {
     pub fn on_failed(&mut self, target: HostId, now: Duration) {
         if let Some(state) = self.targets.get_mut(&target) {
             let delay = state.backoff.next_delay();
+            state.reset_batch_size();
             state.uses_alternate_route = !state.uses_alternate_route;
             (state.is_in_flight, state.has_hints) = (false, true);
             state.not_before = state.not_before.max(now.saturating_add(delay));
@@ -170,11 +191,18 @@ impl Default for TargetState {
             not_before: Duration::ZERO,
             backoff: BACKOFF,
             uses_alternate_route: false,
+            batch_bytes: BATCH_BYTES,
+            round_trip_min: Duration::MAX,
         }
     }
 }
 
 impl TargetState {
+    fn reset_batch_size(&mut self) {
+        self.batch_bytes = BATCH_BYTES;
+        self.round_trip_min = Duration::MAX;
+    }
+
     fn is_ready(&self) -> bool {
         self.is_up && self.has_hints && !self.is_in_flight
     }

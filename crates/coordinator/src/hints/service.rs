@@ -54,6 +54,8 @@ pub struct HintsContext {
     pub locator: Arc<ReplicaLocator>,
     /// Applies hints that are redirected to this node.
     pub replica: LocalReplica,
+    /// The disk space that this node may fill before it rejects writes.
+    pub available_bytes: Arc<AtomicU64>,
 }
 
 /// Accepts, stores and delivers a node's hints.
@@ -445,6 +447,9 @@ impl Hints {
             }
             Err(_) => {}
         }
+        let available_bytes = self.context.available_bytes.load(Ordering::Relaxed);
+        let unreserved_bytes = self.context.replica.engine().available_disk_bytes();
+        self.store.set_available_bytes(available_bytes.min(unreserved_bytes));
         self.flush_ended.notify_all();
         for target in self.store.backlog().keys() {
             dispatch.mark_has_hints(*target);
@@ -467,6 +472,7 @@ impl Hints {
             if let Err(error) = self.store.acknowledge(target, cursor) {
                 tracing::warn!(%error, "cannot remove delivered hints");
             }
+            dispatch.record_round_trip(target, now.saturating_sub(sent_at));
             let budget = self.context.replica.engine().io_budget();
             let pause = budget.charge(Work::Hints, sent_at, bytes);
             // A node cannot leave before its hints are delivered.

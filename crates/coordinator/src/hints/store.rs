@@ -26,8 +26,9 @@ pub struct HintOptions {
     pub dir: PathBuf,
     /// The configured settings.
     pub config: HintConfig,
-    /// Maximum bytes of hints per target, flushed or not.
-    pub target_bytes_max: u64,
+    /// Bytes of hints that each target may have however little disk space is free, so that a few
+    /// timeouts on a full disk do not cost a repair.
+    pub target_bytes_min: u64,
     /// Maximum bytes of unflushed hints across all targets.
     pub pending_bytes_max: u64,
     /// Size at which a file is closed and a new one started.
@@ -40,7 +41,7 @@ impl HintOptions {
         HintOptions {
             dir,
             config: HintConfig::default(),
-            target_bytes_max: 1 << 30,
+            target_bytes_min: 1 << 20,
             pending_bytes_max: 32 << 20,
             file_bytes_max: 8 << 20,
         }
@@ -54,7 +55,7 @@ pub enum AcceptResult {
     Accepted,
     /// The target has been down for longer than the hint window.
     WindowExpired,
-    /// The per-target limit or the limit on unflushed hints is reached.
+    /// The target has its share of the disk space, or the limit on unflushed hints is reached.
     Full,
     /// The mutation exceeds the maximum mutation size.
     TooLarge,
@@ -150,6 +151,8 @@ struct PendingHints {
     targets: BTreeMap<HostId, PendingQueue>,
     /// Total across all targets, including hints being flushed.
     bytes: u64,
+    /// The unused part of the disk space for hints, or `None` before it is measured.
+    spare_bytes: Option<u64>,
 }
 
 #[derive(Default)]
@@ -274,6 +277,18 @@ impl HintStore {
         *self.window.lock() = window;
     }
 
+    /// Limits new hints by the disk space that the node may still fill.
+    ///
+    /// All hints together may take half of the space that would be available without them. A target
+    /// may have as much as remains unused of that half, so dead targets always leave room for
+    /// another (dynamic thresholds; Choudhury and Hahne, 1998).
+    pub fn set_available_bytes(&self, available_bytes: u64) {
+        let mut pending = self.pending.lock();
+        let stored_bytes: u64 = pending.targets.values().map(|queue| queue.stored_bytes).sum();
+        let total_max = available_bytes.midpoint(stored_bytes);
+        pending.spare_bytes = Some(total_max.saturating_sub(stored_bytes + pending.bytes));
+    }
+
     /// Buffers a hint for a target that has been down for `down_for`.
     pub fn accept(&self, target: HostId, hint: &NewHint<'_>, down_for: Duration) -> AcceptResult {
         let NewHint { mutation, created_micros, write_epoch } = *hint;
@@ -287,11 +302,12 @@ impl HintStore {
         let mut pending = self.pending.lock();
         let queue = pending.targets.entry(target).or_default();
         let used_bytes = queue.stored_bytes + queue.bytes;
-        if used_bytes + bytes > self.options.target_bytes_max
-            || pending.bytes + bytes > self.options.pending_bytes_max
-        {
+        let has_space = used_bytes < self.options.target_bytes_min
+            || pending.spare_bytes.is_none_or(|spare| used_bytes + bytes <= spare);
+        if !has_space || pending.bytes + bytes > self.options.pending_bytes_max {
             return AcceptResult::Full;
         }
+        pending.spare_bytes = pending.spare_bytes.map(|spare| spare.saturating_sub(bytes));
         let queue = pending.targets.entry(target).or_default();
         queue.hints.push(Hint { created_micros, write_epoch, mutation: mutation.to_owned() });
         queue.bytes += bytes;

@@ -99,8 +99,9 @@ fn hints_are_read_in_order_and_removed_when_acknowledged() {
 #[test]
 fn enforces_window_size_limits_and_gc_grace() {
     let disk = FaultyDisk::new(2);
-    let limits = HintOptions { target_bytes_max: 400, pending_bytes_max: 300, ..options() };
+    let limits = HintOptions { target_bytes_min: 0, pending_bytes_max: 300, ..options() };
     let store = open_with(&disk, limits.clone());
+    store.set_available_bytes(1400);
     let beyond_window = limits.config.window + Duration::from_secs(1);
     assert_eq!(
         store.accept(A, &new_hint(b"late", NOW), beyond_window),
@@ -135,10 +136,12 @@ fn enforces_window_size_limits_and_gc_grace() {
     drop(store);
     // Hints stored before a restart count toward the limit.
     let store = open_with(&disk, limits);
+    store.set_available_bytes(1400);
     assert_eq!(store.accept(A, &new_hint(&[0; 150], NOW), Duration::ZERO), AcceptResult::Full);
     let batch = read(&store, B, u64::MAX);
     assert_eq!((batch.hints.len(), batch.expired), (1, 2));
     store.truncate(None).unwrap();
+    store.set_available_bytes(1400);
     assert_eq!(store.accept(A, &new_hint(&[0; 150], NOW), Duration::ZERO), AcceptResult::Accepted);
 }
 

@@ -1,6 +1,7 @@
 //! Replication tests: cross-data-center forwarding, hinted handoff, truncation and replica
 //! selection.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cql_lite::types::serialization::{list_elements, map_entries};
@@ -143,6 +144,63 @@ fn hint_window_survives_restart() {
     cluster.start_with_seeds(3, &[1, 2]);
     cluster.run_until("hints are delivered", || cluster.is_serving(3) && rows_on(&cluster, 3) == 1);
     assert!(store_hint(&cluster, remote_host, 3));
+}
+
+#[test]
+fn hints_share_the_free_disk_space_among_dead_targets() {
+    let cluster = two_dc_cluster(28, 4, [4, 0]);
+    let targets = [2, 3].map(|node| cluster.node(node).identity().host_id);
+    cluster.crash(2);
+    cluster.crash(3);
+    let (node, created_micros) = (cluster.node(0), cluster.clock.wall_micros());
+    let hints = node.hints().unwrap();
+    let mutation = vec![0; 1 << 20];
+    let hint = NewHint { mutation: &mutation, created_micros, write_epoch: 0 };
+    // Returns the MiB that `target` can store, on a disk that had 128 MiB free without hints.
+    let fill = |target: HostId| {
+        for mebibytes in 0..128 {
+            let stored_bytes: u64 = hints.backlog().values().map(|backlog| backlog.bytes).sum();
+            cluster.disk(0).set_free_bytes((128 << 20) - stored_bytes);
+            cluster.run_for(Duration::from_secs(3));
+            if !hints.accept(target, &hint) {
+                assert!(hints.take_lost_targets().contains(&target));
+                return mebibytes;
+            }
+        }
+        panic!("hints have filled the disk");
+    };
+    let [first, second] = targets.map(fill);
+    assert!((12..=32).contains(&first), "{first}");
+    assert!((first / 2 - 1..=first / 2 + 1).contains(&second), "{first}, {second}");
+    cluster.disk(0).set_free_bytes(1 << 40);
+    cluster.run_for(Duration::from_secs(3));
+    assert!(hints.accept(targets[0], &hint));
+}
+
+#[test]
+fn hint_batches_grow_until_they_saturate_a_distant_link() {
+    let cluster = two_dc_cluster(29, 4, [4, 0]);
+    cluster.ddl("CREATE TABLE k.u (a int PRIMARY KEY, v text)");
+    cluster.crash(3);
+    cluster.run_for(Duration::from_secs(10));
+    for row in 0..250 {
+        let cql = format!("INSERT INTO k.u (a, v) VALUES ({row}, '{row:032000}')");
+        cluster.execute(0, &cql, Consistency::One).unwrap();
+    }
+    let delay = Duration::from_millis(40);
+    let latency = helenus_platform::net::Latency { min: delay, max: delay, ..Default::default() };
+    cluster.set_latency(0, 3, latency);
+    cluster.run_for(Duration::from_secs(10));
+    let node = cluster.node(0);
+    let hints = node.hints().unwrap();
+    cluster.start(3);
+    let mut in_flight_max = 0;
+    cluster.run_until("hints are delivered", || {
+        in_flight_max = in_flight_max.max(hints.in_flight());
+        hints.stats().delivered.load(Ordering::Relaxed) >= 250
+    });
+    // The first batch has 5 hints. The link is saturated long before a batch has the maximum of 66.
+    assert!((9..=40).contains(&in_flight_max), "{in_flight_max}");
 }
 
 #[test]
