@@ -67,6 +67,8 @@ mod store;
 mod undrop;
 mod verify;
 
+#[cfg(feature = "fault-injection")]
+pub use archive::archiver::ARCHIVE_LATENCY;
 pub use backup::{BackupSummary, KeyspaceSelection};
 pub use context::BackupContext;
 pub use error::BackupError;

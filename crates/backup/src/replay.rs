@@ -19,6 +19,7 @@ use self::unfinished::{PARTS_MAX, Search, Unfinished};
 use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
 use crate::archive::object;
 use crate::archive::proposal::ArchivedProposal;
+use crate::archive::scope::Scope;
 use crate::archive::timeline::Chunk;
 use crate::context::{BackupContext, check_cancelled};
 use crate::error::{BackupError, Result};
@@ -86,9 +87,15 @@ pub(crate) async fn stage(
         };
         buffers.insert(original.id, buffer);
     }
+    let scopes: Vec<Scope> =
+        tables.iter().map(|load| Scope::of_ranges(load.original.id, &load.ranges)).collect();
     let mut staged_bytes = 0;
     for (index, chunk) in log.chunks.iter().enumerate() {
-        if chunk.kind == ChunkKind::Proposals && !unfinished.completes_any(index) {
+        let is_needed = match chunk.kind {
+            ChunkKind::Mutations => scopes.iter().any(|scope| scope.overlaps(&chunk.scope)),
+            ChunkKind::Proposals => unfinished.completes_any(index),
+        };
+        if !is_needed {
             task.advance(chunk.bytes);
             continue;
         }
@@ -163,7 +170,7 @@ fn flush(buffer: &mut TableBuffer, tables: &mut [TableLoad<'_>]) -> Result<u64> 
 
 async fn download(source: &RestoreSource, chunk: &Chunk, task: &Task) -> Result<Bytes> {
     check_cancelled(task)?;
-    let body = object::load_chunk(&*source.disk, &*source.store, &chunk.key).await?;
+    let body = object::load_chunk(&*source.disk, &*source.store, chunk).await?;
     task.add_bytes(chunk.bytes);
     Ok(body)
 }

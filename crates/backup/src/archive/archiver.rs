@@ -1,8 +1,9 @@
 //! Uploads this node's commit log to `backup.url`.
 //!
 //! A *round* uploads the new history events, then the mutations up to the tail of the log, in chunks.
-//! The `ARCHIVE` file records where it ended. If records are lost before they are uploaded, the next
-//! round does not claim their time, which leaves a gap.
+//! These are uploaded in parallel, except the last, which completes the round. The `ARCHIVE` file
+//! records where it ended. If records are lost before they are uploaded, the next round does not
+//! claim their time, which leaves a gap.
 
 use std::io;
 use std::path::Path;
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::lock::Mutex;
-use futures_util::stream;
+use futures_util::stream::{self, FuturesUnordered, StreamExt};
 use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::members::TRANSACTIONS_LEVEL;
 use helenus_cluster::state::ClusterState;
@@ -20,7 +21,7 @@ use helenus_consensus::message::Role;
 use helenus_consensus::{AcceptedProposal, accepted_proposal};
 use helenus_encoding as encoding;
 use helenus_platform::backoff::Backoff;
-use helenus_platform::codec::Put;
+use helenus_platform::cpu::yield_cpu;
 use helenus_platform::disk::Disk;
 use helenus_platform::encryption::{KeyId, active_key};
 use helenus_platform::open_files::is_descriptor_shortage;
@@ -32,8 +33,9 @@ use helenus_telemetry::{Counter, Gauge, Registry};
 use minicbor::{Decode, Encode};
 
 use super::chunk::{ChunkKind, ChunkName, HistoryName, RoundEnd};
-use super::object;
+use super::object::{self, ChunkFormat};
 use super::proposal::ArchivedProposal;
+use super::record_buffer::{BufferedChunk, RecordBuffer};
 use crate::context::{BackupContext, micros};
 use crate::error::{BackupError, Result};
 use crate::manifest::{cluster_tag, lookback_micros};
@@ -42,9 +44,13 @@ use crate::store::{self, Store};
 const FILE_NAME: &str = "ARCHIVE";
 /// No more of the file is read, so a longer one fails its checksum.
 const FILE_BYTES_MAX: u64 = 4096;
-const CHUNK_BYTES: usize = 4 << 20;
-/// The capacity that a buffer keeps between rounds.
-const BUFFER_BYTES_MAX: usize = 2 * CHUNK_BYTES;
+/// The feature level from which chunks are compressed, and have their scope in their name.
+const COMPRESSED_ARCHIVE_LEVEL: u32 = 3;
+/// The records that are sorted and uploaded together. Their objects take at most as much again.
+const BUFFER_BYTES_MAX: usize = 32 << 20;
+/// The capacity that the buffer keeps between rounds.
+const IDLE_BUFFER_BYTES_MAX: usize = 8 << 20;
+const UPLOADS_MAX: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A round starts early once the unarchived log is this fraction of `backup.archive_backlog`.
 const BACKLOG_DIVISOR: u64 = 8;
@@ -56,6 +62,13 @@ const UNTIL_NEXT_ROUND: i64 = i64::MAX;
 const UNSTAMPED_WRITES: &str = "the log has writes from before archiving was enabled";
 const FUTURE_WRITES: &str = "a write is dated in the future, so a restore could not place it; see \
                              \"Recover from timestamps in the future\" in docs/clocks.md";
+
+#[cfg(feature = "fault-injection")]
+thread_local! {
+    /// The time that each upload to the archive takes in a simulation on this thread.
+    pub static ARCHIVE_LATENCY: std::cell::Cell<Duration> =
+        const { std::cell::Cell::new(Duration::ZERO) };
+}
 
 /// The end of the last round, and the contents of the `ARCHIVE` file.
 #[derive(Clone, Copy, Encode, Decode)]
@@ -219,12 +232,11 @@ impl Archiver {
             context,
             cluster: cluster_tag(context.metadata.cluster_id()),
             host: context.metadata.host_id().to_string(),
-            store: None,
-            published_key: None,
+            destination: Mutex::default(),
+            compressed_from: Some(i64::MIN),
             point,
             has_reported_loss: false,
             body_buffer: Vec::new(),
-            object_buffer: Vec::new(),
         };
         loop {
             let next_round_at = context.clock.monotonic() + context.config.archive_interval;
@@ -256,19 +268,41 @@ impl Archiver {
     }
 }
 
+#[derive(Default)]
+struct Destination {
+    store: Option<Arc<dyn Store>>,
+    /// The newest data key that the repository is known to have.
+    published_key: Option<KeyId>,
+}
+
+/// What the chunks of a round share.
+struct OpenRound {
+    until: i64,
+    format: ChunkFormat,
+    next_part: u64,
+}
+
+impl OpenRound {
+    fn next_name(&mut self, chunk: BufferedChunk<'_>, end: Option<RoundEnd>) -> ChunkName {
+        let part = self.next_part;
+        self.next_part += 1;
+        let scope = if self.format == ChunkFormat::Compressed { chunk.scope() } else { None };
+        ChunkName { until: self.until, part, kind: chunk.kind, oldest: chunk.oldest(), end, scope }
+    }
+}
+
 struct Worker<'a> {
     archiver: &'a Archiver,
     context: &'a BackupContext,
     cluster: String,
     host: String,
-    store: Option<Box<dyn Store>>,
-    /// The newest data key that the repository is known to have.
-    published_key: Option<KeyId>,
+    destination: Mutex<Destination>,
+    /// The earliest time that a compressed round may claim, or `None` below the feature level.
+    compressed_from: Option<i64>,
     point: ArchivedPoint,
     has_reported_loss: bool,
-    /// Both are reused, because mapping fresh pages costs more than filling them.
+    /// Reused, because mapping fresh pages costs more than filling them.
     body_buffer: Vec<u8>,
-    object_buffer: Vec<u8>,
 }
 
 impl Worker<'_> {
@@ -322,12 +356,11 @@ impl Worker<'_> {
             self.report_gap(&"the node may have lost acknowledged writes before it started");
         }
         let mut next = ArchivedPoint { micros: until, ..self.point };
-        let mut part = 0;
+        let format = self.chunk_format(state.feature_level, until);
+        let mut round = OpenRound { until, format, next_part: 0 };
         while next.position != tail.0 {
-            for chunk in [&mut builder.mutations, &mut builder.proposals] {
-                if chunk.body.len() >= CHUNK_BYTES {
-                    self.upload_chunk(chunk, until, &mut part, None).await;
-                }
+            if builder.is_full() {
+                self.upload_chunks(&mut builder, &mut round, None).await;
             }
             let result = context.engine.read_log(LogPosition(next.position), tail, &mut |record| {
                 for mutation in record.mutations {
@@ -367,10 +400,7 @@ impl Worker<'_> {
             self.report_gap(&cause);
             end.from = until;
         }
-        if !builder.proposals.body.is_empty() {
-            self.upload_chunk(&mut builder.proposals, until, &mut part, None).await;
-        }
-        self.upload_chunk(&mut builder.mutations, until, &mut part, Some(end)).await;
+        self.upload_chunks(&mut builder, &mut round, Some(end)).await;
         self.body_buffer = recycle(builder.mutations.body);
 
         self.point = next;
@@ -402,28 +432,63 @@ impl Worker<'_> {
         }
     }
 
-    /// Uploads `chunk` as the next `part` of the round that began at `until`, and empties it.
-    async fn upload_chunk(
-        &mut self,
-        chunk: &mut OpenChunk,
-        until: i64,
-        part: &mut u64,
+    /// Returns the format of the round that begins at `until`.
+    ///
+    /// The rounds just after an upgrade is finalized stay plain, because the previous release needs
+    /// them to restore the moments just before it.
+    fn chunk_format(&mut self, feature_level: u32, until: i64) -> ChunkFormat {
+        if feature_level < COMPRESSED_ARCHIVE_LEVEL {
+            self.compressed_from = None;
+            return ChunkFormat::Plain;
+        }
+        let plain_until = until.saturating_add(micros((self.context.write_timeout)()));
+        let compressed_from = *self.compressed_from.get_or_insert(plain_until);
+        if self.point.micros >= compressed_from {
+            ChunkFormat::Compressed
+        } else {
+            ChunkFormat::Plain
+        }
+    }
+
+    /// Uploads the records of `builder` as the next parts of `round`, and empties it. With `end`,
+    /// the last part follows once the repository has all others.
+    async fn upload_chunks(
+        &self,
+        builder: &mut ChunkBuilder,
+        round: &mut OpenRound,
         end: Option<RoundEnd>,
     ) {
-        let oldest = chunk.oldest.take();
-        let name = ChunkName { until, part: *part, kind: chunk.kind, oldest, end };
+        let mut chunks = builder.mutations.chunks();
+        let last = if end.is_some() { chunks.pop() } else { None };
+        chunks.extend(builder.proposals.chunks());
+        let mut uploads = FuturesUnordered::new();
+        for chunk in chunks {
+            if uploads.len() == UPLOADS_MAX {
+                uploads.next().await;
+            }
+            uploads.push(self.upload_chunk(chunk, round.next_name(chunk, None), round.format));
+        }
+        while uploads.next().await.is_some() {}
+        drop(uploads);
+        if end.is_some() {
+            let chunk = last.unwrap_or(BufferedChunk::EMPTY);
+            self.upload_chunk(chunk, round.next_name(chunk, end), round.format).await;
+        }
+        builder.mutations.clear();
+        builder.proposals.clear();
+    }
+
+    async fn upload_chunk(&self, chunk: BufferedChunk<'_>, name: ChunkName, format: ChunkFormat) {
+        yield_cpu();
         let key = name.key(&self.cluster, &self.host);
-        let buffer = std::mem::take(&mut self.object_buffer);
-        let object = object::encode_chunk(&*self.context.disk, &key, &chunk.body, buffer);
-        let bytes = Bytes::from(object);
-        self.upload(&key, bytes.clone()).await;
-        self.object_buffer = recycle(bytes.into());
-        chunk.body.clear();
-        *part += 1;
+        // The name of an empty chunk has no scope, which would hide it from release 0.9.
+        let format = if name.oldest.is_some() { format } else { ChunkFormat::Plain };
+        let object = object::encode_chunk(&*self.context.disk, &key, &chunk.body(), format);
+        self.upload(&key, object.into()).await;
     }
 
     /// Retries until the repository has the object.
-    async fn upload(&mut self, key: &str, bytes: Bytes) {
+    async fn upload(&self, key: &str, bytes: Bytes) {
         let mut backoff = Backoff::up_to(RETRY_DELAY_MAX.min(self.context.config.archive_interval));
         while let Err(error) = self.try_upload(key, bytes.clone()).await {
             if backoff.failures().is_multiple_of(ATTEMPTS_PER_WARNING) {
@@ -435,17 +500,29 @@ impl Worker<'_> {
         self.archiver.bytes.add(bytes.len() as u64);
     }
 
-    async fn try_upload(&mut self, key: &str, bytes: Bytes) -> Result<()> {
-        let store = match &mut self.store {
-            Some(store) => store,
-            unopened => unopened.insert(store::open(self.context, &self.context.config.url)?),
-        };
-        let data_key = active_key(&*self.context.disk);
-        if data_key != self.published_key {
-            crate::keys::publish(&*self.context.disk, &**store).await?;
-            self.published_key = data_key;
+    async fn try_upload(&self, key: &str, bytes: Bytes) -> Result<()> {
+        let store = self.prepare_store().await?;
+        #[cfg(feature = "fault-injection")]
+        if !ARCHIVE_LATENCY.get().is_zero() {
+            self.context.tasks.runtime().sleep(ARCHIVE_LATENCY.get()).await;
         }
         store.put(key, bytes.len() as u64, Box::pin(stream::iter([Ok(bytes)]))).await
+    }
+
+    /// Returns the store, once it has the data keys of all objects that have been encoded.
+    async fn prepare_store(&self) -> Result<Arc<dyn Store>> {
+        let context = self.context;
+        let mut destination = self.destination.lock().await;
+        let store = match &mut destination.store {
+            Some(store) => store.clone(),
+            unopened => unopened.insert(store::open(context, &context.config.url)?.into()).clone(),
+        };
+        let data_key = active_key(&*context.disk);
+        if data_key != destination.published_key {
+            crate::keys::publish(&*context.disk, &*store).await?;
+            destination.published_key = data_key;
+        }
+        Ok(store)
     }
 
     fn report_gap(&self, cause: &dyn std::fmt::Display) {
@@ -461,34 +538,16 @@ fn is_in_future(context: &BackupContext, time: i64) -> bool {
 
 fn recycle(mut buffer: Vec<u8>) -> Vec<u8> {
     buffer.clear();
-    buffer.shrink_to(BUFFER_BYTES_MAX);
+    buffer.shrink_to(IDLE_BUFFER_BYTES_MAX);
     buffer
-}
-
-/// The records of the next chunk of one kind, each after its length as a varint.
-struct OpenChunk {
-    kind: ChunkKind,
-    body: Vec<u8>,
-    oldest: Option<i64>,
-}
-
-impl OpenChunk {
-    fn new(kind: ChunkKind, body: Vec<u8>) -> OpenChunk {
-        OpenChunk { kind, body, oldest: None }
-    }
-
-    fn add(&mut self, stamp: RequestStamp, record: &[u8]) {
-        self.body.put_bytes_varint(record);
-        self.oldest = Some(self.oldest.unwrap_or(i64::MAX).min(stamp.micros));
-    }
 }
 
 /// Collects the records that a restore needs.
 struct ChunkBuilder {
     schema: Arc<Schema>,
     feature_level: u32,
-    mutations: OpenChunk,
-    proposals: OpenChunk,
+    mutations: RecordBuffer,
+    proposals: RecordBuffer,
     /// Set if the log has a record that cannot be archived.
     gap_cause: Option<&'static str>,
     /// Every record was logged before this time.
@@ -506,8 +565,8 @@ impl ChunkBuilder {
         clock_skew_max: Duration,
         body: Vec<u8>,
     ) -> ChunkBuilder {
-        let mutations = OpenChunk::new(ChunkKind::Mutations, body);
-        let proposals = OpenChunk::new(ChunkKind::Proposals, Vec::new());
+        let mutations = RecordBuffer::new(ChunkKind::Mutations, body);
+        let proposals = RecordBuffer::new(ChunkKind::Proposals, Vec::new());
         ChunkBuilder {
             schema,
             feature_level,
@@ -518,6 +577,10 @@ impl ChunkBuilder {
             clock_skew_max,
             future_write_at: None,
         }
+    }
+
+    fn is_full(&self) -> bool {
+        self.mutations.memory_bytes() + self.proposals.memory_bytes() >= BUFFER_BYTES_MAX
     }
 
     fn add_record(&mut self, bytes: &[u8]) {

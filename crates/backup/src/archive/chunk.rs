@@ -5,6 +5,8 @@ use helenus_platform::codec::Reader;
 use helenus_storage::model::RequestStamp;
 use helenus_storage::{Error, Result};
 
+use super::scope::Scope;
+
 /// The parent of each cluster's archive.
 pub(super) const ARCHIVE: &str = "archive";
 /// Beside the hosts' directories.
@@ -62,6 +64,8 @@ pub(super) struct ChunkName {
     pub(crate) oldest: Option<i64>,
     /// Set in the last chunk of a round.
     pub(crate) end: Option<RoundEnd>,
+    /// Set in a compressed chunk of mutations. Release 0.9 does not recognize such a name.
+    pub(crate) scope: Option<Scope>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,13 +87,21 @@ impl ChunkName {
         if let Some(RoundEnd { from, epoch, previous }) = self.end {
             key += &format!("-{from}-{epoch}-{previous}");
         }
+        if let Some(scope) = self.scope {
+            key += &format!(".{scope}");
+        }
         key + self.kind.suffix()
     }
 
     pub(crate) fn parse(name: &str) -> Option<ChunkName> {
         let has_proposals = name.ends_with(ChunkKind::Proposals.suffix());
         let kind = if has_proposals { ChunkKind::Proposals } else { ChunkKind::Mutations };
-        let fields: Vec<&str> = name.strip_suffix(kind.suffix())?.split('-').collect();
+        let stem = name.strip_suffix(kind.suffix())?;
+        let (stem, scope) = match stem.split_once('.') {
+            Some((stem, scope)) => (stem, Some(Scope::parse(scope)?)),
+            None => (stem, None),
+        };
+        let fields: Vec<&str> = stem.split('-').collect();
         let [until, part, oldest, rest @ ..] = fields.as_slice() else { return None };
         let end = match rest {
             [] => None,
@@ -101,7 +113,14 @@ impl ChunkName {
             _ => return None,
         };
         let oldest = if *oldest == "none" { None } else { Some(oldest.parse().ok()?) };
-        Some(ChunkName { until: until.parse().ok()?, part: part.parse().ok()?, kind, oldest, end })
+        Some(ChunkName {
+            until: until.parse().ok()?,
+            part: part.parse().ok()?,
+            kind,
+            oldest,
+            end,
+            scope,
+        })
     }
 }
 
@@ -138,9 +157,10 @@ mod tests {
     #[test]
     fn names_round_trip_and_temporary_files_are_ignored() {
         let kind = ChunkKind::Mutations;
-        let first = ChunkName { until: 90, part: 0, kind, oldest: Some(70), end: None };
+        let first =
+            ChunkName { until: 90, part: 0, kind, oldest: Some(70), end: None, scope: None };
         let end = Some(RoundEnd { from: 80, epoch: 5, previous: 85 });
-        let last = ChunkName { until: 90, part: 1, kind, oldest: None, end };
+        let last = ChunkName { until: 90, part: 1, kind, oldest: None, end, scope: None };
         assert_eq!(first.key("c", "h"), "archive/c/h/90-0-70.log");
         assert_eq!(last.key("c", "h"), "archive/c/h/90-1-none-80-5-85.log");
         let history = HistoryName { previous_epoch: 3, last_epoch: 5, last_micros: 80 };
@@ -150,6 +170,10 @@ mod tests {
         let proposals = ChunkName { kind: ChunkKind::Proposals, ..first };
         assert_eq!(proposals.key("c", "h"), "archive/c/h/90-0-70.proposals.log");
         assert_eq!(ChunkName::parse("90-0-70.proposals.log"), Some(proposals));
+        let scoped = ChunkName { scope: Some(Scope::ALL), ..first };
+        let name = format!("90-0-70.{}.log", "f".repeat(80));
+        assert_eq!(scoped.key("c", "h"), format!("archive/c/h/{name}"));
+        assert_eq!(ChunkName::parse(&name), Some(scoped));
         assert_eq!(ChunkName::parse("90-0-70.log.00000000000000ab.tmp"), None);
     }
 }

@@ -2,8 +2,10 @@
 //!
 //! The checksum is salted with the object's key, because a chunk's name describes its contents.
 //!
-//! The chunks of an encrypted cluster have version 0x81, and the body
-//! `encryption header | sealed mutations | tag`. Other objects hold no rows and are not encrypted, so
+//! A compressed chunk has version 2, and the body `u32 LE uncompressed length | LZ4 block`.
+//!
+//! The chunks of an encrypted cluster add 0x80 to the version, and have the body
+//! `encryption header | sealed body | tag`. Other objects hold no rows and are not encrypted, so
 //! that listing and pruning need no key.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing))]
 
@@ -15,36 +17,59 @@ use helenus_platform::encryption::{
     EncryptionHeader, KeyError, TAG_BYTES, existing_cipher, new_cipher,
 };
 
+use super::timeline::Chunk;
 use crate::error::{BackupError, Result};
 use crate::store::Store;
 
 const MAGIC: &[u8] = b"HMAR";
 const VERSION: u8 = 1;
-const ENCRYPTED_VERSION: u8 = 0x80 | VERSION;
+const COMPRESSED_VERSION: u8 = 2;
+const ENCRYPTED_FLAG: u8 = 0x80;
+/// One byte of LZ4 input expands to at most 255 bytes.
+const LZ4_RATIO_MAX: usize = 255;
 const ENCRYPTED_OVERHEAD_BYTES: usize = MAGIC.len() + 1 + EncryptionHeader::BYTES + TAG_BYTES + 4;
 /// A chunk ends after the commit log group that fills it, and a group fits in a segment.
 const BYTES_MAX: u64 = helenus_storage::log::SEGMENT_BYTES_MAX;
 
-pub(crate) fn encode(key: &str, body: &[u8]) -> Vec<u8> {
-    encode_into(Vec::new(), key, body)
+/// The encoding of a chunk's body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ChunkFormat {
+    Plain,
+    /// From feature level 3.
+    Compressed,
 }
 
-fn encode_into(mut bytes: Vec<u8>, key: &str, body: &[u8]) -> Vec<u8> {
-    bytes.reserve(MAGIC.len() + body.len() + 5);
+pub(crate) fn encode(key: &str, body: &[u8]) -> Vec<u8> {
+    encode_unencrypted(VERSION, key, body)
+}
+
+fn encode_unencrypted(version: u8, key: &str, body: &[u8]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(MAGIC.len() + body.len() + 5);
     bytes.extend_from_slice(MAGIC);
-    bytes.push(VERSION);
+    bytes.push(version);
     bytes.extend_from_slice(body);
     with_checksum(key, bytes)
 }
 
-/// Like [`encode`], but encrypts the body if the files on `disk` are encrypted. The result reuses
-/// the allocation of `bytes`.
-pub(super) fn encode_chunk(disk: &dyn Disk, key: &str, body: &[u8], mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.clear();
-    let Some(cipher) = new_cipher(disk) else { return encode_into(bytes, key, body) };
-    bytes.reserve(body.len() + ENCRYPTED_OVERHEAD_BYTES);
+/// Like [`encode`], but may compress the body, and encrypts it if `disk` has keys.
+pub(super) fn encode_chunk(
+    disk: &dyn Disk,
+    key: &str,
+    body: &[u8],
+    format: ChunkFormat,
+) -> Vec<u8> {
+    let compressed;
+    let (version, body) = match format {
+        ChunkFormat::Plain => (VERSION, body),
+        ChunkFormat::Compressed => {
+            compressed = lz4_flex::block::compress_prepend_size(body);
+            (COMPRESSED_VERSION, compressed.as_slice())
+        }
+    };
+    let Some(cipher) = new_cipher(disk) else { return encode_unencrypted(version, key, body) };
+    let mut bytes = Vec::with_capacity(body.len() + ENCRYPTED_OVERHEAD_BYTES);
     bytes.extend_from_slice(MAGIC);
-    bytes.push(ENCRYPTED_VERSION);
+    bytes.push(ENCRYPTED_FLAG | version);
     cipher.header().encode(&mut bytes);
     let start = bytes.len();
     bytes.extend_from_slice(body);
@@ -70,15 +95,34 @@ pub(crate) fn decode(
     if u32::from_le_bytes(*checksum) != crc32_salted(crc32(key.as_bytes()), contents) {
         return Err(corrupt("checksum mismatch"));
     }
-    match (contents.strip_prefix(MAGIC), disk) {
-        (Some([VERSION, body @ ..]), _) => Ok(bytes.slice_ref(body)),
-        (Some([ENCRYPTED_VERSION, body @ ..]), Some(disk)) => decrypt(disk, key, body, location),
-        (Some([version, ..]), _) => Err(BackupError::Rejected(format!(
-            "{location} has format version {version}, but this program reads {VERSION}: use a \
-             matching version"
+    let Some([flagged_version, body @ ..]) = contents.strip_prefix(MAGIC) else {
+        return Err(corrupt("it is not an archive object"));
+    };
+    let (version, body) = match disk {
+        Some(disk) if flagged_version & ENCRYPTED_FLAG != 0 => {
+            (flagged_version & !ENCRYPTED_FLAG, decrypt(disk, key, body, location)?)
+        }
+        _ => (*flagged_version, bytes.slice_ref(body)),
+    };
+    match version {
+        VERSION => Ok(body),
+        COMPRESSED_VERSION => decompress(&body).ok_or_else(|| corrupt("invalid compressed data")),
+        _ => Err(BackupError::Rejected(format!(
+            "{location} has format version {version}, but this program reads up to \
+             {COMPRESSED_VERSION}: use a matching version"
         ))),
-        _ => Err(corrupt("it is not an archive object")),
     }
+}
+
+fn decompress(body: &[u8]) -> Option<Bytes> {
+    let (length, block) = body.split_first_chunk()?;
+    let length = u32::from_le_bytes(*length) as usize;
+    if length as u64 > BYTES_MAX || length > block.len().saturating_mul(LZ4_RATIO_MAX) {
+        return None;
+    }
+    let mut records = vec![0; length];
+    let written = lz4_flex::block::decompress_into(block, &mut records).ok()?;
+    (written == length).then(|| records.into())
 }
 
 fn decrypt(disk: &dyn Disk, key: &str, body: &[u8], location: &str) -> Result<Bytes> {
@@ -96,9 +140,13 @@ fn decrypt(disk: &dyn Disk, key: &str, body: &[u8], location: &str) -> Result<By
 }
 
 /// Downloads and decodes a chunk.
-pub(crate) async fn load_chunk(disk: &dyn Disk, store: &dyn Store, key: &str) -> Result<Bytes> {
-    let bytes = store.get_all(key, BYTES_MAX).await?;
-    decode(Some(disk), key, &bytes, &store.location(key))
+pub(crate) async fn load_chunk(disk: &dyn Disk, store: &dyn Store, chunk: &Chunk) -> Result<Bytes> {
+    let location = store.location(&chunk.key);
+    if !(1..=BYTES_MAX).contains(&chunk.bytes) {
+        return Err(BackupError::corrupt(location, format!("it has {} bytes", chunk.bytes)));
+    }
+    let bytes = store.get(&chunk.key, 0..chunk.bytes).await?;
+    decode(Some(disk), &chunk.key, &bytes, &location)
 }
 
 /// Downloads and decodes any other object.
@@ -123,7 +171,7 @@ mod tests {
         let keyring = Arc::new(Keyring::new(master, None, Arc::new(SeededRandom::new(1))));
         keyring.install(&[keyring.generate()]).unwrap();
         let disk = KeyringDisk { disk: Arc::new(MemoryDisk::new()), keyring };
-        let bytes = Bytes::from(encode_chunk(&disk, "a", b"body", b"stale".to_vec()));
+        let bytes = Bytes::from(encode_chunk(&disk, "a", b"body", ChunkFormat::Plain));
         assert_eq!(decode(Some(&disk), "a", &bytes, "").unwrap(), b"body"[..]);
         assert!(bytes.starts_with(b"HMAR\x81"));
         assert_eq!(bytes.len(), 5 + EncryptionHeader::BYTES + 4 + TAG_BYTES + 4);
@@ -151,6 +199,9 @@ mod tests {
     fn envelope_is_pinned() {
         let pinned = b"HMAR\x01\x07\x4b\x56\xa2\xd5";
         assert_eq!(encode("a", b"\x07"), pinned);
-        assert_eq!(encode_chunk(&MemoryDisk::new(), "a", b"\x07", Vec::new()), pinned);
+        assert_eq!(encode_chunk(&MemoryDisk::new(), "a", b"\x07", ChunkFormat::Plain), pinned);
+        let compressed = encode_chunk(&MemoryDisk::new(), "a", b"\x07", ChunkFormat::Compressed);
+        assert!(compressed.starts_with(b"HMAR\x02\x01\0\0\0\x10\x07"));
+        assert_eq!(decode(None, "a", &compressed.into(), "").unwrap(), b"\x07"[..]);
     }
 }

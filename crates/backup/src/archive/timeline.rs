@@ -9,6 +9,7 @@ use helenus_encoding as encoding;
 
 use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName};
 use super::object;
+use super::scope::Scope;
 use crate::error::{BackupError, Result};
 use crate::manifest::{ArchiveBase, Manifest};
 use crate::store::Store;
@@ -27,6 +28,8 @@ pub(crate) struct Chunk {
     pub(crate) bytes: u64,
     pub(crate) kind: ChunkKind,
     pub(crate) oldest: Option<i64>,
+    /// Contains every partition that it writes.
+    pub(crate) scope: Scope,
 }
 
 /// A round of which the repository has every chunk.
@@ -73,7 +76,9 @@ impl Timeline {
             let Some(name) = ChunkName::parse(name) else { continue };
             if !excluded.contains(&key) {
                 let round = parts.entry((host.to_owned(), name.until)).or_default();
-                round.push((name, Chunk { key, bytes, kind: name.kind, oldest: name.oldest }));
+                let ChunkName { kind, oldest, scope, .. } = name;
+                let scope = scope.unwrap_or(Scope::ALL);
+                round.push((name, Chunk { key, bytes, kind, oldest, scope }));
             }
         }
         let mut timeline = Timeline::default();

@@ -11,18 +11,20 @@
 //! A read repair that may have copied from an ignored or omitted transaction is omitted too.
 //!
 //! [`Search`] does no I/O. It takes the ballots in ascending *batches* that fit in memory, and
-//! reads for each batch the chunks that may mention one of its ballots.
+//! reads for each batch the chunks that may mention one of its ballots and write one of its parts.
+//! That includes the parts in other tables and ranges than those that the node restores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
 use helenus_coordinator::Partition;
 use helenus_platform::checksum::crc32;
-use helenus_storage::model::{MutationRef, PartitionKeyRef, RequestStamp, TableId};
+use helenus_storage::model::{MutationRef, PartitionKeyRef, RequestStamp, TableId, Token};
 use helenus_storage::{Error, Result};
 
 use crate::archive::chunk::{ChunkKind, for_each_record, split_stamp};
 use crate::archive::proposal::{ArchivedProposal, for_each_timestamp};
+use crate::archive::scope::{Scope, table_bit};
 use crate::archive::timeline::Chunk;
 
 /// Limit on the parts in a batch, and on the size of the result. A part takes about 100 bytes.
@@ -142,6 +144,7 @@ fn may_be_read_repair(stamp: RequestStamp, timestamp: i64) -> bool {
 struct QueuedChunk {
     index: usize,
     kind: ChunkKind,
+    scope: Scope,
     /// Contains every ballot that the chunk may mention. Reading the chunk narrows it.
     ballots: RangeInclusive<i64>,
 }
@@ -157,6 +160,8 @@ pub(super) struct Search {
     cursor: usize,
     batch: RangeInclusive<i64>,
     parts: BTreeMap<Part, PartState>,
+    /// Contains the partitions of `parts`.
+    scope: Scope,
     /// The lowest and highest ballot that the chunk being read has mentioned so far.
     mentioned: (i64, i64),
     unfinished: Unfinished,
@@ -172,7 +177,12 @@ impl Search {
                 // The data of a read repair is older than its request time.
                 ChunkKind::Mutations => i64::MIN,
             };
-            queue.push(QueuedChunk { index, kind: chunk.kind, ballots: first..=i64::MAX });
+            queue.push(QueuedChunk {
+                index,
+                kind: chunk.kind,
+                scope: chunk.scope,
+                ballots: first..=i64::MAX,
+            });
         }
         queue.sort_by_key(|chunk| (chunk.kind == ChunkKind::Mutations, *chunk.ballots.start()));
         Search {
@@ -182,6 +192,7 @@ impl Search {
             queue,
             cursor: 0,
             parts: BTreeMap::new(),
+            scope: Scope::default(),
             mentioned: (i64::MAX, i64::MIN),
             unfinished: Unfinished::default(),
         }
@@ -197,7 +208,8 @@ impl Search {
             while let Some(chunk) = self.queue.get(self.cursor) {
                 let overlaps = chunk.ballots.start() <= self.batch.end()
                     && self.batch.start() <= chunk.ballots.end();
-                if overlaps && (chunk.kind == ChunkKind::Proposals || !self.parts.is_empty()) {
+                let may_write_part = !self.parts.is_empty() && chunk.scope.overlaps(&self.scope);
+                if overlaps && (chunk.kind == ChunkKind::Proposals || may_write_part) {
                     return Ok(Some(chunk.index));
                 }
                 self.cursor += 1;
@@ -241,6 +253,11 @@ impl Search {
         self.batch.contains(&ballot)
     }
 
+    fn add_part(&mut self, part: Part) -> &mut PartState {
+        self.scope.add(table_bit(TableId(part.table)), Token(part.token));
+        self.parts.entry(part).or_default()
+    }
+
     fn add_proposal(&mut self, id: RecordId, bytes: &[u8]) -> Result<()> {
         let proposal = ArchivedProposal::decode(bytes)?;
         let ballot = proposal.stamp.micros;
@@ -248,12 +265,12 @@ impl Search {
             return Ok(());
         }
         if let Some((table, key)) = proposal.primary {
-            self.parts.entry(Part::new(ballot, table, key)).or_default();
+            self.add_part(Part::new(ballot, table, key));
         }
         for bytes in &proposal.mutations {
             let partition = Partition::written_by(bytes)?;
             let part = Part::new(ballot, partition.table, partition.key.as_ref());
-            let state = self.parts.entry(part).or_default();
+            let state = self.add_part(part);
             state.checksum = Some(crc32(bytes));
             let mut lowest = ballot;
             for update in MutationRef::parse(bytes)?.tables() {
@@ -333,6 +350,7 @@ impl Search {
 
     fn finish_batch(&mut self) -> Result<()> {
         let parts = std::mem::take(&mut self.parts);
+        self.scope = Scope::default();
         let mut incomplete = BTreeSet::new();
         for state in parts.values() {
             if !state.has_commit {

@@ -39,7 +39,13 @@ impl Archive {
     fn add(&mut self, kind: ChunkKind, micros: i64, record: &[u8]) -> RecordId {
         let mut body = Vec::new();
         body.put_bytes_varint(record);
-        self.chunks.push(Chunk { key: String::new(), bytes: 0, kind, oldest: Some(micros) });
+        self.chunks.push(Chunk {
+            key: String::new(),
+            bytes: 0,
+            kind,
+            oldest: Some(micros),
+            scope: Scope::ALL,
+        });
         self.bodies.push(body);
         (self.chunks.len() - 1, 0)
     }

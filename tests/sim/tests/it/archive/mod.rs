@@ -1,5 +1,6 @@
 //! Restoring to a moment with the commit log archive.
 
+mod cost;
 mod random;
 mod scripted;
 mod tables;
