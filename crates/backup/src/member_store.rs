@@ -24,7 +24,7 @@ use crate::auto_snapshot::{self, AutoSnapshot};
 use crate::context::BackupContext;
 use crate::error::{BackupError, Result};
 use crate::steps::{self, StepRunner};
-use crate::store::{Chunks, Store};
+use crate::store::{Chunks, Store, Visitor};
 
 /// The most that one request reads.
 const CHUNK_BYTES_MAX: usize = 2 << 20;
@@ -297,7 +297,7 @@ impl Store for MemberStore {
         })
     }
 
-    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<BTreeMap<String, u64>>> {
+    fn scan<'a>(&'a self, dir: &'a str, _: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
         self.unsupported("list", dir)
     }
 

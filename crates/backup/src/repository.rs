@@ -295,7 +295,7 @@ async fn describe(
     }
     let cluster = cluster_of(name);
     if !timelines.contains_key(cluster) {
-        timelines.insert(cluster.to_owned(), Timeline::load(store, cluster, &[]).await?);
+        timelines.insert(cluster.to_owned(), Timeline::load_rounds(store, cluster).await?);
     }
     if let Some(windows) = timelines[cluster].windows(&manifest)? {
         backup.set_windows(&windows);

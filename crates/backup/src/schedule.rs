@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Checking the window lists the whole archive, so it happens only once in this many of its rounds.
 const ROUNDS_PER_WINDOW_CHECK: u32 = 5;
+/// While the window is open, the next check also waits this many times as long as the last took.
+const WINDOW_CHECK_PAUSE_FACTOR: u32 = 20;
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(600);
 
@@ -145,6 +147,7 @@ impl Schedule {
     async fn back_up_if_needed(&self) -> Result<Duration> {
         let context = &self.runner.context;
         let config = &context.config;
+        let started_at = context.clock.monotonic();
         let mut delay =
             if config.is_archiving() { config.archive_interval } else { CHECK_INTERVAL };
         let cluster = cluster_tag(context.metadata.cluster_id());
@@ -169,7 +172,7 @@ impl Schedule {
             self.report_missing_tables(manifest);
             needed = manifest.absent_ids();
             if config.is_archiving() {
-                let mut timeline = Timeline::load(&*store, &cluster, &[]).await?;
+                let mut timeline = Timeline::load_rounds(&*store, &cluster).await?;
                 let now_micros = context.clock.wall_micros();
                 timeline.discard_rounds_after(now_micros.saturating_add(CLOCK_SKEW_MICROS));
                 windows = timeline.windows(manifest)?;
@@ -190,7 +193,9 @@ impl Schedule {
         let needed = needed.difference(&tables_without_quorums(context));
         if needed.is_empty() {
             if windows.is_some_and(|all| all.shared.first <= all.shared.last) {
-                delay *= ROUNDS_PER_WINDOW_CHECK;
+                let elapsed = context.clock.monotonic().saturating_sub(started_at);
+                let pause = (elapsed * WINDOW_CHECK_PAUSE_FACTOR).min(config.interval);
+                delay = pause.max(delay * ROUNDS_PER_WINDOW_CHECK);
             }
             return Ok(delay);
         }

@@ -21,6 +21,9 @@ use crate::error::{BackupError, Result};
 /// The contents of an object that is being written. An error aborts the write.
 pub(crate) type Chunks<'a> = BoxStream<'a, Result<Bytes>>;
 
+/// Receives the key and size of an object.
+pub(crate) type Visitor<'a> = &'a mut (dyn FnMut(String, u64) + Send);
+
 /// Object storage with read-after-write consistency. Keys are relative paths.
 ///
 /// The futures may block on disk I/O, so they must run on a worker thread.
@@ -35,8 +38,8 @@ pub(crate) trait Store: Send + Sync {
     /// Returns an object's size. Fails with [`BackupError::Missing`] if there is none.
     fn size<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<u64>>;
 
-    /// Returns the key and size of every object below `dir`, at any depth.
-    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<BTreeMap<String, u64>>>;
+    /// Visits every object below `dir`, at any depth and in any order.
+    fn scan<'a>(&'a self, dir: &'a str, visit: Visitor<'a>) -> BoxFuture<'a, Result<()>>;
 
     /// Deletes an object durably, if it exists.
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<()>>;
@@ -49,6 +52,16 @@ pub(crate) trait Store: Send + Sync {
 }
 
 impl dyn Store + '_ {
+    /// Returns the key and size of every object below `dir`, at any depth.
+    pub(crate) async fn list(&self, dir: &str) -> Result<BTreeMap<String, u64>> {
+        let mut objects = BTreeMap::new();
+        let mut visit = |key: String, bytes: u64| {
+            objects.insert(key, bytes);
+        };
+        self.scan(dir, &mut visit).await?;
+        Ok(objects)
+    }
+
     pub(crate) async fn put_all(&self, key: &str, bytes: Vec<u8>) -> Result<()> {
         self.put(key, bytes.len() as u64, Box::pin(stream::iter([Ok(bytes.into())]))).await
     }

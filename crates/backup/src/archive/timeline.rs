@@ -7,7 +7,7 @@ use helenus_cluster::history::HistoryEvent;
 use helenus_cluster::state::ClusterState;
 use helenus_encoding as encoding;
 
-use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName};
+use super::chunk::{ARCHIVE, ChunkKind, ChunkName, HISTORY, HistoryName, RoundEnd};
 use super::object;
 use super::scope::Scope;
 use crate::error::{BackupError, Result};
@@ -70,20 +70,40 @@ impl Timeline {
         cluster: &str,
         excluded: &[String],
     ) -> Result<Timeline> {
-        let mut parts = BTreeMap::<(String, i64), Vec<(ChunkName, Chunk)>>::new();
-        for (key, bytes) in store.list(&format!("{ARCHIVE}/{cluster}")).await? {
-            let Some((host, name)) = split_key(&key) else { continue };
-            let Some(name) = ChunkName::parse(name) else { continue };
-            if !excluded.contains(&key) {
-                let round = parts.entry((host.to_owned(), name.until)).or_default();
-                let ChunkName { kind, oldest, scope, .. } = name;
-                let scope = scope.unwrap_or(Scope::ALL);
-                round.push((name, Chunk { key, bytes, kind, oldest, scope }));
+        Timeline::read(store, cluster, excluded, Detail::Chunks).await
+    }
+
+    /// Like [`Timeline::load`], but the rounds have no chunks, so that the memory does not grow
+    /// with the rate of writes. That suffices to compute windows.
+    pub(crate) async fn load_rounds(store: &dyn Store, cluster: &str) -> Result<Timeline> {
+        Timeline::read(store, cluster, &[], Detail::Rounds).await
+    }
+
+    async fn read(
+        store: &dyn Store,
+        cluster: &str,
+        excluded: &[String],
+        detail: Detail,
+    ) -> Result<Timeline> {
+        let mut listed = BTreeMap::<(String, i64), ListedRound>::new();
+        let mut visit = |key: String, bytes: u64| {
+            let Some((host, name)) = split_key(&key) else { return };
+            let Some(name) = ChunkName::parse(name) else { return };
+            if excluded.contains(&key) {
+                return;
             }
-        }
+            let round = listed.entry((host.to_owned(), name.until)).or_default();
+            round.add(&name);
+            if detail == Detail::Chunks {
+                let ChunkName { part, kind, oldest, scope, .. } = name;
+                let scope = scope.unwrap_or(Scope::ALL);
+                round.chunks.push((part, Chunk { key, bytes, kind, oldest, scope }));
+            }
+        };
+        store.scan(&format!("{ARCHIVE}/{cluster}"), &mut visit).await?;
         let mut timeline = Timeline::default();
-        for ((host, _), parts) in parts {
-            let Some(mut round) = complete_round(parts) else { continue };
+        for ((host, until), listed) in listed {
+            let Some(mut round) = listed.complete(until) else { continue };
             let rounds = timeline.rounds.entry(host).or_default();
             // The rounds before and after a rollback describe different data, so a gap must
             // separate them.
@@ -197,20 +217,46 @@ pub(crate) fn apply_event(state: &ClusterState, event: &HistoryEvent) -> Result<
     })
 }
 
-/// Returns the round that consists of `parts`, unless one is missing.
-fn complete_round(mut parts: Vec<(ChunkName, Chunk)>) -> Option<Round> {
-    parts.sort_by_key(|(name, _)| name.part);
-    let last = parts.last()?.0;
-    let end = last.end?;
-    let is_complete = parts.iter().zip(0..).all(|((name, _), index)| name.part == index);
-    let chunks = parts.into_iter().map(|(_, chunk)| chunk).collect();
-    is_complete.then_some(Round {
-        from: end.from,
-        until: last.until,
-        epoch: end.epoch,
-        previous: end.previous,
-        chunks,
-    })
+/// What a [`Timeline`] keeps.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Detail {
+    Rounds,
+    Chunks,
+}
+
+/// The parts of a round that have been listed, in any order.
+#[derive(Default)]
+struct ListedRound {
+    count: u64,
+    /// Keeps a part that exists under two names from standing in for a missing one.
+    part_sum: u128,
+    /// The highest part, and its end.
+    last: (u64, Option<RoundEnd>),
+    /// Each after its part.
+    chunks: Vec<(u64, Chunk)>,
+}
+
+impl ListedRound {
+    fn add(&mut self, name: &ChunkName) {
+        self.count += 1;
+        self.part_sum += u128::from(name.part);
+        if name.part >= self.last.0 {
+            self.last = (name.part, name.end);
+        }
+    }
+
+    /// Returns the round, unless a part is missing.
+    fn complete(mut self, until: i64) -> Option<Round> {
+        let (last_part, end) = self.last;
+        let RoundEnd { from, epoch, previous } = end?;
+        let expected_sum = u128::from(self.count) * u128::from(last_part) / 2;
+        if last_part != self.count - 1 || self.part_sum != expected_sum {
+            return None;
+        }
+        self.chunks.sort_by_key(|(part, _)| *part);
+        let chunks = self.chunks.into_iter().map(|(_, chunk)| chunk).collect();
+        Some(Round { from, until, epoch, previous, chunks })
+    }
 }
 
 fn merge_intervals(rounds: &[Round]) -> Vec<(i64, i64)> {
@@ -239,13 +285,17 @@ pub(crate) async fn expired_objects(
         // Later backups need nothing from long before this one.
         None => oldest.created_at_micros.saturating_sub(UNARCHIVED_LOOKBACK_MICROS),
     };
-    let mut objects = store.list(&format!("{ARCHIVE}/{cluster}")).await?;
-    objects.retain(|key, _| {
-        let Some((_, name)) = split_key(key) else { return false };
+    let mut objects = BTreeMap::new();
+    let mut visit = |key: String, bytes: u64| {
+        let Some((_, name)) = split_key(&key) else { return };
         // A crash leaves a temporary file, whose name extends that of its object.
         let name = name.split_inclusive(".log").next().unwrap_or(name);
-        ChunkName::parse(name).is_some_and(|chunk| chunk.until < first_micros)
+        if ChunkName::parse(name).is_some_and(|chunk| chunk.until < first_micros)
             || HistoryName::parse(name).is_some_and(|events| events.last_micros < first_micros)
-    });
+        {
+            objects.insert(key, bytes);
+        }
+    };
+    store.scan(&format!("{ARCHIVE}/{cluster}"), &mut visit).await?;
     Ok(objects)
 }

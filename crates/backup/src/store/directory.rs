@@ -1,6 +1,5 @@
 //! A [`Store`] in a directory. An object is written to a temporary file, synced and renamed.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -12,7 +11,7 @@ use helenus_platform::disk::{Disk, File};
 use helenus_platform::random::Random;
 use helenus_platform::runtime::BoxFuture;
 
-use super::{Chunks, Store};
+use super::{Chunks, Store, Visitor};
 use crate::error::{BackupError, Result};
 
 /// The size and alignment of the writes that bypass the page cache.
@@ -108,9 +107,8 @@ impl Store for DirectoryStore {
         })
     }
 
-    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<BTreeMap<String, u64>>> {
+    fn scan<'a>(&'a self, dir: &'a str, visit: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let mut objects = BTreeMap::new();
             let mut dirs = vec![dir.to_owned()];
             while let Some(dir) = dirs.pop() {
                 let entries = match self.disk.list(&self.root.join(&dir)) {
@@ -125,11 +123,11 @@ impl Store for DirectoryStore {
                     if entry.is_dir {
                         dirs.push(key);
                     } else {
-                        objects.insert(key, entry.len);
+                        visit(key, entry.len);
                     }
                 }
             }
-            Ok(objects)
+            Ok(())
         })
     }
 

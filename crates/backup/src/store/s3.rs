@@ -1,6 +1,5 @@
 //! A [`Store`] in an S3 bucket, configured by the node's `AWS_*` environment variables.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -11,7 +10,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{ClientOptions, MultipartUpload, ObjectStore, ObjectStoreExt, PutPayload};
 
-use super::{Chunks, Store};
+use super::{Chunks, Store, Visitor};
 use crate::error::{BackupError, Result};
 
 /// Larger objects are uploaded in parts of this size, one at a time.
@@ -144,16 +143,16 @@ impl Store for S3Store {
         })
     }
 
-    fn list<'a>(&'a self, dir: &'a str) -> BoxFuture<'a, Result<BTreeMap<String, u64>>> {
+    fn scan<'a>(&'a self, dir: &'a str, visit: Visitor<'a>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let mut listing = self.client.list(Some(&self.path(dir)?));
-            let mut objects = BTreeMap::new();
             while let Some(object) = listing.next().await {
                 let object = object.map_err(|error| self.error("list", dir, error))?;
-                let key = object.location.as_ref().strip_prefix(&self.prefix);
-                objects.extend(key.map(|key| (key.to_owned(), object.size)));
+                if let Some(key) = object.location.as_ref().strip_prefix(&self.prefix) {
+                    visit(key.to_owned(), object.size);
+                }
             }
-            Ok(objects)
+            Ok(())
         })
     }
 
