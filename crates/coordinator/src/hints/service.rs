@@ -236,10 +236,18 @@ impl Hints {
         })
     }
 
-    /// Stores a redirected or postponed hint, ignoring the hint window. Returns `false` if the store
-    /// is full.
+    /// Stores a redirected hint, ignoring the hint window. Returns `false` if the store is full.
     pub(super) fn store_redirected(&self, target: HostId, hint: &NewHint<'_>) -> bool {
-        let is_stored = self.store.accept(target, hint, Duration::ZERO) == AcceptResult::Accepted;
+        self.count_stored(self.store.accept(target, hint, Duration::ZERO))
+    }
+
+    /// Moves a hint to the end of its queue. Returns `false` if too many hints are unflushed.
+    pub(super) fn store_postponed(&self, target: HostId, hint: &NewHint<'_>) -> bool {
+        self.count_stored(self.store.requeue(target, hint))
+    }
+
+    fn count_stored(&self, result: AcceptResult) -> bool {
+        let is_stored = result == AcceptResult::Accepted;
         let counter = if is_stored { &self.stats.accepted } else { &self.stats.rejected };
         counter.fetch_add(1, Ordering::Relaxed);
         is_stored
@@ -449,7 +457,9 @@ impl Hints {
         }
         let available_bytes = self.context.available_bytes.load(Ordering::Relaxed);
         let unreserved_bytes = self.context.replica.engine().available_disk_bytes();
-        self.store.set_available_bytes(available_bytes.min(unreserved_bytes));
+        // One compaction may reserve nearly all the space, for hours.
+        let hint_bytes = unreserved_bytes.clamp(available_bytes / 8, available_bytes);
+        self.store.set_available_bytes(hint_bytes);
         self.flush_ended.notify_all();
         for target in self.store.backlog().keys() {
             dispatch.mark_has_hints(*target);

@@ -291,10 +291,21 @@ impl HintStore {
 
     /// Buffers a hint for a target that has been down for `down_for`.
     pub fn accept(&self, target: HostId, hint: &NewHint<'_>, down_for: Duration) -> AcceptResult {
-        let NewHint { mutation, created_micros, write_epoch } = *hint;
         if down_for > self.window() {
             return AcceptResult::WindowExpired;
         }
+        self.buffer(target, hint, self.options.target_bytes_min)
+    }
+
+    /// Buffers a copy of a stored hint that is about to be acknowledged. It needs no further disk
+    /// space, and the target's other hints could not be delivered if it were refused.
+    pub(super) fn requeue(&self, target: HostId, hint: &NewHint<'_>) -> AcceptResult {
+        self.buffer(target, hint, u64::MAX)
+    }
+
+    /// Ignores the disk space while the target has less than `target_bytes_min`.
+    fn buffer(&self, target: HostId, hint: &NewHint<'_>, target_bytes_min: u64) -> AcceptResult {
+        let NewHint { mutation, created_micros, write_epoch } = *hint;
         if mutation.len() > MUTATION_BYTES_MAX {
             return AcceptResult::TooLarge;
         }
@@ -302,7 +313,7 @@ impl HintStore {
         let mut pending = self.pending.lock();
         let queue = pending.targets.entry(target).or_default();
         let used_bytes = queue.stored_bytes + queue.bytes;
-        let has_space = used_bytes < self.options.target_bytes_min
+        let has_space = used_bytes < target_bytes_min
             || pending.spare_bytes.is_none_or(|spare| used_bytes + bytes <= spare);
         if !has_space || pending.bytes + bytes > self.options.pending_bytes_max {
             return AcceptResult::Full;

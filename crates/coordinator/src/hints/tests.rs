@@ -138,6 +138,7 @@ fn enforces_window_size_limits_and_gc_grace() {
     let store = open_with(&disk, limits);
     store.set_available_bytes(1400);
     assert_eq!(store.accept(A, &new_hint(&[0; 150], NOW), Duration::ZERO), AcceptResult::Full);
+    assert_eq!(store.requeue(A, &new_hint(&[0; 150], NOW)), AcceptResult::Accepted);
     let batch = read(&store, B, u64::MAX);
     assert_eq!((batch.hints.len(), batch.expired), (1, 2));
     store.truncate(None).unwrap();
