@@ -13,8 +13,8 @@ use helenus_storage::model::{
 };
 use helenus_storage::read::{Cursor, IndexLookup, ReadStatus};
 use helenus_storage::{
-    Budget, CompactionOptions, Engine, Error, ErrorKind, JobKind, Options, Partitions, ReadCommand,
-    Result, SalvageMode, TableOptions,
+    Budget, CompactionOptions, Engine, Error, ErrorKind, JobKind, JobStep, Options, Partitions,
+    ReadCommand, Result, SalvageMode, TableOptions,
 };
 use parking_lot::Mutex;
 
@@ -224,6 +224,33 @@ fn missing_or_replaced_file_is_corrupt() {
         assert!(report.rows_lost == Some(1) && !report.lost.is_empty());
         assert_eq!(rows(&db).unwrap(), usize::from(FILES) - 1);
     }
+}
+
+#[test]
+fn closed_file_with_a_corrupt_footer_is_salvaged_whole() {
+    let db = loaded_db();
+    let (_, bytes) = db.engine().table_files(TABLE).swap_remove(0);
+    let path = sstable_path(&db, 0);
+    db.disk.flip_bit(&path, (bytes - 30) * 8).unwrap();
+    assert_eq!(rows(&db).unwrap_err().kind(), ErrorKind::Corrupt);
+    let name = path.to_str().unwrap();
+    let mut quarantine = db.engine().begin_quarantine(name, SalvageMode::SkipCorrupt).unwrap();
+    while quarantine.step().unwrap() {}
+    assert_eq!(quarantine.commit(&[], i64::MIN).unwrap().rows_lost, Some(0));
+    assert_eq!(rows(&db).unwrap(), usize::from(FILES));
+}
+
+#[test]
+fn verification_waits_for_a_descriptor() {
+    let db = loaded_db();
+    db.engine().verify(TABLE).unwrap();
+    db.disk.set_descriptors_exhausted(true);
+    let mut job = db.engine().next_job(JobKind::Verification).unwrap();
+    let mut steps = std::iter::repeat_with(|| job.step(&mut Budget::new(1 << 20)).unwrap());
+    assert!(matches!(steps.find(|step| *step != JobStep::Again), Some(JobStep::WaitUntil(_))));
+    db.disk.set_descriptors_exhausted(false);
+    assert_eq!(steps.find(|step| *step != JobStep::Again), Some(JobStep::Done));
+    assert!(db.engine().corrupt_sstables().is_empty());
 }
 
 #[test]
