@@ -347,9 +347,9 @@ fn defer_unapplied_snapshots(
 
 /// Lets the engine write the formats that the cluster's feature level allows.
 pub(crate) fn enable_engine_formats(engine: &Engine, feature_level: u32) {
-    const PURGE_STATE_LEVEL: u32 = 3;
-    if feature_level >= PURGE_STATE_LEVEL {
-        engine.record_purge_state();
+    const ENGINE_FORMATS_LEVEL: u32 = 3;
+    if feature_level >= ENGINE_FORMATS_LEVEL {
+        engine.enable_level_3_formats();
     }
 }
 

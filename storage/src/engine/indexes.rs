@@ -112,7 +112,7 @@ impl EngineInner {
     fn start_index_build(&self, table: &Table, base: Arc<SsTable>) -> Result<IndexBuilder> {
         let disk = &self.manifest.directory().disk;
         let indexes = table.view.load().indexes.clone();
-        let is_level_3 = self.records_purge_state.load(Ordering::Relaxed);
+        let is_level_3 = self.writes_level_3_formats.load(Ordering::Relaxed);
         let version = if is_level_3 { IndexVersion::Paged } else { IndexVersion::Resident };
         IndexBuilder::new(disk, base, indexes, version, self.options.index_segment_bytes)
     }

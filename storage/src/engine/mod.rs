@@ -142,8 +142,8 @@ pub(crate) struct EngineInner {
     files: Arc<FileCache>,
     pub(crate) memory: Arc<MemtablePool>,
     pub(crate) purge_clock: TrustedClock,
-    /// See [`Engine::record_purge_state`].
-    records_purge_state: AtomicBool,
+    /// See [`Engine::enable_level_3_formats`].
+    writes_level_3_formats: AtomicBool,
     /// See [`EngineInner::record_missing_properties`].
     has_checked_properties: AtomicBool,
     pub(crate) metrics: Metrics,
@@ -226,7 +226,7 @@ impl EngineInner {
             compression_level: options.compression_level,
             compress_ratio_min: options.compress_ratio_min,
             bloom_fp_chance: options.bloom_fp_chance,
-            has_filter_pages: self.records_purge_state.load(Ordering::Relaxed),
+            has_filter_pages: self.writes_level_3_formats.load(Ordering::Relaxed),
             block_bytes: options.block_bytes.unwrap_or(self.options.block_bytes),
             origin: self.options.host_id,
             written_at: u32::try_from(written_at).unwrap_or(0),
@@ -237,7 +237,7 @@ impl EngineInner {
     /// Commits edits that add `files`, and deletes the files if the commit definitely did not take
     /// effect.
     pub(crate) fn commit_files(&self, mut edits: Vec<Edit>, files: &[Arc<SsTable>]) -> Result<()> {
-        if self.records_purge_state.load(Ordering::Relaxed) {
+        if self.writes_level_3_formats.load(Ordering::Relaxed) {
             edits.extend(
                 files.iter().map(|file| Edit::SsTableProperties(file.properties().clone())),
             );
@@ -256,7 +256,7 @@ impl EngineInner {
         if !time.is_suspended {
             edits.push(Edit::TrustedTime { seconds: time.seconds });
         }
-        if self.records_purge_state.load(Ordering::Relaxed) {
+        if self.writes_level_3_formats.load(Ordering::Relaxed) {
             let doubt = self.purge_clock.doubt();
             if self.manifest.state().clock_doubt != Some(doubt) {
                 edits.push(Edit::ClockDoubt(doubt));
@@ -270,7 +270,7 @@ impl EngineInner {
     pub(crate) fn commit(&self, edits: Vec<Edit>) -> Result<()> {
         let result = self.manifest.commit(&self.with_clock_and_log_edits(edits));
         if result.is_ok()
-            && self.records_purge_state.load(Ordering::Relaxed)
+            && self.writes_level_3_formats.load(Ordering::Relaxed)
             && !self.has_checked_properties.swap(true, Ordering::Relaxed)
         {
             // The next run tries again, and opens the files meanwhile.
@@ -706,16 +706,17 @@ impl Engine {
         self.inner.purge_clock.guarded_micros(downtime)
     }
 
-    /// Makes the manifest record, from now on, what the tables have purged and whether the clock is
-    /// in doubt, so that both survive a restart. It also records the properties of SSTables, so
-    /// that a restart need not open them. Release 0.9.0 cannot read such a manifest.
-    pub fn record_purge_state(&self) {
-        self.inner.records_purge_state.store(true, Ordering::Relaxed);
+    /// Switches to the formats of feature level 3 for good. Release 0.9.0 cannot read them.
+    ///
+    /// The manifest then records what the tables have purged, whether the clock is in doubt, and the
+    /// properties of each SSTable. New Bloom filters and vector graphs are stored in pages.
+    pub fn enable_level_3_formats(&self) {
+        self.inner.writes_level_3_formats.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether [`Engine::record_purge_state`] has been called for this directory.
-    pub fn records_purge_state(&self) -> bool {
-        self.inner.records_purge_state.load(Ordering::Relaxed)
+    /// Returns whether [`Engine::enable_level_3_formats`] has been called for this directory.
+    pub fn writes_level_3_formats(&self) -> bool {
+        self.inner.writes_level_3_formats.load(Ordering::Relaxed)
     }
 
     /// Returns an upper bound for the clock by which any run has purged tombstones, in seconds since

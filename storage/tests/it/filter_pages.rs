@@ -43,7 +43,7 @@ fn open_db(has_filter_pages: bool) -> TestDb {
     let mut db = TestDb::new(1, options, &[(TABLE, table)]);
     db.open().unwrap();
     if has_filter_pages {
-        db.engine().record_purge_state();
+        db.engine().enable_level_3_formats();
     }
     db.disk.set_cache_miss_probability(1.0);
     db
@@ -104,7 +104,7 @@ fn filter_pages_are_written_only_once_rollback_is_ruled_out() {
     flush(&db, 0..10, 1, false);
     db.compact().unwrap();
     assert_eq!(formats(), [false]);
-    db.engine().record_purge_state();
+    db.engine().enable_level_3_formats();
     flush(&db, 0..10, 1, false);
     assert!(formats().contains(&true));
     db.compact().unwrap();

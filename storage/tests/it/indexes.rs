@@ -30,7 +30,7 @@ const SLOW_PAGING: Paging = Paging { page_size: 7, budget_units: 20, fresh_curso
 /// Opens an engine that writes the current layout of index files.
 fn open(indexes: Vec<IndexOptions>) -> TestDb {
     let db = open_before_level_3(indexes);
-    db.engine().record_purge_state();
+    db.engine().enable_level_3_formats();
     db
 }
 
@@ -113,7 +113,7 @@ fn search_reads_only_rows_in_the_intersection() {
     load(&db);
     let (filter, expected) = intersection();
     assert_eq!(row_numbers(query(&db, &filter)), expected);
-    db.engine().record_purge_state();
+    db.engine().enable_level_3_formats();
     db.engine().rebuild_indexes(WIDE).unwrap();
     db.run_jobs(JobKind::IndexBuild).unwrap();
     assert_eq!(row_numbers(query(&db, &filter)), expected);
@@ -219,7 +219,7 @@ fn vector_search_returns_nearest_live_matching_rows() {
     for (timestamp, step) in [(2, 2), (3, 6), (4, 10)] {
         // The searches then combine files of both layouts.
         if timestamp == 4 {
-            db.engine().record_purge_state();
+            db.engine().enable_level_3_formats();
         }
         db.flush().unwrap();
         for row in (0..ROWS).step_by(step) {
@@ -236,7 +236,7 @@ fn vector_search_returns_nearest_live_matching_rows() {
         match round {
             10 => db.crash_and_reopen(),
             20 => {
-                db.engine().record_purge_state();
+                db.engine().enable_level_3_formats();
                 db.flush().and_then(|()| db.compact()).unwrap();
             }
             _ => {}

@@ -56,7 +56,7 @@ impl ModelHarness {
         let harness = ModelHarness::with_compaction(seed, fault, compaction);
         if seed % 8 >= 4 && index_random.is_some() {
             // Index files then have the layout of feature level 3.
-            harness.db.engine().record_purge_state();
+            harness.db.engine().enable_level_3_formats();
         }
         ModelHarness { index_random, ..harness }
     }

@@ -311,7 +311,7 @@ fn opens_at_restart(db: &mut TestDb) -> usize {
 fn restart_opens_only_files_without_properties_in_the_manifest() {
     let mut db = loaded_db();
     assert_eq!(opens_at_restart(&mut db), usize::from(FILES));
-    db.engine().record_purge_state();
+    db.engine().enable_level_3_formats();
     assert_eq!(opens_at_restart(&mut db), 0);
     db.write(&[&put(0, FILES.into(), 5, 10)]).unwrap();
     db.flush().unwrap();
@@ -326,7 +326,7 @@ fn restart_opens_only_files_without_properties_in_the_manifest() {
 #[test]
 fn restart_reports_missing_and_truncated_files_despite_their_properties() {
     let mut db = loaded_db();
-    db.engine().record_purge_state();
+    db.engine().enable_level_3_formats();
     let paths = [sstable_path(&db, 0), sstable_path(&db, 1)];
     db.disk.remove(&paths[0]).unwrap();
     db.disk.open_write(&paths[1]).unwrap().set_len(100).unwrap();
@@ -342,7 +342,7 @@ fn properties_of_encrypted_files_need_their_key() {
         let mut db = new_db();
         db.keyring = is_encrypted.then(|| keyring(1));
         open(&mut db);
-        db.engine().record_purge_state();
+        db.engine().enable_level_3_formats();
         db.write(&[&put_in_partition(KEY)]).unwrap();
         load(&db);
         assert_eq!(opens_at_restart(&mut db), 0);

@@ -73,7 +73,7 @@ impl Fixture {
         db.disk.set_cache_miss_probability(1.0);
         db.open().unwrap();
         if is_paged {
-            db.engine().record_purge_state();
+            db.engine().enable_level_3_formats();
         }
         for (row, vector) in (0_u32..).zip(&vectors) {
             let number = (row % 100).to_be_bytes();
@@ -94,7 +94,7 @@ impl Fixture {
     }
 
     fn rebuild_paged(&self) {
-        self.db.engine().record_purge_state();
+        self.db.engine().enable_level_3_formats();
         self.db.engine().rebuild_indexes(WIDE).unwrap();
         self.db.run_jobs(JobKind::IndexBuild).unwrap();
     }
@@ -177,7 +177,7 @@ fn both_layouts_return_the_same_rows_without_a_cache() {
         assert!(counts.sum::<usize>() * 100 >= 97 * LIMIT * queries.len());
 
         // A file of the previous release stays in service until it is rewritten.
-        fixture.db.engine().record_purge_state();
+        fixture.db.engine().enable_level_3_formats();
         fixture.db.crash_and_reopen();
         assert!(fixture.heap_bytes() > 150 * u64::from(ROWS));
         fixture.rebuild_paged();

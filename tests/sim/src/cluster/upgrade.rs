@@ -84,8 +84,8 @@ fn new_level_usage(node: &Node) -> Option<String> {
             return Some(format!("stores {}", table.name));
         }
     }
-    if node.engine().records_purge_state() {
-        return Some("records its purge state".to_owned());
+    if node.engine().writes_level_3_formats() {
+        return Some("writes the newest storage formats".to_owned());
     }
     let state = node.metadata().state();
     let is_new = |table: &&Arc<Table>| {
