@@ -254,6 +254,14 @@ fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Re
         }
         for file in orphans {
             let path = path.join(&file.name);
+            let is_quarantined = parse_file_name(&file.name)
+                .zip(state.tables.get(&table))
+                .is_some_and(|(id, table)| table.quarantined.contains(&id));
+            let quarantined_path = directory.quarantine_dir(table).join(&file.name);
+            // It was missing when it was quarantined, and may be the only copy of its rows.
+            if is_quarantined && !directory.exists(&quarantined_path)? {
+                continue;
+            }
             let result = directory.disk.remove(&path);
             result.map_err(|e| Error::io("removing an orphan", &path, e))?;
             metrics.orphans_removed.add(1);

@@ -203,7 +203,11 @@ impl Quarantine {
 
     fn advance(&mut self) -> Result<bool> {
         let Some(file) = &self.file else { return Ok(false) };
-        self.descriptor = file.file().pin_for_salvage()?;
+        self.descriptor = match file.file().pin_for_salvage() {
+            // An operator can still give up a file that cannot be opened.
+            Err(error) if self.mode == SalvageMode::Discard && !error.kind().is_shortage() => None,
+            result => result?,
+        };
         let disk = self.inner.manifest.directory().disk.as_ref();
         match &mut self.stage {
             Stage::Verify(progress) => match file.verify_step_on(disk, progress) {

@@ -244,6 +244,9 @@ impl RangeExport {
             Some(Part::Index(index)) => {
                 let file = &index.sstable;
                 if let Err(error) = file.read_raw(self.offset, bytes_max, &mut self.buffer) {
+                    if error.kind().is_shortage() {
+                        return Err(error);
+                    }
                     // The receiver rejects the truncated file, and both nodes rebuild it.
                     index.fail(error);
                     self.buffer.clear();

@@ -205,7 +205,14 @@ impl CachedFile {
             Err(error) if error.kind() != ErrorKind::NewerFormat => {}
             result => return result.map(Some),
         }
-        match self.open_path(self.current_path(&location)) {
+        let path = self.current_path(&location);
+        let dir = path.parent().unwrap_or(path);
+        if !matches!(self.cache()?.disk.exists(dir), Ok(true)) {
+            let error =
+                io::Error::other("its directory is missing; check that the volume is mounted");
+            return Err(Error::io("opening an SSTable", path, error));
+        }
+        match self.open_path(path) {
             Ok(file) => Ok(Some(self.install(file))),
             Err(error) if error.kind() == ErrorKind::Corrupt => Ok(None),
             Err(error) => Err(error),

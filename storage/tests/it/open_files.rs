@@ -241,6 +241,32 @@ fn closed_file_with_a_corrupt_footer_is_salvaged_whole() {
 }
 
 #[test]
+fn file_of_a_missing_directory_is_not_given_up() {
+    let db = loaded_db();
+    let path = sstable_path(&db, 0);
+    db.disk.remove_dir_all(path.parent().unwrap()).unwrap();
+    let name = path.to_str().unwrap();
+    let mut quarantine = db.engine().begin_quarantine(name, SalvageMode::SkipCorrupt).unwrap();
+    assert!(quarantine.step().unwrap_err().to_string().contains("volume is mounted"));
+}
+
+#[test]
+fn file_that_returns_after_its_quarantine_is_not_deleted() {
+    let mut db = loaded_db();
+    let path = sstable_path(&db, 0);
+    let elsewhere = Path::new("/data/elsewhere");
+    db.disk.rename(&path, elsewhere).unwrap();
+    let name = path.to_str().unwrap();
+    let mut quarantine = db.engine().begin_quarantine(name, SalvageMode::SkipCorrupt).unwrap();
+    while quarantine.step().unwrap() {}
+    quarantine.commit(&[], i64::MIN).unwrap();
+    db.disk.rename(elsewhere, &path).unwrap();
+    db.close().unwrap();
+    open(&mut db);
+    assert!(db.disk.exists(&path).unwrap());
+}
+
+#[test]
 fn verification_waits_for_a_descriptor() {
     let db = loaded_db();
     db.engine().verify(TABLE).unwrap();
