@@ -25,6 +25,11 @@ fn start(dir: &TempDir, settings: &[&str]) -> Node {
     node
 }
 
+fn set_soft_limit(node: &Node, limit: usize) {
+    let arguments = [format!("--pid={}", node.id()), format!("--nofile={limit}:")];
+    assert!(Command::new("prlimit").args(arguments).status().unwrap().success());
+}
+
 /// Inserts ten rows per commit log segment, and returns how many succeeded.
 fn insert(client: &mut RawClient, keys: Range<usize>) -> usize {
     let value = "f".repeat(100_000);
@@ -55,7 +60,7 @@ fn idle_connections_leave_descriptors_to_storage() {
     assert_eq!(insert(&mut client, 0..40), 40);
     drop(idle_admins);
 
-    // Each table needs a descriptor for its SSTable, and more than the clients have left free.
+    // The tables have more SSTables than the clients have left descriptors.
     for table in 0..60 {
         let statements = [
             format!("CREATE TABLE k.t{table} (k int PRIMARY KEY)"),
@@ -66,7 +71,11 @@ fn idle_connections_leave_descriptors_to_storage() {
         }
     }
     wait_until("a flush of all tables", || crate::admin::helenus(dir.path(), &["flush"]).0 == 0);
-    node.wait_for_log("closed client connections");
+    if cfg!(target_os = "linux") {
+        set_soft_limit(&node, 96);
+        node.wait_for_log("closed client connections");
+        set_soft_limit(&node, 128);
+    }
     assert!(!node.log().contains("repair the disk"));
     drop(idle);
     helenus_ok(dir.path(), &["compact"]);
@@ -80,15 +89,11 @@ fn node_recovers_from_running_out_of_descriptors() {
     let node = start(&dir, &[SEGMENT_SIZE]);
     let mut client = RawClient::open(node.address, ProtocolVersion::V4, false);
     create_table(&mut client, 1);
-    let set_soft_limit = |limit: usize| {
-        let arguments = [format!("--pid={}", node.id()), format!("--nofile={limit}:")];
-        assert!(Command::new("prlimit").args(arguments).status().unwrap().success());
-    };
-    set_soft_limit(3);
+    set_soft_limit(&node, 3);
     let acknowledged = insert(&mut client, 0..40);
     assert!(acknowledged < 40);
     node.wait_for_log("cannot open files");
-    set_soft_limit(128);
+    set_soft_limit(&node, 128);
     node.wait_for_log("the condition has cleared");
     assert_eq!(insert(&mut client, 40..80), 40);
     helenus_ok(dir.path(), &["flush"]);

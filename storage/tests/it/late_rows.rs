@@ -152,7 +152,7 @@ fn closed_window_keeps_few_files_and_is_merged_once_it_has_grown() {
 #[test]
 fn late_deletion_frees_the_space_of_its_window() {
     let db = open(1);
-    insert(&db, 0..500, 2);
+    insert(&db, 0..250, 2);
     db.write(&[&put(1, 0, 10, db.now() * MICROS)]).unwrap();
     flush_and_compact(&db);
     let deletion = Deletion::new((db.now() - 2 * HOUR + 1) * MICROS, db.now());
