@@ -119,7 +119,7 @@ const FILE_KINDS: &[FileKind] = &[
         prefix: "engine/tables/",
         suffix: ".sst",
         read_by: ReadOperation::Start,
-        version_bumps: Ok(&[bump_sstable]),
+        version_bumps: Ok(&[bump_live_sstable]),
         max_version: 1,
     },
     FileKind {
@@ -219,13 +219,17 @@ fn bump_segment(mut bytes: Vec<u8>) -> Vec<u8> {
 
 fn bump_sstable(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes[8] = FUTURE_VERSION;
-    // The start opens only the files whose length differs from the manifest's.
-    bytes.insert(bytes.len() - 64, 0);
     let footer = bytes.len() - 64;
     bytes[footer + 48] = FUTURE_VERSION;
     let crc = crc32(&bytes[footer..footer + 52]).to_le_bytes();
     bytes[footer + 52..footer + 56].copy_from_slice(&crc);
     bytes
+}
+
+/// The start opens only the files whose length differs from the manifest's.
+fn bump_live_sstable(mut bytes: Vec<u8>) -> Vec<u8> {
+    bytes.insert(bytes.len() - 64, 0);
+    bump_sstable(bytes)
 }
 
 fn bump_snapshot_manifest(bytes: Vec<u8>) -> Vec<u8> {
