@@ -175,6 +175,8 @@ fn stale_pointers_give_short_pages_or_a_timeout() {
             config.commit_log.segment_size = 4 << 20;
             config.timeouts.read = Duration::from_millis(40);
             config.timeouts.range = Duration::from_millis(40);
+            // Only the first read starts a sweep.
+            config.views.sweep_delay = Duration::from_secs(600);
         })
         .start_all();
     create_tables(&cluster, 2);
@@ -192,6 +194,8 @@ fn stale_pointers_give_short_pages_or_a_timeout() {
     assert!(matches!(error.kind, ErrorKind::ReadTimeout { .. }), "{error:?}");
     assert!(error.message.contains("enable paging"), "{error:?}");
     for query in ["SELECT * FROM TABLE PER PARTITION LIMIT 2", "SELECT DISTINCT g FROM TABLE"] {
+        // The first read has started a sweep.
+        write_stale_pointers(&cluster, 1, 70);
         assert!(compare(&cluster, query, Consistency::All, 100) > 0, "{query}");
     }
 }
