@@ -1,6 +1,10 @@
 //! A worker pool for blocking work, such as reading uncached blocks or syncing files for a request.
 //! The queue is bounded, and excess jobs are rejected so that callers can report overload.
 //!
+//! A pool starts with one worker. A job that finds none idle starts another, up to a limit, and a
+//! worker exits once it has been idle for a while. The number of workers therefore follows the rate
+//! of jobs multiplied by their duration, whatever the latency of the disk.
+//!
 //! Clients share the workers' time equally, however many jobs each has queued, by start-time fair
 //! queuing (Goyal, Vin and Cheng, SIGCOMM 1996). The jobs of one client run in FIFO order.
 
@@ -8,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -44,6 +48,8 @@ impl From<SocketAddr> for ClientId {
 const START_CHARGE: Duration = Duration::from_micros(100);
 /// The number of clients above which idle ones are forgotten.
 const IDLE_CLIENTS_MIN: usize = 64;
+/// The time without a job after which a worker exits, unless it is the pool's first.
+const WORKER_IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// The reason a job did not complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +91,16 @@ struct Queue {
     len: usize,
     /// The size of `clients` after idle ones were last removed.
     retained_clients: usize,
+    /// A job wakes the last of these, so that the others stay idle for long enough to exit.
+    idle_workers: Vec<Arc<IdleState>>,
     closed: bool,
+}
+
+#[derive(Default)]
+struct IdleState {
+    /// Whether the worker is in [`Queue::idle_workers`]. A job clears it under the queue's lock.
+    is_idle: AtomicBool,
+    woken: Signal,
 }
 
 impl Queue {
@@ -124,8 +139,13 @@ impl Queue {
 }
 
 struct Shared {
+    runtime: Arc<dyn Runtime>,
     clock: Arc<dyn Clock>,
-    workers: usize,
+    name: &'static str,
+    workers_max: usize,
+    workers: AtomicUsize,
+    /// After the system has refused a thread, the monotonic second at which to ask again.
+    grows_from_second: AtomicU64,
     active: AtomicU64,
     completed: AtomicU64,
     rejected: AtomicU64,
@@ -133,43 +153,98 @@ struct Shared {
     /// The length of `queue`, readable without its lock.
     pending: AtomicUsize,
     queue: Mutex<Queue>,
-    not_empty: Signal,
 }
 
 impl Shared {
-    async fn run_worker(&self) {
+    /// Starts a worker unless the pool has its maximum. It exits after `idle_time` without a job.
+    fn add_worker(self: &Arc<Self>, idle_time: Option<Duration>) {
+        if self.clock.monotonic().as_secs() < self.grows_from_second.load(Ordering::Relaxed) {
+            return;
+        }
+        let increment = |count| (count < self.workers_max).then_some(count + 1);
+        if self.workers.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).is_err() {
+            return;
+        }
+        let mut worker =
+            Worker { shared: self.clone(), state: Arc::default(), idle_time, has_started: false };
+        self.runtime.spawn_background(self.name, Box::pin(async move { worker.run().await }));
+    }
+}
+
+/// Counts toward the pool's workers until it is dropped, even if its thread never starts.
+struct Worker {
+    shared: Arc<Shared>,
+    state: Arc<IdleState>,
+    idle_time: Option<Duration>,
+    has_started: bool,
+}
+
+impl Worker {
+    async fn run(&mut self) {
+        self.has_started = true;
+        let shared = &*self.shared;
         let mut last_job = None;
         loop {
-            let version = self.not_empty.version();
-            let (job, closed) = {
-                let mut queue = self.queue.lock();
+            let job = {
+                let mut queue = shared.queue.lock();
                 if let Some((client, run_time)) = last_job.take() {
                     queue.charge(client, run_time);
                 }
                 let job = queue.pop();
-                self.pending.store(queue.len, Ordering::Relaxed);
-                (job, queue.closed)
-            };
-            match job {
-                Some((client, job)) => {
-                    self.active.fetch_add(1, Ordering::Relaxed);
-                    let started_at = self.clock.monotonic();
-                    job();
-                    last_job = Some((client, self.clock.monotonic().saturating_sub(started_at)));
-                    self.active.fetch_sub(1, Ordering::Relaxed);
-                    self.completed.fetch_add(1, Ordering::Relaxed);
+                shared.pending.store(queue.len, Ordering::Relaxed);
+                if job.is_none() {
+                    if queue.closed {
+                        return;
+                    }
+                    self.state.is_idle.store(true, Ordering::SeqCst);
+                    queue.idle_workers.push(self.state.clone());
                 }
-                None if closed => return,
-                None => self.not_empty.changed_since(version).await,
+                job
+            };
+            if let Some((client, job)) = job {
+                shared.active.fetch_add(1, Ordering::Relaxed);
+                let started_at = shared.clock.monotonic();
+                job();
+                last_job = Some((client, shared.clock.monotonic().saturating_sub(started_at)));
+                shared.active.fetch_sub(1, Ordering::Relaxed);
+                shared.completed.fetch_add(1, Ordering::Relaxed);
+            } else if !self.wait_for_job().await {
+                return;
             }
         }
+    }
+
+    /// Returns `false` if the worker has been idle for too long, and can no longer be woken.
+    async fn wait_for_job(&self) -> bool {
+        let is_woken = || !self.state.is_idle.load(Ordering::SeqCst);
+        let woken = self.state.woken.wait_until(is_woken);
+        let Some(idle_time) = self.idle_time else {
+            woken.await;
+            return true;
+        };
+        if self.shared.runtime.timeout(idle_time, woken).await.is_some() {
+            return true;
+        }
+        let mut queue = self.shared.queue.lock();
+        queue.idle_workers.retain(|other| !Arc::ptr_eq(other, &self.state));
+        is_woken()
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if !self.has_started {
+            let retry_at = self.shared.clock.monotonic() + WORKER_IDLE_TIME;
+            self.shared.grows_from_second.store(retry_at.as_secs(), Ordering::Relaxed);
+        }
+        self.shared.workers.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// Statistics of a [`BlockingPool`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PoolStats {
-    /// Number of workers.
+    /// Maximum number of workers.
     pub workers: usize,
     /// Number of queued jobs.
     pub pending: usize,
@@ -193,32 +268,31 @@ impl std::fmt::Debug for BlockingPool {
 }
 
 impl BlockingPool {
-    /// Starts `workers` workers (at least one) with a queue of `capacity` jobs. `clock` measures
-    /// each client's use of them.
+    /// Creates a pool of up to `workers` workers (at least one) with a queue of `capacity` jobs.
+    /// `clock` measures each client's use of them.
     pub fn new(
-        runtime: &dyn Runtime,
+        runtime: Arc<dyn Runtime>,
         clock: Arc<dyn Clock>,
         name: &'static str,
         workers: usize,
         capacity: usize,
     ) -> Self {
-        let queue = Mutex::new(Queue::default());
-        let workers = workers.max(1);
         let shared = Arc::new(Shared {
+            runtime,
             clock,
-            workers,
+            name,
+            workers_max: workers.max(1),
+            workers: AtomicUsize::new(0),
+            grows_from_second: AtomicU64::new(0),
             active: AtomicU64::new(0),
             completed: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
             capacity,
             pending: AtomicUsize::new(0),
-            queue,
-            not_empty: Signal::new(),
+            queue: Mutex::default(),
         });
-        for _ in 0..workers {
-            let shared = shared.clone();
-            runtime.spawn_background(name, Box::pin(async move { shared.run_worker().await }));
-        }
+        // Jobs still run if the system refuses every further thread.
+        shared.add_worker(None);
         Self { shared }
     }
 
@@ -231,7 +305,7 @@ impl BlockingPool {
     pub fn stats(&self) -> PoolStats {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         PoolStats {
-            workers: self.shared.workers,
+            workers: self.shared.workers_max,
             pending: self.pending(),
             active: count(&self.shared.active),
             completed: count(&self.shared.completed),
@@ -282,26 +356,37 @@ impl BlockingPool {
     ) -> Result<(), PoolError> {
         // The job owns everything it touches, so a panic cannot leave shared state inconsistent.
         let boxed: Job = Box::new(move || drop(catch_unwind(AssertUnwindSafe(job))));
-        {
-            let mut queue = self.shared.queue.lock();
-            if queue.closed {
-                return Err(PoolError::Closed);
-            }
-            if queue.len >= self.shared.capacity {
-                self.shared.rejected.fetch_add(1, Ordering::Relaxed);
-                return Err(PoolError::Full);
-            }
-            queue.push(client, boxed);
-            self.shared.pending.store(queue.len, Ordering::Relaxed);
+        let mut queue = self.shared.queue.lock();
+        if queue.closed {
+            return Err(PoolError::Closed);
         }
-        self.shared.not_empty.notify_all();
+        if queue.len >= self.shared.capacity {
+            self.shared.rejected.fetch_add(1, Ordering::Relaxed);
+            return Err(PoolError::Full);
+        }
+        queue.push(client, boxed);
+        self.shared.pending.store(queue.len, Ordering::Relaxed);
+        if let Some(worker) = queue.idle_workers.pop() {
+            worker.is_idle.store(false, Ordering::SeqCst);
+            drop(queue);
+            worker.woken.notify_all();
+        } else {
+            drop(queue);
+            self.shared.add_worker(Some(WORKER_IDLE_TIME));
+        }
         Ok(())
     }
 
     /// Stops accepting jobs. Queued jobs still run.
     pub fn close(&self) {
-        self.shared.queue.lock().closed = true;
-        self.shared.not_empty.notify_all();
+        let mut queue = self.shared.queue.lock();
+        queue.closed = true;
+        let idle_workers = std::mem::take(&mut queue.idle_workers);
+        drop(queue);
+        for worker in idle_workers {
+            worker.is_idle.store(false, Ordering::SeqCst);
+            worker.woken.notify_all();
+        }
     }
 }
 
@@ -355,9 +440,51 @@ mod tests {
     }
 
     #[test]
+    fn blocked_jobs_add_workers_up_to_the_limit() {
+        const WORKERS: usize = 32;
+        let runtime = Arc::new(TokioRuntime::new(1).unwrap());
+        let clock = Arc::new(ManualClock::new(0));
+        let pool = BlockingPool::new(runtime.clone(), clock, "test", WORKERS, 2 * WORKERS);
+        assert_eq!(pool.shared.workers.load(Ordering::SeqCst), 1);
+        let barrier = Arc::new(std::sync::Barrier::new(WORKERS + 1));
+        for _ in 0..2 * WORKERS {
+            let barrier = barrier.clone();
+            pool.submit(ClientId::BACKGROUND, move || _ = barrier.wait()).unwrap();
+        }
+        assert_eq!(pool.shared.workers.load(Ordering::SeqCst), WORKERS);
+        barrier.wait();
+        barrier.wait();
+        pool.close();
+        runtime.join_workers();
+        assert_eq!(pool.stats().completed, 2 * WORKERS as u64);
+    }
+
+    #[cfg(feature = "simulation")]
+    #[test]
+    fn workers_exit_under_a_light_load() {
+        let clock = Arc::new(ManualClock::new(0));
+        let simulation = crate::runtime::SimRuntime::new(1, clock.clone());
+        let runtime: Arc<dyn Runtime> = Arc::new(simulation.clone());
+        let pool = Arc::new(BlockingPool::new(runtime.clone(), clock, "test", 8, 8));
+        for _ in 0..8 {
+            pool.submit(ClientId::BACKGROUND, || ()).unwrap();
+        }
+        assert_eq!(pool.shared.workers.load(Ordering::SeqCst), 8);
+        let loaded_pool = pool.clone();
+        let load = async move {
+            for _ in 0..20 {
+                runtime.sleep(WORKER_IDLE_TIME / 10).await;
+                loaded_pool.run(|| ()).await.unwrap();
+            }
+        };
+        simulation.block_on(10_000, load).unwrap();
+        assert!(pool.shared.workers.load(Ordering::SeqCst) <= 2);
+    }
+
+    #[test]
     fn runs_jobs_reports_panics_and_rejects_after_close() {
-        let runtime = TokioRuntime::new(1).unwrap();
-        let pool = BlockingPool::new(&runtime, Arc::new(ManualClock::new(0)), "test", 1, 1);
+        let runtime = Arc::new(TokioRuntime::new(1).unwrap());
+        let pool = BlockingPool::new(runtime.clone(), Arc::new(ManualClock::new(0)), "test", 1, 1);
         let result = runtime.block_on(async {
             assert_eq!(
                 pool.run(|| panic!("expected panic")).await,

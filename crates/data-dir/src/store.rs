@@ -144,9 +144,8 @@ impl LocalStore {
         let elapsed = platform.clock.monotonic().saturating_sub(locked_dir.started_at);
         log_opened(config, &identity, &engine, stopped_cleanly, elapsed);
 
-        let runtime = platform.runtime.as_ref();
         let workers = Workers::new(
-            runtime,
+            platform.runtime.clone(),
             platform.clock.clone(),
             config.disk.fetch_threads,
             POOL_QUEUE_CAPACITY,

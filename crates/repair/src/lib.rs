@@ -238,7 +238,7 @@ impl RepairService {
         let RepairContext { cluster, internode, hints, streams, task_registry, .. } = context;
         let state_file = RepairStateFile::open(context.disk, context.data_dir)?;
         let pool = BlockingPool::new(
-            cluster.tasks.runtime().as_ref(),
+            cluster.tasks.runtime().clone(),
             cluster.clock.clone(),
             "helenus-repair",
             SCAN_THREADS,

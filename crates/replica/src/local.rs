@@ -356,11 +356,14 @@ impl LocalReplica {
         read: &mut ReplicaRead,
         previous_status: ReadStatus,
     ) -> Result<ReadStatus, ReplicaError> {
+        let round_time = Workers::round_time(&previous_status);
         if let ReadStatus::NeedsBlocks(blocks) = previous_status {
             self.engine.fetch_replica(blocks, read).map_err(ReplicaError::Read)?;
         }
         let run_slice = |units| self.read_page(read, &mut Budget::new(units));
-        Workers::run_in_slices(clock, run_slice, |status| matches!(status, Ok(ReadStatus::Yield)))
+        Workers::run_in_slices(clock, round_time, run_slice, |status| {
+            matches!(status, Ok(ReadStatus::Yield))
+        })
     }
 }
 

@@ -18,10 +18,14 @@ use crate::local::LocalReplica;
 /// a page. This must be well above the length at which connections pause, so that new requests
 /// wait before those that other replicas have already worked on are rejected.
 const POOL_BACKLOG_MAX: usize = 1024;
+/// Even with fewer cores, a short request can run beside several long ones.
+const COMPUTE_THREADS_MIN: usize = 4;
 /// Work units that a request may run on a worker before it is requeued.
 const ROUND_UNITS: u64 = 100_000;
 /// The time after which a request is requeued, even if it has work units left.
 const ROUND_TIME: Duration = Duration::from_millis(2);
+/// The same after the fetch of a lookup, so that long reads do not compute on hundreds of threads.
+const LOOKUP_ROUND_TIME: Duration = Duration::from_micros(100);
 /// Work units between CPU yields: 100 to 500 rows of a scan, or at most 0.1 ms.
 const SLICE_UNITS: u64 = 500;
 
@@ -44,22 +48,26 @@ impl std::fmt::Debug for Workers {
 }
 
 impl Workers {
-    /// Creates the pools, each with `threads` threads and a queue of `queue_capacity` tasks.
-    /// Expensive requests get at most one thread per core.
+    /// Creates the pools, each with a queue of `queue_capacity` tasks.
+    ///
+    /// The pool for disk I/O grows to `disk_threads` threads. The others mostly compute, so the
+    /// number of cores limits them as well.
     pub fn new(
-        runtime: &dyn Runtime,
+        runtime: Arc<dyn Runtime>,
         clock: Arc<dyn Clock>,
-        threads: usize,
+        disk_threads: usize,
         queue_capacity: usize,
     ) -> Workers {
-        let pool = |name, threads| {
-            BlockingPool::new(runtime, clock.clone(), name, threads, queue_capacity)
+        let cores = runtime.parallelism();
+        let pool = |name, threads: usize| {
+            let threads = threads.min(disk_threads);
+            BlockingPool::new(runtime.clone(), clock.clone(), name, threads, queue_capacity)
         };
         Workers {
-            disk: pool("helenus-disk", threads),
-            compute: pool("helenus-compute", threads),
-            scan: pool("helenus-scan", threads),
-            expensive: pool("helenus-expensive", threads.min(runtime.parallelism())),
+            disk: pool("helenus-disk", disk_threads),
+            compute: pool("helenus-compute", cores.max(COMPUTE_THREADS_MIN)),
+            scan: pool("helenus-scan", cores.max(COMPUTE_THREADS_MIN)),
+            expensive: pool("helenus-expensive", cores),
             clock,
         }
     }
@@ -82,7 +90,11 @@ impl Workers {
     /// Returns the pool that continues a read after `status`.
     pub fn for_read(&self, status: &ReadStatus) -> &BlockingPool {
         match status {
-            ReadStatus::NeedsBlocks(blocks) if blocks.is_for_scan() => &self.scan,
+            // More threads would exhaust the memory for large rows, and reads would fail instead
+            // of waiting.
+            ReadStatus::NeedsBlocks(blocks) if blocks.is_for_scan() || blocks.has_large_row() => {
+                &self.scan
+            }
             ReadStatus::NeedsBlocks(_) => &self.disk,
             _ => &self.compute,
         }
@@ -120,16 +132,25 @@ impl Workers {
         Ok((read, status))
     }
 
+    /// Returns the duration of the round that continues a read after `status`.
+    pub fn round_time(status: &ReadStatus) -> Duration {
+        match status {
+            ReadStatus::NeedsBlocks(blocks) if !blocks.is_for_scan() => LOOKUP_ROUND_TIME,
+            _ => ROUND_TIME,
+        }
+    }
+
     /// Runs one round of work on the calling thread, yielding the CPU between slices.
     ///
     /// Calls `slice` with a budget while `should_continue` holds for its result, and returns the
     /// last result.
     pub fn run_in_slices<T>(
         clock: &dyn Clock,
+        round_time: Duration,
         mut slice: impl FnMut(u64) -> T,
         should_continue: impl Fn(&T) -> bool,
     ) -> T {
-        let ends_at = clock.monotonic() + ROUND_TIME;
+        let ends_at = clock.monotonic() + round_time;
         for _ in 1..ROUND_UNITS / SLICE_UNITS {
             let outcome = slice(SLICE_UNITS);
             if !should_continue(&outcome) || clock.monotonic() >= ends_at {

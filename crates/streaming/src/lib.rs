@@ -70,7 +70,7 @@ impl StreamService {
     pub fn new(context: ClusterContext, registry: &Registry) -> Arc<StreamService> {
         let runtime = context.tasks.runtime().clone();
         let workers = BlockingPool::new(
-            &*runtime,
+            runtime.clone(),
             context.clock.clone(),
             "helenus-sstable",
             WORKER_THREADS,

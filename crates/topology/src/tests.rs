@@ -54,7 +54,7 @@ fn single_node() -> (Arc<ManualClock>, SimRuntime, Arc<ClusterContext>, Coordina
         clock: clock.clone(),
         random,
         runtime: Arc::new(runtime.clone()),
-        workers: Arc::new(Workers::new(&runtime, clock.clone(), 1, 1)),
+        workers: Arc::new(Workers::new(Arc::new(runtime.clone()), clock.clone(), 1, 1)),
         timestamps: Arc::new(TimestampGenerator::new(clock.clone(), 0)),
         counter_id: Arc::new(LocalCounterId::new(CounterId { host: [1; 16], generation: 1 })),
         address: ([127, 0, 0, 1], 7000).into(),

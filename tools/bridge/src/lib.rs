@@ -181,7 +181,7 @@ pub fn run(command: &CdcCommand) -> Result<()> {
         let client = Client { name: &table.name, nodes, log, runtime: runtime.clone() };
         match command {
             CdcCommand::Tail(TailArgs { consumer, from, snapshot, skips, .. }) => {
-                let sink = Sink::stdout(&*runtime);
+                let sink = Sink::stdout(runtime.clone());
                 let pipeline = client.pipeline(consumer.as_deref(), *from, *snapshot, skips, sink);
                 pipeline.await?.run(&client.runtime).await
             }

@@ -39,7 +39,7 @@ pub(super) enum Sink {
 }
 
 impl Sink {
-    pub(super) fn stdout(runtime: &dyn Runtime) -> Sink {
+    pub(super) fn stdout(runtime: Arc<dyn Runtime>) -> Sink {
         Sink::Stdout(BlockingPool::new(runtime, Arc::new(RealClock::new()), "stdout", 1, 1))
     }
 }

@@ -226,6 +226,7 @@ impl Coordinator {
         // One row of an expensive request may take as long as any slice may.
         let units_max = if context.is_expensive() { 1 } else { u64::MAX };
         let is_expensive = context.is_expensive() || task.is_expensive();
+        let round_time = Workers::round_time(&reason);
         if let (ReadStatus::NeedsBlocks(blocks), Some(read)) = (reason, task.read()) {
             let _span = context.span("storage.fetch_blocks");
             read.fetch(self, blocks);
@@ -247,9 +248,10 @@ impl Coordinator {
             let status = task.advance(self, &context, monitor, &mut budget);
             (status, task.is_expensive() && !is_expensive)
         };
-        let (status, _) = Workers::run_in_slices(&*self.clock, run_slice, |(status, must_move)| {
-            matches!(status, Ok(Poll::Ready(ReadStatus::Yield))) && !must_move
-        });
+        let (status, _) =
+            Workers::run_in_slices(&*self.clock, round_time, run_slice, |(status, must_move)| {
+                matches!(status, Ok(Poll::Ready(ReadStatus::Yield))) && !must_move
+            });
         let status = status?;
         task.end_round(monitor)?;
         Ok(status)

@@ -189,7 +189,7 @@ impl TestNode {
             clock: shared_clock.clone(),
             random: random.clone(),
             runtime: Arc::new(runtime.clone()),
-            workers: Arc::new(Workers::new(&runtime, shared_clock.clone(), 1, 16)),
+            workers: Arc::new(Workers::new(Arc::new(runtime.clone()), shared_clock.clone(), 1, 16)),
             timestamps,
             counter_id: Arc::new(LocalCounterId::new(counter_id)),
             address: ([127, 0, 0, 1], 7000).into(),
