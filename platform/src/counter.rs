@@ -5,12 +5,18 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use crate::memory::CachePadded;
 
-const STRIPES: usize = 16;
+pub(crate) const STRIPES: usize = 16;
 
 static NEXT_STRIPE: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed) % STRIPES;
+    static STRIPE: usize = NEXT_STRIPE.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Returns the calling thread's stripe, which is below [`STRIPES`].
+#[inline]
+pub(crate) fn stripe() -> usize {
+    STRIPE.with(|index| *index) % STRIPES
 }
 
 /// A wrapping sum. It allocates 1 KiB of stripes when two threads first collide on it.
@@ -34,7 +40,7 @@ impl Counter {
             return;
         }
         if let Some(stripes) = self.stripes.get() {
-            stripes[STRIPE.with(|index| *index)].0.fetch_add(count, Ordering::Relaxed);
+            stripes[stripe()].0.fetch_add(count, Ordering::Relaxed);
             return;
         }
         let expected = self.base.load(Ordering::Relaxed);
@@ -52,6 +58,14 @@ impl Counter {
     pub fn set(&self, value: u64) {
         debug_assert!(self.stripes.get().is_none(), "only additions create stripes");
         self.base.store(value, Ordering::Relaxed);
+    }
+
+    /// Returns the part of the sum to which the calling thread adds. It reads no other thread's
+    /// cache line, and serves to select every n-th event.
+    #[inline]
+    pub fn local(&self) -> u64 {
+        let part = self.stripes.get().map_or(&self.base, |stripes| &stripes[stripe()].0);
+        part.load(Ordering::Relaxed)
     }
 
     /// Returns the sum. It may omit concurrent additions.

@@ -1,10 +1,13 @@
 //! Histograms with logarithmic buckets.
 //!
-//! [`Histogram`] records values with one atomic addition, without locks or allocation.
+//! [`Histogram`] records values with one atomic addition, without locks.
 //! [`DecayingHistogram`] adds decay over time. Both are read through a [`BucketCounts`] snapshot.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use crate::counter::{STRIPES, stripe};
 
 /// Values below this get one bucket each. Above it, there are four buckets per power of two.
 const LINEAR_BUCKETS: u64 = 8;
@@ -118,15 +121,29 @@ impl BucketCounts {
     }
 }
 
+/// The collisions between threads after which a histogram is striped. Most of a node's histograms
+/// are rarely used, and never get there.
+const STRIPING_COLLISIONS: u64 = 1024;
+
+type Buckets = [AtomicU64; BUCKETS];
+
+fn empty_buckets() -> Buckets {
+    [const { AtomicU64::new(0) }; BUCKETS]
+}
+
 /// A histogram that can be updated concurrently.
+///
+/// Like a [`Counter`](crate::counter::Counter), it allocates stripes (18 KiB) once threads collide.
 #[derive(Debug)]
 pub struct Histogram {
-    buckets: [AtomicU64; BUCKETS],
+    base: Buckets,
+    collisions: AtomicU64,
+    stripes: OnceLock<Box<[Buckets; STRIPES]>>,
 }
 
 impl Default for Histogram {
     fn default() -> Histogram {
-        Histogram { buckets: [const { AtomicU64::new(0) }; BUCKETS] }
+        Histogram { base: empty_buckets(), collisions: AtomicU64::new(0), stripes: OnceLock::new() }
     }
 }
 
@@ -134,15 +151,34 @@ impl Histogram {
     /// Records `count` occurrences of `value`.
     #[inline]
     pub fn record(&self, value: u64, count: u64) {
-        if let Some(bucket) = self.buckets.get(bucket_index(value)) {
-            bucket.fetch_add(count, Ordering::Relaxed);
+        let index = bucket_index(value);
+        if let Some(stripes) = self.stripes.get() {
+            stripes[stripe()][index].fetch_add(count, Ordering::Relaxed);
+            return;
         }
+        let expected = self.base[index].load(Ordering::Relaxed);
+        if self.base[index].fetch_add(count, Ordering::Relaxed) != expected {
+            self.record_collision();
+        }
+    }
+
+    #[cold]
+    fn record_collision(&self) {
+        if self.collisions.fetch_add(1, Ordering::Relaxed) + 1 >= STRIPING_COLLISIONS {
+            self.stripes.get_or_init(|| Box::new(std::array::from_fn(|_| empty_buckets())));
+        }
+    }
+
+    /// Iterates over the base and the stripes, whose buckets add up to the counts.
+    fn parts(&self) -> impl Iterator<Item = &Buckets> {
+        let stripes = self.stripes.get().map_or(&[][..], |stripes| &stripes[..]);
+        std::iter::once(&self.base).chain(stripes)
     }
 
     /// Halves every count `times` times, rounding down.
     pub fn halve(&self, times: u32) {
         let halve = |count: u64| (count > 0).then(|| count.checked_shr(times).unwrap_or(0));
-        for bucket in &self.buckets {
+        for bucket in self.parts().flatten() {
             // `Err` only means that the bucket was empty.
             let _ = bucket.fetch_update(Ordering::Relaxed, Ordering::Relaxed, halve);
         }
@@ -150,11 +186,16 @@ impl Histogram {
 
     /// Iterates over the counts of all buckets, in ascending order.
     pub fn counts(&self) -> impl Iterator<Item = u64> + Clone + '_ {
-        self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed))
+        let mut counts = [0; BUCKETS];
+        for buckets in self.parts() {
+            for (count, bucket) in counts.iter_mut().zip(buckets) {
+                *count += bucket.load(Ordering::Relaxed);
+            }
+        }
+        counts.into_iter()
     }
 
-    /// Like [`BucketCounts::quantile`], without allocating a snapshot. May return 0 if the counts
-    /// are halved concurrently.
+    /// Like [`BucketCounts::quantile`], without allocating a snapshot.
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> u64 {
         quantile_of(self.counts(), quantile)
@@ -265,6 +306,24 @@ pub struct DecayedSnapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn samples_before_and_after_striping_are_summed_and_halved() {
+        let histogram = Histogram::default();
+        histogram.record(100, 2);
+        for _ in 0..STRIPING_COLLISIONS {
+            histogram.record_collision();
+        }
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| histogram.record(100, 2));
+            }
+        });
+        assert_eq!(histogram.base[bucket_index(100)].load(Ordering::Relaxed), 2);
+        assert_eq!(histogram.snapshot().count(), 10);
+        histogram.halve(1);
+        assert_eq!(histogram.snapshot().count(), 5);
+    }
 
     #[test]
     fn bucket_upper_bound_is_within_25_percent() {

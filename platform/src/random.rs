@@ -4,6 +4,9 @@ use parking_lot::Mutex;
 use rand::rngs::{StdRng, SysRng};
 use rand::{Rng as _, SeedableRng as _};
 
+use crate::counter::{STRIPES, stripe};
+use crate::memory::CachePadded;
+
 /// A source of random numbers.
 pub trait Random: Send + Sync {
     /// Returns 64 random bits.
@@ -43,25 +46,28 @@ pub trait Random: Send + Sync {
 }
 
 /// A cryptographically secure generator seeded by the operating system.
+///
+/// Threads draw from separate stripes, so that they rarely share a lock.
 #[derive(Debug)]
-pub struct RealRandom(Mutex<StdRng>);
+pub struct RealRandom(Box<[CachePadded<Mutex<StdRng>>; STRIPES]>);
 
 impl RealRandom {
     /// Seeds from the operating system.
     pub fn new() -> std::io::Result<Self> {
-        let generator = StdRng::try_from_rng(&mut SysRng)
+        let mut seeds = StdRng::try_from_rng(&mut SysRng)
             .map_err(|error| std::io::Error::other(error.to_string()))?;
-        Ok(RealRandom(Mutex::new(generator)))
+        let generator = |_| CachePadded(Mutex::new(StdRng::from_rng(&mut seeds)));
+        Ok(RealRandom(Box::new(std::array::from_fn(generator))))
     }
 }
 
 impl Random for RealRandom {
     fn next_u64(&self) -> u64 {
-        self.0.lock().next_u64()
+        self.0[stripe()].0.lock().next_u64()
     }
 
     fn fill(&self, out: &mut [u8]) {
-        self.0.lock().fill_bytes(out);
+        self.0[stripe()].0.lock().fill_bytes(out);
     }
 }
 
@@ -108,6 +114,13 @@ mod tests {
         let random = RealRandom::new().unwrap();
         assert_ne!(random.next_u64(), random.next_u64());
         assert_ne!(random.uuid_v4(), random.uuid_v4());
+    }
+
+    #[test]
+    fn stripes_have_different_seeds() {
+        let random = RealRandom::new().unwrap();
+        let numbers = random.0.iter().map(|stripe| stripe.0.lock().next_u64());
+        assert_eq!(numbers.collect::<std::collections::BTreeSet<_>>().len(), STRIPES);
     }
 
     #[test]

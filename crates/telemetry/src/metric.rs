@@ -1,6 +1,6 @@
 //! Counters, gauges and histograms. Recording is lock-free.
 
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 pub use helenus_platform::counter::Counter;
@@ -34,7 +34,7 @@ impl Gauge {
 #[derive(Debug, Default)]
 pub struct LatencyHistogram {
     nanos: Histogram,
-    sum_nanos: AtomicU64,
+    sum_nanos: Counter,
 }
 
 impl LatencyHistogram {
@@ -43,7 +43,7 @@ impl LatencyHistogram {
     pub fn record(&self, duration: Duration) {
         let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         self.nanos.record(nanos, 1);
-        self.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
+        self.sum_nanos.add(nanos);
     }
 
     /// Returns the number of recorded durations.
@@ -53,7 +53,7 @@ impl LatencyHistogram {
 
     /// Returns the sum of the recorded durations.
     pub fn sum(&self) -> Duration {
-        Duration::from_nanos(self.sum_nanos.load(Ordering::Relaxed))
+        Duration::from_nanos(self.sum_nanos.get())
     }
 
     /// Returns the current distribution, in nanoseconds.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
+use helenus_platform::counter::Counter;
 use helenus_telemetry::LatencyHistogram;
 use parking_lot::{Mutex, RwLock};
 
@@ -28,9 +29,9 @@ pub struct StatementStats {
     /// The latency of all calls. Each page of a result is one call.
     pub latency: LatencyHistogram,
     errors: AtomicU64,
-    rows_read: AtomicU64,
-    rows_returned: AtomicU64,
-    tombstones: AtomicU64,
+    rows_read: Counter,
+    rows_returned: Counter,
+    tombstones: Counter,
     is_trace_requested: AtomicBool,
     latest_trace: Mutex<Option<[u8; 16]>>,
 }
@@ -50,20 +51,17 @@ impl StatementStats {
     /// Adds the work of a read.
     #[inline]
     pub fn record_rows(&self, RowCounts { read, returned, tombstones }: RowCounts) {
-        let totals = [&self.rows_read, &self.rows_returned, &self.tombstones];
-        for (total, count) in totals.into_iter().zip([read, returned, tombstones]) {
-            if count > 0 {
-                total.fetch_add(count, Relaxed);
-            }
-        }
+        self.rows_read.add(read);
+        self.rows_returned.add(returned);
+        self.tombstones.add(tombstones);
     }
 
     /// Returns the work of all reads.
     pub fn rows(&self) -> RowCounts {
         RowCounts {
-            read: self.rows_read.load(Relaxed),
-            returned: self.rows_returned.load(Relaxed),
-            tombstones: self.tombstones.load(Relaxed),
+            read: self.rows_read.get(),
+            returned: self.rows_returned.get(),
+            tombstones: self.tombstones.get(),
         }
     }
 

@@ -2,11 +2,11 @@
 //!
 //! Recording is lock-free and only allocates on a table's first use.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Cache};
+use helenus_platform::counter::Counter;
 use helenus_platform::histogram::{BucketCounts, DecayedSnapshot, DecayingHistogram};
 use helenus_storage::model::TableId;
 use helenus_storage::persistent_map::PersistentMap;
@@ -52,7 +52,7 @@ impl RequestTables {
 /// Latencies of one request kind on one table.
 #[derive(Debug)]
 struct Latency {
-    count: AtomicU64,
+    count: Counter,
     /// In nanoseconds.
     elapsed: DecayingHistogram,
 }
@@ -163,7 +163,7 @@ impl TableLatencies {
         let tables = self.tables.load();
         let latency = tables.get(&table).and_then(|latencies| latencies.get(kind as usize)?.get());
         latency.map_or_else(Default::default, |latency| {
-            (latency.count.load(Ordering::Relaxed), latency.elapsed.snapshot(now))
+            (latency.count.get(), latency.elapsed.snapshot(now))
         })
     }
 }
@@ -172,9 +172,9 @@ impl TableLatencies {
 fn record(latencies: &LatenciesByKind, kind: OperationType, elapsed: Duration, now: Duration) {
     let Some(latency) = latencies.get(kind as usize) else { return };
     let new_latency =
-        || Box::new(Latency { count: AtomicU64::new(0), elapsed: DecayingHistogram::new(now) });
+        || Box::new(Latency { count: Counter::default(), elapsed: DecayingHistogram::new(now) });
     let latency = latency.get_or_init(new_latency);
-    latency.count.fetch_add(1, Ordering::Relaxed);
+    latency.count.increment();
     latency.elapsed.record_duration(elapsed, 1, now);
 }
 

@@ -4,10 +4,10 @@
 //! of a small write, so only one in [`SAMPLE_INTERVAL`] is timed.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use helenus_platform::clock::Clock;
+use helenus_platform::counter::Counter;
 use helenus_platform::histogram::{DecayedSnapshot, DecayingHistogram};
 
 use super::Table;
@@ -20,7 +20,7 @@ const SAMPLE_INTERVAL: u32 = 16;
 /// Stats for one kind of operation on one table.
 #[derive(Default)]
 pub(crate) struct OperationStats {
-    count: AtomicU64,
+    count: Counter,
     /// Nanoseconds. Allocated on first use, since most tables in a large schema are idle.
     latency: OnceLock<Box<DecayingHistogram>>,
     /// SSTables accessed per read.
@@ -52,7 +52,7 @@ impl OperationStats {
     /// Starts timing the next operation if it is selected for sampling.
     #[inline]
     pub(crate) fn start_sample(&self, clock: &dyn Clock) -> Option<LatencySample> {
-        let count = self.count.load(Ordering::Relaxed);
+        let count = self.count.local();
         let weight = match count {
             ..ALWAYS_TIMED_OPERATIONS => 1,
             _ if count.is_multiple_of(u64::from(SAMPLE_INTERVAL)) => SAMPLE_INTERVAL,
@@ -63,11 +63,11 @@ impl OperationStats {
 
     #[inline]
     pub(crate) fn increment(&self) {
-        self.count.fetch_add(1, Ordering::Relaxed);
+        self.count.increment();
     }
 
     pub(crate) fn count(&self) -> u64 {
-        self.count.load(Ordering::Relaxed)
+        self.count.get()
     }
 
     pub(crate) fn finish_sample(&self, sample: LatencySample, now: Duration) {
