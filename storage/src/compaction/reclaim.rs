@@ -82,7 +82,7 @@ fn duplicate_rows(files: &[&Candidate]) -> f64 {
     let mut merged = RowSketch::default();
     let mut rows = 0.0;
     for file in files {
-        merged.merge(&file.row_sketch);
+        merged.merge(&file.row_sketch.unpack());
         rows += file.rows as f64;
     }
     (rows - merged.count()).max(0.0)
@@ -112,7 +112,12 @@ mod tests {
             sketch.add(PartitionHash::from_key(b"k"), &row.to_be_bytes());
         }
         let count = rows.end - rows.start;
-        Candidate { rows: count, file_bytes: count << 10, row_sketch: Arc::new(sketch), ..file }
+        Candidate {
+            rows: count,
+            file_bytes: count << 10,
+            row_sketch: Arc::new(sketch.pack()),
+            ..file
+        }
     }
 
     fn selected_ids(candidates: &[Candidate]) -> Option<Vec<u8>> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::model::{LogPosition, SsTableId, Token};
-use crate::sstable::RowSketch;
+use crate::sstable::PackedSketch;
 
 /// SSTable metadata visible to a strategy.
 #[derive(Clone, Debug, PartialEq)]
@@ -19,7 +19,7 @@ pub struct Candidate {
     /// Whether it deletes partitions, ranges or rows, which may be far larger than the file.
     pub has_deletions: bool,
     /// Sketch of the distinct rows.
-    pub row_sketch: Arc<RowSketch>,
+    pub row_sketch: Arc<PackedSketch>,
     /// Token of the first partition.
     pub token_min: Token,
     /// Token of the last partition.

@@ -14,7 +14,7 @@
 //! 6. Replay the log into memtables, skipping data that was flushed, truncated or dropped
 //!    (`replay`).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -75,8 +75,9 @@ pub(super) fn open(
     let compactions = CompactionScheduler::new(clock.clone(), worklists.clone());
     let mut tables = Tables::new();
     let mut discarded_index_files = Vec::new();
+    let mut orphans = BTreeMap::new();
     for (id, keyspace, table_options) in listed_tables {
-        let files = open_files(&manifest, *id, &cache)
+        let files = open_files(&manifest, *id, &cache, &mut orphans)
             .map_err(|error| error.in_table(table_options.display_name(*id)))?;
         let active = memory.new_memtable(*id, LogPosition::START);
         let table_options = table_options.clone();
@@ -93,7 +94,7 @@ pub(super) fn open(
         worklists.corrupt.insert(*id);
     }
     let (log, log_replay) = open_log(&manifest, &options, disk, clock.clone(), random)?;
-    remove_garbage(&manifest, &metrics, &tables)?;
+    remove_garbage(&manifest, &metrics, &tables, orphans)?;
     let state = manifest.state();
     let purge_clock = TrustedClock::new(clock.clone(), &state, &options);
     let inner = Arc::new(EngineInner {
@@ -178,8 +179,13 @@ fn drop_unlisted_tables(
     if edits.is_empty() { Ok(()) } else { manifest.commit(&edits) }
 }
 
-/// Opens all SSTables of a table.
-fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result<OpenedSsTables> {
+/// Opens all SSTables of a table. If that lists its directory, adds the table to `orphans`.
+fn open_files(
+    manifest: &Manifest,
+    table: TableId,
+    cache: &BlockCache,
+    orphans: &mut BTreeMap<TableId, Vec<Entry>>,
+) -> Result<OpenedSsTables> {
     let state = manifest.state();
     let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
     let directory = manifest.directory();
@@ -200,9 +206,11 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
         let path = dir.join(&name);
         let position = entries.binary_search_by(|entry| entry.name.cmp(&name));
         let is_present = position.is_ok_and(|position| entries[position].len == *file_bytes);
-        let open_result = match properties.clone().filter(|_| is_present) {
-            Some(properties) => SsTable::from_properties(disk, &path, cache, properties, None),
-            None => SsTable::open(disk, &path, cache),
+        let open_result = match properties {
+            Some(properties) if is_present => {
+                SsTable::from_properties(disk, &path, cache, properties.clone(), None)
+            }
+            _ => SsTable::open(disk, &path, cache),
         };
         let open_result = open_result.and_then(|file| {
             let matches_manifest = file.id() == *id
@@ -225,11 +233,17 @@ fn open_files(manifest: &Manifest, table: TableId, cache: &BlockCache) -> Result
             }
         }
     }
+    orphans.insert(table, select_orphans(&state, table, &entries));
     Ok((files, unreadable))
 }
 
 /// Deletes obsolete files, dropped tables' directories and orphan files.
-fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Result<()> {
+fn remove_garbage(
+    manifest: &Manifest,
+    metrics: &Metrics,
+    tables: &Tables,
+    mut known_orphans: BTreeMap<TableId, Vec<Entry>>,
+) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
     let obsolete_dir = directory.obsolete_dir();
@@ -246,8 +260,10 @@ fn remove_garbage(manifest: &Manifest, metrics: &Metrics, tables: &Tables) -> Re
             metrics.orphans_removed.add(1);
             continue;
         }
-        let mut orphans = list_dir(directory, &path)?;
-        orphans.retain(|file| is_orphan(&state, table, &file.name));
+        let orphans = match known_orphans.remove(&table) {
+            Some(orphans) => orphans,
+            None => select_orphans(&state, table, &list_dir(directory, &path)?),
+        };
         if orphans.is_empty() || tables.get(&table).is_some_and(|table| has_unreadable_file(table))
         {
             continue;
@@ -283,6 +299,10 @@ fn list_dir(directory: &Directory, path: &Path) -> Result<Vec<Entry>> {
 fn parse_table(entry: &Entry) -> Option<TableId> {
     let is_table_dir = entry.is_dir && entry.name.len() == 8;
     is_table_dir.then(|| u32::from_str_radix(&entry.name, 16).ok().map(TableId)).flatten()
+}
+
+fn select_orphans(state: &ManifestState, table: TableId, entries: &[Entry]) -> Vec<Entry> {
+    entries.iter().filter(|entry| is_orphan(state, table, &entry.name)).cloned().collect()
 }
 
 /// Returns whether a file was written by this directory's engine but is not part of the table.

@@ -158,8 +158,9 @@ fn size_estimates(table: &Table, tokens: &[Token], blocks: &dyn BlockAccess) -> 
     let mut total_rows = 0.0;
     for sstable in view.sstables() {
         sstable.add_estimates(blocks, tokens, &mut estimates);
-        total_rows += sstable.stats().row_sketch.count();
-        merged_sketch.merge(&sstable.stats().row_sketch);
+        let sketch = sstable.stats().row_sketch.unpack();
+        total_rows += sketch.count();
+        merged_sketch.merge(&sketch);
     }
     if view.sstables().len() > 1 && total_rows > 0.0 {
         let distinct_ratio = (merged_sketch.count() / total_rows).min(1.0);

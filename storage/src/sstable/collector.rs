@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::format::columns::ColumnMask;
+use super::format::histogram::HistogramBuilder;
 use super::format::largest::LargestPartitions;
 use super::format::sizes::PartitionSizes;
 use super::format::sketch::{PartitionHash, RowSketch};
@@ -30,6 +31,7 @@ pub(super) struct StatsCollector {
     /// Hash of the current partition's key.
     partition_hash: PartitionHash,
     row_sketch: RowSketch,
+    drop_times: HistogramBuilder,
     columns: ColumnMask,
     /// Whether an entry is not represented in `columns`.
     has_other_columns: bool,
@@ -120,7 +122,8 @@ impl StatsCollector {
             self.stats.positions =
                 Some((Slice::copy(&self.min_position), Slice::copy(&self.max_position)));
         }
-        self.stats.row_sketch = Arc::new(self.row_sketch);
+        self.stats.row_sketch = Arc::new(self.row_sketch.pack());
+        self.stats.drop_times = self.drop_times.finish();
         (self.stats, self.sizes)
     }
 
@@ -151,7 +154,7 @@ impl StatsCollector {
         let stats = &mut self.stats;
         stats.min_local_deletion_time = stats.min_local_deletion_time.min(local_deletion_time);
         stats.max_local_deletion_time = stats.max_local_deletion_time.max(local_deletion_time);
-        stats.drop_times.add(local_deletion_time, 1);
+        self.drop_times.add(local_deletion_time, 1);
     }
 
     fn record_deletion(&mut self, deletion: Deletion) {

@@ -16,7 +16,7 @@ use super::format::filter::{Filter, FilterBuilder};
 use super::format::footer::{Section, decode_directory, encode_directory};
 use super::format::frame::{self, BlockKind, Frame};
 use super::format::header::Header;
-use super::format::histogram::TombstoneHistogram;
+use super::format::histogram::{HistogramBuilder, TombstoneHistogram};
 use super::format::index_block::{IndexBlock, IndexBuilder, IndexEntry};
 use super::format::murmur3::murmur3_token;
 use super::format::stats::SsTableStats;
@@ -200,8 +200,9 @@ fn fuzz_metadata_sections() {
         Ok(filter)
     });
 
-    let mut stats = SsTableStats::default();
-    (0..500).for_each(|time| stats.drop_times.add(time * 1000, 2));
+    let mut drop_times = HistogramBuilder::default();
+    (0..500).for_each(|time| drop_times.add(time * 1000, 2));
+    let stats = SsTableStats { drop_times: drop_times.finish(), ..SsTableStats::default() };
     fuzz_round_trip(&stats, SsTableStats::encode, SsTableStats::decode);
     fuzz_round_trip(&stats.drop_times, TombstoneHistogram::encode, |bytes| {
         let times = TombstoneHistogram::decode(&mut Reader::new(bytes))?;

@@ -151,7 +151,7 @@ fn describe_stats(stats: &SsTableStats, emit_line: &mut dyn FnMut(&str)) {
     for (second, count) in stats.drop_times.bins() {
         emit_line(&format!("  droppable after {second}: {count}"));
     }
-    emit_line(&format!("  distinct rows: about {:.0}", stats.row_sketch.count()));
+    emit_line(&format!("  distinct rows: about {:.0}", stats.row_sketch.unpack().count()));
 }
 
 fn describe_sizes(sizes: &PartitionSizes, emit_line: &mut dyn FnMut(&str)) {

@@ -49,7 +49,7 @@ pub use format::murmur3::murmur3_token;
 pub use format::sizes::PartitionSizes;
 #[cfg(test)]
 pub(crate) use format::sketch::PartitionHash;
-pub use format::sketch::RowSketch;
+pub use format::sketch::{PackedSketch, RowSketch};
 pub use format::stats::SsTableStats;
 pub(crate) use large_rows::ReadReservation;
 pub(crate) use metadata::{PinnedMetadata, Probe};

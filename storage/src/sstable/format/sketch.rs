@@ -26,11 +26,50 @@ const REGISTER_BITS: u32 = 10;
 const VALUE_MAX: u8 = (64 - REGISTER_BITS + 1) as u8;
 /// Size of a register in the sparse encoding.
 const SPARSE_BYTES: usize = 3;
+/// The largest distance from the lowest register that a [`PackedSketch`] stores in four bits.
+const OFFSET_MAX: u8 = 15;
 
 /// HyperLogLog sketch that estimates the number of distinct rows.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RowSketch {
-    registers: Box<[u8; REGISTERS]>,
+    registers: [u8; REGISTERS],
+}
+
+/// A [`RowSketch`] in half the space, for the statistics that stay in memory.
+///
+/// Nearly all registers are within 15 of the lowest, so each takes four bits, as in the `HLL_4`
+/// representation of Apache DataSketches. Nothing is lost.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PackedSketch {
+    lowest: u8,
+    /// Register `n` is in the low half of byte `n`, and register `n + 512` in its high half.
+    offsets: Box<[u8; REGISTERS / 2]>,
+    /// The number and value of each register whose offset exceeds [`OFFSET_MAX`].
+    outliers: Box<[(u16, u8)]>,
+}
+
+impl PackedSketch {
+    /// Returns the sketch that was packed.
+    pub fn unpack(&self) -> RowSketch {
+        let mut registers = [0; REGISTERS];
+        let (first_half, second_half) = registers.split_at_mut(REGISTERS / 2);
+        for ((low, high), byte) in first_half.iter_mut().zip(second_half).zip(self.offsets.iter()) {
+            *low = self.lowest + (byte & OFFSET_MAX);
+            *high = self.lowest + (byte >> 4);
+        }
+        for (number, value) in &self.outliers {
+            if let Some(register) = registers.get_mut(usize::from(*number)) {
+                *register = *value;
+            }
+        }
+        RowSketch { registers }
+    }
+}
+
+impl Default for PackedSketch {
+    fn default() -> PackedSketch {
+        RowSketch::default().pack()
+    }
 }
 
 /// Hash of a partition key. The assigned token is unsuitable, because different keys may share it.
@@ -51,7 +90,7 @@ impl PartitionHash {
 
 impl Default for RowSketch {
     fn default() -> RowSketch {
-        RowSketch { registers: Box::new([0; REGISTERS]) }
+        RowSketch { registers: [0; REGISTERS] }
     }
 }
 
@@ -79,6 +118,27 @@ impl RowSketch {
         }
     }
 
+    /// Returns the sketch in a form that takes less memory.
+    pub fn pack(&self) -> PackedSketch {
+        let lowest = self.registers.into_iter().fold(u8::MAX, u8::min);
+        let offset = |value: &u8| (value - lowest).min(OFFSET_MAX);
+        let (first_half, second_half) = self.registers.split_at(REGISTERS / 2);
+        let mut offsets = Box::new([0; REGISTERS / 2]);
+        for ((low, high), byte) in first_half.iter().zip(second_half).zip(offsets.iter_mut()) {
+            *byte = offset(low) | offset(high) << 4;
+        }
+        let mut outliers = Box::default();
+        if self.highest() - lowest > OFFSET_MAX {
+            let registers = (0..).zip(self.registers);
+            outliers = registers.filter(|(_, value)| value - lowest > OFFSET_MAX).collect();
+        }
+        PackedSketch { lowest, offsets, outliers }
+    }
+
+    fn highest(&self) -> u8 {
+        self.registers.into_iter().fold(0, u8::max)
+    }
+
     /// Returns the estimated number of distinct rows.
     pub fn count(&self) -> f64 {
         let m = REGISTERS as f64;
@@ -96,7 +156,8 @@ impl RowSketch {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let nonzero_registers =
             || self.registers.iter().enumerate().filter(|(_, value)| **value > 0);
-        let count = nonzero_registers().count();
+        let count: u16 = self.registers.iter().map(|value| u16::from(*value > 0)).sum();
+        let count = usize::from(count);
         if count * SPARSE_BYTES >= REGISTERS {
             out.put_u8(2);
             out.put_bytes(self.registers.as_slice());
@@ -130,11 +191,10 @@ impl RowSketch {
                 }
             }
             2 => {
-                let values = reader.bytes(REGISTERS)?;
-                if values.iter().any(|value| *value > VALUE_MAX) {
+                sketch.registers.copy_from_slice(reader.bytes(REGISTERS)?);
+                if sketch.highest() > VALUE_MAX {
                     return Err(reader.error("invalid row sketch register"));
                 }
-                sketch.registers.copy_from_slice(values);
             }
             _ => return Err(reader.error("unknown row sketch encoding")),
         }
@@ -170,6 +230,16 @@ mod tests {
                 (estimate - f64::from(count)).abs() <= f64::from(count) * 0.1,
                 "{count}: {estimate}"
             );
+        }
+    }
+
+    #[test]
+    fn packing_loses_nothing() {
+        for count in [0, 1, 200, 300_000] {
+            let mut sketch = sketch(0..count);
+            assert_eq!(sketch.pack().unpack(), sketch);
+            sketch.registers[700] = VALUE_MAX;
+            assert_eq!(sketch.pack().unpack(), sketch);
         }
     }
 

@@ -26,7 +26,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::composite::{put_token, read_token};
 use super::histogram::TombstoneHistogram;
-use super::sketch::RowSketch;
+use super::sketch::{PackedSketch, RowSketch};
 use crate::model::{MAX_KEY_BYTES, PartitionKey, Slice};
 
 /// Summary statistics of an SSTable.
@@ -76,7 +76,7 @@ pub struct SsTableStats {
     pub drop_times: TombstoneHistogram,
     /// Sketch of the distinct rows, including static rows. Used to estimate duplication across
     /// SSTables.
-    pub row_sketch: Arc<RowSketch>,
+    pub row_sketch: Arc<PackedSketch>,
 }
 
 impl SsTableStats {
@@ -143,7 +143,7 @@ impl SsTableStats {
             out.put_bytes_varint(highest);
         }
         self.drop_times.encode(out);
-        self.row_sketch.encode(out);
+        self.row_sketch.unpack().encode(out);
     }
 
     /// Reads the section.
@@ -166,7 +166,7 @@ impl SsTableStats {
             stats.positions = Some((position()?, position()?));
         }
         stats.drop_times = TombstoneHistogram::decode(&mut reader)?;
-        stats.row_sketch = Arc::new(RowSketch::decode(&mut reader)?);
+        stats.row_sketch = Arc::new(RowSketch::decode(&mut reader)?.pack());
         if reader.is_empty() {
             Ok(stats)
         } else {
@@ -221,6 +221,7 @@ impl Default for SsTableStats {
 
 #[cfg(test)]
 mod tests {
+    use super::super::histogram::HistogramBuilder;
     use super::*;
     use crate::model::Token;
 
@@ -237,7 +238,9 @@ mod tests {
             |token, bytes: &[u8]| PartitionKey { token: Token(token), key: Slice::copy(bytes) };
         stats.keys = Some((key(-9, b"a"), key(9, b"")));
         stats.positions = Some((Slice::copy(&[0x10, 0x80]), Slice::copy(&[0xFF])));
-        stats.drop_times.add(1_700_000_000, 12);
+        let mut drop_times = HistogramBuilder::default();
+        drop_times.add(1_700_000_000, 12);
+        stats.drop_times = drop_times.finish();
         for stats in [stats, SsTableStats::default()] {
             let mut out = Vec::new();
             stats.encode(&mut out);
