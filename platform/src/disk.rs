@@ -10,6 +10,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -179,8 +180,19 @@ pub trait File: Send + Sync {
     /// file to at least `len`. Unwritten bytes read as zeros.
     fn allocate(&self, len: u64) -> io::Result<()>;
 
-    /// Hints that this range can be evicted from the page cache.
-    fn drop_cache(&self, offset: u64, len: u64);
+    /// Tells the system how the file will be read. This is only a hint, and cannot fail.
+    fn advise(&self, advice: Advice);
+}
+
+/// A hint for the page cache, as in posix_fadvise(2). Ranges are byte offsets, and may exceed the file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Advice {
+    /// A read through this handle should load no more than it asks for.
+    Random,
+    /// The range will be read soon. Starting to load it may block.
+    WillNeed(Range<u64>),
+    /// The pages that overlap the range can be evicted.
+    DontNeed(Range<u64>),
 }
 
 fn pad(bytes: &[u8], len: u64) -> Vec<u8> {

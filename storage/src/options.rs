@@ -43,6 +43,11 @@ pub struct Options {
     pub memtable_shards: usize,
     /// Capacity of the block cache.
     pub block_cache_bytes: usize,
+    /// Further capacity that the block cache takes as it fills with filters and indexes.
+    pub block_cache_growth_bytes: u64,
+    /// The memory that is left for the page cache. Once the SSTables exceed it, a block is kept in
+    /// only one of the two caches, and large compactions bypass both.
+    pub page_cache_bytes: u64,
     /// Maximum descriptors for reading SSTables and index files. Others are opened on demand.
     ///
     /// The default is a quarter to half of the process's limit if that was
@@ -101,6 +106,8 @@ impl Options {
             memtable_total_bytes_max: 256 << 20,
             memtable_shards: 16,
             block_cache_bytes: 64 << 20,
+            block_cache_growth_bytes: 0,
+            page_cache_bytes: u64::MAX,
             open_files_max: if is_rationed() { client_connections_max(0) / 2 } else { 256 },
             block_bytes: 16 << 10,
             index_segment_bytes: 48 << 20,

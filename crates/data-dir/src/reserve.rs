@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_node_config::Config;
 use helenus_platform::Platform;
-use helenus_platform::disk::{Disk, DiskLock, Entry, File, LockError};
+use helenus_platform::disk::{Advice, Disk, DiskLock, Entry, File, LockError};
 use helenus_storage::log::SEGMENT_BYTES_MIN;
 use parking_lot::Mutex;
 
@@ -367,7 +367,7 @@ impl File for ReservedFile {
         self.file.set_len(len)
     }
 
-    fn drop_cache(&self, offset: u64, len: u64) {
-        self.file.drop_cache(offset, len);
+    fn advise(&self, advice: Advice) {
+        self.file.advise(advice);
     }
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::tree::Node;
-use super::{Disk, DiskLock, Entry, File, LockError};
+use super::{Advice, Disk, DiskLock, Entry, File, LockError};
 use crate::random::{Random as _, SeededRandom};
 
 mod control;
@@ -465,5 +465,9 @@ impl File for FaultyFile {
         self.inode.lock().allocate(len)
     }
 
-    fn drop_cache(&self, _offset: u64, _len: u64) {}
+    fn advise(&self, advice: Advice) {
+        if let Some(log) = &mut self.disk.state.lock().faults.advice_log {
+            log.push(advice);
+        }
+    }
 }

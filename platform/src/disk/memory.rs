@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, RwLock};
 
 use super::tree::{Node, Tree};
-use super::{Disk, DiskLock, Entry, File, LockError};
+use super::{Advice, Disk, DiskLock, Entry, File, LockError};
 
 type SharedContent = Arc<RwLock<Content>>;
 
@@ -241,5 +241,5 @@ impl File for MemoryFile {
         self.modify(|content| content.len = content.len.max(len))
     }
 
-    fn drop_cache(&self, _offset: u64, _len: u64) {}
+    fn advise(&self, _advice: Advice) {}
 }

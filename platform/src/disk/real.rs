@@ -17,7 +17,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::{Disk, DiskLock, Entry, File, LockError, pad};
+use super::{Advice, Disk, DiskLock, Entry, File, LockError, pad};
 use crate::open_files::CountedDescriptor;
 use direct::DirectWriter;
 
@@ -273,17 +273,35 @@ impl File for RealFile {
         grow(&self.file, len)
     }
 
-    fn drop_cache(&self, offset: u64, len: u64) {
-        #[cfg(target_os = "linux")]
-        {
-            use rustix::fs::{Advice, fadvise};
-            // Only a hint, so failures are ignored.
-            let length = std::num::NonZeroU64::new(len);
-            let _ = fadvise(&self.file, offset, length, Advice::DontNeed);
+    #[cfg(target_os = "linux")]
+    fn advise(&self, advice: Advice) {
+        use rustix::fs::{Advice as SystemAdvice, fadvise};
+        /// Linux shortens a larger request to the device's readahead, which may be this small.
+        const READAHEAD_BYTES: u64 = 128 << 10;
+        const PAGE_BYTES: u64 = 4 << 10;
+
+        // Only a hint, so failures are ignored. A length of zero stands for the whole file.
+        let advise = |offset, len, advice| {
+            _ = fadvise(&self.file, offset, std::num::NonZeroU64::new(len), advice);
+        };
+        match advice {
+            Advice::Random => advise(0, 0, SystemAdvice::Random),
+            Advice::WillNeed(range) => {
+                for offset in range.clone().step_by(READAHEAD_BYTES as usize) {
+                    advise(offset, READAHEAD_BYTES.min(range.end - offset), SystemAdvice::WillNeed);
+                }
+            }
+            Advice::DontNeed(range) if range.is_empty() => {}
+            Advice::DontNeed(range) => {
+                let start = range.start - range.start % PAGE_BYTES;
+                let len = (range.end - start).next_multiple_of(PAGE_BYTES);
+                advise(start, len, SystemAdvice::DontNeed);
+            }
         }
-        #[cfg(not(target_os = "linux"))]
-        let _ = (offset, len);
     }
+
+    #[cfg(not(target_os = "linux"))]
+    fn advise(&self, _advice: Advice) {}
 }
 
 fn grow(file: &fs::File, len: u64) -> io::Result<()> {

@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use helenus_platform::disk::{Disk, Entry, FaultyDisk, MemoryDisk, RealDisk};
+use helenus_platform::disk::{Advice, Disk, Entry, FaultyDisk, MemoryDisk, RealDisk};
 
 macro_rules! disk_contract {
     ($($rule:ident,)*) => {
@@ -73,7 +73,9 @@ fn written_bytes_are_read(disk: &dyn Disk, root: &Path) {
         assert_eq!(&buffer[..n], &b"hello"[..n]);
     }
     file.sync_data().unwrap();
-    file.drop_cache(0, 11);
+    for advice in [Advice::Random, Advice::WillNeed(0..1 << 20), Advice::DontNeed(0..11)] {
+        file.advise(advice);
+    }
     disk.sync_dir(root).unwrap();
     assert_eq!(file.len().unwrap(), 11);
     file.set_len(5).unwrap();

@@ -160,7 +160,7 @@ impl CompactionJob {
             None => Box::new(self.start_rewrite(shared)?),
         };
         let rewriter = self.rewriter.insert(rewriter);
-        let blocks = BlockingAccess::new(Some(&shared.cache));
+        let blocks = BlockingAccess::for_compaction(&shared.cache);
         let is_finished = {
             let (table, inputs, filters) = (&self.table, &self.plan.inputs, &self.filters);
             let purge_for = purge_policy_fn(shared, table, inputs, &self.inputs, filters, &blocks);

@@ -90,6 +90,8 @@ impl ShardedWriter {
         if self.writer.is_none() {
             let id = self.manifest.next_id()?;
             let mut options = self.options.clone();
+            let cached_bytes_max = self.cache.page_cache().output_bytes_max();
+            options.cached_bytes_max = cached_bytes_max.saturating_sub(self.finished_bytes);
             let mut last = last_token_of_shard(token, self.shards);
             if let Some(cuts) = &self.cuts {
                 last = last.min(cuts.next(token));

@@ -706,7 +706,7 @@ impl Engine {
         self.inner.purge_clock.guarded_micros(downtime)
     }
 
-    /// Switches to the formats of feature level 3 for good. Release 0.9.0 cannot read them.
+    /// Permanently switches to the formats of feature level 3. Release 0.9.0 cannot read them.
     ///
     /// The manifest then records what the tables have purged, whether the clock is in doubt, and the
     /// properties of each SSTable. New Bloom filters and vector graphs are stored in pages.

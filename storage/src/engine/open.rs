@@ -64,7 +64,7 @@ pub(super) fn open(
         drop_unlisted_tables(&manifest, listed_tables)?;
     }
     let metrics = Metrics::default();
-    let cache = BlockCache::new(options.block_cache_bytes as u64);
+    let cache = BlockCache::for_engine(&options);
     let memory = MemtablePool::new(&options);
     let worklists = Arc::new(Worklists::default());
     let obsolete_dir = manifest.directory().obsolete_dir();

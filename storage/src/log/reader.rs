@@ -53,7 +53,9 @@ impl CommitLog {
         let mut bytes = read_range(&segment, start, length)?;
         if self.acknowledges_after_sync() {
             // Each direct write would otherwise have to evict the pages that were read ahead.
-            segment.file.drop_cache(0, segment.header.capacity);
+            segment
+                .file
+                .advise(helenus_platform::disk::Advice::DontNeed(0..segment.header.capacity));
         }
         let mut position = start;
         let mut rest = bytes.as_mut_slice();

@@ -12,6 +12,9 @@ use crate::sstable::{
     SsTable,
 };
 
+/// Twice the size that a block of small rows can reach by default.
+const LARGE_BLOCK_BYTES: u64 = 64 << 10;
+
 /// Blocks that must be fetched before a read can resume.
 #[derive(Default)]
 pub struct BlockList {
@@ -31,6 +34,18 @@ impl BlockList {
     /// exhausted a budget.
     pub fn is_for_scan(&self) -> bool {
         self.is_for_scan
+    }
+
+    /// Returns whether a block probably holds a large row, whose read reserves memory. Only the read
+    /// reveals a block's size, so this assumes the compression ratio of its file.
+    pub fn has_large_row(&self) -> bool {
+        self.blocks.iter().any(|(table, block, _)| {
+            let stats = table.stats();
+            let ratio = (stats.uncompressed_bytes / table.file_bytes().max(1)).max(1);
+            let estimated_bytes = u64::from(block.stored_len).saturating_mul(ratio);
+            stats.largest_row_bytes >= LARGE_ROW_BYTES as u64
+                && estimated_bytes >= LARGE_BLOCK_BYTES
+        })
     }
 
     /// Returns the number of blocks.
@@ -75,6 +90,7 @@ impl PinnedBlocks {
     pub(crate) fn fetch(&mut self, list: BlockList, cache: &BlockCache) -> Result<()> {
         for (table, block, index_file) in list.blocks {
             let is_sstable_block = index_file.is_none();
+            table.read_ahead_after_miss(block);
             let data = match index_file {
                 None => table.read_block_reserving(block, |bytes| self.reserve(cache, bytes))?,
                 Some(file) => match table.read_block(block) {
@@ -87,7 +103,7 @@ impl PinnedBlocks {
                     }
                 },
             };
-            cache.admit(block, &data, list.admission);
+            cache.admit(&table, block, &data, list.admission);
             let bytes = data.heap_bytes();
             self.blocks.push((block, data));
             if is_sstable_block && bytes >= LARGE_ROW_BYTES {
@@ -146,7 +162,7 @@ impl<'a> PinnedAccess<'a> {
 impl BlockAccess for PinnedAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
         let mut pinned = self.pinned.blocks.iter();
-        if let Some((_, data)) = pinned.find(|(block_ref, _)| *block_ref == block) {
+        if let Some((_, data)) = pinned.find(|(block_ref, _)| block_ref.is_same_block(block)) {
             return Ok(data.clone());
         }
         self.cache.block(table, block)

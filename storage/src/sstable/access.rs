@@ -98,7 +98,9 @@ impl<'a> CacheAccess<'a> {
 impl BlockAccess for CacheAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
         let pinned = self.pinned.borrow();
-        if let Some((_, cached)) = pinned.iter().find(|(block_ref, _)| *block_ref == block) {
+        if let Some((_, cached)) =
+            pinned.iter().find(|(block_ref, _)| block_ref.is_same_block(block))
+        {
             return Ok(cached.clone());
         }
         let cached = match self.admission {
@@ -109,7 +111,7 @@ impl BlockAccess for CacheAccess<'_> {
             return Ok(cached);
         }
         let loaded_block = table.try_read_block(block)?.ok_or(ReadStop::Missing(block))?;
-        self.cache.admit(block, &loaded_block, self.admission);
+        self.cache.admit(table, block, &loaded_block, self.admission);
         Ok(loaded_block)
     }
 }
@@ -122,19 +124,30 @@ impl BlockAccess for CacheAccess<'_> {
 pub struct BlockingAccess<'a> {
     cache: Option<&'a BlockCache>,
     turn: OnceCell<Turn>,
+    is_compaction: bool,
 }
 
 impl<'a> BlockingAccess<'a> {
     /// Creates an accessor that checks `cache` first, if given.
     pub fn new(cache: Option<&'a BlockCache>) -> BlockingAccess<'a> {
-        BlockingAccess { cache, turn: OnceCell::new() }
+        BlockingAccess { cache, turn: OnceCell::new(), is_compaction: false }
+    }
+
+    /// Creates an accessor that also keeps long inputs from filling the page cache.
+    pub(crate) fn for_compaction(cache: &'a BlockCache) -> BlockingAccess<'a> {
+        BlockingAccess { is_compaction: true, ..BlockingAccess::new(Some(cache)) }
     }
 }
 
 impl BlockAccess for BlockingAccess<'_> {
     fn block(&self, table: &SsTable, block: BlockRef) -> Result<Arc<Block>, ReadStop> {
-        if let Some(cached) = self.cache.and_then(|cache| cache.peek(block)) {
-            return Ok(cached);
+        if let Some(cache) = self.cache {
+            if self.is_compaction {
+                cache.page_cache().evict_compacted(table, block);
+            }
+            if let Some(cached) = cache.peek(block) {
+                return Ok(cached);
+            }
         }
         Ok(table.read_block_reserving(block, |bytes| self.reserve(bytes))?)
     }

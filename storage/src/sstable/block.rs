@@ -1,5 +1,6 @@
 //! Decoded blocks and block references.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use helenus_platform::codec::CodecError;
@@ -26,6 +27,27 @@ pub struct BlockRef {
     /// On-disk size of the block in bytes.
     pub stored_len: u32,
     pub(super) role: BlockRole,
+    /// The number of adjacent blocks that the reader has passed to reach this one, negative if it
+    /// reads backward. It only determines the readahead.
+    pub(super) steps: i16,
+}
+
+impl BlockRef {
+    /// Returns whether both refer to one block, however they were reached.
+    #[inline]
+    pub(crate) fn is_same_block(self, other: BlockRef) -> bool {
+        self.offset == other.offset && self.table == other.table
+    }
+
+    /// Marks the block as part of a pass over the whole file.
+    pub(super) fn in_full_scan(self) -> BlockRef {
+        BlockRef { steps: i16::MAX, ..self }
+    }
+
+    /// Returns the file range of the block.
+    pub(super) fn range(self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(u64::from(self.stored_len))
+    }
 }
 
 /// Whether a [`BlockRef`] locates a framed block, or a section that is loaded and cached like one.
@@ -55,7 +77,7 @@ impl BlockRole {
     }
 }
 
-/// What a block is used for, which determines how the cache treats it.
+/// The purpose of a block, which determines how the cache treats it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockClass {
     Filter,

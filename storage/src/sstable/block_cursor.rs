@@ -17,9 +17,6 @@ use super::metadata::PinnedMetadata;
 use super::table::SsTable;
 use crate::error::Error;
 
-/// Maximum bytes per readahead. A single block may exceed it.
-const READAHEAD_BYTES_MAX: u64 = 1 << 20;
-
 /// A pinned index block.
 struct PinnedIndexBlock {
     leaf_index: usize,
@@ -105,21 +102,29 @@ impl BlockCursor {
         let block_ref = leaf.block_ref;
         let location = leaf.block.index().and_then(|index| index.search(target));
         let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
-        self.enter_block(access, leaf_index, entry, location)?;
+        self.enter_block(access, leaf_index, entry, location, 0)?;
         Ok(true)
     }
 
-    /// Moves to a data block of a pinned index block.
+    /// Moves to a data block of a pinned index block. See [`BlockRef::steps`].
     fn enter_block(
         &mut self,
         access: &dyn BlockAccess,
         leaf_index: usize,
         entry: usize,
         location: IndexEntry,
+        steps: i16,
     ) -> Result<(), ReadStop> {
-        let block_ref = self.table.block_ref(location.offset, location.stored_len);
-        if self.current.as_ref().is_some_and(|position| position.block_ref == block_ref) {
-            return Ok(());
+        let mut block_ref = self.table.block_ref(location.offset, location.stored_len);
+        block_ref.steps = steps;
+        if let Some(CurrentBlock { block_ref: current, .. }) = self.current {
+            if current.is_same_block(block_ref) {
+                return Ok(());
+            }
+            // A seek continues a scan if it finds the next block.
+            if steps == 0 && current.range().end == block_ref.offset {
+                block_ref.steps = current.steps.max(0).saturating_add(1);
+            }
         }
         let data = access.block(&self.table, block_ref)?;
         data.data().map_err(|e| self.corruption_error(block_ref, e))?;
@@ -129,36 +134,6 @@ impl BlockCursor {
         let leaf = leaf.ok_or_else(|| Error::corrupt("SSTable, section index: no such entry"))?;
         self.current = Some(CurrentBlock { leaf, entry, block_ref, data });
         Ok(())
-    }
-
-    /// Returns up to `count` data blocks in read order, starting at `block` and limited to one
-    /// pinned index block. Returns an empty list if no pinned index block contains `block`.
-    pub(super) fn readahead(&self, block: BlockRef, forward: bool, count: usize) -> Vec<BlockRef> {
-        let leaves = self.leaf.iter().chain(self.current.as_ref().map(|position| &position.leaf));
-        for index in leaves.filter_map(|leaf| leaf.block.index().ok()) {
-            let Some(first_entry) = index.find_offset(block.offset) else {
-                continue;
-            };
-            let steps = 0..count.min(index.count());
-            let entry_indexes = steps.map_while(|step| {
-                if forward {
-                    Some(first_entry + step).filter(|entry_index| *entry_index < index.count())
-                } else {
-                    first_entry.checked_sub(step)
-                }
-            });
-            let locations = entry_indexes.map_while(|entry_index| index.location(entry_index).ok());
-            let mut bytes = 0;
-            let within_byte_limit = locations.take_while(|position| {
-                let is_first = bytes == 0;
-                bytes += u64::from(position.stored_len);
-                is_first || bytes <= READAHEAD_BYTES_MAX
-            });
-            return within_byte_limit
-                .map(|position| self.table.block_ref(position.offset, position.stored_len))
-                .collect();
-        }
-        Vec::new()
     }
 
     /// Returns the index block number and entry of the adjacent data block.
@@ -200,7 +175,10 @@ impl BlockCursor {
             Ok((entry, index.location(entry)?))
         });
         let (entry, location) = location.map_err(|e| self.corruption_error(block_ref, e))?;
-        self.enter_block(access, leaf_index, entry, location)?;
+        let steps = self.current.as_ref().map_or(0, |current| current.block_ref.steps);
+        let steps =
+            if forward { steps.max(0).saturating_add(1) } else { steps.min(0).saturating_sub(1) };
+        self.enter_block(access, leaf_index, entry, location, steps)?;
         if let Some(Ok(data)) = self.current.as_ref().map(|current| current.data.data()) {
             data.prefetch_directory();
         }

@@ -2,12 +2,13 @@
 //!
 //! It also holds their filters and indexes. A byte of those saves far more disk reads than a byte
 //! of data, so they are not evicted while they fill less than [`PROTECTED_PERCENT`] of the cache.
-//! Beyond that, all entries compete by how often they are used.
+//! Beyond that, all entries compete by how often they are used. An engine may also let the cache
+//! grow by the size of its filters and indexes, which a node with little data then never pays for.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::Mutex;
@@ -15,10 +16,12 @@ use quick_cache::sync::Cache;
 use quick_cache::{Lifecycle, OptionsBuilder, Weighter};
 use smallvec::SmallVec;
 
-use super::block::{Block, BlockClass, BlockRef};
+use super::block::{Block, BlockClass, BlockRef, BlockRole};
 use super::file_cache::FileCache;
 use super::large_rows::LargeRowMemory;
+use super::page_cache::PageCache;
 use super::table::SsTable;
+use crate::options::Options;
 
 /// SSTable handle and block offset.
 type Key = (u64, u64);
@@ -30,6 +33,10 @@ const SHARD_BYTES: u64 = 32 << 20;
 const SHARDS_MAX: u64 = 64;
 /// Scans stop adding blocks at this occupancy. The margin covers unevenly filled shards.
 const SCAN_FILL_PERCENT: u64 = 75;
+/// Below this occupancy, the cache counts as having free space for a lookup's data block.
+const LOOKUP_FILL_PERCENT: u64 = 90;
+/// The cache grows in steps of this part of its initial capacity.
+const GROWTH_DIVISOR: u64 = 16;
 /// The share of the cache that filters and indexes may fill before any of them is evicted.
 const PROTECTED_PERCENT: u64 = 75;
 /// An entry is protected only if a shard holds this many of its size. Larger entries are spread too
@@ -98,6 +105,16 @@ pub struct BlockCache {
     metadata_usage: Mutex<BTreeMap<u64, MetadataUsage>>,
     /// The sum of `metadata_usage`.
     metadata_bytes: Arc<AtomicU64>,
+    /// Up to this many `metadata_bytes`, none of them are evicted.
+    protected_bytes: u64,
+    initial_bytes: u64,
+    growth_bytes_max: u64,
+    /// The capacity of `blocks`, which only grows. It is changed under `growth_lock`.
+    capacity_bytes: AtomicU64,
+    growth_lock: Mutex<()>,
+    page_cache: PageCache,
+    /// The occupancy at the last exclusive admission. Computing it visits every shard.
+    is_full: AtomicBool,
     removed: Mutex<RemovedTables>,
     shard_bytes: u64,
     this: Weak<BlockCache>,
@@ -110,6 +127,15 @@ pub struct BlockCache {
 impl BlockCache {
     /// Creates a cache with a capacity of about `bytes`.
     pub fn new(bytes: u64) -> Arc<BlockCache> {
+        BlockCache::with_limits(bytes, 0, u64::MAX)
+    }
+
+    pub(crate) fn for_engine(options: &Options) -> Arc<BlockCache> {
+        let bytes = options.block_cache_bytes as u64;
+        BlockCache::with_limits(bytes, options.block_cache_growth_bytes, options.page_cache_bytes)
+    }
+
+    fn with_limits(bytes: u64, growth_bytes_max: u64, page_cache_bytes: u64) -> Arc<BlockCache> {
         let shards = (bytes / SHARD_BYTES).clamp(1, SHARDS_MAX).next_power_of_two();
         let blocks = bytes / TYPICAL_BLOCK_BYTES + 1;
         let options = OptionsBuilder::new()
@@ -120,9 +146,10 @@ impl BlockCache {
         let hasher = BuildHasherDefault::default();
         let shard_bytes = bytes / shards;
         let metadata_bytes = Arc::new(AtomicU64::new(0));
+        let protected_bytes = bytes / 100 * PROTECTED_PERCENT + growth_bytes_max;
         let policy = EvictionPolicy {
             metadata_bytes: metadata_bytes.clone(),
-            protected_bytes: bytes / 100 * PROTECTED_PERCENT,
+            protected_bytes,
             protected_entry_bytes: shard_bytes / PROTECTED_ENTRIES_MIN,
         };
         let blocks = match options {
@@ -136,6 +163,13 @@ impl BlockCache {
             blocks,
             metadata_usage: Mutex::default(),
             metadata_bytes,
+            protected_bytes,
+            initial_bytes: bytes,
+            growth_bytes_max,
+            capacity_bytes: AtomicU64::new(bytes),
+            growth_lock: Mutex::new(()),
+            page_cache: PageCache::new(page_cache_bytes),
+            is_full: AtomicBool::new(false),
             removed: Mutex::default(),
             shard_bytes,
             this: this.clone(),
@@ -161,6 +195,10 @@ impl BlockCache {
         &self.large_rows
     }
 
+    pub(crate) fn page_cache(&self) -> &PageCache {
+        &self.page_cache
+    }
+
     /// Allocates a unique handle for an SSTable being opened.
     pub(crate) fn new_handle(&self) -> u64 {
         self.next_handle.fetch_add(1, Ordering::Relaxed)
@@ -181,11 +219,26 @@ impl BlockCache {
     pub fn insert(&self, block_ref: BlockRef, block: Arc<Block>) {
         let key = (block_ref.table, block_ref.offset);
         if block.class() != BlockClass::Data {
+            self.grow();
             // The second insertion counts as a use, which moves the entry on from the queue of new
             // entries. If protected entries stayed there, every eviction would have to skip them.
             self.insert_once(key, block.clone());
         }
         self.insert_once(key, block);
+    }
+
+    /// Adds the size of the filters and indexes to the capacity, within the allowed growth.
+    fn grow(&self) {
+        let step = (self.initial_bytes / GROWTH_DIVISOR).max(1);
+        let growth = self.metadata_bytes.load(Ordering::Relaxed).next_multiple_of(step);
+        let capacity = self.initial_bytes + growth.min(self.growth_bytes_max);
+        if capacity <= self.capacity_bytes() {
+            return;
+        }
+        let _growth_guard = self.growth_lock.lock();
+        if self.capacity_bytes.fetch_max(capacity, Ordering::Relaxed) < capacity {
+            self.blocks.set_capacity(capacity);
+        }
     }
 
     fn insert_once(&self, key: Key, block: Arc<Block>) {
@@ -216,19 +269,44 @@ impl BlockCache {
         }
     }
 
-    /// Inserts a block that a read has loaded, if `admission` allows it.
-    pub(crate) fn admit(&self, block_ref: BlockRef, block: &Arc<Block>, admission: Admission) {
+    /// Inserts a block of `table` that a read has loaded, if `admission` allows it.
+    pub(crate) fn admit(
+        &self,
+        table: &SsTable,
+        block_ref: BlockRef,
+        block: &Arc<Block>,
+        admission: Admission,
+    ) {
+        let is_exclusive = self.page_cache.is_exclusive();
         let is_admitted = match admission {
-            Admission::Lookup => true,
-            Admission::Scan => {
-                block.summary().is_ok()
-                    || self.used_bytes() < self.capacity_bytes() / 100 * SCAN_FILL_PERCENT
-            }
+            // A section is large, and needed by every read of its file.
+            Admission::Lookup if !is_exclusive || block_ref.role != BlockRole::Framed => true,
+            Admission::Lookup => self.has_space_for(block) || self.page_cache.draw_promotion(),
+            Admission::Scan => block.summary().is_ok() || self.is_below(SCAN_FILL_PERCENT),
             Admission::Bypass => false,
         };
-        if is_admitted {
-            self.insert(block_ref, block.clone());
+        if !is_admitted {
+            return;
         }
+        self.insert(block_ref, block.clone());
+        if is_exclusive && self.peek(block_ref).is_some() {
+            self.page_cache.evict(table, block_ref);
+            self.is_full.store(!self.is_below(LOOKUP_FILL_PERCENT), Ordering::Relaxed);
+        }
+    }
+
+    /// Returns whether the block can be inserted without evicting one of its kind.
+    fn has_space_for(&self, block: &Block) -> bool {
+        if block.class() == BlockClass::Data {
+            return !self.is_full.load(Ordering::Relaxed);
+        }
+        // At the limit, every eviction would make space for the next block.
+        let limit = self.protected_bytes.saturating_sub(self.initial_bytes / GROWTH_DIVISOR);
+        self.metadata_bytes.load(Ordering::Relaxed) < limit
+    }
+
+    fn is_below(&self, percent: u64) -> bool {
+        self.used_bytes() < self.capacity_bytes() / 100 * percent
     }
 
     /// Marks the blocks of a removed SSTable for eviction. Avoid it on hot paths.
@@ -295,9 +373,9 @@ impl BlockCache {
         self.blocks.weight()
     }
 
-    /// Returns the capacity in bytes.
+    /// Returns the current capacity in bytes.
     pub fn capacity_bytes(&self) -> u64 {
-        self.blocks.capacity()
+        self.capacity_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the hit and miss counts.

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use helenus_platform::codec::CodecError;
 
 use super::access::{BlockAccess, ReadStop};
-use super::block::BlockRef;
 use super::block_cursor::BlockCursor;
 use super::format::composite::{put_bound, put_partition};
 use super::metadata::{LoadWholeFilter, PinnedMetadata, Probe};
@@ -30,7 +29,7 @@ pub struct SsTableCursor {
     current: SliceStep,
     /// Reusable buffer for the seek key.
     target: Vec<u8>,
-    /// What the filter says about the key of [`SsTableCursor::seek_probed`].
+    /// The filter's result for the key of [`SsTableCursor::seek_probed`].
     probe: Probe,
 }
 
@@ -406,12 +405,5 @@ impl SsTableCursor {
                 }
             }
         }
-    }
-
-    /// Returns up to `count` contiguous blocks to prefetch, starting with `missing` and continuing
-    /// in read order.
-    pub fn readahead(&self, missing: BlockRef, reversed: bool, count: usize) -> Vec<BlockRef> {
-        let blocks = self.block_cursor.readahead(missing, !reversed, count);
-        if blocks.is_empty() { vec![missing] } else { blocks }
     }
 }

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use arc_swap::ArcSwapOption;
-use helenus_platform::disk::{Disk, File};
+use helenus_platform::disk::{Advice, Disk, File};
 use helenus_platform::open_files::is_descriptor_shortage;
 use parking_lot::Mutex;
 
@@ -261,6 +261,8 @@ impl CachedFile {
         let descriptor = Arc::new(Descriptor(file));
         self.descriptor.store(Some(descriptor.clone()));
         if let Some(cache) = &self.cache {
+            // The system would mistake some point reads for a scan. Scans read ahead explicitly.
+            descriptor.0.advise(Advice::Random);
             cache.track(self.this.clone());
         }
         descriptor
@@ -306,6 +308,11 @@ impl CachedFile {
         *location = Location::Unlinked;
         cache.unlinked_count.fetch_add(1, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns a reference that does not keep the file open.
+    pub(super) fn downgrade(&self) -> Weak<CachedFile> {
+        self.this.clone()
     }
 
     /// Calls `read` with the file if it is open.
@@ -358,8 +365,8 @@ impl File for CachedFile {
         self.pin().map_err(io::Error::other)?.0.len()
     }
 
-    fn drop_cache(&self, offset: u64, len: u64) {
-        self.if_open(|file| file.drop_cache(offset, len));
+    fn advise(&self, advice: Advice) {
+        self.if_open(|file| file.advise(advice));
     }
 
     fn write_all_at(&self, _: u64, _: &[u8]) -> io::Result<()> {

@@ -3,7 +3,7 @@
 //!
 //! Files of release 0.9.0 have a *whole filter* instead of filter pages. It has one checksum, so it
 //! can only be read in full. Requests do without a large one until that has cost about as much as
-//! reading it, and for good if it does not fit in the cache.
+//! reading it, and always if it does not fit in the cache.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -27,6 +27,8 @@ const UNFILTERED_LOOKUP_BYTES: u32 = 16 << 10;
 /// Locates the sections that every point read needs, and identifies the file to its cache.
 pub(super) struct CachedMetadata {
     cache: Arc<BlockCache>,
+    /// The size of the file, which counts toward the data that the page cache would have to hold.
+    file_bytes: u64,
     summary: BlockRef,
     whole_filter: Option<BlockRef>,
     /// Lookups that did without the whole filter since it was last requested.
@@ -46,9 +48,13 @@ impl CachedMetadata {
             None => (find(BlockRole::TopIndex), find(BlockRole::WholeFilter)),
         };
         let error = CodecError { offset: 0, expected: "missing required section" };
+        let summary = summary.ok_or(error)?;
+        let file_bytes = sections.last().map_or(0, Section::end);
+        cache.page_cache().add_file(file_bytes);
         Ok(CachedMetadata {
             cache: cache.shared(),
-            summary: summary.ok_or(error)?,
+            file_bytes,
+            summary,
             whole_filter,
             unfiltered_lookups: AtomicU32::new(0),
         })
@@ -76,6 +82,7 @@ impl CachedMetadata {
 impl Drop for CachedMetadata {
     fn drop(&mut self) {
         self.cache.close_table(self.handle());
+        self.cache.page_cache().remove_file(self.file_bytes);
     }
 }
 
@@ -83,10 +90,10 @@ impl Drop for CachedMetadata {
 fn find_section(sections: &[Section], table: u64, role: BlockRole) -> Option<BlockRef> {
     let section = sections.iter().find(|section| section.name == role.section())?;
     let stored_len = u32::try_from(section.length).ok()?;
-    Some(BlockRef { table, offset: section.offset, stored_len, role })
+    Some(BlockRef { table, offset: section.offset, stored_len, role, steps: 0 })
 }
 
-/// What a Bloom filter says about a key.
+/// The result of a Bloom filter lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
     /// The SSTable does not contain the key.
@@ -254,7 +261,7 @@ impl SsTable {
             return Ok(Some(block));
         }
         let block = self.read_block(block_ref)?;
-        cache.admit(block_ref, &block, Admission::Scan);
+        cache.admit(self, block_ref, &block, Admission::Scan);
         Ok(Some(block))
     }
 

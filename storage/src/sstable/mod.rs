@@ -26,6 +26,7 @@ mod large_rows;
 mod metadata;
 mod options;
 mod output;
+mod page_cache;
 mod properties;
 mod run;
 mod salvage;

@@ -45,6 +45,9 @@ pub struct WriterOptions {
     pub pending_session: Option<[u8; 16]>,
     /// Bytes between incremental syncs; 0 syncs only at the end.
     pub sync_bytes: u64,
+    /// The bytes at the start of the file that stay in the page cache. The rest leave it as they
+    /// are synced.
+    pub cached_bytes_max: u64,
 }
 
 impl WriterOptions {
@@ -66,6 +69,7 @@ impl WriterOptions {
             repaired_at: 0,
             pending_session: None,
             sync_bytes: SYNC_BYTES,
+            cached_bytes_max: u64::MAX,
         }
     }
 }

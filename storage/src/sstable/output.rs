@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use helenus_platform::disk::{Disk, File};
+use helenus_platform::disk::{Advice, Disk, File};
 use helenus_platform::encryption::{FileCipher, new_cipher};
 
 use super::format::codec::Compressor;
@@ -26,6 +26,7 @@ pub(super) struct FileWriter {
     bytes_written: u64,
     bytes_synced: u64,
     sync_bytes: u64,
+    cached_bytes_max: u64,
 }
 
 impl FileWriter {
@@ -45,6 +46,7 @@ impl FileWriter {
             bytes_written: 0,
             bytes_synced: 0,
             sync_bytes: options.sync_bytes,
+            cached_bytes_max: options.cached_bytes_max,
         })
     }
 
@@ -107,6 +109,11 @@ impl FileWriter {
     fn sync(&mut self) -> Result<()> {
         let Some((file, path)) = &self.file else { return Ok(()) };
         file.sync_data().map_err(|e| Error::io("syncing an SSTable", path, e))?;
+        if self.bytes_written > self.cached_bytes_max {
+            // The system caches in units of several pages, and keeps those that a range only cuts.
+            let start = self.bytes_synced.saturating_sub(BUFFER_BYTES as u64);
+            file.advise(Advice::DontNeed(start.max(self.cached_bytes_max)..self.bytes_written));
+        }
         self.bytes_synced = self.bytes_written;
         Ok(())
     }

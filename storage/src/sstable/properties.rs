@@ -13,8 +13,8 @@ use super::format::header::Header;
 use super::format::stats::SsTableStats;
 use super::table::{COLUMNS, STATS};
 
-/// What an [`SsTable`](super::SsTable) knows without reading its file. It is shared with the
-/// manifest's state.
+/// The header, section directory and statistics of an [`SsTable`](super::SsTable). They are shared
+/// with the manifest's state.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SsTableProperties {
     pub(super) header: Header,

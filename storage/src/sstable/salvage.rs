@@ -133,7 +133,7 @@ impl SalvageReader {
 
     fn advance(&mut self, out: &mut Vec<Salvaged>) -> Result<bool> {
         if let Some(block_ref) = self.blocks.pop_front() {
-            let block = self.file.read_block(block_ref)?;
+            let block = self.file.read_block(block_ref.in_full_scan())?;
             let fragments = block.data().and_then(decode_fragments);
             for fragment in fragments.map_err(|error| self.file.block_error(block_ref, error))? {
                 self.append(fragment, out);

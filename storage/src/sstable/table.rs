@@ -26,6 +26,7 @@ use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
 use super::format::stats::SsTableStats;
 use super::format::summary::PageEntry;
 use super::metadata::CachedMetadata;
+use super::page_cache::Readahead;
 use super::properties::{SectionError, SsTableProperties, Statistics};
 use crate::error::{Error, ErrorKind, Result};
 use crate::index::IndexFile;
@@ -383,50 +384,15 @@ impl SsTable {
         if length >= LARGE_ROW_BYTES {
             reserve(length)?;
         }
+        if let Some(readahead) = Readahead::at_window_boundary(block) {
+            self.file.advise(readahead.load_ahead());
+        }
         let mut stored = self.reader().read(BLOCKS, block.offset, length)?;
         let frame = self.parse_frame(&mut stored, block)?;
         if frame.content_bytes >= LARGE_ROW_BYTES {
             reserve(frame.content_bytes)?;
         }
         self.decode_block(&frame, block)
-    }
-
-    /// Reads blocks, blocking on I/O if necessary. Adjacent blocks, in ascending or descending
-    /// order, are coalesced into one read.
-    pub fn read_blocks(&self, blocks: &[BlockRef]) -> Result<Vec<(BlockRef, Arc<Block>)>> {
-        let end = |block: &BlockRef| block.offset.saturating_add(u64::from(block.stored_len));
-        let is_adjacent = |a: &BlockRef, b: &BlockRef| {
-            a.role == b.role && (end(a) == b.offset || end(b) == a.offset)
-        };
-        let mut decoded_blocks: Vec<(BlockRef, Arc<Block>)> = Vec::with_capacity(blocks.len());
-        for group in blocks.chunk_by(is_adjacent) {
-            if let [section] = group
-                && section.role != BlockRole::Framed
-            {
-                decoded_blocks.push((*section, self.read_block(*section)?));
-                continue;
-            }
-            group.iter().try_for_each(|block| self.checked_length(*block).map(|_| ()))?;
-            let start = group.iter().map(|block| block.offset).min().unwrap_or(0);
-            let length = group.iter().map(end).max().unwrap_or(0).saturating_sub(start);
-            let mut bytes = self.reader().read(BLOCKS, start, length as usize)?;
-            for block in group {
-                // Decryption overwrites the stored bytes, so a repeated block is decoded only once.
-                if self.cipher.is_some()
-                    && let Some(decoded) = decoded_blocks.iter().find(|(other, _)| other == block)
-                {
-                    decoded_blocks.push(decoded.clone());
-                    continue;
-                }
-                let offset = usize::try_from(block.offset - start).unwrap_or(usize::MAX);
-                let stored = bytes
-                    .get_mut(offset..)
-                    .and_then(|rest| rest.get_mut(..block.stored_len as usize));
-                let frame = self.parse_frame(stored.unwrap_or_default(), *block)?;
-                decoded_blocks.push((*block, self.decode_block(&frame, *block)?));
-            }
-        }
-        Ok(decoded_blocks)
     }
 
     /// Reads a block, or returns `None` if that would wait for the disk, or if the block is large
@@ -537,7 +503,13 @@ impl SsTable {
     }
 
     pub(super) fn block_ref(&self, offset: u64, stored: u32) -> BlockRef {
-        BlockRef { table: self.handle(), offset, stored_len: stored, role: BlockRole::Framed }
+        BlockRef {
+            table: self.handle(),
+            offset,
+            stored_len: stored,
+            role: BlockRole::Framed,
+            steps: 0,
+        }
     }
 
     pub(super) fn page_ref(&self, page: &PageEntry) -> BlockRef {

@@ -243,7 +243,7 @@ impl SsTable {
             }
             scan.offset += u64::from(data.stored_len);
             scan.data_blocks += 1;
-            let data_ref = self.block_ref(data.offset, data.stored_len);
+            let data_ref = self.block_ref(data.offset, data.stored_len).in_full_scan();
             let block = self.read_block(data_ref)?;
             self.verify_data(&block, data_ref, &separator, data, scan)?;
             if scan.data_blocks.is_multiple_of(BLOCKS_PER_YIELD) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use helenus_platform::disk::{
-    Disk, DiskLock, Entry, FaultyDisk, File, LockError, PowerLossOptions,
+    Advice, Disk, DiskLock, Entry, FaultyDisk, File, LockError, PowerLossOptions,
 };
 use helenus_storage::log::Durability;
 
@@ -332,7 +332,7 @@ impl File for NoSyncFile {
     fn allocate(&self, len: u64) -> IoResult<()> {
         self.0.allocate(len)
     }
-    fn drop_cache(&self, offset: u64, len: u64) {
-        self.0.drop_cache(offset, len);
+    fn advise(&self, advice: Advice) {
+        self.0.advise(advice);
     }
 }

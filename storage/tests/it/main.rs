@@ -35,6 +35,7 @@ mod model_test;
 mod open_files;
 mod ops;
 mod overwrites;
+mod page_cache;
 mod planning_cost;
 mod positions;
 mod repaired_purge;

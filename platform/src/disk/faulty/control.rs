@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use super::FaultyDisk;
+use crate::disk::Advice;
 
 /// The kind of a disk I/O operation, for fault injection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +57,8 @@ struct ScheduledFault {
 /// The fault injection state of one disk.
 #[derive(Default)]
 pub(super) struct Faults {
+    /// `None` until [`FaultyDisk::take_advice`] is first called.
+    pub(super) advice_log: Option<Vec<Advice>>,
     /// Incremented on every crash, which invalidates handles from earlier generations.
     pub(super) generation: u64,
     powered_off: bool,
@@ -236,6 +239,12 @@ impl FaultyDisk {
     /// a device error.
     pub fn set_read_only(&self, read_only: bool) {
         self.state.lock().faults.read_only = read_only;
+    }
+
+    /// Returns the advice that all files have received since the previous call. The first call
+    /// starts the recording.
+    pub fn take_advice(&self) -> Vec<Advice> {
+        self.state.lock().faults.advice_log.replace(Vec::new()).unwrap_or_default()
     }
 
     /// Sets the probability that `try_read_at` reports that it would block.

@@ -55,7 +55,7 @@ impl Array {
     }
 }
 
-/// What a search needs to find and decode the pages of a graph.
+/// The layout and entry node of a graph, and the locations of its pages.
 pub(super) struct GraphRoot {
     pub(super) nodes: Array,
     /// The links on the layers above 0.

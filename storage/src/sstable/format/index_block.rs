@@ -258,21 +258,6 @@ impl IndexBlock {
         })
     }
 
-    /// Returns the index of the data block at file offset `offset`.
-    pub(crate) fn find_offset(&self, offset: u64) -> Option<usize> {
-        let mut low = 0;
-        let mut high = self.count;
-        while high - low > 1 {
-            let middle = low.midpoint(high);
-            if self.location(middle).ok()?.offset <= offset {
-                low = middle;
-            } else {
-                high = middle;
-            }
-        }
-        self.location(low).ok().filter(|entry| entry.offset == offset).map(|_| low)
-    }
-
     /// Returns the last data block whose separator is at or before `target`, or the first block if
     /// there is none.
     pub(crate) fn search(&self, target: &[u8]) -> Result<(usize, IndexEntry), CodecError> {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Component, Path};
 use std::sync::Arc;
 
-use helenus_platform::disk::{Disk, DiskLock, Entry, FaultyDisk, File, LockError};
+use helenus_platform::disk::{Advice, Disk, DiskLock, Entry, FaultyDisk, File, LockError};
 
 /// A bug injected into every node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -129,7 +129,7 @@ impl File for BuggyFile {
         self.file.allocate(len)
     }
 
-    fn drop_cache(&self, offset: u64, len: u64) {
-        self.file.drop_cache(offset, len);
+    fn advise(&self, advice: Advice) {
+        self.file.advise(advice);
     }
 }

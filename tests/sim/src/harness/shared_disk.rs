@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use helenus_platform::disk::{Disk, DiskLock, Entry, File, LockError};
+use helenus_platform::disk::{Advice, Disk, DiskLock, Entry, File, LockError};
 
 /// Directs the paths below `/shared` to another disk.
 pub(super) struct MountedDisk {
@@ -113,7 +113,7 @@ impl File for CountedFile {
         self.file.allocate(len)
     }
 
-    fn drop_cache(&self, offset: u64, len: u64) {
-        self.file.drop_cache(offset, len);
+    fn advise(&self, advice: Advice) {
+        self.file.advise(advice);
     }
 }
