@@ -406,9 +406,9 @@ impl CommitLog {
             .collect()
     }
 
-    /// Returns the base of the oldest dirty segment and up to 64 of the tables that pin it.
+    /// Returns the positions of the oldest dirty segment and up to 64 of the tables that pin it.
     #[must_use]
-    pub fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
+    pub fn oldest_dirty(&self) -> Option<(Range<LogPosition>, Vec<TableId>)> {
         self.sealed_segments.oldest_dirty()
     }
 

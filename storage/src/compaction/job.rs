@@ -235,8 +235,11 @@ impl CompactionJob {
 
     /// Indexes the output, and then commits it.
     fn index_output(&mut self, shared: &Arc<EngineInner>, budget: &mut Budget) -> Result<JobStep> {
-        let files = self.output.as_mut().and_then(|output| output.step(&self.table, budget));
-        let Some(files) = files else { return Ok(JobStep::Again) };
+        let Some(output) = &mut self.output else { return Ok(JobStep::Again) };
+        if !output.step(&self.table, budget) {
+            return Ok(JobStep::Again);
+        }
+        let files = output.take_files();
         let rows_purged = self.rewriter.as_ref().map_or(0, |rewriter| rewriter.rows_purged);
         self.finish(shared, files)?;
         shared.metrics.rows_purged.add(rows_purged);

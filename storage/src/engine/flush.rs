@@ -1,6 +1,9 @@
 //! Memtable flush: switch the memtable, wait for its writers, write and index SSTables, commit
 //! them to the manifest and recycle the log.
 //!
+//! Several memtables of one table may be written at once, but they are committed oldest first, so
+//! the SSTables always hold a prefix of the table's writes.
+//!
 //! A crash before the manifest commit leaves orphan files, and the log still has all the data.
 //! After the commit the log interval is covered, and replay skips it.
 
@@ -23,6 +26,9 @@ use crate::sstable::{BlockingAccess, SsTable};
 /// notifies the flush signal.
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Poll interval while waiting for an earlier flush, whose end also notifies the flush signal.
+const TURN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A flush in progress.
 pub(super) struct FlushJob {
     /// For a memtable filled by replay, the log intervals whose data is in that memtable or already
@@ -41,6 +47,8 @@ enum FlushStage {
     /// Includes the value of [`Table::cleanup_count`] when writing started.
     Write(FlushTarget, Box<Rewriter>, u64),
     Index(FlushTarget, Box<UnindexedOutput>, u64),
+    /// An earlier flush has failed. The memtable is written again after that one's retry.
+    Abandoned,
 }
 
 /// The memtable being flushed and the log intervals that its SSTables cover.
@@ -75,6 +83,7 @@ impl FlushJob {
         let result = self.advance(inner, budget);
         let result = self.claim.table.finish_step(result);
         match &result {
+            Ok(JobStep::Done) if matches!(self.stage, FlushStage::Abandoned) => {}
             Ok(JobStep::Done) => self.claim.record_success(),
             Ok(JobStep::Again | JobStep::WaitUntil(_)) => {}
             Err(error) => {
@@ -94,7 +103,7 @@ impl FlushJob {
         }
         match &mut self.stage {
             FlushStage::Switch => {
-                let Some(mut target) = switch_memtable(inner, &self.claim.table) else {
+                let Some(mut target) = claim_memtable(inner, &mut self.claim) else {
                     return Ok(JobStep::Done);
                 };
                 if let Some(replayed_intervals) = self.replayed_intervals.take() {
@@ -130,25 +139,41 @@ impl FlushJob {
                 self.advance(inner, budget)
             }
             FlushStage::Index(target, output, cleanup_count) => {
-                let Some(files) = output.step(&self.claim.table, budget) else {
+                if !output.step(&self.claim.table, budget) {
                     return Ok(JobStep::Again);
-                };
+                }
+                match commit_turn(&self.claim.table, target) {
+                    CommitTurn::Now => {}
+                    CommitTurn::AfterRunningFlush => {
+                        let poll_at = inner.clock.monotonic() + TURN_POLL_INTERVAL;
+                        return Ok(JobStep::WaitUntil(poll_at));
+                    }
+                    CommitTurn::AfterRetry => {
+                        // Waiting could occupy the worker that the retry needs.
+                        self.stage = FlushStage::Abandoned;
+                        return Ok(JobStep::Done);
+                    }
+                }
+                let files = output.take_files();
                 if commit_flush(inner, &self.claim.table, target, files, *cleanup_count)? {
                     return Ok(JobStep::Done);
                 }
                 self.stage = FlushStage::AwaitWriters(target.clone());
                 Ok(JobStep::Again)
             }
+            FlushStage::Abandoned => Ok(JobStep::Done),
         }
     }
 }
 
-/// Returns the oldest memtable awaiting a flush. If there is none, switches out the active memtable
-/// unless it is empty.
-fn switch_memtable(inner: &EngineInner, table: &Table) -> Option<FlushTarget> {
+/// Claims the oldest switched memtable that no flush is writing. If there is none, switches out the
+/// active memtable unless it is empty.
+fn claim_memtable(inner: &EngineInner, claim: &mut FlushClaim) -> Option<FlushTarget> {
+    let table = claim.table.clone();
     let change_guard = table.lock_view();
     let view = table.view.load_full();
-    if view.flushing.is_empty() {
+    let unclaimed = view.flushing.iter().position(|m| !m.is_claimed.load(Ordering::SeqCst));
+    if unclaimed.is_none() {
         table.needs_flush.store(false, Ordering::Release);
         if view.active.is_idle() {
             return None;
@@ -157,12 +182,33 @@ fn switch_memtable(inner: &EngineInner, table: &Table) -> Option<FlushTarget> {
             table.switch_memtable(&change_guard, inner.memory.new_memtable(table.id, tail))
         });
     }
+    let index = unclaimed.unwrap_or(view.flushing.len());
     let view = table.view.load();
-    let handle = view.flushing.first()?.clone();
-    let next = view.flushing.get(1).unwrap_or(&view.active);
+    let handle = view.flushing.get(index)?.clone();
     let start = handle.start;
-    let end = next.start;
+    let end = view.flushing.get(index + 1).unwrap_or(&view.active).start;
+    claim.choose(handle.clone());
     Some(FlushTarget { handle, end, log_intervals: vec![(start, end)] })
+}
+
+/// When a written memtable may be committed.
+enum CommitTurn {
+    Now,
+    AfterRunningFlush,
+    /// After an earlier memtable that no flush is writing.
+    AfterRetry,
+}
+
+fn commit_turn(table: &Table, target: &FlushTarget) -> CommitTurn {
+    let _change_guard = table.lock_view();
+    let flushing = &table.view.load().flushing;
+    let is_claimed = |handle: &Arc<MemtableHandle>| handle.is_claimed.load(Ordering::SeqCst);
+    match flushing.iter().position(|handle| Arc::ptr_eq(handle, &target.handle)) {
+        // After a truncation, the commit only removes the files.
+        None | Some(0) => CommitTurn::Now,
+        Some(index) if flushing[..index].iter().all(is_claimed) => CommitTurn::AfterRunningFlush,
+        Some(_) => CommitTurn::AfterRetry,
+    }
 }
 
 fn start_rewrite(inner: &EngineInner, table: &Table, target: &FlushTarget) -> Rewriter {

@@ -1,7 +1,7 @@
 //! Decides which table to flush next, and tracks running and failed flushes.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use helenus_platform::clock::Clock;
 use helenus_platform::signal::Signal;
 use parking_lot::Mutex;
 
-use super::memory::MemtablePool;
+use super::memory::{MemtableHandle, MemtablePool};
 use super::registry::TableRegistry;
 use super::table::Table;
 use crate::error::{Error, ErrorKind};
@@ -34,6 +34,7 @@ pub(super) struct FlushScheduler {
     memory: Arc<MemtablePool>,
     worklists: Arc<Worklists>,
     active_bytes_max: f64,
+    memtable_bytes_max: usize,
     log_bytes_max: u64,
     /// Notified when a flush may be available, has finished or has failed.
     pub(super) signal: Signal,
@@ -47,22 +48,41 @@ pub(super) struct FlushScheduler {
 
 #[derive(Default)]
 struct State {
-    claimed: BTreeSet<TableId>,
+    /// The running flushes of each table that has any.
+    running: BTreeMap<TableId, RunningFlushes>,
     /// Earliest retry after a failure, on the monotonic clock.
     retry_at: BTreeMap<TableId, Duration>,
     /// The error of each table whose last flush ran out of disk space or file descriptors.
     shortage_errors: BTreeMap<TableId, Arc<Error>>,
 }
 
-/// The exclusive right to flush one table. Released on drop.
+#[derive(Default)]
+struct RunningFlushes {
+    count: usize,
+    /// Whether one of them has yet to choose its memtable. No other starts until then.
+    is_choosing: bool,
+}
+
+/// The right to flush one memtable of a table. Released on drop.
 pub(super) struct FlushClaim {
     scheduler: Arc<FlushScheduler>,
     pub(super) table: Arc<Table>,
     /// Earliest start, if the previous flush failed.
     pub(super) retry_at: Option<Duration>,
+    memtable: Option<Arc<MemtableHandle>>,
 }
 
 impl FlushClaim {
+    /// Claims a switched memtable. Requires the table's view lock.
+    pub(super) fn choose(&mut self, memtable: Arc<MemtableHandle>) {
+        let was_claimed = memtable.is_claimed.swap(true, Ordering::SeqCst);
+        debug_assert!(!was_claimed && self.memtable.is_none());
+        self.memtable = Some(memtable);
+        if let Some(running) = self.scheduler.state.lock().running.get_mut(&self.table.id) {
+            running.is_choosing = false;
+        }
+    }
+
     pub(super) fn record_success(&self) {
         let mut state = self.scheduler.state.lock();
         state.retry_at.remove(&self.table.id);
@@ -85,7 +105,17 @@ impl FlushClaim {
 
 impl Drop for FlushClaim {
     fn drop(&mut self) {
-        self.scheduler.state.lock().claimed.remove(&self.table.id);
+        if let Some(memtable) = &self.memtable {
+            memtable.is_claimed.store(false, Ordering::SeqCst);
+        }
+        let mut state = self.scheduler.state.lock();
+        let running = state.running.entry(self.table.id).or_default();
+        running.count -= 1;
+        running.is_choosing &= self.memtable.is_some();
+        if running.count == 0 {
+            state.running.remove(&self.table.id);
+        }
+        drop(state);
         self.scheduler.signal.notify_all();
     }
 }
@@ -102,6 +132,7 @@ impl FlushScheduler {
             memory,
             worklists,
             active_bytes_max: options.memtable_total_bytes_max as f64 * ACTIVE_RATIO_MAX,
+            memtable_bytes_max: options.memtable_bytes_max,
             log_bytes_max: options.log_bytes_max,
             signal: Signal::new(),
             is_wakeup_pending: AtomicBool::new(false),
@@ -118,7 +149,7 @@ impl FlushScheduler {
         self.signal.notify_all();
     }
 
-    /// Wakes the flush worker, at most once until it next polls.
+    /// Wakes the flush workers, at most once until one of them next polls.
     pub(super) fn signal_pressure(&self) {
         if !self.is_wakeup_pending.swap(true, Ordering::AcqRel) {
             self.signal.notify_all();
@@ -133,13 +164,19 @@ impl FlushScheduler {
 
     /// Updates the log's size after segments were recycled.
     pub(super) fn update_log_start(&self, log: &CommitLog) {
-        let start = log.oldest_dirty().map_or_else(|| log.written(), |(start, _)| start);
+        let start = log.oldest_dirty().map_or_else(|| log.written(), |(segment, _)| segment.start);
         self.log_start.store(start.0, Ordering::Relaxed);
     }
 
     /// Returns whether the table's last flush failed.
     pub(super) fn has_failed(&self, table: TableId) -> bool {
         self.state.lock().retry_at.contains_key(&table)
+    }
+
+    /// Returns whether the table has a running flush that is not the retry of a failed one.
+    fn is_progressing(&self, table: TableId) -> bool {
+        let state = self.state.lock();
+        state.running.contains_key(&table) && !state.retry_at.contains_key(&table)
     }
 
     /// Returns the error of a pending flush that failed with a shortage of this `kind`, if any.
@@ -151,12 +188,26 @@ impl FlushScheduler {
         errors.into_iter().find_map(|(id, cause)| is_pending(id).then_some(cause))
     }
 
-    /// Claims a table, unless it is already being flushed.
+    /// Returns whether a flush of the table may start. It runs beside others only if the next
+    /// memtable has filled in the meantime, because small flushes would otherwise multiply.
+    fn may_start(&self, state: &State, table: &Table) -> bool {
+        let Some(running) = state.running.get(&table.id) else { return true };
+        !running.is_choosing
+            && !state.retry_at.contains_key(&table.id)
+            && table.view.load().active.memtable.bytes() >= self.memtable_bytes_max
+    }
+
+    /// Claims a flush of the table, unless the running ones suffice.
     pub(super) fn claim(self: &Arc<Self>, table: &Arc<Table>) -> Option<FlushClaim> {
         let mut state = self.state.lock();
+        if !self.may_start(&state, table) {
+            return None;
+        }
+        let running = state.running.entry(table.id).or_default();
+        running.count += 1;
+        running.is_choosing = true;
         let retry_at = state.retry_at.get(&table.id).copied();
-        let is_new = state.claimed.insert(table.id);
-        is_new.then(|| FlushClaim { scheduler: self.clone(), table: table.clone(), retry_at })
+        Some(FlushClaim { scheduler: self.clone(), table: table.clone(), retry_at, memtable: None })
     }
 
     /// Claims the most urgent flush that is not already running.
@@ -173,14 +224,19 @@ impl FlushScheduler {
                 let state = self.state.lock();
                 let is_backing_off =
                     state.retry_at.get(&table.id).is_some_and(|until| now < *until);
-                is_backing_off == wants_backing_off && !state.claimed.contains(&table.id)
+                is_backing_off == wants_backing_off && self.may_start(&state, table)
             };
             let table = self
                 .pick_requested(tables, is_eligible)
                 .or_else(|| self.pick_for_memory_pressure(tables, is_eligible))
                 .or_else(|| self.pick_for_log_pressure(tables, log, is_eligible));
             if let Some(table) = table {
-                return self.claim(&table);
+                let claim = self.claim(&table);
+                if claim.is_none() {
+                    // Another worker was faster. This one then looks at the other tables.
+                    self.signal.notify_all();
+                }
+                return claim;
             }
             if self.state.lock().retry_at.is_empty() {
                 break;
@@ -228,12 +284,15 @@ impl FlushScheduler {
         let tables = tables.load_full();
         let mut total_bytes = 0;
         let mut candidates = Vec::new();
+        let mut largest_waiting_bytes = 0;
         for table in tables.values() {
             let active = &table.view.load().active;
             let bytes = active.update_accounting();
             total_bytes += bytes;
             if bytes > 0 && !active.memtable.is_empty() && is_eligible(table) {
                 candidates.push((bytes, table));
+            } else if bytes > largest_waiting_bytes && self.is_progressing(table.id) {
+                largest_waiting_bytes = bytes;
             }
         }
         if (total_bytes as f64) < self.active_bytes_max {
@@ -241,6 +300,10 @@ impl FlushScheduler {
         }
         candidates.sort_unstable_by_key(|(bytes, table)| Reverse((*bytes, table.id)));
         let ((largest_bytes, largest), others) = candidates.split_first()?;
+        if *largest_bytes < largest_waiting_bytes / 2 {
+            // The pressure comes from a table whose turn follows its running flush.
+            return None;
+        }
         for (bytes, table) in others.iter().take(tables.len() / TABLES_PER_EXTRA_FLUSH) {
             if *bytes >= largest_bytes / 2 {
                 table.request_flush();
@@ -259,9 +322,12 @@ impl FlushScheduler {
         if !self.log_exceeds_limit(log.written()) {
             return None;
         }
-        let (_, dirty_ids) = log.oldest_dirty()?;
+        let (segment, dirty_ids) = log.oldest_dirty()?;
         let mut dirty_tables = dirty_ids.into_iter().filter_map(|id| tables.get(id).ok());
-        dirty_tables
-            .find(|table| is_eligible(table) && table.view.load().oldest_unflushed().is_some())
+        // A table that has been flushed stays listed until those before it are.
+        let pins_segment = |table: &Table| {
+            table.view.load().oldest_unflushed().is_some_and(|start| start < segment.end)
+        };
+        dirty_tables.find(|table| is_eligible(table) && pins_segment(table))
     }
 }

@@ -50,8 +50,8 @@ impl IndexStatus {
 /// The background builds of one table.
 #[derive(Default)]
 pub(crate) struct IndexBuildState {
-    /// The SSTable that a job has claimed, and the bytes of it that are indexed.
-    running: Option<(SsTableId, u64)>,
+    /// The SSTables that jobs have claimed, and the bytes of each that are indexed.
+    running: BTreeMap<SsTableId, u64>,
     /// Monotonic time before which no build starts.
     retry_at: Option<Duration>,
 }
@@ -145,24 +145,29 @@ impl UnindexedOutput {
         UnindexedOutput { inner: inner.clone(), files, started: 0, builder: None }
     }
 
-    /// Indexes until `budget` is spent, and returns the SSTables when all are done.
+    /// Indexes until `budget` is spent, and returns whether all SSTables are done.
     ///
     /// A failed build must not hold up the data. The background job repeats and reports it.
-    pub(crate) fn step(&mut self, table: &Table, budget: &mut Budget) -> Option<Vec<Arc<SsTable>>> {
+    pub(crate) fn step(&mut self, table: &Table, budget: &mut Budget) -> bool {
         loop {
             if let Some(builder) = &mut self.builder
                 && matches!(self.inner.step_index_build(builder, budget), Ok(false))
             {
-                return None;
+                return false;
             }
             self.builder = None;
             let has_indexes = !table.view.load().indexes.is_empty();
             let Some(base) = self.files.get(self.started).filter(|_| has_indexes) else {
-                return Some(std::mem::take(&mut self.files));
+                return true;
             };
             self.started += 1;
             self.builder = self.inner.start_index_build(table, base.clone()).ok();
         }
+    }
+
+    /// Returns the SSTables, which the caller must then commit or delete.
+    pub(crate) fn take_files(&mut self) -> Vec<Arc<SsTable>> {
+        std::mem::take(&mut self.files)
     }
 }
 
@@ -186,7 +191,8 @@ pub(super) fn is_up_to_date(base: &SsTable, indexes: &[IndexOptions]) -> bool {
 }
 
 impl IndexBuildJob {
-    /// Claims the smallest SSTable with an outdated index file, in the first table that has one.
+    /// Claims the smallest SSTable with an outdated index file that no other job is building, in the
+    /// first table that has one.
     pub(super) fn claim_next(inner: &EngineInner) -> Option<IndexBuildJob> {
         for (table, entry) in inner.tables.listed(&inner.worklists.index_build) {
             let view = table.view.load();
@@ -194,15 +200,19 @@ impl IndexBuildJob {
                 !is_up_to_date(base, &view.indexes) && !table.corruption.contains(base.id())
             };
             let state = &mut table.compactions().index_build;
-            if state.running.is_some() || state.retry_at > Some(inner.clock.monotonic()) {
+            if state.retry_at > Some(inner.clock.monotonic()) {
                 continue;
             }
             let due = view.sstables().iter().filter(is_due);
-            let Some(base) = due.min_by_key(|base| base.file_bytes()) else {
-                entry.remove();
+            let unclaimed = due.filter(|base| !state.running.contains_key(&base.id()));
+            let Some(base) = unclaimed.min_by_key(|base| base.file_bytes()) else {
+                // A running build may fail, or be outdated when it ends.
+                if state.running.is_empty() {
+                    entry.remove();
+                }
                 continue;
             };
-            state.running = Some((base.id(), 0));
+            state.running.insert(base.id(), 0);
             return Some(IndexBuildJob { table: table.clone(), base: base.clone(), builder: None });
         }
         None
@@ -256,8 +266,8 @@ impl IndexBuildJob {
             slot => slot.insert(inner.start_index_build(&self.table, self.base.clone())?),
         };
         if !inner.step_index_build(builder, budget)? {
-            let progress = (self.base.id(), builder.bytes_done());
-            self.table.compactions().index_build.running = Some(progress);
+            let bytes_done = builder.bytes_done();
+            self.table.compactions().index_build.running.insert(self.base.id(), bytes_done);
             return Ok(JobStep::Again);
         }
         // The SSTable leaves the view before its files are removed. If it is still there, the
@@ -272,7 +282,7 @@ impl IndexBuildJob {
 impl Drop for IndexBuildJob {
     fn drop(&mut self) {
         self.builder = None;
-        self.table.compactions().index_build.running = None;
+        self.table.compactions().index_build.running.remove(&self.base.id());
     }
 }
 
@@ -298,7 +308,7 @@ impl Engine {
     pub fn index_status(&self, table: TableId, index: IndexId) -> Result<IndexStatus> {
         let table = self.inner.tables.get(table)?;
         let view = table.view.load();
-        let running = table.compactions().index_build.running;
+        let running = table.compactions().index_build.running.clone();
         let mut status = IndexStatus::default();
         for base in view.sstables() {
             status.sstables += 1;
@@ -308,7 +318,7 @@ impl Engine {
                 status.data_bytes_indexed += base.file_bytes();
                 status.file_bytes += file.sstable.file_bytes();
                 status.heap_bytes += file.heap_bytes() as u64;
-            } else if let Some((_, bytes)) = running.filter(|(id, _)| *id == base.id()) {
+            } else if let Some(bytes) = running.get(&base.id()) {
                 status.data_bytes_indexed += bytes;
             }
         }

@@ -44,6 +44,7 @@ impl MemtablePool {
             has_had_writer: AtomicBool::new(false),
             writers: AtomicUsize::new(0),
             is_switched: AtomicBool::new(false),
+            is_claimed: AtomicBool::new(false),
             accounted_bytes: AtomicUsize::new(0),
             pool: self.clone(),
         })
@@ -78,6 +79,8 @@ pub(crate) struct MemtableHandle {
     writers: AtomicUsize,
     /// Set once the memtable accepts no new writers.
     is_switched: AtomicBool,
+    /// Whether a flush is writing the memtable. Set under the table's view lock.
+    pub(super) is_claimed: AtomicBool,
     /// Bytes charged to `pool`. Never decreases.
     accounted_bytes: AtomicUsize,
     pool: Arc<MemtablePool>,

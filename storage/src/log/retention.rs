@@ -1,6 +1,7 @@
 //! Segment retention: tracks each table's dirty log interval per segment.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
@@ -108,12 +109,12 @@ impl SealedSegments {
         self.0.lock().len()
     }
 
-    /// Returns the base and the first dirty tables of the oldest dirty segment.
-    pub(crate) fn oldest_dirty(&self) -> Option<(LogPosition, Vec<TableId>)> {
+    /// Returns the positions and the first dirty tables of the oldest dirty segment.
+    pub(crate) fn oldest_dirty(&self) -> Option<(Range<LogPosition>, Vec<TableId>)> {
         self.0.lock().iter().find_map(|sealed| {
             let dirty = sealed.dirty.as_ref().filter(|dirty| !dirty.is_empty())?;
             let tables = dirty.keys().copied().take(REPORTED_TABLES_MAX);
-            Some((LogPosition(sealed.base), tables.collect()))
+            Some((LogPosition(sealed.base)..LogPosition(sealed.end), tables.collect()))
         })
     }
 }

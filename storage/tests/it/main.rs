@@ -36,6 +36,7 @@ mod open_files;
 mod ops;
 mod overwrites;
 mod page_cache;
+mod parallel_jobs;
 mod planning_cost;
 mod positions;
 mod repaired_purge;
