@@ -107,7 +107,9 @@ impl ServeOptions {
         if self.ephemeral {
             ephemeral::check_config(&config).map_err(inconsistent)?;
         }
-        config.clone().sized_for(memory_bytes()).validate().map_err(inconsistent)?;
+        let sized = config.clone().sized_for(memory_bytes());
+        sized.validate().map_err(inconsistent)?;
+        sized.check_memory().map_err(inconsistent)?;
         Ok((config, warnings))
     }
 }

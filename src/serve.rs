@@ -129,7 +129,7 @@ pub(super) fn run(
     let memory_bytes = memory_bytes();
     let config = &config.clone().sized_for(memory_bytes);
     tracing::info!(
-        memory_mib = memory_bytes >> 20,
+        memory_mib = config.memory_limit.bytes >> 20,
         block_cache_mib = config.cache.file_cache_size.bytes >> 20,
         memtables_mib = config.memtable.heap_space.bytes >> 20,
         "memory limits"
@@ -177,7 +177,7 @@ fn run_node(
     let mut config = config.clone();
     let mut network: Arc<dyn Network> = Arc::new(TokioNetwork);
     if ephemeral.is_some() {
-        platform.disk = Arc::new(EphemeralDisk::new(memory_bytes()));
+        platform.disk = Arc::new(EphemeralDisk::new(config.memory_limit.bytes as u64));
         network = Arc::new(runtime.block_on(bind_ports(&mut config))?);
     }
     let admin = Arc::new(AdminSlot { socket: Mutex::new(None), is_enabled: ephemeral.is_none() });

@@ -55,6 +55,8 @@ def test_overview_shows_nodes_ring_and_load(page, nodes, session):
         reads = section(page, chart).locator(".u-series", has_text="Reads").locator(".u-value")
         repeat_until(lambda: read_products(session), reads.filter(has_text=re.compile("[1-9]")))
     expect(section(page, "Backups")).to_contain_text("No backups are scheduled")
+    limits = section(page, "Memory").locator("td[data-title='Limit']")
+    expect(limits).to_have_text([re.compile(r"[1-9].* [MGT]i?B")] * 3)
     screenshot(page, "overview")
     page.get_by_role("button", name="Switch between light and dark").click()
     expect(page.locator("html")).to_have_css("color-scheme", "dark")

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use helenus_node_config::{CompactionConfig, DurabilityMode};
+use helenus_node_config::{Config, DurabilityMode};
 use helenus_platform::cpu::yield_cpu;
 use helenus_platform::runtime::Supervisor;
 use helenus_platform::signal::{Signal, any_notified};
@@ -25,9 +25,6 @@ const FAILED_JOB_BACKOFF: Duration = Duration::from_millis(500);
 const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Tombstones become purgeable as time passes, so compaction is checked at least this often.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Used to size the compaction pool when `compaction.concurrent_compactors` is 0.
-const CORES_PER_COMPACTOR: usize = 4;
-const COMPACTORS_MAX: usize = 8;
 /// Interval at which a caller that waits for a job checks whether the commit log has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CEILING_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -62,6 +59,7 @@ pub struct StorageMaintenance {
     tasks: Supervisor,
     /// Number of compaction threads.
     pub compactors: usize,
+    flush_writers: usize,
     pub boost: CompactionPriorityBoost,
     /// Notified when a worker other than the commit log's finishes a job or finds none to run.
     progress: Signal,
@@ -71,16 +69,11 @@ pub struct StorageMaintenance {
 
 impl StorageMaintenance {
     /// Creates the service. No task runs until [`StorageMaintenance::start`].
-    pub fn new(store: Arc<LocalStore>, config: &CompactionConfig, tasks: Supervisor) -> Arc<Self> {
-        let compactors = match config.concurrent_compactors {
-            0 => {
-                let cores = tasks.runtime().parallelism();
-                cores.div_ceil(CORES_PER_COMPACTOR).clamp(1, COMPACTORS_MAX)
-            }
-            threads => threads,
-        };
+    pub fn new(store: Arc<LocalStore>, config: &Config, tasks: Supervisor) -> Arc<Self> {
+        let compactors = config.compactors(&**tasks.runtime());
+        let flush_writers = config.flush_writers(&**tasks.runtime());
         let (boost, progress) = Default::default();
-        Arc::new(StorageMaintenance { tasks, compactors, boost, progress, store })
+        Arc::new(StorageMaintenance { tasks, compactors, flush_writers, boost, progress, store })
     }
 
     /// Spawns the workers. Called once.
@@ -95,11 +88,13 @@ impl StorageMaintenance {
             async move { this.run_jobs(kind).await }
         };
         self.tasks.spawn_worker("helenus-log", worker(JobKind::LogSync));
-        self.tasks.spawn_background("helenus-flush", worker(JobKind::Flush));
+        for _ in 0..self.flush_writers {
+            self.tasks.spawn_background("helenus-flush", worker(JobKind::Flush));
+        }
         for _ in 0..self.compactors {
             self.tasks.spawn_background("helenus-compact", worker(JobKind::Compaction));
+            self.tasks.spawn_background("helenus-index", worker(JobKind::IndexBuild));
         }
-        self.tasks.spawn_background("helenus-index", worker(JobKind::IndexBuild));
         self.tasks.spawn_background("helenus-verify", worker(JobKind::Verification));
         if durability == DurabilityMode::Periodic {
             // A periodic sync can be slow, so a second log task allocates the next segment meanwhile

@@ -147,7 +147,7 @@ impl LocalStore {
         let workers = Workers::new(
             platform.runtime.clone(),
             platform.clock.clone(),
-            config.disk.fetch_threads,
+            config.disk_threads(),
             POOL_QUEUE_CAPACITY,
         );
         let workers = Arc::new(workers);
@@ -424,6 +424,7 @@ fn open_engine(
 }
 
 fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
+    let defaults = Options::new(config.data_dir.join("engine"));
     Options {
         host_id: identity.host_id.0,
         durability: match config.commit_log.sync {
@@ -444,6 +445,10 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         memtable_bytes_max: config.memtable.flush_size.bytes,
         memtable_total_bytes_max: config.memtable.heap_space.bytes,
         block_cache_bytes: config.cache.file_cache_size.bytes,
+        block_cache_growth_bytes: config.block_cache_growth,
+        page_cache_bytes: config.page_cache_bytes(),
+        open_files_max: config.open_files_max.unwrap_or(defaults.open_files_max),
+        index_segment_bytes: config.index_segment_bytes(&*platform.runtime),
         // A merge holds several copies of a row, so the limit follows the node's memory.
         merged_row_bytes_max: (config.cache.file_cache_size.bytes / 2).clamp(64 << 20, 256 << 20),
         cut_bytes_min: config.compaction.min_cut_size,
@@ -454,6 +459,6 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
         // The epoch in IDENTITY proves that the metadata log is complete, so a table missing from
         // the schema was dropped, perhaps just before a crash.
         drop_unlisted_tables: true,
-        ..Options::new(config.data_dir.join("engine"))
+        ..defaults
     }
 }

@@ -22,9 +22,9 @@ use helenus_auth::config::{AuditConfig, AuthConfig};
 use helenus_backup::config::BackupConfig;
 use helenus_cluster::members::FEATURE_LEVEL;
 use helenus_config::config_section;
-use helenus_config::format::{NAME, Number, OPTIONAL_PATH, PATH, Time};
-use helenus_config::units::{HOUR, MILLISECOND};
-use helenus_config::{Keys, MutableNested, Nested, Section, TlsConfig, key};
+use helenus_config::format::{Auto, NAME, Number, OPTIONAL_PATH, PATH, Size, Time};
+use helenus_config::units::{HOUR, MIB, MILLISECOND, TIB};
+use helenus_config::{AutoSize, Keys, MutableNested, Nested, Section, TlsConfig, key};
 use helenus_coordinator::config::Timeouts;
 use helenus_platform::runtime::{Runtime, SHUTDOWN_TIMEOUT_DEFAULT};
 use helenus_query::InternalClients;
@@ -61,6 +61,11 @@ config_section! {
         rack: String = "rack1".into() => key("rack", NAME),
         /// Number of request threads; 0 means one per core.
         worker_threads: usize = 0 => key("worker_threads", Number(0, 1024)),
+        /// Memory for the node, including the page cache of its files, from which the other auto
+        /// sizes are derived. At least 256 MiB. Set it if the node shares its machine without a
+        /// cgroup. auto: the machine's memory or cgroup limit.
+        memory_limit: AutoSize = AutoSize::from(2 << 30)
+            => key("memory_limit", Auto(Size(MIB, 64 * TIB))),
         /// Time allowed for a graceful shutdown. After it, the process exits with code 1, and the
         /// next start replays the commit log. No acknowledged write is lost.
         shutdown_timeout: Duration = SHUTDOWN_TIMEOUT_DEFAULT
@@ -112,6 +117,12 @@ config_section! {
         /// The bytes that a repair compares between two records of its progress. Tests lower it. It
         /// is not a configuration key.
         repair_part_size: u64 = 1 << 30 => NoKey,
+        /// The bytes by which filters and indexes may enlarge a block cache whose size is `auto`. It
+        /// is not a configuration key.
+        block_cache_growth: u64 = 0 => NoKey,
+        /// Replaces the number of descriptors for SSTables, which follows the process's limit. Tests
+        /// set it. It is not a configuration key.
+        open_files_max: Option<usize> = None => NoKey,
         /// The `[guardrails]` section.
         guardrails: GuardrailConfig => MutableNested,
         /// The highest feature level that the node supports. Tests lower it to imitate an older

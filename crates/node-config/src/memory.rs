@@ -1,6 +1,7 @@
-//! The sizes of memtables, caches and network buffers, which a server derives from its memory.
+//! The sizes of memtables, caches, buffers and thread pools, which follow from the memory limit.
 
-use helenus_config::units::{GIB, MIB};
+use helenus_config::units::{GIB, MIB, format_size};
+use helenus_platform::runtime::Runtime;
 
 use super::Config;
 
@@ -20,6 +21,23 @@ const BYTES_IN_FLIGHT_MAX: u64 = 512 * MIB;
 /// behind smaller ones.
 pub(crate) const SEND_QUEUE_BYTES_MIN: u64 = 136 * MIB;
 const SEND_QUEUE_BYTES_MAX: u64 = 256 * MIB;
+/// The smallest memory limit of a server.
+const MEMORY_BYTES_MIN: u64 = 256 * MIB;
+/// The memory that a server needs beside its block cache and memtables.
+const OVERHEAD_BYTES: u64 = 128 * MIB;
+/// Filters and indexes may take this many eighths of the memory above the minimum.
+const CACHE_GROWTH_EIGHTHS: u64 = 3;
+/// A thread that reads blocks holds its stack and the allocator's free lists.
+const MEMORY_PER_DISK_THREAD: u64 = 8 * MIB;
+const DISK_THREADS_MAX: u64 = 512;
+const CORES_PER_COMPACTOR: usize = 4;
+const MEMORY_PER_COMPACTOR: u64 = 256 * MIB;
+const COMPACTORS_MAX: u64 = 16;
+/// With two, one flush computes while the other waits for the disk.
+const FLUSH_WRITERS_MIN: usize = 2;
+/// Smaller segments make index queries slower, since each is searched separately.
+const INDEX_SEGMENT_BYTES_MIN: u64 = 8 * MIB;
+const INDEX_SEGMENT_BYTES_MAX: u64 = 48 * MIB;
 
 impl Config {
     /// Returns the defaults of a server, in which the memory sizes are `auto`. Those of
@@ -27,6 +45,7 @@ impl Config {
     #[must_use]
     pub fn for_server() -> Config {
         let mut config = Config::default();
+        config.memory_limit.is_auto = true;
         config.cache.file_cache_size.is_auto = true;
         config.memtable.heap_space.is_auto = true;
         config.memtable.flush_size.is_auto = true;
@@ -35,10 +54,18 @@ impl Config {
         config
     }
 
-    /// Resolves the `auto` sizes for a process that may use `memory_bytes`.
+    /// Resolves the `auto` sizes for a process that may use `available_bytes`.
     #[must_use]
-    pub fn sized_for(mut self, memory_bytes: u64) -> Config {
+    pub fn sized_for(mut self, available_bytes: u64) -> Config {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
+        if self.memory_limit.is_auto || self.memory_bytes() > available_bytes {
+            self.memory_limit = to_usize(available_bytes).into();
+        }
+        let memory_bytes = self.memory_bytes();
+        if self.cache.file_cache_size.is_auto {
+            self.block_cache_growth =
+                memory_bytes.saturating_sub(MEMORY_BYTES_MIN) / 8 * CACHE_GROWTH_EIGHTHS;
+        }
         let Config { cache, memtable, limits, cluster, .. } = &mut self;
         let share = memory_bytes / MEMORY_DIVISOR;
         if cache.file_cache_size.is_auto {
@@ -62,6 +89,82 @@ impl Config {
             let queue = share.clamp(SEND_QUEUE_BYTES_MIN, SEND_QUEUE_BYTES_MAX);
             cluster.send_queue = to_usize(queue).into();
         }
+        let explicit_bytes = self.buffer_bytes().saturating_sub(2 * share);
+        self.block_cache_growth = self.block_cache_growth.saturating_sub(explicit_bytes);
         self
+    }
+
+    /// Checks that a server with these resolved sizes can stay within its memory limit.
+    ///
+    /// # Errors
+    ///
+    /// Returns a message with the minimum and the remedy.
+    pub fn check_memory(&self) -> Result<(), String> {
+        let limit = format_size(self.memory_bytes() / MIB * MIB);
+        if self.memory_bytes() < MEMORY_BYTES_MIN {
+            return Err(format!(
+                "a node needs at least {} of memory, but is limited to {limit}: raise the limit of \
+                 its container or cgroup, and memory_limit if it is set",
+                format_size(MEMORY_BYTES_MIN)
+            ));
+        }
+        let required_bytes = (self.buffer_bytes() + OVERHEAD_BYTES).next_multiple_of(MIB);
+        if self.memory_bytes() < required_bytes {
+            return Err(format!(
+                "with this cache.file_cache_size and memtable.heap_space, a node needs at least {} \
+                 of memory, but is limited to {limit}: lower them, or set them to auto",
+                format_size(required_bytes)
+            ));
+        }
+        Ok(())
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.memory_limit.bytes as u64
+    }
+
+    /// Returns the initial size of the block cache plus the size of the memtables.
+    fn buffer_bytes(&self) -> u64 {
+        self.cache.file_cache_size.bytes as u64 + self.memtable.heap_space.bytes as u64
+    }
+
+    /// Returns an estimate of the memory that is left for the page cache.
+    pub fn page_cache_bytes(&self) -> u64 {
+        self.memory_bytes().saturating_sub(self.buffer_bytes()).max(self.memory_bytes() / 8)
+    }
+
+    /// Returns the maximum number of threads that read uncached blocks.
+    pub fn disk_threads(&self) -> usize {
+        match self.disk.fetch_threads {
+            0 => (self.memory_bytes() / MEMORY_PER_DISK_THREAD).clamp(1, DISK_THREADS_MAX) as usize,
+            threads => threads,
+        }
+    }
+
+    /// Returns the number of compaction threads, which is also the number of threads that build
+    /// missing indexes.
+    pub fn compactors(&self, runtime: &dyn Runtime) -> usize {
+        match self.compaction.concurrent_compactors {
+            0 => self.background_threads(runtime),
+            threads => threads,
+        }
+    }
+
+    /// Returns the number of threads that flush memtables.
+    pub fn flush_writers(&self, runtime: &dyn Runtime) -> usize {
+        self.background_threads(runtime).max(FLUSH_WRITERS_MIN)
+    }
+
+    fn background_threads(&self, runtime: &dyn Runtime) -> usize {
+        let threads_max = (self.memory_bytes() / MEMORY_PER_COMPACTOR).clamp(1, COMPACTORS_MAX);
+        self.request_threads(runtime).div_ceil(CORES_PER_COMPACTOR).clamp(1, threads_max as usize)
+    }
+
+    /// Returns the memory that one index build may fill. The builds of all compactions and
+    /// background jobs share an eighth of the limit. A flush indexes no more than its memtable.
+    pub fn index_segment_bytes(&self, runtime: &dyn Runtime) -> usize {
+        let builds = 2 * self.compactors(runtime) as u64;
+        let bytes = self.memory_bytes() / MEMORY_DIVISOR / builds;
+        bytes.clamp(INDEX_SEGMENT_BYTES_MIN, INDEX_SEGMENT_BYTES_MAX) as usize
     }
 }

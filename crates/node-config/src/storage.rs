@@ -62,7 +62,7 @@ config_section! {
         flush_size: AutoSize = AutoSize::from(64 << 20)
             => key("memtable.flush_size", Auto(Size(64 * KIB, 64 * GIB))),
         /// Total memory for all memtables. When it is exhausted, writes wait for a flush. auto: an
-        /// eighth of the machine's memory or cgroup limit, at most 2 GiB.
+        /// eighth of memory_limit, at most 2 GiB.
         heap_space: AutoSize = AutoSize::from(256 << 20)
             => key("memtable.heap_space", Auto(Size(256 * KIB, 256 * GIB))),
     }
@@ -82,7 +82,8 @@ impl MemtableConfig {
 config_section! {
     /// Compaction settings.
     pub struct CompactionConfig {
-        /// Number of concurrent compactions; 0 means one per four cores, up to 8.
+        /// Number of concurrent compactions, and of concurrent index builds. 0 means one per four
+        /// request threads, but at most 16 and one per 256 MiB of memory_limit.
         concurrent_compactors: usize = 0 => key("compaction.concurrent_compactors", Number(0, 64)),
         /// Combined write rate limit for all compactions; 0 is unlimited. Too low a limit slows
         /// down reads and fills the disk.
@@ -103,7 +104,7 @@ config_section! {
     /// Cache sizes.
     pub struct CacheConfig {
         /// Size of the SSTable block cache; 0 relies on the operating system's page cache. auto: an
-        /// eighth of the machine's memory or cgroup limit.
+        /// eighth of memory_limit, plus the cached filters and indexes, up to half of it in all.
         file_cache_size: AutoSize = AutoSize::from(128 << 20)
             => key("cache.file_cache_size", Auto(Size(0, 256 * GIB))),
         /// Size of the prepared statement cache. The least used statements are evicted, and drivers
@@ -116,9 +117,10 @@ config_section! {
 config_section! {
     /// Settings of disk reads and disk space.
     pub struct DiskConfig {
-        /// Number of threads that read uncached blocks, which bounds concurrent disk reads. Two
-        /// more pools of the same size read for scans and run long, CPU-bound requests.
-        fetch_threads: usize = 4 => key("disk.fetch_threads", Number(1, 256)),
+        /// Maximum number of threads that read uncached blocks, which bounds concurrent disk reads.
+        /// They start as reads wait, and exit when idle. It also limits the threads for scans and
+        /// for long requests. 0 means one per 8 MiB of memory_limit, up to 512.
+        fetch_threads: usize = 0 => key("disk.fetch_threads", Number(0, 4096)),
         /// Space that is preallocated, in addition to the size of the memtables, so that the node
         /// can start, flush and change its schema on a full disk. At most a sixteenth of the file
         /// system is used.

@@ -306,3 +306,36 @@ fn warn_threshold_beyond_fail_threshold_is_rejected() {
     config.set("guardrails.minimum_replication_factor_fail_threshold", "3").unwrap();
     assert!(config.validate().unwrap_err().contains("should be greater than"));
 }
+
+#[test]
+fn too_little_memory_is_rejected_with_the_minimum() {
+    let check = |available_bytes, option| {
+        let mut config = Config::for_server();
+        config.keys().set_option(option).unwrap();
+        config.sized_for(available_bytes).check_memory()
+    };
+    check(256 * MIB, "memory_limit=auto").unwrap();
+    for (available_bytes, option) in [
+        (200 * MIB, "memory_limit=auto"),
+        (200 * MIB, "memory_limit=1GiB"),
+        (GIB, "memory_limit=200MiB"),
+    ] {
+        let error = check(available_bytes, option).unwrap_err();
+        assert!(error.contains("at least 256MiB of memory, but is limited to 200MiB"), "{error}");
+    }
+    let error = check(GIB, "cache.file_cache_size=1GiB").unwrap_err();
+    assert!(error.contains("at least 1280MiB"), "{error}");
+}
+
+#[test]
+fn only_an_automatic_block_cache_grows() {
+    let growth_mib = |option| {
+        let mut config = Config::for_server();
+        config.keys().set_option(option).unwrap();
+        config.sized_for(64 * GIB).block_cache_growth / MIB
+    };
+    assert_eq!(growth_mib("memory_limit=256MiB"), 0);
+    assert_eq!(growth_mib("memory_limit=2GiB"), 672);
+    assert_eq!(growth_mib("cache.file_cache_size=1GiB"), 0);
+    assert_eq!(growth_mib("memtable.heap_space=40GiB"), 0);
+}

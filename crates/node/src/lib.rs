@@ -35,7 +35,7 @@ pub use helenus_node_config as config;
 pub use helenus_platform::Platform;
 pub use helenus_transport::Server;
 
-pub use metrics::ResourceUsage;
+pub use metrics::{MemoryUsage, ResourceUsage};
 pub use native_transport::NativeTransportError;
 pub use node::Node;
 pub use pools::{PoolRow, pool_rows};

@@ -22,7 +22,7 @@ use helenus_repair::RepairAge;
 use helenus_telemetry::{Labels, MetricKind, Registry};
 use helenus_topology::StreamingStats;
 
-pub use resources::ResourceUsage;
+pub use resources::{MemoryUsage, ResourceUsage};
 
 /// A metric's name, help text and accessor.
 type MetricDef<T, R> = (&'static str, &'static str, fn(&T) -> R);

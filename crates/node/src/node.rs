@@ -250,7 +250,7 @@ impl Node {
     ) -> Result<Node, OpenError> {
         let config = Arc::new(config);
         let tasks = Supervisor::nested(platform.runtime.clone());
-        let maintenance = StorageMaintenance::new(store.clone(), &config.compaction, tasks.clone());
+        let maintenance = StorageMaintenance::new(store.clone(), &config, tasks.clone());
         let membership =
             Arc::new(Membership::new(store.metadata.clone(), addresses, messaging, tasks.clone()));
         let tracer =

@@ -10,6 +10,7 @@ use helenus_platform::channel::bounded;
 use helenus_platform::clock::RealClock;
 use helenus_platform::disk::{Disk, MemoryDisk, RealDisk};
 use helenus_platform::fork_join::{ForkJoin, SequentialExecutor, SteppedJob};
+use helenus_platform::memory_limit::memory_limit;
 use helenus_platform::random::RealRandom;
 use helenus_platform::runtime::{BoxFuture, Runtime, Supervisor, TaskPanic, TokioRuntime};
 
@@ -36,7 +37,13 @@ fn shared_runtime() -> Result<&'static TokioRuntime> {
 }
 
 /// Opens the configured data directory on a worker thread, because commit log replay can be slow.
-pub(crate) async fn open(config: Config) -> Result<Embedded> {
+pub(crate) async fn open(mut config: Config) -> Result<Embedded> {
+    if config.memory_limit == Config::default().memory_limit
+        && let Some(bytes) = memory_limit()
+    {
+        // The caches keep their fixed sizes, but the page cache is the machine's.
+        config.memory_limit = usize::try_from(bytes).unwrap_or(usize::MAX).into();
+    }
     let runtime = Arc::new(shared_runtime()?.child());
     let (sender, mut receiver) = bounded(1);
     let workers = runtime.clone();

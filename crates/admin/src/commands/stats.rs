@@ -209,6 +209,11 @@ impl Command for Info {
             format_size(info.block_cache_bytes_max)
         );
         line("Block Cache", &cache)?;
+        if let Some(memory) = info.resources.memory {
+            line("Cached Filters", &format_size(memory.filter_bytes))?;
+            line("Cached Indexes", &format_size(memory.index_bytes))?;
+            line("Memory Limit", &format_size(memory.limit_bytes))?;
+        }
         line("Commit Log", &info.commit_log_mode)?;
         line("Pending Compactions", &info.pending_compactions)?;
         line("Data Directory", &info.data_dir)?;
@@ -283,7 +288,7 @@ fn info(node: &ManagedServices) -> NodeInfo {
         memtable_bytes: engine.metrics().memtable_bytes_now.get(),
         memtable_bytes_max: config.memtable.heap_space.bytes as u64,
         block_cache_bytes: engine.block_cache().used_bytes(),
-        block_cache_bytes_max: config.cache.file_cache_size.bytes as u64,
+        block_cache_bytes_max: engine.block_cache().capacity_bytes(),
         members_up: active_members()
             .filter(|member| membership.liveness.is_up(&member.host_id))
             .count(),

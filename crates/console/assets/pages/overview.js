@@ -133,11 +133,35 @@ function nodeTable() {
   ], { placeholder: () => empty('The cluster has no members yet') });
 }
 
+/** Returns the parts of a node's memory in bytes, or undefined if it has not reported them. */
+function memoryOf({ info }) {
+  const memory = info?.resources.memory;
+  if (!memory) return undefined;
+  const known = info.memtable_bytes + memory.filter_bytes + memory.index_bytes + memory.data_bytes;
+  const resident = Math.max(info.resources.resident_bytes ?? 0, known);
+  return { ...memory, memtables: info.memtable_bytes, other: resident - known, rest: Math.max(memory.limit_bytes - resident, 0) };
+}
+
+function memoryTable() {
+  const column = (title, part, help) => numberColumn(title, (node) => memoryOf(node)?.[part], format.bytes, help);
+  return new Table([
+    { title: 'Node', value: (node) => node.name },
+    column('Limit', 'limit_bytes', 'The setting memory_limit: by default the memory of the machine or cgroup'),
+    column('Unflushed writes', 'memtables', 'The memtables'),
+    column('Filters', 'filter_bytes', 'Bloom filters in the block cache'),
+    column('Indexes', 'index_bytes', 'Partition and row indexes in the block cache'),
+    column('Cached data', 'data_bytes', 'Rows, secondary indexes and vector graphs in the block cache'),
+    column('Other', 'other', 'The program, connections, requests, background jobs and the list of SSTables'),
+    column('Left for page cache', 'rest', 'The operating system keeps recently read parts of the files here'),
+  ], { placeholder: () => empty('The cluster has no members yet') });
+}
+
 export function overviewPage({ signal }) {
   const history = new History();
   const infos = new NodeInfos();
   let [members, tokens, problems, showsAll] = [[], [], null, false];
   const [tiles, list, ring, nodes] = [h('div.tiles'), h('ul.problems'), h('div.ring-box'), nodeTable()];
+  const memory = memoryTable();
   const lines = OPERATIONS.map(([, label], index) => ({ label, stroke: color(index) }));
   const throughput = timeChart(signal, [...lines, { label: 'Errors', stroke: ERROR_COLOR }], format.count, 10);
   const latencies = timeChart(signal, lines, format.micros, 100);
@@ -193,6 +217,7 @@ export function overviewPage({ signal }) {
       share: shares.get(endpoint(member)),
     }));
     nodes.update(rows);
+    memory.update(rows);
     render(scope, h('option', { value: '' }, 'All nodes'),
       rows.map((node) => h('option', { value: node.host_id }, node.name)));
     const colors = new Map(rows.map((node) => [endpoint(node), node.color]));
@@ -241,6 +266,7 @@ export function overviewPage({ signal }) {
           card('Throughput', ['per second', scope, range], throughput.element),
           card('Latency', ['slowest node', quantile], latencies.element))),
       card('Nodes', '', nodes.element),
+      card('Memory', '', memory.element),
       backupCard(signal)),
   ];
 }

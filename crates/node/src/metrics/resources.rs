@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use helenus_platform::disk::allow_inline_io;
-use helenus_platform::memory_limit::memory_limit;
 use helenus_telemetry::{MetricKind, Registry};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +25,22 @@ pub struct ResourceUsage {
     pub resident_bytes: Option<u64>,
     /// Free space on the file system of the data directory.
     pub disk_free_bytes: Option<u64>,
+    /// The parts of the memory. Release 0.9.0 does not report them.
+    #[serde(default)]
+    pub memory: Option<MemoryUsage>,
+}
+
+/// A node's memory limit and the contents of its block cache, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryUsage {
+    /// `memory_limit`.
+    pub limit_bytes: u64,
+    /// Cached Bloom filters.
+    pub filter_bytes: u64,
+    /// Cached partition and row indexes.
+    pub index_bytes: u64,
+    /// Cached rows, secondary indexes and vector graphs.
+    pub data_bytes: u64,
 }
 
 impl ResourceUsage {
@@ -33,7 +48,15 @@ impl ResourceUsage {
     pub fn read(managed: &ManagedServices) -> ResourceUsage {
         let store = &managed.store;
         let uptime = store.clock.monotonic().saturating_sub(store.opened_at);
+        let cache = store.engine.block_cache().usage();
+        let memory = MemoryUsage {
+            limit_bytes: managed.config.memory_limit.bytes as u64,
+            filter_bytes: cache.filter_bytes,
+            index_bytes: cache.index_bytes,
+            data_bytes: cache.data_bytes,
+        };
         ResourceUsage {
+            memory: Some(memory),
             uptime_millis: uptime.as_millis() as u64,
             cpu_millis: cpu_millis(),
             resident_bytes: resident_bytes(),
@@ -58,8 +81,8 @@ const DEFINITIONS: [Definition; 11] = [
     }),
     (
         "helenus_memory_limit_bytes",
-        "The machine's memory, or the cgroup limit if it is lower. Linux only.",
-        |_| memory_limit().map(|bytes| bytes as f64),
+        "`memory_limit`: by default the machine's memory, or the cgroup limit if it is lower.",
+        |managed| Some(managed.config.memory_limit.bytes as f64),
     ),
     (
         "helenus_disk_free_bytes",
@@ -98,6 +121,19 @@ pub(super) fn register(registry: &Registry, managed: &Arc<ManagedServices>) {
         registry
             .callback(name, help, kind, move || read(&managed).map_or_else(Vec::new, unlabeled));
     }
+    let engine = managed.store.engine.clone();
+    let cache_usage = move || {
+        let usage = engine.block_cache().usage();
+        let parts = [
+            ("filter", usage.filter_bytes),
+            ("index", usage.index_bytes),
+            ("data", usage.data_bytes),
+        ];
+        parts.map(|(kind, bytes)| (vec![("kind", kind.to_owned())], bytes as f64)).into()
+    };
+    let help =
+        "The contents of the block cache: Bloom filters, SSTable indexes, and all other blocks.";
+    registry.callback("helenus_block_cache_bytes", help, MetricKind::Gauge, cache_usage);
     let config = &managed.config;
     let store = &managed.store;
     let uptime = store.clock.monotonic().saturating_sub(store.opened_at);

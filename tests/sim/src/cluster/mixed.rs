@@ -236,6 +236,11 @@ impl Mix {
         // From recording most ranges in several parts, to repairing all tables in one job.
         let part_sizes = [2 << 10, 16 << 10, config.repair_part_size];
         config.repair_part_size = part_sizes[(options.seed / 3 % 3) as usize];
+        if (options.seed as usize + number).is_multiple_of(3) {
+            // A dense node: its files exceed its memory and its descriptors.
+            config.memory_limit.bytes = 16 << 10;
+            config.open_files_max = Some(4);
+        }
         // The automatic purge delay is then 16 s.
         config.compaction.purge_delay = None;
         config.clock.max_offset = Duration::from_secs(1);
