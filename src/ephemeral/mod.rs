@@ -63,6 +63,7 @@ pub(super) fn check_config(config: &Config) -> Result<(), String> {
     let standalone = "has no peers";
     for (is_set, setting, reason) in [
         (config.data_dir != Path::new(DATA_DIR), "--data-dir (data_dir)", in_memory),
+        (config.commit_log.directory.is_some(), "commit_log.directory", in_memory),
         (!config.cluster.seeds.is_empty(), "cluster.seeds", standalone),
         (config.cluster.replace_address.is_some(), "cluster.replace_address", standalone),
         (config.listen.storage_port != 0, "listen.storage_port", standalone),

@@ -23,6 +23,9 @@ pub use compaction::{
 pub struct Options {
     /// The data directory, owned exclusively by this engine.
     pub dir: PathBuf,
+    /// An existing directory for the commit log, instead of `log` in the data directory. The caller
+    /// must ensure that it holds this engine's log.
+    pub log_dir: Option<PathBuf>,
     /// This node's host id, recorded as the origin of every SSTable.
     pub host_id: [u8; 16],
     /// The commit log sync mode.
@@ -97,6 +100,7 @@ impl Options {
     pub fn new(dir: impl Into<PathBuf>) -> Options {
         Options {
             dir: dir.into(),
+            log_dir: None,
             host_id: [0; 16],
             durability: Durability::GROUP,
             segment_bytes: 32 << 20,

@@ -33,6 +33,7 @@ const LOW_SPACE_FACTOR: u64 = 4;
 /// What the operator should do about a full disk.
 pub const SPACE_REMEDY: &str = "grow the volume, or delete the snapshots, including those \
     of dropped and truncated tables, with `helenus clearsnapshot --all`";
+const LOG_SPACE_REMEDY: &str = "free or grow the volume of commit_log.directory";
 /// What the operator should do about a failed disk.
 pub const FAILURE_REMEDY: &str = "repair the disk and restart the node, or replace the node";
 const BELOW_MINIMUM: &str = "no disk space is left above disk.min_free_space_per_drive";
@@ -204,7 +205,8 @@ impl DiskMonitor {
         // A flush frees commit log segments and the memtables' part of the reserve.
         let is_short = free_bytes < minimum * LOW_SPACE_FACTOR;
         let has_filled = reason.is_some() && !self.is_full;
-        if (has_filled || is_short && memtable_bytes > minimum)
+        let is_log_disk_full = self.config.commit_log.directory.is_some() && engine.is_log_full();
+        if (has_filled || is_log_disk_full || is_short && memtable_bytes > minimum)
             && let Err(error) = engine.flush(None)
         {
             tracing::debug!(%error, "cannot flush to free disk space");
@@ -214,8 +216,9 @@ impl DiskMonitor {
         let is_low = is_short || usage > guardrails.data_disk_usage_percentage_warn;
         let warning = is_low.then(|| format!("little disk space is left; {SPACE_REMEDY}"));
         set_condition(&self.store, Condition::DiskLow, warning);
-        let describe =
-            |cause| format!("the disk is full: rejecting writes: {cause}; {SPACE_REMEDY}");
+        let remedy =
+            if is_log_disk_full && !self.is_full { LOG_SPACE_REMEDY } else { SPACE_REMEDY };
+        let describe = |cause| format!("the disk is full: rejecting writes: {cause}; {remedy}");
         set_condition(&self.store, Condition::DiskFull, engine.disk_full().map(describe));
         Ok(())
     }

@@ -7,6 +7,7 @@
 //! REPAIR      the repair sequence number            repair/state_file.rs
 //! RUNS        progress, to detect a rollback        run_history.rs
 //! RESERVE     space for a full disk                 reserve.rs
+//! COMMIT_LOG  where the log is, if not in engine/   commit_log_dir.rs
 //! snapshots/  snapshots by tag                      snapshots/
 //! admin.sock  the admin command socket              admin/socket.rs
 //! audit/      the audit log, if it is enabled       auth/audit/
@@ -27,6 +28,7 @@
 
 pub mod applier;
 pub mod clock;
+pub mod commit_log_dir;
 pub mod compaction_boost;
 pub mod disk_monitor;
 pub mod encryption;

@@ -108,6 +108,14 @@ pub enum OpenError {
          commit_log.skip_corrupt=true to skip the unreadable records"
     )]
     CommitLogCorrupt(helenus_storage::Error),
+    /// A directory of the commit log is missing, or holds another log.
+    #[error("the commit log directory {path} {reason}")]
+    CommitLogDirectory {
+        /// The directory.
+        path: String,
+        /// The problem and its remedy.
+        reason: String,
+    },
     /// The storage engine's files are corrupt or have a newer format.
     #[error("{0}")]
     Engine(helenus_storage::Error),
@@ -237,6 +245,7 @@ pub fn lock_directory(
         check_level(config, &identity.required_level)?;
         make_private(disk, dir)?;
     }
+    crate::commit_log_dir::check(disk, config, identity.as_ref().map(|identity| identity.host_id))?;
     Ok((LockedDirectory { lock, started_at }, identity))
 }
 
@@ -249,7 +258,7 @@ fn check_level(config: &Config, required: &RequiredLevel) -> Result<(), OpenErro
 
 /// Revokes the access of other users to `dir`. It must be known to be a data directory, so that a
 /// mistyped path does not change the mode of an unrelated one.
-fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn make_private(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
     let Err(error) = disk.make_private(dir) else { return Ok(()) };
     // The root of a volume often belongs to another user. Its entries can still be private.
     tracing::warn!(

@@ -1,5 +1,6 @@
 //! The node's durable state: crash recovery when it is opened, and a clean close.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::AtomicU64;
@@ -29,6 +30,7 @@ use crate::applier::{
     withhold_skipped_ranges,
 };
 use crate::clock::GuardedClock;
+use crate::commit_log_dir;
 use crate::encryption::unlock;
 use crate::open::{DirectoryState, LockedDirectory, OpenError};
 use crate::pause::PauseDetector;
@@ -51,6 +53,7 @@ const CEILING_WAIT_MAX: Duration = Duration::from_secs(5);
 #[expect(missing_docs, reason = "the types describe the fields")]
 pub struct LocalStore {
     pub engine: Engine,
+    pub commit_log_dir: PathBuf,
     pub metadata: Arc<Metadata>,
     /// The faults that the node has diagnosed in itself.
     pub health: Arc<Health>,
@@ -79,8 +82,8 @@ pub struct LocalStore {
     pub may_have_lost_hints: bool,
     /// Monotonic time at which opening started.
     pub opened_at: Duration,
-    /// Released by `unlock`. Declared last so that it is otherwise dropped after all other fields.
-    lock: Mutex<Option<Box<dyn DiskLock>>>,
+    /// Released by `unlock`. Declared last so that they are otherwise dropped after all other fields.
+    locks: Mutex<Vec<Box<dyn DiskLock>>>,
 }
 
 impl LocalStore {
@@ -101,6 +104,7 @@ impl LocalStore {
         if let Some(keyring) = keyring {
             keyring.install(&state.encryption.data_keys.0).map_err(OpenError::DataKeys)?;
         }
+        let log_lock = commit_log_dir::open(platform, config, identity.host_id)?;
         let runs = Arc::new(RunHistory::load(disk.clone(), config, &identity, &metadata)?);
         let deferred = defer_unapplied_snapshots(platform, config, &identity, &metadata)
             .map_err(OpenError::Snapshot)?;
@@ -176,6 +180,7 @@ impl LocalStore {
         let clients = Clients::new();
         Ok(Arc::new(LocalStore {
             engine,
+            commit_log_dir: commit_log_dir::path(config),
             metadata,
             health: Arc::default(),
             available_bytes: Arc::new(AtomicU64::new(u64::MAX)),
@@ -195,7 +200,7 @@ impl LocalStore {
             may_have_lost_writes: AtomicBool::new(may_have_lost_writes),
             may_have_lost_hints: !stopped_cleanly,
             opened_at: locked_dir.started_at,
-            lock: Mutex::new(Some(locked_dir.lock)),
+            locks: Mutex::new(log_lock.into_iter().chain([locked_dir.lock]).collect()),
         }))
     }
 
@@ -279,7 +284,7 @@ impl LocalStore {
 
     /// Unlocks the directory after [`LocalStore::close`].
     pub fn unlock(&self) {
-        drop(self.lock.lock().take());
+        self.locks.lock().clear();
     }
 
     /// Closes and unlocks a store whose services were never started.
@@ -291,11 +296,9 @@ impl LocalStore {
     }
 }
 
-fn engine_error(error: helenus_storage::Error) -> OpenError {
+fn engine_error(config: &Config, error: helenus_storage::Error) -> OpenError {
     let is_commit_log = match error.location() {
-        ErrorLocation::File { path, .. } => {
-            path.parent().is_some_and(|dir| dir.ends_with("engine/log"))
-        }
+        ErrorLocation::File { path, .. } => path.parent() == Some(&commit_log_dir::path(config)),
         _ => false,
     };
     if is_commit_log && error.kind() == ErrorKind::Corrupt {
@@ -362,6 +365,7 @@ fn open_engine(
     applied_epoch: u64,
     deferred: &DeferredSnapshots,
 ) -> Result<Engine, OpenError> {
+    let engine_error = |error| engine_error(config, error);
     let state = metadata.state();
     let mut options = engine_options(platform, config, identity);
     let mut tables = deferred.dropped_tables(&state).map_err(OpenError::Snapshot)?;
@@ -425,7 +429,10 @@ fn open_engine(
 
 fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> Options {
     let defaults = Options::new(config.data_dir.join("engine"));
+    let log_dir = config.commit_log.directory.clone();
+    let log_disk_bytes = log_dir.as_ref().and_then(|dir| platform.disk.total_bytes(dir).ok());
     Options {
+        log_dir,
         host_id: identity.host_id.0,
         durability: match config.commit_log.sync {
             DurabilityMode::Group => Durability::GROUP,
@@ -436,7 +443,7 @@ fn engine_options(platform: &Platform, config: &Config, identity: &Identity) -> 
             DurabilityMode::Batch => Durability::Batch,
         },
         segment_bytes: config.commit_log.segment_size,
-        log_bytes_max: config.commit_log.total_space,
+        log_bytes_max: config.commit_log.total_space.min(log_disk_bytes.unwrap_or(u64::MAX) / 2),
         archive_bytes_max: if config.backup.is_archiving() {
             config.backup.archive_backlog
         } else {

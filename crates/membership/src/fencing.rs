@@ -16,6 +16,7 @@ use std::path::Path;
 use helenus_cluster::fence::Fence;
 use helenus_cluster::identity::Identity;
 use helenus_cluster::state::ClusterState;
+use helenus_data_dir::commit_log_dir;
 use helenus_data_dir::open::{
     ABANDONED_DIR, OpenError, REJOIN_FILE, io_error, read_file, read_metadata,
 };
@@ -158,6 +159,8 @@ pub(crate) fn prepare_rejoin(
                 )));
             }
             tracing::warn!(%peer, moved_to = %target.display(), "abandoning the unused cluster");
+            // The node gets a new host id, which must find the log's directory empty.
+            commit_log_dir::move_into_data_dir(platform, config, identity.host_id)?;
         }
         None => {}
     }

@@ -159,6 +159,9 @@ impl Config {
         if !(1..=FEATURE_LEVEL).contains(&self.supported_level) {
             return Err(format!("the supported feature level must be from 1 to {FEATURE_LEVEL}"));
         }
+        if self.commit_log.directory.as_ref().is_some_and(|dir| dir.starts_with(&self.data_dir)) {
+            return Err("commit_log.directory must be outside data_dir".to_owned());
+        }
         self.memtable.validate()?;
         self.limits.validate()?;
         if !self.cluster.seeds.is_empty() {

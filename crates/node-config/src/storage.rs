@@ -2,16 +2,22 @@
 
 #![allow(rustdoc::invalid_html_tags, reason = "the documentation of a key is plain text")]
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use helenus_config::config_section;
-use helenus_config::format::{Auto, AutoTime, Choice, Number, Rate, Size, Switch, Time};
+use helenus_config::format::{
+    Auto, AutoTime, Choice, Number, OPTIONAL_PATH, Rate, Size, Switch, Time,
+};
 use helenus_config::units::{GIB, HOUR, KIB, MIB, MILLISECOND, SECOND, TIB, format_size};
 use helenus_config::{AutoSize, Format, key};
 
 config_section! {
     /// Commit log settings.
     pub struct CommitLogConfig {
+        /// An existing directory outside data_dir for this node's commit log, usually on its own
+        /// disk. When this changes, the next start moves the log.
+        directory: Option<PathBuf> = None => key("commit_log.directory", OPTIONAL_PATH),
         /// When a write is acknowledged. group: after a sync shared with concurrent writes;
         /// survives power loss. periodic: once written to the operating system, with a sync every
         /// commit_log.sync_period; survives a process crash but not power loss. batch: after a sync
@@ -22,7 +28,8 @@ config_section! {
         /// Size of a commit log segment. A mutation is limited to half of this, and to 16 MiB.
         segment_size: u64 = 32 * MIB => key("commit_log.segment_size", Size(64 * KIB, GIB)),
         /// Commit log size above which tables with unflushed data in the oldest segments are
-        /// flushed. Larger values mean fewer flushes but slower crash recovery.
+        /// flushed. Larger values mean fewer flushes but slower crash recovery. At most half of the
+        /// file system of commit_log.directory is used.
         total_space: u64 = GIB => key("commit_log.total_space", Size(MIB, TIB)),
         /// Start even if the commit log is corrupt or incomplete, skipping unreadable records. This
         /// loses acknowledged writes, and each loss is logged. Use it as a last resort, for one

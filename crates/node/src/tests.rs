@@ -16,6 +16,7 @@ use helenus_platform::runtime::{Runtime, SimRuntime};
 use helenus_storage::{Budget, JobKind};
 
 mod authorization;
+mod commit_log_dir;
 mod compaction_boost;
 mod corruption;
 mod format_versions;

@@ -15,7 +15,12 @@ impl EngineInner {
         if self.options.archive_bytes_max == 0 {
             return;
         }
-        let bytes_max = self.options.archive_bytes_max.min(self.disk_space.available_bytes() / 2);
+        let space_bytes = match &self.options.log_dir {
+            // Unflushed segments may fill half of that disk.
+            Some(dir) => self.disk().total_bytes(dir).unwrap_or(u64::MAX) / 2,
+            None => self.disk_space.available_bytes(),
+        };
+        let bytes_max = self.options.archive_bytes_max.min(space_bytes / 2);
         // A reader that keeps up needs the segment in which it stopped, and the next one.
         self.log.set_archive_bytes_max(bytes_max.max(2 * self.options.segment_bytes));
     }

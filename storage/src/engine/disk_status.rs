@@ -77,6 +77,11 @@ impl Engine {
         }
     }
 
+    /// Returns whether the commit log's disk has no space for its next segment.
+    pub fn is_log_full(&self) -> bool {
+        self.inner.log.next_segment_error().is_some_and(|error| error.kind() == ErrorKind::DiskFull)
+    }
+
     /// Returns the error if the commit log or a flush is waiting for a file descriptor.
     pub fn descriptor_shortage(&self) -> Option<Arc<Error>> {
         self.inner.shortage(ErrorKind::TooManyOpenFiles)

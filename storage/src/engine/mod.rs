@@ -798,7 +798,7 @@ impl Engine {
     pub fn close(&self) -> Result<()> {
         self.close_with(|| {
             // Record the segment list to detect files that go missing before the next open.
-            let files = open::log_files(self.inner.manifest.directory())?;
+            let files = open::log_files(self.inner.manifest.directory(), &self.inner.options)?;
             self.inner.commit(vec![Edit::LogClosed { files }])
         })
     }

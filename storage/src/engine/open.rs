@@ -15,7 +15,7 @@
 //!    (`replay`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use helenus_platform::clock::Clock;
@@ -323,7 +323,7 @@ fn open_log(
 ) -> Result<(CommitLog, Replay)> {
     let state = manifest.state();
     let directory = manifest.directory();
-    let path = directory.log_dir();
+    let path = log_dir(directory, options);
     if state.has_log && !directory.exists(&path)? {
         return Err(Error::corrupt("the commit log is missing").at_file(&path, None));
     }
@@ -363,9 +363,13 @@ fn open_log(
     Ok((log, replay))
 }
 
+fn log_dir(directory: &Directory, options: &Options) -> PathBuf {
+    options.log_dir.clone().unwrap_or_else(|| directory.log_dir())
+}
+
 /// Lists the commit log's segment files, excluding spares.
-pub(super) fn log_files(directory: &Directory) -> Result<Vec<String>> {
-    let entries = list_dir(directory, &directory.log_dir())?;
+pub(super) fn log_files(directory: &Directory, options: &Options) -> Result<Vec<String>> {
+    let entries = list_dir(directory, &log_dir(directory, options))?;
     let segments = entries.into_iter().filter(|entry| entry.name.starts_with("segment-"));
     Ok(segments.map(|entry| entry.name).collect())
 }

@@ -217,7 +217,11 @@ impl EncryptionService {
             data_key: text(active_key(&*self.disk)),
             configured_master_key: text(configured),
             awaited_members: awaited.map(|member| member.internode_address.to_string()).collect(),
-            unencrypted_files: status::count_unencrypted(&*self.disk, &self.data_dir)?,
+            unencrypted_files: status::count_unencrypted(
+                &*self.disk,
+                &self.data_dir,
+                &self.store.commit_log_dir,
+            )?,
             sstables_to_rewrite: self.store.engine.sstables_to_encrypt().len(),
         })
     }

@@ -30,14 +30,24 @@ pub struct EncryptionReport {
     pub sstables_to_rewrite: usize,
 }
 
-/// Counts the unencrypted files of the data directory `root`. Blocks on disk I/O.
-pub(super) fn count_unencrypted(disk: &dyn Disk, root: &Path) -> io::Result<BTreeMap<String, u64>> {
+/// Counts the unencrypted files of the data directory `root`. Those of `log_dir` count as being
+/// in `engine/log`. Blocks on disk I/O.
+pub(super) fn count_unencrypted(
+    disk: &dyn Disk,
+    root: &Path,
+    log_dir: &Path,
+) -> io::Result<BTreeMap<String, u64>> {
     let mut counts = BTreeMap::new();
     for name in DATA_DIRS {
-        let mut dirs = vec![root.join(name)];
+        let is_log = name == "engine/log";
+        let mut dirs = vec![if is_log { log_dir.to_owned() } else { root.join(name) }];
         while let Some(dir) = dirs.pop() {
             for entry in unless_removed(disk.list(&dir))? {
                 let path = dir.join(&entry.name);
+                if is_log && path.extension().is_none_or(|extension| extension != "log") {
+                    // The root of the log's own disk has other entries, such as `lost+found`.
+                    continue;
+                }
                 if entry.is_dir {
                     dirs.push(path);
                 } else if unless_removed(is_unencrypted(disk, &path))? {
