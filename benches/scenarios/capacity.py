@@ -5,17 +5,15 @@ to create a cgroup. Disk reads are those of the whole device, so the machine mus
 """
 
 import json
-import os
-import re
 import signal
 import time
-from pathlib import Path
 
 from harness import report, systems
 from harness.common import (
     CACHE, MIB, STEP_TIMEOUT_SECONDS, BenchmarkError, memory_mib, progress, repeating,
 )
 from harness.latte import Latte
+from harness.limits import MemoryCgroup, disk_reads, evict_from_page_cache
 from harness.report import format_number, format_rounds, markdown_table
 
 DATA = CACHE / "capacity"
@@ -29,36 +27,6 @@ DISK_READS, PENDING = "Read, disk reads per request", "Pending compactions"
 MAX_DISK_READS = 1.5
 
 
-class MemoryCgroup:
-    """A cgroup, v1 or v2, whose limit includes the page cache and which does not swap."""
-
-    def __init__(self, limit_bytes):
-        memberships, name = Path("/proc/self/cgroup").read_text(), f"helenus-bench-{os.getpid()}"
-        if v1 := re.search(r"^\d+:memory:(.*)", memberships, re.M):
-            self.path = Path(f"/sys/fs/cgroup/memory{v1[1]}") / name
-            self.usage_file, self.events_file = "memory.usage_in_bytes", "memory.oom_control"
-            self.settings = {"memory.limit_in_bytes": limit_bytes, "memory.swappiness": 0}
-        else:
-            # A v2 cgroup with processes cannot delegate the controller, so this is a sibling.
-            parent = Path(re.search(r"^0::(.*)", memberships, re.M)[1]).parent
-            self.path = Path(f"/sys/fs/cgroup{parent}") / name
-            self.usage_file, self.events_file = "memory.current", "memory.events"
-            self.settings = {"memory.max": limit_bytes, "memory.swap.max": 0}
-
-    def create(self):
-        self.path.mkdir()
-        for name, value in self.settings.items():
-            if "swap" not in name or (self.path / name).exists():
-                (self.path / name).write_text(str(value))
-
-    def usage_mib(self):
-        return int((self.path / self.usage_file).read_text()) / MIB
-
-    def oom_kills(self):
-        events = (self.path / self.events_file).read_text()
-        return int(re.search(r"^oom_kill (\d+)", events, re.M)[1])
-
-
 class LimitedNode(systems.Helenus):
     # Only the warnings about the loader's batches differ from the default configuration.
     tuning = [each for each in systems.Helenus.tuning if each.startswith("guardrails.")]
@@ -70,8 +38,7 @@ class LimitedNode(systems.Helenus):
         self.data = DATA
         self.cgroup = MemoryCgroup(options.memory_mib * MIB)
         self.runner = Latte(options.output, rows)
-        # The node sizes its caches from the limit, so it joins the cgroup before it starts.
-        self.wrapper = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', self.cgroup.path / "cgroup.procs"]
+        self.wrapper = self.cgroup.wrapper()
 
     def prepare(self, _load):
         progress(f"{self.rows:,} rows are in {DATA}; delete it to start again or to free the space")
@@ -81,11 +48,7 @@ class LimitedNode(systems.Helenus):
             self.send_signal(signal.SIGCONT)
             ROWS_FILE.write_text("0")
             return
-        # Pages that an earlier process has cached would not count toward the limit.
-        os.sync()
-        for path in filter(Path.is_file, DATA.rglob("*")):
-            with path.open("rb") as file:
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        evict_from_page_cache(DATA)
         self.pids = [self.launch(0)]
         self.wait_for_replicas()
 
@@ -128,12 +91,11 @@ class LimitedNode(systems.Helenus):
         }
 
     def read_counters(self):
-        device, metrics = DATA.stat().st_dev, self.metrics(0)
-        path = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
-        operations, _merged, sectors, *_ = map(int, path.read_text().split())
+        metrics = self.metrics(0)
+        operations, kibibytes = disk_reads(DATA)
         return {
             DISK_READS: operations,
-            "Read, KiB from disk per request": sectors / 2,
+            "Read, KiB from disk per request": kibibytes,
             "Read, blocks fetched per request": metrics["helenus_engine_blocks_fetched_total"],
         }
 
