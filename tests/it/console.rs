@@ -390,7 +390,10 @@ fn info_reports_the_same_resources_as_the_metrics() {
         let ratio = resources[field].as_f64().unwrap() / metric(name);
         assert!((0.25..4.0).contains(&ratio), "{field} of {resources}");
     }
-    assert_eq!(resources["memory"]["limit_bytes"].as_f64(), Some(metric("helenus_memory_limit_bytes")));
+    assert_eq!(
+        resources["memory"]["limit_bytes"].as_f64(),
+        Some(metric("helenus_memory_limit_bytes"))
+    );
     let cpu_seconds = resources["cpu_millis"].as_f64().unwrap() / 1000.0;
     assert!(cpu_seconds <= metric("process_cpu_seconds_total"), "{resources}");
 }
