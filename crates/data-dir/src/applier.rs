@@ -118,7 +118,7 @@ impl Applier for EngineApplier {
         }
         crate::store::enable_engine_formats(&self.engine, new_state.feature_level);
         for table in local_tables::at_level(new_state.feature_level) {
-            if table.feature_level > 0 && self.engine.table_stats(table.id).is_none() {
+            if table.feature_level > 0 && !self.engine.has_table(table.id) {
                 let (id, keyspace, options) = table.engine_table();
                 let result = self.engine.create_table(id, keyspace, options);
                 result.map_err(|error| self.engine_error("creating a local table", &error))?;

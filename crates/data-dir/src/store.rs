@@ -140,6 +140,7 @@ impl LocalStore {
 
         let engine = open_engine(platform, config, &identity, &metadata, applied_epoch, &deferred)?;
         runs.begin_run(config, identity.gossip_generation, &engine, &metadata)?;
+        commit_log_dir::record_start(platform, config, identity.host_id);
         if has_pending_cleanup {
             identity.metadata_epoch = metadata.epoch();
             identity.store(disk.as_ref(), &dir).map_err(OpenError::Identity)?;
@@ -383,7 +384,7 @@ fn open_engine(
     deferred.withhold_all(&engine, &state).map_err(engine_error)?;
     for (table, epoch) in metadata.state().truncations() {
         // Skip tables that have since been dropped.
-        if engine.table_stats(table).is_some() {
+        if engine.has_table(table) {
             if epoch > applied_epoch && !deferred.retains(table) {
                 // The node stopped, or ran out of disk space, before applying the truncation.
                 engine.truncate(table, epoch).map_err(engine_error)?

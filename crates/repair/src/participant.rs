@@ -188,7 +188,7 @@ impl RepairService {
             keyspaces.insert(&table.keyspace);
             let mut prepared = match self.prepare_table(table.id, request) {
                 // The table was dropped just now.
-                Err(_) if self.engine().table_stats(table.id).is_none() => continue,
+                Err(_) if !self.engine().has_table(table.id) => continue,
                 result => result?,
             };
             late_count += prepared.unrepaired.late.len();

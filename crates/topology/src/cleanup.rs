@@ -115,7 +115,7 @@ impl Cleanup {
         let context = &*self.context;
         let replica = &self.context.replica;
         let engine = replica.engine();
-        let size = || engine.table_stats(table.id).map_or(0, |stats| stats.sstable_bytes);
+        let size = || engine.sstable_bytes(table.id);
         let size_before = size();
         // Starting another cleanup would restart the compactions of one that is in progress.
         wait_for_cleanup(context, table.id).await?;

@@ -1,6 +1,7 @@
 //! Selection of a table's next compaction.
 
 use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::request::CompactionRequest;
 use super::strategy::{Candidate, Plan, Reason, Strategy};
 use super::unified::UnifiedStrategy;
 use super::window::TimeWindowStrategy;
-use crate::engine::{CompactionState, EngineInner, Table, TableView, TrustedClock};
+use crate::engine::{CompactionState, EngineInner, PurgeTime, Table, TableView, TrustedClock};
 use crate::error::Error;
 use crate::manifest::Manifest;
 use crate::metrics::Metrics;
@@ -48,6 +49,8 @@ pub(crate) struct CompactionPlanner<'a> {
     options: &'a Options,
     clock: &'a dyn Clock,
     purge_clock: &'a TrustedClock,
+    /// Read once, instead of several times for each SSTable.
+    now: OnceCell<PurgeTime>,
     manifest: &'a Manifest,
     disk_space: &'a DiskSpace,
     metrics: &'a Metrics,
@@ -72,11 +75,16 @@ impl<'a> CompactionPlanner<'a> {
             options,
             clock: &**clock,
             purge_clock,
+            now: OnceCell::new(),
             manifest,
             disk_space,
             metrics: &shared.metrics,
             readable_row_bytes,
         }
+    }
+
+    fn now(&self) -> &PurgeTime {
+        self.now.get_or_init(|| self.purge_clock.now())
     }
 
     /// Plans the most urgent compaction that is not already running.
@@ -108,7 +116,7 @@ impl<'a> CompactionPlanner<'a> {
                 && !self.table.corruption.contains(file.id())
         });
         let candidates: Vec<Candidate> = available.iter().map(|file| candidate(file)).collect();
-        let mut plan = self.strategy().plan(&candidates, self.purge_clock.now().seconds)?;
+        let mut plan = self.strategy().plan(&candidates, self.now().seconds)?;
         limit_row_versions(&mut plan, &available, self.readable_row_bytes);
         self.disk_space.trim_plan_to_fit(self.table.id, &mut plan, &available).ok()?;
         let inputs = find_sstables(&available, &plan.inputs).cloned().collect();
@@ -215,7 +223,7 @@ impl<'a> CompactionPlanner<'a> {
         if is_enabled && compactions.requested.front().is_some_and(CompactionRequest::has_started) {
             // Do not let flushed SSTables accumulate while a long request is running.
             let strategy = self.strategy();
-            let now = self.purge_clock.now().seconds;
+            let now = self.now().seconds;
             let candidates: Vec<Candidate> =
                 unclaimed(compactions).into_iter().map(|file| candidate(file)).collect();
             if strategy.pending_compactions(&candidates, now) > PREEMPTION_THRESHOLD
@@ -311,7 +319,7 @@ impl<'a> CompactionPlanner<'a> {
             .map(|file| Candidate { purgeable_ratio: purgeable(file), ..candidate(file) })
             .collect();
         let strategy = self.strategy();
-        let now = self.purge_clock.now().seconds;
+        let now = self.now().seconds;
         let plan = if is_low_on_space {
             strategy.plan_without_reclaim(&candidates, now)
         } else {
@@ -403,7 +411,7 @@ impl<'a> CompactionPlanner<'a> {
             StrategyOptions::Unified(_) if stats.expiring == 0 => return false,
             StrategyOptions::Unified(_) => 0,
         };
-        let age = self.purge_clock.now().seconds.saturating_sub(file.header().written_at.into());
+        let age = self.now().seconds.saturating_sub(file.header().written_at.into());
         if self.has_little_more_to_purge(file, expiry.purgeable_ratio, compactions)
             && age < EXPIRED_RETRY_SECONDS
         {
@@ -435,7 +443,7 @@ impl<'a> CompactionPlanner<'a> {
     ) -> Vec<SsTableId> {
         let mut expired = Vec::new();
         let mut live = Vec::new();
-        let now = self.purge_clock.now().before(self.options.expiry_margin_seconds);
+        let now = self.now().before(self.options.expiry_margin_seconds);
         for file in view.sstables() {
             let bounds = DataBounds::from_sstable(file);
             if has_live_data(file, now) {
@@ -472,8 +480,8 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Like [`Self::gc_before`], for the part of the file in an inclusive token range.
     fn gc_before_in_range(&self, file: &SsTable, first: Token, last: Token) -> i64 {
-        let time = self.purge_clock.now();
-        let repaired_before = self.table.settled_before(first, last, &time);
+        let time = self.now();
+        let repaired_before = self.table.settled_before(first, last, time);
         // A repair covers a whole file that predates it, including cells that expire later.
         if i64::from(file.header().written_at) < repaired_before {
             return self.past_grace_before();
@@ -483,7 +491,7 @@ impl<'a> CompactionPlanner<'a> {
 
     /// Returns the time in seconds before which tombstones are past their grace period.
     fn past_grace_before(&self) -> i64 {
-        let time = self.purge_clock.now();
+        let time = self.now();
         let past_grace = time.past_grace_before(&self.table.options.load());
         past_grace.min(time.before(self.options.expiry_margin_seconds))
     }
@@ -517,7 +525,7 @@ impl<'a> CompactionPlanner<'a> {
         let options = self.table.options.load();
         let compaction = &options.compaction;
         let written_at = i64::from(file.header().written_at);
-        let age = self.purge_clock.now().seconds.saturating_sub(written_at);
+        let age = self.now().seconds.saturating_sub(written_at);
         let Some(threshold) = compaction.tombstone_ratio_max else { return 0.0 };
         if age < compaction.tombstone_interval_seconds {
             return 0.0;

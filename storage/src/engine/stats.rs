@@ -91,7 +91,20 @@ impl Engine {
         readable.chain(unreadable).map(name).collect()
     }
 
-    /// Returns a table's stats, or `None` if it does not exist.
+    /// Returns whether a table exists.
+    pub fn has_table(&self, table: TableId) -> bool {
+        self.inner.tables.load().contains_key(&table)
+    }
+
+    /// Returns [`TableStats::sstable_bytes`] without visiting every SSTable, or 0 if the table does
+    /// not exist.
+    pub fn sstable_bytes(&self, table: TableId) -> u64 {
+        let Ok(table) = self.inner.tables.get(table) else { return 0 };
+        let view = table.view.load();
+        view.sstables.bytes() + view.unreadable.iter().map(|file| file.file_bytes).sum::<u64>()
+    }
+
+    /// Returns a table's stats, or `None` if it does not exist. This examines every SSTable.
     pub fn table_stats(&self, table: TableId) -> Option<TableStats> {
         self.inner.tables.get(table).ok().map(|table| table_stats(&self.inner, &table))
     }

@@ -301,7 +301,7 @@ impl WriteAttempt<'_> {
     #[cold]
     fn is_dropping_view(&self, state: &ClusterState) -> bool {
         let engine = self.coordinator.replica.engine();
-        views_of(state, self.records).into_iter().any(|view| engine.table_stats(view).is_none())
+        views_of(state, self.records).into_iter().any(|view| !engine.has_table(view))
     }
 
     /// Returns whether a view of the records has been dropped since `state`. Catches up first if

@@ -118,7 +118,7 @@ impl Snapshots {
     ) -> Result<()> {
         // Another node's DROP may have been applied since this change was planned. That one has
         // taken the snapshot, and this one is planned again.
-        removed.tables.retain(|table| self.engine.table_stats(table.id).is_some());
+        removed.tables.retain(|table| self.engine.has_table(table.id));
         let RemovedTables { kind, tables, .. } = &removed;
         let removal = Removal::new(*kind, state, tables);
         // The data of a withheld table belongs to an earlier statement.

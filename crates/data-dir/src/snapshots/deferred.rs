@@ -227,7 +227,7 @@ impl DeferredSnapshots {
         state: &ClusterState,
     ) -> helenus_storage::Result<()> {
         for table in self.manifests.iter().flat_map(table_ids) {
-            if engine.table_stats(table).is_some() {
+            if engine.has_table(table) {
                 let truncated_at =
                     state.schema.table_by_id(table).map(|_| state.truncated_at(table));
                 engine.withhold(table, truncated_at)?;
@@ -258,7 +258,7 @@ impl Snapshots {
         let deferred = self.deferred.lock();
         match truncated_at {
             // The data may be gone while the removal of its record fails.
-            None if self.engine.table_stats(table).is_none() => self.engine.drop_table(table),
+            None if !self.engine.has_table(table) => self.engine.drop_table(table),
             _ if deferred.retains(table) => self.engine.withhold(table, truncated_at),
             Some(epoch) => self.engine.truncate(table, epoch),
             None => self.engine.drop_table(table),
