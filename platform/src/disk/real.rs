@@ -107,7 +107,7 @@ impl Disk for RealDisk {
             let is_dir = metadata.is_dir();
             entries.push(Entry { name, len: if is_dir { 0 } else { metadata.len() }, is_dir });
         }
-        entries.sort();
+        entries.sort_unstable();
         Ok(entries)
     }
 

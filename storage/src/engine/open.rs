@@ -201,11 +201,17 @@ fn open_files(
     }
     let entries = list_dir(directory, &dir)?;
     let disk = directory.disk.as_ref();
+    // The manifest and the listing have the same order, so one pass matches them.
+    let mut entries = entries.into_iter().peekable();
+    let mut other_entries = Vec::new();
     for (id, SsTableState { file_bytes, tokens, properties }) in &table_state.sstables {
         let name = file_name(*id);
         let path = dir.join(&name);
-        let position = entries.binary_search_by(|entry| entry.name.cmp(&name));
-        let is_present = position.is_ok_and(|position| entries[position].len == *file_bytes);
+        while let Some(entry) = entries.next_if(|entry| entry.name < name) {
+            other_entries.push(entry);
+        }
+        let entry = entries.next_if(|entry| entry.name == name);
+        let is_present = entry.is_some_and(|entry| entry.len == *file_bytes);
         let open_result = match properties {
             Some(properties) if is_present => {
                 SsTable::from_properties(disk, &path, cache, properties.clone(), None)
@@ -233,7 +239,8 @@ fn open_files(
             }
         }
     }
-    orphans.insert(table, select_orphans(&state, table, &entries));
+    other_entries.extend(entries);
+    orphans.insert(table, select_orphans(&state, table, &other_entries));
     Ok((files, unreadable))
 }
 

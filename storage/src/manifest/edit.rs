@@ -199,6 +199,11 @@ const SSTABLE_PROPERTIES: u8 = 26;
 const NAME_BYTES_MAX: usize = 255;
 
 impl Edit {
+    /// Returns whether the edit has the properties of an unencrypted SSTable, which include keys.
+    pub(super) fn has_plaintext(&self) -> bool {
+        matches!(self, Edit::SsTableProperties(file) if file.header().encryption.is_none())
+    }
+
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Edit::Instance(instance) => {

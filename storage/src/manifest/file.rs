@@ -21,9 +21,9 @@
 //! case it is corruption, reported with the file name and offset.
 //!
 //! `CURRENT` is one line with the file name, the number of bytes known to be durable, and the hex
-//! CRC-32 of the preceding text, such as `manifest-0000000007 4711 89abcdef`. On every open, and
-//! whenever the edits outgrow the snapshot, a new file is started with a snapshot and CURRENT is
-//! switched to it. CURRENT is also replaced after each append, so that a truncated manifest is
+//! CRC-32 of the preceding text, such as `manifest-0000000007 4711 89abcdef`. Whenever the edits
+//! outgrow the snapshot, a new file is started with a snapshot and CURRENT is switched to it. So it
+//! is on every open, unless the file is large and little more than a snapshot. CURRENT is also replaced after each append, so that a truncated manifest is
 //! detected. Otherwise its newest SSTables would be deleted as orphans.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
@@ -52,6 +52,10 @@ const READ_BYTES: u64 = 4 << 20;
 /// Edits per frame of a snapshot, which is thus never in memory as a whole.
 const SNAPSHOT_FRAME_EDITS: usize = 1024;
 const NAME_PREFIX: &str = "manifest-";
+/// A manifest of this many SSTables is worth continuing at an open, instead of writing it again.
+const CONTINUED_SSTABLES_MIN: usize = 1024;
+/// A snapshot has three edits for each SSTable. A file with more than this many is written again.
+const CONTINUED_EDITS_PER_SSTABLE_MAX: usize = 4;
 /// Minimum bytes of edits before rolling over to a new file.
 const EDITS_BYTES_MIN: u64 = 1 << 20;
 /// Extra reserved bytes, since the varints of the committed edits may be longer than those of the
@@ -109,6 +113,19 @@ impl ManifestFile {
         })?;
         directory.rename_temporary(CURRENT).map_err(AppendError::Indeterminate)?;
         Ok(ManifestFile { path, number, file, salt, end, rollover_at: end * 2 + EDITS_BYTES_MIN })
+    }
+
+    /// Opens a loaded file for appending, if it is [worth continuing](LoadedManifest::continuation).
+    /// Nothing may be appended before the directory is synced.
+    pub(super) fn resume(directory: &Directory, loaded: &LoadedManifest) -> Option<ManifestFile> {
+        let LoadedManifest { number, salt, .. } = *loaded;
+        let end = loaded.continuation?;
+        let path = directory.path.join(file_name(number));
+        // After any failure, the caller starts a new file.
+        let file = directory.disk.open_write(&path).ok()?;
+        // The last confirmation was never synced, so nothing may depend on it.
+        file.set_len(end).and_then(|()| file.sync_data()).ok()?;
+        Some(ManifestFile { path, number, file, salt, end, rollover_at: end * 2 + EDITS_BYTES_MIN })
     }
 
     /// Reserves space for one frame of `edits`, plus slack, so that the append succeeds on a full
@@ -206,8 +223,37 @@ fn write_snapshot(
     Ok((file, end))
 }
 
-/// Reads the active manifest and returns its number and state.
-pub(super) fn load_active_manifest(directory: &Directory) -> Result<(u64, ManifestState)> {
+/// The contents of the active manifest.
+#[derive(Default)]
+pub(super) struct LoadedManifest {
+    pub(super) number: u64,
+    pub(super) state: ManifestState,
+    /// Whether any edit, even an obsolete one, [reveals keys](Edit::has_plaintext).
+    pub(super) has_plaintext: bool,
+    salt: u32,
+    /// The offset at which to append, if the file is large, has few obsolete edits, and CURRENT
+    /// proves all of them durable.
+    continuation: Option<u64>,
+}
+
+impl LoadedManifest {
+    /// Stands for the manifest of a new directory.
+    pub(super) fn initial(state: ManifestState) -> LoadedManifest {
+        LoadedManifest { state, ..LoadedManifest::default() }
+    }
+}
+
+/// The edits that a parser has applied.
+#[derive(Clone, Copy, Default)]
+struct AppliedEdits {
+    count: usize,
+    /// The offset after their last frame.
+    end: u64,
+    has_plaintext: bool,
+}
+
+/// Reads the active manifest.
+pub(super) fn load_active_manifest(directory: &Directory) -> Result<LoadedManifest> {
     let disk = directory.disk.as_ref();
     let path = directory.path.join(CURRENT);
     let (name, durable) = read_current_file(disk, &path)?;
@@ -219,20 +265,28 @@ pub(super) fn load_active_manifest(directory: &Directory) -> Result<(u64, Manife
     let io_error = |error| Error::io("reading the manifest", &path, error);
     let file_bytes = file.len().map_err(io_error)?;
     let mut state = ManifestState::default();
-    let (mut start, mut salt) = (0, 0);
+    let mut applied = AppliedEdits::default();
+    let mut start = 0;
+    let mut salt = 0;
     let mut bytes = Vec::new();
     let mut read_bytes = READ_BYTES;
     loop {
         bytes.resize(read_bytes.min(file_bytes - start as u64) as usize, 0);
         file.read_exact_at(start as u64, &mut bytes).map_err(io_error)?;
-        let mut parser = ManifestParser { path: &path, bytes: &bytes, start, salt, state };
+        let mut parser = ManifestParser { path: &path, bytes: &bytes, start, salt, state, applied };
         if start == 0 {
             (_, salt) = parser.parse_header(Some(number))?;
         }
         let end = parser.apply_frames(start.max(HEADER_BYTES))?;
         if (start + bytes.len()) as u64 == file_bytes {
             parser.check_end(end, durable)?;
-            return Ok((number, parser.state));
+            let ManifestParser { state, applied, .. } = parser;
+            let sstables: usize = state.tables.values().map(|table| table.sstables.len()).sum();
+            let is_worth_continuing = sstables >= CONTINUED_SSTABLES_MIN
+                && applied.count <= sstables * CONTINUED_EDITS_PER_SSTABLE_MAX;
+            let continuation = (is_worth_continuing && applied.end == durable).then_some(durable);
+            let has_plaintext = applied.has_plaintext;
+            return Ok(LoadedManifest { number, state, has_plaintext, salt, continuation });
         }
         if end == start {
             // The frame is either large or invalid.
@@ -241,7 +295,9 @@ pub(super) fn load_active_manifest(directory: &Directory) -> Result<(u64, Manife
         if read_bytes > FILE_BYTES_MAX {
             return Err(parser.corrupt_error(end, "the manifest is corrupt"));
         }
-        (start, state) = (end, parser.state);
+        start = end;
+        applied = parser.applied;
+        state = parser.state;
     }
 }
 
@@ -330,6 +386,7 @@ pub(super) struct ManifestParser<'a> {
     start: usize,
     salt: u32,
     pub(super) state: ManifestState,
+    applied: AppliedEdits,
 }
 
 /// The decoded payload of a frame.
@@ -341,7 +398,8 @@ pub(super) enum FramePayload {
 
 impl<'a> ManifestParser<'a> {
     pub(super) fn new(path: &'a Path, bytes: &'a [u8]) -> ManifestParser<'a> {
-        ManifestParser { path, bytes, start: 0, salt: 0, state: ManifestState::default() }
+        let state = ManifestState::default();
+        ManifestParser { path, bytes, start: 0, salt: 0, state, applied: AppliedEdits::default() }
     }
 
     pub(super) fn first_frame_offset() -> usize {
@@ -385,6 +443,9 @@ impl<'a> ManifestParser<'a> {
         while let Some((payload, next)) = self.decode_frame(offset)? {
             if let FramePayload::Edits(edits) = payload {
                 edits.iter().try_for_each(|edit| self.apply(offset, edit))?;
+                self.applied.count += edits.len();
+                self.applied.end = next as u64;
+                self.applied.has_plaintext |= edits.iter().any(Edit::has_plaintext);
             }
             offset = next;
         }

@@ -29,7 +29,7 @@ pub(crate) use state::{ManifestState, SsTableState};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::model::SsTableId;
-use file::{AppendError, ManifestFile};
+use file::{AppendError, LoadedManifest, ManifestFile};
 
 /// SSTable sequence numbers reserved per synced edit.
 const ID_RESERVATION_BATCH: u64 = 1024;
@@ -95,17 +95,22 @@ impl Manifest {
         random: Arc<dyn Random>,
     ) -> Result<Manifest> {
         let directory = Directory::open(disk, path)?;
-        let (number, state) = if directory.is_uninitialized()? {
-            (0, initial_state(random.as_ref()))
+        let loaded = if directory.is_uninitialized()? {
+            LoadedManifest::initial(initial_state(random.as_ref()))
         } else {
             file::load_active_manifest(&directory)?
         };
-        let salt = random.next_u64() as u32;
-        let file = ManifestFile::create(&directory, number + 1, salt, &state)?;
+        let resumed_file = ManifestFile::resume(&directory, &loaded);
+        let LoadedManifest { number, state, has_plaintext, .. } = loaded;
+        let has_plaintext =
+            if resumed_file.is_some() { has_plaintext } else { state.has_plaintext() };
+        let file = match resumed_file {
+            Some(file) => file,
+            None => ManifestFile::create(&directory, number + 1, random.next_u64() as u32, &state)?,
+        };
         directory.sync()?;
         remove_other_manifests(&directory, file.number)?;
         let next_id = state.reserved_id_limit;
-        let has_plaintext = state.has_plaintext();
         let writer = ManifestWriter {
             file,
             next_id,
@@ -148,9 +153,7 @@ impl Manifest {
         for edit in edits {
             state.apply(edit).map_err(Error::invalid)?;
         }
-        writer.has_plaintext |= edits.iter().any(|edit| {
-            matches!(edit, Edit::SsTableProperties(file) if file.header().encryption.is_none())
-        });
+        writer.has_plaintext |= edits.iter().any(Edit::has_plaintext);
         match writer.file.append(&self.directory, edits) {
             Ok(()) => {}
             Err(AppendError::Aborted(error)) => return Err(error),

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk};
+use helenus_platform::disk::{Disk, FaultyDisk, MemoryDisk, PowerLossOptions};
 use helenus_platform::random::SeededRandom;
 
 use super::*;
@@ -48,6 +48,44 @@ fn edits_survive_reopen_and_old_manifests_are_deleted() {
         manifest.commit(&[create(table)]).unwrap();
     }
     assert_eq!(file_names(&disk), ["CURRENT", "FORMAT", "LOCK", "manifest-0000000005"]);
+}
+
+#[test]
+fn large_manifest_is_continued_until_it_is_mostly_obsolete() {
+    let disk = FaultyDisk::new(1);
+    let open = || {
+        Manifest::open(Arc::new(disk.for_process()), Path::new(DIR), Arc::new(SeededRandom::new(7)))
+    };
+    let number = |manifest: &Manifest| manifest.writer.lock().file.number;
+    let id = |number: u128| SsTableId(number.to_be_bytes());
+    let add = |n| Edit::AddSsTable { table: TableId(1), id: id(n), file_bytes: 1 };
+    let manifest = open().unwrap();
+    manifest.commit(&[create(1)]).unwrap();
+    manifest.commit(&Vec::from_iter((0..2000).map(add))).unwrap();
+    drop(manifest);
+    let manifest = open().unwrap();
+    assert_eq!(number(&manifest), 1);
+    drop(manifest);
+
+    let mut acknowledged = Vec::new();
+    for (sstable, io_op) in (2000..).zip(1..40) {
+        let options = PowerLossOptions::ALL[io_op as usize % 4];
+        disk.crash_at_io_op(disk.io_ops() + io_op);
+        if open().and_then(|manifest| manifest.commit(&[add(sstable)])).is_ok() {
+            acknowledged.push(id(sstable));
+        }
+        disk.power_loss(options);
+    }
+    disk.crash_at_io_op(u64::MAX);
+    let manifest = open().unwrap();
+    let state = manifest.state();
+    let sstables = &state.tables.get(&TableId(1)).unwrap().sstables;
+    assert!(!acknowledged.is_empty() && acknowledged.iter().all(|id| sstables.contains_key(id)));
+
+    let number_before = number(&manifest);
+    manifest.commit(&vec![Edit::TrustedTime { seconds: 1 }; 8000]).unwrap();
+    drop(manifest);
+    assert_eq!(number(&open().unwrap()), number_before + 1);
 }
 
 #[test]

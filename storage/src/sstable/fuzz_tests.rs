@@ -212,7 +212,7 @@ fn fuzz_metadata_sections() {
 
     let sections: Vec<_> = (0..4u64)
         .map(|n| Section {
-            name: format!("section {n}"),
+            name: format!("section {n}").into(),
             required: n % 2 == 0,
             has_block_checksums: n == 0,
             offset: n * 10,

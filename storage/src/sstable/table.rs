@@ -43,6 +43,8 @@ pub(super) const STATS: &str = "stats";
 pub(super) const SIZES: &str = "sizes";
 pub(super) const LARGEST: &str = "largest";
 pub(super) const COLUMNS: &str = "columns";
+pub(super) const KNOWN_SECTIONS: [&str; 8] =
+    [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS];
 
 /// An open SSTable, shared by all its readers. Only its index file can change.
 pub struct SsTable {
@@ -210,8 +212,7 @@ impl SectionReader<'_> {
 
 /// Fails if the file requires a section that this binary does not know.
 fn check_supported(sections: &[Section], path: &Path) -> Result<()> {
-    const KNOWN: [&str; 8] = [BLOCKS, FILTER, INDEX, SUMMARY, STATS, SIZES, LARGEST, COLUMNS];
-    let is_unknown = |section: &&Section| !KNOWN.contains(&section.name.as_str());
+    let is_unknown = |section: &&Section| !KNOWN_SECTIONS.contains(&&*section.name);
     let Some(Section { name, .. }) = sections.iter().filter(is_unknown).find(|s| s.required) else {
         return Ok(());
     };

@@ -449,7 +449,7 @@ impl SsTableWriter {
         Ok(())
     }
 
-    fn append_section(&mut self, name: &str, mut bytes: Vec<u8>) -> Result<Section> {
+    fn append_section(&mut self, name: &'static str, mut bytes: Vec<u8>) -> Result<Section> {
         if let Some(cipher) = &self.output.cipher {
             cipher.seal_suffix(self.output.offset(), name.as_bytes(), &mut bytes, 0);
         }
@@ -457,7 +457,7 @@ impl SsTableWriter {
         let crc = crc32_salted(salt(&self.id, offset), &bytes);
         let length = bytes.len() as u64;
         let required = ![SIZES, LARGEST, COLUMNS].contains(&name);
-        let name = name.to_owned();
+        let name = name.into();
         Ok(Section { name, required, has_block_checksums: false, offset, length, crc })
     }
 
@@ -497,7 +497,7 @@ impl SsTableWriter {
         self.filter.finish_segment();
         self.append_filter_pages()?;
         let mut sections = vec![Section {
-            name: BLOCKS.to_owned(),
+            name: BLOCKS.into(),
             required: true,
             has_block_checksums: true,
             offset: self.header_bytes,
@@ -509,7 +509,7 @@ impl SsTableWriter {
         let largest = std::mem::take(&mut self.collector.largest);
         let (stats, sizes) = std::mem::take(&mut self.collector).finish();
         let summary = std::mem::take(&mut self.summary);
-        let lookup_sections: &[&str] =
+        let lookup_sections: &[&'static str] =
             if self.options.has_filter_pages { &[SUMMARY] } else { &[FILTER, INDEX] };
         for &name in lookup_sections.iter().chain(&[STATS, SIZES, LARGEST, COLUMNS]) {
             let mut bytes = Vec::new();

@@ -27,11 +27,14 @@
 //! the same in every format version.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::borrow::Cow;
+
 use helenus_platform::checksum::crc32;
 use helenus_platform::codec::{CodecError, Put, Reader};
 
 use super::header::{VERSION, read_id};
 use crate::model::SsTableId;
+use crate::sstable::table::KNOWN_SECTIONS;
 
 /// The last eight bytes of every SSTable.
 const MAGIC: &[u8; 8] = b"TsunEleH";
@@ -124,7 +127,8 @@ impl Footer {
 /// A named region of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Section {
-    pub name: String,
+    /// Borrowed if it is one of [`KNOWN_SECTIONS`], which saves memory for every SSTable.
+    pub name: Cow<'static, str>,
     /// Whether a reader that does not recognize the section must reject the file.
     pub required: bool,
     /// Whether the section consists of individually checksummed blocks.
@@ -163,15 +167,16 @@ pub(crate) fn decode_directory(
     end: u64,
 ) -> Result<Vec<Section>, CodecError> {
     let mut reader = Reader::new(bytes);
-    let mut sections = Vec::new();
+    let mut sections = Vec::with_capacity(KNOWN_SECTIONS.len());
     let mut expected_offset = start;
     for _ in 0..reader.varint()? {
         let name = reader.bytes_varint(NAME_BYTES_MAX)?;
         let name = std::str::from_utf8(name)
             .map_err(|_| reader.error("section name is not valid UTF-8"))?;
         let flags = reader.u8()?;
+        let known_name = KNOWN_SECTIONS.into_iter().find(|known| *known == name);
         let section = Section {
-            name: name.to_owned(),
+            name: known_name.map_or_else(|| name.to_owned().into(), Cow::Borrowed),
             required: flags & REQUIRED != 0,
             has_block_checksums: flags & BLOCKS != 0,
             offset: reader.u64_le()?,
@@ -240,7 +245,7 @@ mod tests {
     #[test]
     fn sections_must_be_contiguous() {
         let section = |name: &str, offset, length| Section {
-            name: name.to_owned(),
+            name: name.to_owned().into(),
             required: true,
             has_block_checksums: false,
             offset,
