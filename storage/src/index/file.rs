@@ -22,7 +22,9 @@ use crate::model::{
     Entry, MAX_KEY_BYTES, PartitionKey, PositionRange, RowRef, Slice, Token, Unfiltered,
 };
 use crate::read::RowKey;
-use crate::sstable::{BlockAccess, BlockingAccess, ReadStop, SsTable, SsTableCursor};
+use crate::sstable::{
+    BlockAccess, BlockingAccess, IsolatedValue, ReadStop, SsTable, SsTableCursor,
+};
 use crate::worklist::Worklists;
 
 /// The subdirectory of a table's directory that holds its index files.
@@ -273,8 +275,8 @@ impl IndexFile {
         graph: GraphId,
         page: u32,
         location: (u64, u32),
-    ) -> Result<Slice, ReadStop> {
-        Ok(value_of(&self.sstable.read_isolated(blocks, location, &graph.page_key(page))?)?)
+    ) -> Result<IsolatedValue, ReadStop> {
+        self.sstable.read_isolated(blocks, location, &graph.page_key(page))
     }
 
     /// Returns the memory held outside the block cache, in bytes.

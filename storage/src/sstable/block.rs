@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use helenus_platform::codec::CodecError;
 
@@ -89,7 +90,12 @@ pub(super) enum BlockClass {
 
 /// A verified, decompressed block.
 #[derive(Debug)]
+// In this order, a lookup touches the fewest cache lines after the reference count.
+#[repr(C)]
 pub struct Block {
+    /// The start and end of an [`IsolatedValue`](super::IsolatedValue) in 32 bits each, or 0 until
+    /// they are known.
+    pub(super) isolated_value: AtomicU64,
     content: Content,
 }
 
@@ -116,7 +122,7 @@ impl Block {
             BlockKind::Index => Content::Index(IndexBlock::parse(content)?),
             BlockKind::FilterPage => Content::Filter(Filter::decode(&content)?),
         };
-        Ok(Arc::new(Block { content }))
+        Ok(Arc::new(Block { isolated_value: AtomicU64::new(0), content }))
     }
 
     /// Parses a verified section.
@@ -131,7 +137,7 @@ impl Block {
             BlockRole::Sizes => Content::Sizes(PartitionSizes::decode(bytes)?),
             BlockRole::Largest => Content::Largest(LargestPartitions::decode(bytes)?),
         };
-        Ok(Arc::new(Block { content }))
+        Ok(Arc::new(Block { isolated_value: AtomicU64::new(0), content }))
     }
 
     /// Returns the data block, or an error if this is something else.

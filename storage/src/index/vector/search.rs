@@ -18,8 +18,8 @@ use super::quantized::{Neighbor, Target, keep_nearest};
 use crate::error::{Error, Result};
 use crate::index::file::{GraphId, IndexFile};
 use crate::index::{IndexAccess, IndexKind, IndexOptions, Suspend};
-use crate::model::Slice;
 use crate::model::memory::prefetch_slice;
+use crate::sstable::IsolatedValue;
 
 /// A running search releases its pages when it holds this many.
 const HELD_PAGES_MAX: usize = 512;
@@ -144,7 +144,8 @@ impl GraphSearch {
     ) -> Result<Vec<(f32, u32)>, Suspend> {
         let GraphSearch { file, id, root, state } = self;
         let slots = vec![NOT_HELD; root.page_count()];
-        let mut pages = Pages { file, id: *id, root, slots, held: Vec::new() };
+        let mut pages =
+            Pages { file, id: *id, root, slots, held: Vec::with_capacity(HELD_PAGES_MAX) };
         loop {
             match state.step(&mut pages, access) {
                 Ok(None) => access.budget.spend(STEP_UNITS),
@@ -294,7 +295,7 @@ struct Pages<'a> {
     root: &'a GraphRoot,
     /// The index in `held` of each page of the graph.
     slots: Vec<u16>,
-    held: Vec<Slice>,
+    held: Vec<IsolatedValue>,
 }
 
 impl Pages<'_> {
@@ -334,7 +335,7 @@ impl Pages<'_> {
 
     #[inline]
     fn record(&self, slot: usize, bytes: Range<usize>) -> Result<&[u8]> {
-        let record = self.held.get(slot).and_then(|page| page.get(bytes));
+        let record = self.held.get(slot).and_then(|page| page.bytes().get(bytes));
         record.ok_or_else(|| Error::corrupt("vector graph has a truncated page"))
     }
 
