@@ -134,11 +134,28 @@ fn delayed_commit_does_not_undo_a_purged_delete() {
     });
 }
 
+/// The link is slow instead of blocked. A blocked one delivers the end of the connection together
+/// with the updates, and the leader may then cancel them before it examines them.
 #[test]
 fn delayed_counter_update_is_rejected_by_its_leader() {
-    let table = "(a int PRIMARY KEY, c counter) WITH gc_grace_seconds = 0";
     let increment = |row| format!("UPDATE k.t SET c = c + 1 WHERE a = {row}");
-    assert_rejected(|| delay_writes(&start(3, 1, table), increment));
+    assert_rejected(|| {
+        let cluster = start(3, 1, "(a int PRIMARY KEY, c counter) WITH gc_grace_seconds = 0");
+        for row in 0..ROWS {
+            cluster.execute(0, &increment(row), All).unwrap();
+        }
+        let delay = 50 * SECOND;
+        cluster.set_latency(0, 2, Latency { min: delay, max: delay, ..Latency::default() });
+        for row in 0..ROWS {
+            send(&cluster, 0, increment(row));
+        }
+        cluster.run_for(3 * SECOND);
+        delete_rows(&cluster, 1);
+        purge(&cluster, 1, 2);
+        cluster.set_latency(0, 2, Latency::default());
+        cluster.run_for(delay);
+        (rows_after_healing(&cluster), rejected_writes(&cluster, 2))
+    });
 }
 
 #[test]
