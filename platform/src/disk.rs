@@ -71,6 +71,11 @@ pub trait Disk: Send + Sync {
     /// Lists a directory, sorted by name. Fails on names that are not UTF-8.
     fn list(&self, dir: &Path) -> io::Result<Vec<Entry>>;
 
+    /// Returns the names that [`Disk::list`] returns, without reading the inode of each file.
+    fn list_names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        Ok(self.list(dir)?.into_iter().map(|entry| entry.name).collect())
+    }
+
     /// Creates a directory and any missing parents.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
 

@@ -300,6 +300,10 @@ impl Disk for ReservedDisk {
         self.0.disk.list(dir)
     }
 
+    fn list_names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.0.disk.list_names(dir)
+    }
+
     fn remove_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.0.disk.remove_dir_all(dir)
     }

@@ -54,6 +54,13 @@ fn private_file() -> OpenOptions {
     options
 }
 
+fn entry_name(dir: &Path, entry: &fs::DirEntry) -> io::Result<String> {
+    entry.file_name().into_string().map_err(|name| {
+        let message = format!("a file name in {} is not UTF-8: {name:?}", dir.display());
+        io::Error::new(io::ErrorKind::InvalidData, message)
+    })
+}
+
 impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         wrap_file(private_file().create_new(true).open(path))
@@ -100,15 +107,19 @@ impl Disk for RealDisk {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
-            let name = entry.file_name().into_string().map_err(|name| {
-                let message = format!("a file name in {} is not UTF-8: {name:?}", dir.display());
-                io::Error::new(io::ErrorKind::InvalidData, message)
-            })?;
+            let name = entry_name(dir, &entry)?;
             let is_dir = metadata.is_dir();
             entries.push(Entry { name, len: if is_dir { 0 } else { metadata.len() }, is_dir });
         }
         entries.sort_unstable();
         Ok(entries)
+    }
+
+    fn list_names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let names = fs::read_dir(dir)?.map(|entry| entry_name(dir, &entry?));
+        let mut names = names.collect::<io::Result<Vec<String>>>()?;
+        names.sort_unstable();
+        Ok(names)
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {

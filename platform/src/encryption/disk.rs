@@ -53,6 +53,10 @@ impl Disk for KeyringDisk {
         self.disk.list(dir)
     }
 
+    fn list_names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.disk.list_names(dir)
+    }
+
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.disk.create_dir_all(dir)
     }

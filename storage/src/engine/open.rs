@@ -45,6 +45,10 @@ use crate::sstable::{
 };
 use crate::worklist::Worklists;
 
+/// The start compares the lengths of a table's files with the manifest only if it has at most this
+/// many. In a larger table, a truncated file is found when it is first opened.
+const LENGTH_CHECKS_MAX: usize = 1024;
+
 pub(super) fn open(
     options: Options,
     disk: Arc<dyn Disk>,
@@ -184,7 +188,7 @@ fn open_files(
     manifest: &Manifest,
     table: TableId,
     cache: &BlockCache,
-    orphans: &mut BTreeMap<TableId, Vec<Entry>>,
+    orphans: &mut BTreeMap<TableId, Vec<String>>,
 ) -> Result<OpenedSsTables> {
     let state = manifest.state();
     let Some(table_state) = state.tables.get(&table) else { return Ok(OpenedSsTables::default()) };
@@ -199,19 +203,23 @@ fn open_files(
             mounted";
         return Err(Error::corrupt(message).at_file(&dir, None));
     }
-    let entries = list_dir(directory, &dir)?;
+    let entries: Vec<(String, Option<u64>)> = if table_state.sstables.len() <= LENGTH_CHECKS_MAX {
+        list_dir(directory, &dir)?.into_iter().map(|entry| (entry.name, Some(entry.len))).collect()
+    } else {
+        list_names(directory, &dir)?.into_iter().map(|name| (name, None)).collect()
+    };
     let disk = directory.disk.as_ref();
     // The manifest and the listing have the same order, so one pass matches them.
     let mut entries = entries.into_iter().peekable();
-    let mut other_entries = Vec::new();
+    let mut other_names = Vec::new();
     for (id, SsTableState { file_bytes, tokens, properties }) in &table_state.sstables {
         let name = file_name(*id);
         let path = dir.join(&name);
-        while let Some(entry) = entries.next_if(|entry| entry.name < name) {
-            other_entries.push(entry);
+        while let Some((other, _)) = entries.next_if(|(other, _)| *other < name) {
+            other_names.push(other);
         }
-        let entry = entries.next_if(|entry| entry.name == name);
-        let is_present = entry.is_some_and(|entry| entry.len == *file_bytes);
+        let entry = entries.next_if(|(other, _)| *other == name);
+        let is_present = entry.is_some_and(|(_, len)| len.is_none_or(|len| len == *file_bytes));
         let open_result = match properties {
             Some(properties) if is_present => {
                 SsTable::from_properties(disk, &path, cache, properties.clone(), None)
@@ -239,8 +247,8 @@ fn open_files(
             }
         }
     }
-    other_entries.extend(entries);
-    orphans.insert(table, select_orphans(&state, table, &other_entries));
+    other_names.extend(entries.map(|(name, _)| name));
+    orphans.insert(table, select_orphans(&state, table, other_names));
     Ok((files, unreadable))
 }
 
@@ -249,7 +257,7 @@ fn remove_garbage(
     manifest: &Manifest,
     metrics: &Metrics,
     tables: &Tables,
-    mut known_orphans: BTreeMap<TableId, Vec<Entry>>,
+    mut known_orphans: BTreeMap<TableId, Vec<String>>,
 ) -> Result<()> {
     let state = manifest.state();
     let directory = manifest.directory();
@@ -269,18 +277,18 @@ fn remove_garbage(
         }
         let orphans = match known_orphans.remove(&table) {
             Some(orphans) => orphans,
-            None => select_orphans(&state, table, &list_dir(directory, &path)?),
+            None => select_orphans(&state, table, list_names(directory, &path)?),
         };
         if orphans.is_empty() || tables.get(&table).is_some_and(|table| has_unreadable_file(table))
         {
             continue;
         }
-        for file in orphans {
-            let path = path.join(&file.name);
-            let is_quarantined = parse_file_name(&file.name)
+        for name in orphans {
+            let path = path.join(&name);
+            let is_quarantined = parse_file_name(&name)
                 .zip(state.tables.get(&table))
                 .is_some_and(|(id, table)| table.quarantined.contains(&id));
-            let quarantined_path = directory.quarantine_dir(table).join(&file.name);
+            let quarantined_path = directory.quarantine_dir(table).join(&name);
             // It was missing when it was quarantined, and may be the only copy of its rows.
             if is_quarantined && !directory.exists(&quarantined_path)? {
                 continue;
@@ -303,13 +311,18 @@ fn list_dir(directory: &Directory, path: &Path) -> Result<Vec<Entry>> {
     directory.disk.list(path).map_err(|error| Error::io("listing a directory", path, error))
 }
 
+fn list_names(directory: &Directory, path: &Path) -> Result<Vec<String>> {
+    directory.disk.list_names(path).map_err(|error| Error::io("listing a directory", path, error))
+}
+
 fn parse_table(entry: &Entry) -> Option<TableId> {
     let is_table_dir = entry.is_dir && entry.name.len() == 8;
     is_table_dir.then(|| u32::from_str_radix(&entry.name, 16).ok().map(TableId)).flatten()
 }
 
-fn select_orphans(state: &ManifestState, table: TableId, entries: &[Entry]) -> Vec<Entry> {
-    entries.iter().filter(|entry| is_orphan(state, table, &entry.name)).cloned().collect()
+fn select_orphans(state: &ManifestState, table: TableId, mut names: Vec<String>) -> Vec<String> {
+    names.retain(|name| is_orphan(state, table, name));
+    names
 }
 
 /// Returns whether a file was written by this directory's engine but is not part of the table.

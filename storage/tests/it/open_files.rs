@@ -227,6 +227,32 @@ fn missing_or_replaced_file_is_corrupt() {
 }
 
 #[test]
+fn truncated_and_missing_files_of_a_large_table_are_corrupt() {
+    let mut db = new_db();
+    open(&mut db);
+    db.engine().enable_level_3_formats();
+    for row in 0..1030 {
+        db.write(&[&put(0, row, 5, 10)]).unwrap();
+        db.flush().unwrap();
+    }
+    let (truncated, missing) = (sstable_path(&db, 0), sstable_path(&db, 1));
+    let elsewhere = Path::new("/data/elsewhere");
+    db.close().unwrap();
+    db.disk.open_write(&truncated).unwrap().set_len(100).unwrap();
+    db.disk.rename(&missing, elsewhere).unwrap();
+    let corrupt_paths = |db: &TestDb| -> Vec<PathBuf> {
+        db.engine().corrupt_sstables().into_iter().map(|file| file.path).collect()
+    };
+    open(&mut db);
+    assert_eq!(corrupt_paths(&db), std::slice::from_ref(&missing));
+    db.close().unwrap();
+    db.disk.rename(elsewhere, &missing).unwrap();
+    open(&mut db);
+    assert_eq!(rows(&db).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(corrupt_paths(&db), [truncated]);
+}
+
+#[test]
 fn closed_file_with_a_corrupt_footer_is_salvaged_whole() {
     let db = loaded_db();
     let (_, bytes) = db.engine().table_files(TABLE).swap_remove(0);
