@@ -19,7 +19,7 @@ use helenus_platform::disk::{Advice, Disk, File};
 use helenus_platform::open_files::is_descriptor_shortage;
 use parking_lot::Mutex;
 
-use super::format::footer::Footer;
+use super::properties::SsTableProperties;
 use super::table::SectionReader;
 use super::verify::missing_file;
 use crate::error::{Error, ErrorKind, Result};
@@ -153,8 +153,8 @@ pub(crate) struct CachedFile {
     /// Without one, the descriptor is never closed.
     cache: Option<Arc<FileCache>>,
     path: Arc<Path>,
-    /// Distinguishes the file from another that has taken its name.
-    footer: Footer,
+    /// Their footer distinguishes the file from another that has taken its name.
+    properties: Arc<SsTableProperties>,
     descriptor: ArcSwapOption<Descriptor>,
     was_used: AtomicBool,
     /// Held while the file is opened, closed or removed.
@@ -166,14 +166,14 @@ impl CachedFile {
     pub(super) fn new(
         cache: Option<&Arc<FileCache>>,
         path: Arc<Path>,
-        footer: Footer,
+        properties: Arc<SsTableProperties>,
         file: Option<Arc<dyn File>>,
     ) -> Arc<CachedFile> {
         let cached = Arc::new_cyclic(|this| CachedFile {
             this: this.clone(),
             cache: cache.cloned(),
             path,
-            footer,
+            properties,
             descriptor: ArcSwapOption::empty(),
             was_used: AtomicBool::new(false),
             location: Mutex::new(Location::Original),
@@ -236,7 +236,7 @@ impl CachedFile {
         let path = self.current_path(location);
         let file = self.open_path(path)?;
         let (footer, _) = SectionReader { path, file: &*file }.footer()?;
-        if footer != self.footer {
+        if footer != self.properties.footer {
             return Err(Error::corrupt("the file was replaced by another").at_file(path, None));
         }
         Ok(self.install(file))

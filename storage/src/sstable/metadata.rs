@@ -267,7 +267,7 @@ impl SsTable {
 
     /// Returns the location of a section that is loaded as one block, if the file has it.
     pub(super) fn section_ref(&self, role: BlockRole) -> Option<BlockRef> {
-        find_section(self.sections(), self.handle(), role)
+        find_section(&self.sections(), self.handle(), role)
     }
 
     /// Returns the top-level index for a salvage, which loses the whole file without it. The cached

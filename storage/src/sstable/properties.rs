@@ -8,7 +8,7 @@ use helenus_platform::codec::{CodecError, Put, Reader};
 use helenus_platform::encryption::FileCipher;
 
 use super::format::columns::ColumnMask;
-use super::format::footer::{FOOTER_BYTES, Footer, Section, decode_directory, encode_directory};
+use super::format::footer::{FOOTER_BYTES, Footer, Section, decode_directory};
 use super::format::header::Header;
 use super::format::stats::SsTableStats;
 use super::table::{COLUMNS, STATS};
@@ -19,7 +19,8 @@ use super::table::{COLUMNS, STATS};
 pub(crate) struct SsTableProperties {
     pub(super) header: Header,
     pub(super) footer: Footer,
-    pub(super) sections: Box<[Section]>,
+    /// The section directory. It is rarely needed, and half as large while it is encoded.
+    directory: Box<[u8]>,
     statistics: StoredStatistics,
 }
 
@@ -53,11 +54,12 @@ impl Statistics {
 }
 
 impl SsTableProperties {
-    /// Takes `stats` and `columns` as the file stores them. `columns` is empty if it has none.
+    /// Takes the parts as the file stores them. `directory` must be valid, and `columns` is empty if
+    /// the file has none.
     pub(super) fn new(
         header: Header,
         footer: Footer,
-        sections: &[Section],
+        directory: &[u8],
         stats: &[u8],
         columns: &[u8],
     ) -> Result<SsTableProperties, SectionError> {
@@ -65,11 +67,17 @@ impl SsTableProperties {
             None => StoredStatistics::Plain(Statistics::decode(stats, columns)?),
             Some(_) => StoredStatistics::Encrypted { stats: stats.into(), columns: columns.into() },
         };
-        Ok(SsTableProperties { header, footer, sections: sections.into(), statistics })
+        Ok(SsTableProperties { header, footer, directory: directory.into(), statistics })
     }
 
-    pub(super) fn section(&self, name: &str) -> Option<&Section> {
-        self.sections.iter().find(|section| section.name == name)
+    pub(super) fn sections(&self) -> Vec<Section> {
+        let start = self.header.encoded_len() as u64;
+        // Cannot fail: the directory has been decoded before.
+        decode_directory(&self.directory, start, self.footer.directory_offset).unwrap_or_default()
+    }
+
+    pub(super) fn section(&self, name: &str) -> Option<Section> {
+        self.sections().into_iter().find(|section| section.name == name)
     }
 
     /// Returns the statistics, which `cipher` decrypts if the file is encrypted.
@@ -100,7 +108,7 @@ impl SsTableProperties {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         out.put_bytes_varint(&self.header.encode());
         out.put_bytes(&self.footer.encode());
-        out.put_bytes_varint(&encode_directory(&self.sections));
+        out.put_bytes_varint(&self.directory);
         match &self.statistics {
             StoredStatistics::Plain(Statistics { stats, columns }) => {
                 let mut bytes = Vec::new();
@@ -125,11 +133,10 @@ impl SsTableProperties {
         let footer = Footer::decode(reader.bytes(FOOTER_BYTES)?);
         let footer = footer.map_err(|_| reader.error("invalid SSTable footer"))?;
         let directory = reader.bytes_varint(usize::MAX)?;
-        let sections =
-            decode_directory(directory, header_bytes.len() as u64, footer.directory_offset)?;
+        decode_directory(directory, header_bytes.len() as u64, footer.directory_offset)?;
         let stats = reader.bytes_varint(usize::MAX)?;
         let columns = reader.bytes_varint(usize::MAX)?;
-        SsTableProperties::new(header, footer, &sections, stats, columns)
+        SsTableProperties::new(header, footer, directory, stats, columns)
             .map_err(|(_, error)| error)
     }
 }

@@ -20,6 +20,7 @@ use super::file_cache::CachedFile;
 use super::format::columns::ColumnMask;
 use super::format::footer::{
     DIRECTORY_BYTES_MAX, FOOTER_BYTES, Footer, FooterError, Section, decode_directory,
+    encode_directory,
 };
 use super::format::frame::{FRAME_BYTES, Frame, SEALED_FRAME_BYTES, UNCOMPRESSED_BYTES_MAX, salt};
 use super::format::header::{Header, LENGTH_PREFIX_BYTES, VERSION};
@@ -245,7 +246,8 @@ impl SsTable {
         };
         let stats = read_stored(STATS)?.unwrap_or_default();
         let columns = read_stored(COLUMNS)?.unwrap_or_default();
-        let properties = SsTableProperties::new(header, footer, &sections, &stats, &columns)
+        let directory = encode_directory(&sections);
+        let properties = SsTableProperties::new(header, footer, &directory, &stats, &columns)
             .map_err(|error| reader.section_error(&sections, error))?;
         SsTable::from_properties(disk, path, cache, Arc::new(properties), Some(file))
     }
@@ -259,19 +261,22 @@ impl SsTable {
         properties: Arc<SsTableProperties>,
         file: Option<Arc<dyn File>>,
     ) -> Result<Arc<SsTable>> {
-        let SsTableProperties { header, footer, sections, .. } = &*properties;
+        let SsTableProperties { header, footer, .. } = &*properties;
+        let sections = &properties.sections();
         let cipher = existing_cipher(disk, header.encryption.as_ref())
             .map_err(|error| Error::missing_key(path, error))?;
         check_supported(sections, path)?;
         let shared_path: Arc<Path> = path.into();
-        let file = CachedFile::new(cache.files.get(), shared_path.clone(), footer.clone(), file);
+        let file =
+            CachedFile::new(cache.files.get(), shared_path.clone(), properties.clone(), file);
         let reader = SectionReader { path, file: &*file };
         let Statistics { stats, columns } = properties
             .statistics(cipher.as_ref())
             .map_err(|error| reader.section_error(sections, error))?;
         let corrupt = |error| reader.corrupt("directory", footer.directory_offset, error);
         let missing = CodecError { offset: 0, expected: "missing required section" };
-        let blocks = properties.section(BLOCKS).ok_or_else(|| corrupt(missing))?;
+        let blocks = sections.iter().find(|section| section.name == BLOCKS);
+        let blocks = blocks.ok_or_else(|| corrupt(missing))?;
         let metadata = CachedMetadata::new(sections, cache).map_err(corrupt)?;
         Ok(Arc::new(SsTable {
             path: shared_path,
@@ -348,7 +353,7 @@ impl SsTable {
 
     /// Returns the approximate memory usage in bytes, excluding what the block cache holds.
     pub fn heap_bytes(&self) -> usize {
-        size_of::<SsTable>() + size_of_val(self.sections())
+        size_of::<SsTable>() + size_of::<SsTableProperties>()
     }
 
     /// Returns an unpositioned cursor.
@@ -452,10 +457,10 @@ impl SsTable {
         let reader = self.reader();
         let name = block.role.section();
         let corrupt = |error| reader.corrupt(name, block.offset, error);
-        let section = self.sections().iter().find(|section| section.name == name);
+        let section = self.properties.section(name);
         let missing = CodecError { offset: 0, expected: "missing section" };
         let section = section.ok_or_else(|| corrupt(missing))?;
-        let bytes = reader.open_section(&self.salt_id, self.cipher.as_ref(), section, stored)?;
+        let bytes = reader.open_section(&self.salt_id, self.cipher.as_ref(), &section, stored)?;
         Block::decode_section(block.role, bytes).map_err(corrupt)
     }
 
@@ -494,8 +499,8 @@ impl SsTable {
         Error::corrupt(message).at_file(&self.path, Some(block.offset))
     }
 
-    pub(super) fn sections(&self) -> &[Section] {
-        &self.properties.sections
+    pub(super) fn sections(&self) -> Vec<Section> {
+        self.properties.sections()
     }
 
     /// Returns the file range of the blocks section.

@@ -72,10 +72,15 @@ pub struct Header {
 }
 
 impl Header {
+    pub(crate) fn encoded_len(&self) -> usize {
+        let encryption_length = self.encryption.map_or(0, |_| EncryptionHeader::BYTES);
+        FIXED_BYTES + encryption_length + self.log_intervals.len() * 16 + 4
+    }
+
     /// Encodes the header.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encryption_length = self.encryption.map_or(0, |_| EncryptionHeader::BYTES);
-        let length = FIXED_BYTES + encryption_length + self.log_intervals.len() * 16 + 4;
+        let length = self.encoded_len();
         let mut out = Vec::with_capacity(length);
         out.put_bytes(MAGIC);
         out.put_u32_le(VERSION);

@@ -158,13 +158,7 @@ impl SsTableStats {
         }
         stats.largest_row_bytes = reader.varint()?;
         stats.largest_partition_bytes = reader.varint()?;
-        if read_presence_flag(&mut reader)? {
-            stats.keys = Some((read_key(&mut reader)?, read_key(&mut reader)?));
-        }
-        if read_presence_flag(&mut reader)? {
-            let mut position = || reader.bytes_varint(usize::MAX).map(Slice::copy);
-            stats.positions = Some((position()?, position()?));
-        }
+        stats.read_bounds(&mut reader)?;
         stats.drop_times = TombstoneHistogram::decode(&mut reader)?;
         stats.row_sketch = Arc::new(RowSketch::decode(&mut reader)?.pack());
         if reader.is_empty() {
@@ -172,6 +166,36 @@ impl SsTableStats {
         } else {
             Err(reader.error("trailing bytes after the statistics"))
         }
+    }
+
+    /// Reads the keys and positions into one allocation, since they stay in memory.
+    fn read_bounds(&mut self, reader: &mut Reader<'_>) -> Result<(), CodecError> {
+        let mut tokens = None;
+        let mut bounds: [&[u8]; 4] = [&[]; 4];
+        let [first, last, lowest, highest] = &mut bounds;
+        if read_presence_flag(reader)? {
+            let first_token = read_token(reader)?;
+            *first = reader.bytes_varint(MAX_KEY_BYTES)?;
+            tokens = Some((first_token, read_token(reader)?));
+            *last = reader.bytes_varint(MAX_KEY_BYTES)?;
+        }
+        let has_positions = read_presence_flag(reader)?;
+        if has_positions {
+            *lowest = reader.bytes_varint(usize::MAX)?;
+            *highest = reader.bytes_varint(usize::MAX)?;
+        }
+        let shared = Slice::from(bounds.concat());
+        let mut end = 0;
+        let [first, last, lowest, highest] = bounds.map(|bound| {
+            end += bound.len();
+            shared.subslice(end - bound.len()..end)
+        });
+        self.keys = tokens.map(|(first_token, last_token)| {
+            let first = PartitionKey { token: first_token, key: first };
+            (first, PartitionKey { token: last_token, key: last })
+        });
+        self.positions = has_positions.then_some((lowest, highest));
+        Ok(())
     }
 }
 
@@ -181,12 +205,6 @@ fn read_presence_flag(reader: &mut Reader<'_>) -> Result<bool, CodecError> {
         1 => Ok(true),
         _ => Err(reader.error("invalid presence flag in the statistics")),
     }
-}
-
-fn read_key(reader: &mut Reader<'_>) -> Result<PartitionKey, CodecError> {
-    let token = read_token(reader)?;
-    let key = Slice::copy(reader.bytes_varint(MAX_KEY_BYTES)?);
-    Ok(PartitionKey { token, key })
 }
 
 /// Statistics of an empty SSTable.
