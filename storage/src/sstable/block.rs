@@ -108,6 +108,8 @@ enum Content {
     Summary(Summary),
     Sizes(PartitionSizes),
     Largest(LargestPartitions),
+    /// The values of a [`Bundle`](super::Bundle), which exists only in the cache.
+    Bundle(Box<[Option<Slice>]>),
 }
 
 /// Memory overhead per block: the struct, reference counts and cache entry.
@@ -138,6 +140,17 @@ impl Block {
             BlockRole::Largest => Content::Largest(LargestPartitions::decode(bytes)?),
         };
         Ok(Arc::new(Block { isolated_value: AtomicU64::new(0), content }))
+    }
+
+    pub(super) fn from_bundle(values: Box<[Option<Slice>]>) -> Arc<Block> {
+        Arc::new(Block { isolated_value: AtomicU64::new(0), content: Content::Bundle(values) })
+    }
+
+    /// Returns the values of a bundle, or none if this is something else.
+    #[inline]
+    pub(super) fn bundle(&self) -> &[Option<Slice>] {
+        let Content::Bundle(values) = &self.content else { return &[] };
+        values
     }
 
     /// Returns the data block, or an error if this is something else.
@@ -193,7 +206,9 @@ impl Block {
         match &self.content {
             Content::Filter(_) => BlockClass::Filter,
             Content::Index(_) | Content::Summary(_) => BlockClass::Index,
-            Content::Data(_) | Content::Sizes(_) | Content::Largest(_) => BlockClass::Data,
+            Content::Data(_) | Content::Sizes(_) | Content::Largest(_) | Content::Bundle(_) => {
+                BlockClass::Data
+            }
         }
     }
 
@@ -206,6 +221,10 @@ impl Block {
             Content::Summary(summary) => summary.heap_bytes(),
             Content::Sizes(sizes) => sizes.heap_bytes(),
             Content::Largest(largest) => largest.heap_bytes(),
+            Content::Bundle(values) => {
+                size_of_val(&**values)
+                    + values.iter().flatten().map(Slice::block_len).sum::<usize>()
+            }
         };
         content + BLOCK_OVERHEAD_BYTES
     }

@@ -282,7 +282,7 @@ impl BlockCache {
             // A section is large, and needed by every read of its file.
             Admission::Lookup if !is_exclusive || block_ref.role != BlockRole::Framed => true,
             Admission::Lookup => self.has_space_for(block) || self.page_cache.draw_promotion(),
-            Admission::Scan => block.summary().is_ok() || self.is_below(SCAN_FILL_PERCENT),
+            Admission::Scan => block.summary().is_ok() || self.has_free_space(),
             Admission::Bypass => false,
         };
         if !is_admitted {
@@ -303,6 +303,19 @@ impl BlockCache {
         // At the limit, every eviction would make space for the next block.
         let limit = self.protected_bytes.saturating_sub(self.initial_bytes / GROWTH_DIVISOR);
         self.metadata_bytes.load(Ordering::Relaxed) < limit
+    }
+
+    /// Returns whether the cache is far from having to evict.
+    pub(super) fn has_free_space(&self) -> bool {
+        self.is_below(SCAN_FILL_PERCENT)
+    }
+
+    /// Replaces the data blocks `parts` with an entry that holds their contents.
+    pub(super) fn combine(&self, parts: &[BlockRef], block_ref: BlockRef, block: Arc<Block>) {
+        for part in parts {
+            self.blocks.remove(&(part.table, part.offset));
+        }
+        self.insert(block_ref, block);
     }
 
     fn is_below(&self, percent: u64) -> bool {

@@ -26,7 +26,7 @@ const UNFILTERED_LOOKUP_BYTES: u32 = 16 << 10;
 
 /// Locates the sections that every point read needs, and identifies the file to its cache.
 pub(super) struct CachedMetadata {
-    cache: Arc<BlockCache>,
+    pub(super) cache: Arc<BlockCache>,
     /// The size of the file, which counts toward the data that the page cache would have to hold.
     file_bytes: u64,
     summary: BlockRef,

@@ -249,6 +249,30 @@ fn opening_and_searching_read_a_small_part_of_the_graph() {
 }
 
 #[test]
+fn bundled_pages_give_the_same_rows() {
+    let mut fixture = Fixture::new(vectors(ROWS, 384), Similarity::Cosine, true);
+    let search = |fixture: &Fixture, number: u32| {
+        fixture.search(&vector(ROWS + number, 384), Scope::All, Paging::NONE)
+    };
+    let expected: Vec<_> = (0..60).map(|number| search(&fixture, number)).collect();
+    fixture.db.options.block_cache_bytes = 32 << 20;
+    fixture.db.close().unwrap();
+    fixture.db.open().unwrap();
+    let engine = fixture.db.engine();
+    let mut entry_counts = Vec::new();
+    let mut fetched = Vec::new();
+    for _ in 0..2 {
+        for (number, expected) in (0..).zip(&expected) {
+            assert_eq!(search(&fixture, number), *expected);
+            entry_counts.push(engine.block_cache().block_count());
+        }
+        fetched.push(engine.metrics().blocks_fetched.get());
+    }
+    assert!(!entry_counts.is_sorted(), "no pages were bundled");
+    assert_eq!(fetched[0], fetched[1]);
+}
+
+#[test]
 fn corrupt_page_loses_no_neighbor_and_is_rebuilt() {
     let fixture = Fixture::new(vectors(ROWS, 4), Similarity::Euclidean, true);
     let query = vector(ROWS, 4);

@@ -5,6 +5,7 @@
 //! has read while it runs, which saves cache lookups, and none while it is suspended.
 #![cfg_attr(not(test), deny(clippy::indexing_slicing, clippy::unwrap_used, clippy::expect_used))]
 
+use std::cell::OnceCell;
 use std::collections::BinaryHeap;
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,10 +20,12 @@ use crate::error::{Error, Result};
 use crate::index::file::{GraphId, IndexFile};
 use crate::index::{IndexAccess, IndexKind, IndexOptions, Suspend};
 use crate::model::memory::prefetch_slice;
-use crate::sstable::IsolatedValue;
+use crate::sstable::{Bundle, IsolatedValue};
 
 /// A running search releases its pages when it holds this many.
 const HELD_PAGES_MAX: usize = 512;
+/// The consecutive pages that share an entry of a cache with free space.
+const BUNDLE_PAGES: usize = 64;
 /// Work units charged per step, in addition to one per page that is looked up.
 const STEP_UNITS: u64 = 3;
 /// The row ids that one step of a scan maps to nodes.
@@ -143,14 +146,13 @@ impl GraphSearch {
         access: &mut IndexAccess<'_, '_>,
     ) -> Result<Vec<(f32, u32)>, Suspend> {
         let GraphSearch { file, id, root, state } = self;
-        let slots = vec![NOT_HELD; root.page_count()];
-        let mut pages =
-            Pages { file, id: *id, root, slots, held: Vec::with_capacity(HELD_PAGES_MAX) };
+        let mut pages = Pages::new(file, *id, root);
         loop {
             match state.step(&mut pages, access) {
                 Ok(None) => access.budget.spend(STEP_UNITS),
                 Ok(Some(found)) => {
                     *access.has_advanced = true;
+                    pages.try_bundle();
                     let scored = |row: &Neighbor| (root.representation.score(*row), row.node());
                     return Ok(found.iter().map(scored).collect());
                 }
@@ -284,9 +286,11 @@ fn map_rows(
     Ok(false)
 }
 
-/// The slot of a page that the search does not hold, or that it has requested from the disk.
+/// The slot of a page that the search does not hold, has requested from the disk, or holds as part
+/// of a bundle.
 const NOT_HELD: u16 = u16::MAX;
 const REQUESTED: u16 = u16::MAX - 1;
+const BUNDLED: u16 = u16::MAX - 2;
 
 /// The pages that one run of a search has read.
 struct Pages<'a> {
@@ -296,9 +300,26 @@ struct Pages<'a> {
     /// The index in `held` of each page of the graph.
     slots: Vec<u16>,
     held: Vec<IsolatedValue>,
+    /// For every [`BUNDLE_PAGES`] pages, the result of looking for their bundle.
+    bundles: Vec<OnceCell<Option<Bundle>>>,
+    /// The last page that was read alone because it had no bundle.
+    unbundled: Option<usize>,
 }
 
-impl Pages<'_> {
+impl<'a> Pages<'a> {
+    fn new(file: &'a Arc<IndexFile>, id: GraphId, root: &'a GraphRoot) -> Pages<'a> {
+        let bundle_count = root.page_count().div_ceil(BUNDLE_PAGES);
+        Pages {
+            file,
+            id,
+            root,
+            slots: vec![NOT_HELD; root.page_count()],
+            held: Vec::new(),
+            bundles: std::iter::repeat_with(OnceCell::new).take(bundle_count).collect(),
+            unbundled: None,
+        }
+    }
+
     fn release_if_full(&mut self) {
         if self.held.len() >= HELD_PAGES_MAX {
             self.held.clear();
@@ -306,36 +327,72 @@ impl Pages<'_> {
         }
     }
 
-    /// Holds a page and returns its slot, or requests it from the disk and returns `None`.
-    #[inline]
-    fn hold(
-        &mut self,
-        page: usize,
-        access: &mut IndexAccess<'_, '_>,
-    ) -> Result<Option<usize>, Stop> {
-        let slot = self.slots.get_mut(page);
-        let slot = slot.ok_or_else(|| Error::corrupt("vector graph lacks a page"))?;
-        if *slot == NOT_HELD {
-            let location = self.root.location(page)?;
-            access.budget.spend(1);
-            let content = access.read_index(self.file, |blocks| {
-                self.file.graph_page(blocks, self.id, page as u32, location)
-            });
-            match content {
-                Ok(content) => {
-                    *slot = self.held.len() as u16;
-                    self.held.push(content);
-                }
-                Err(Suspend::NeedsBlocks) => *slot = REQUESTED,
-                Err(reason) => return Err(Stop::Suspended(reason)),
-            }
+    /// Tries to create one bundle. A graph that is searched often thus gets all of them in time.
+    fn try_bundle(&self) {
+        let Some(first) = self.unbundled.map(|page| page - page % BUNDLE_PAGES) else { return };
+        let pages = first..self.root.page_count().min(first + BUNDLE_PAGES);
+        if let Ok(locations) =
+            pages.map(|page| self.root.location(page)).collect::<Result<Vec<_>, _>>()
+        {
+            self.file.sstable.try_bundle(&locations);
         }
-        Ok((*slot != REQUESTED).then_some(usize::from(*slot)))
     }
 
+    fn is_bundled(&mut self, page: usize) -> bool {
+        let bundle = self.bundles.get(page / BUNDLE_PAGES).and_then(|bundle| {
+            let find = || {
+                let (first_offset, _) = self.root.location(page - page % BUNDLE_PAGES).ok()?;
+                self.file.sstable.cached_bundle(first_offset)
+            };
+            bundle.get_or_init(find).as_ref()
+        });
+        if bundle.is_none() {
+            self.unbundled = Some(page);
+        }
+        bundle.is_some_and(|bundle| bundle.value(page % BUNDLE_PAGES).is_some())
+    }
+
+    /// Holds a page, or requests it from the disk and returns `false`.
     #[inline]
-    fn record(&self, slot: usize, bytes: Range<usize>) -> Result<&[u8]> {
-        let record = self.held.get(slot).and_then(|page| page.bytes().get(bytes));
+    fn hold(&mut self, page: usize, access: &mut IndexAccess<'_, '_>) -> Result<bool, Stop> {
+        let slot = self.slots.get(page).copied();
+        let mut slot = slot.ok_or_else(|| Error::corrupt("vector graph lacks a page"))?;
+        if slot == NOT_HELD {
+            access.budget.spend(1);
+            slot = if self.is_bundled(page) { BUNDLED } else { self.read_page(page, access)? };
+            if let Some(entry) = self.slots.get_mut(page) {
+                *entry = slot;
+            }
+        }
+        Ok(slot != REQUESTED)
+    }
+
+    /// Reads a page from its own block, and returns its slot.
+    fn read_page(&mut self, page: usize, access: &mut IndexAccess<'_, '_>) -> Result<u16, Stop> {
+        let location = self.root.location(page)?;
+        let content = access.read_index(self.file, |blocks| {
+            self.file.graph_page(blocks, self.id, page as u32, location)
+        });
+        match content {
+            Ok(content) => {
+                self.held.push(content);
+                Ok(self.held.len() as u16 - 1)
+            }
+            Err(Suspend::NeedsBlocks) => Ok(REQUESTED),
+            Err(reason) => Err(Stop::Suspended(reason)),
+        }
+    }
+
+    /// Returns some bytes of a page that is held.
+    #[inline(always)]
+    fn record(&self, page: usize, bytes: Range<usize>) -> Result<&[u8]> {
+        let content = self.slots.get(page).and_then(|slot| match *slot {
+            BUNDLED => {
+                self.bundles.get(page / BUNDLE_PAGES)?.get()?.as_ref()?.value(page % BUNDLE_PAGES)
+            }
+            slot => self.held.get(usize::from(slot)).map(IsolatedValue::bytes),
+        });
+        let record = content.and_then(|content| content.get(bytes));
         record.ok_or_else(|| Error::corrupt("vector graph has a truncated page"))
     }
 
@@ -348,8 +405,10 @@ impl Pages<'_> {
         access: &mut IndexAccess<'_, '_>,
     ) -> Result<&[u8], Stop> {
         let (page, bytes) = array.locate(index)?;
-        let slot = self.hold(page, access)?.ok_or(Stop::Suspended(Suspend::NeedsBlocks))?;
-        Ok(self.record(slot, bytes)?)
+        if !self.hold(page, access)? {
+            return Err(Stop::Suspended(Suspend::NeedsBlocks));
+        }
+        Ok(self.record(page, bytes)?)
     }
 
     /// Returns the links of `node` on `layer`.
@@ -379,18 +438,18 @@ impl Pages<'_> {
         let mut missing = Vec::new();
         for node in nodes.drain(nodes.len().saturating_sub(LINKS_MAX)..) {
             let (page, bytes) = self.root.nodes.locate(node)?;
-            let Some((slot, entry)) = self.hold(page, access)?.zip(ready.get_mut(ready_count))
-            else {
+            let is_held = self.hold(page, access)?;
+            let Some(entry) = ready.get_mut(ready_count).filter(|_| is_held) else {
                 missing.push(node);
                 continue;
             };
             // The CPU's cache misses for all vectors then overlap.
-            prefetch_slice(NodeRecord::vector_of(self.record(slot, bytes.clone())?));
-            *entry = (node, slot, bytes);
+            prefetch_slice(NodeRecord::vector_of(self.record(page, bytes.clone())?));
+            *entry = (node, page, bytes);
             ready_count += 1;
         }
-        for (node, slot, bytes) in ready.into_iter().take(ready_count) {
-            visit(node, self.record(slot, bytes)?)?;
+        for (node, page, bytes) in ready.into_iter().take(ready_count) {
+            visit(node, self.record(page, bytes)?)?;
             *access.has_advanced = true;
         }
         if missing.is_empty() {
