@@ -86,8 +86,8 @@ class Cassandra(Limited, systems.Cassandra):
 
     def start_node(self, node):
         if self.memory_mib:
-            # The default maps the files, and reads far more than a row's chunk.
-            self.settings = ["disk_access_mode: mmap_index_only"]
+            # A miss in a mapped file reads the device's whole readahead window.
+            self.settings = ["disk_access_mode: standard"]
         return super().start_node(node)
 
 
@@ -240,6 +240,7 @@ def load_blobs(_options, node):
         for key, offset in zip(range(node.rows), offsets)
     )
     indexed.insert_and_flush(node, WRITE_BLOB, rows, 256)
+    node.admin(0, "compact", "bench", "key_value")
 
 
 def uncached(options, nodes):
@@ -252,9 +253,11 @@ def uncached(options, nodes):
     source = ROOT / "benches/harness/slow_reads.c"
     subprocess.check_call(["cc", "-O2", "-shared", "-fPIC", "-o", library, source])
     helenus_nodes = [node for node in nodes if node.system == "helenus"]
-    for title, prefix, measured_nodes in (
-        ("Local disk", [], nodes), ("1 ms added", ["env", f"LD_PRELOAD={library}"], helenus_nodes),
-    ):
+    disks = [("Local disk", [], nodes)]
+    for delay in options.delay_ms:
+        prefix = ["env", f"LD_PRELOAD={library}", f"READ_DELAY_MS={delay}"]
+        disks.append((f"{delay} ms added", prefix, helenus_nodes))
+    for title, prefix, measured_nodes in disks:
         for node in measured_nodes:
             node.memory_mib, node.prefix = options.memory_mib, prefix
             node.restore()
@@ -511,7 +514,7 @@ def main():
     )
     command(
         uncached, lambda options: [*builds(options, 223), Cassandra(options, 229, options.rows, 1)],
-        load_blobs, rows=4_100_000, memory_mib=768, seconds=5, in_flight=256,
+        load_blobs, rows=4_100_000, memory_mib=768, seconds=5, in_flight=256, delay_ms=[1, 4],
     )
     command(
         vectors, lambda options: builds(options, 230, options.memory_mib), load_vectors,
