@@ -14,6 +14,7 @@ use helenus_admin::protocol::Request;
 use helenus_admin::{Backup, BackupAction, RebuildView, Repair, SweepView, ViewName};
 use helenus_cluster::placement::{PlacedRange, Placement, ReplicationFactors};
 use helenus_cluster::state::ClusterState;
+use helenus_cluster::transactions::TransactionPhase;
 use helenus_cluster::view_build::ScanKind;
 use helenus_consensus::Ballot;
 use helenus_consensus::message::Role;
@@ -111,6 +112,13 @@ impl Availability {
     fn has_all_quorums(&self) -> bool {
         self.with_quorum.covers(TokenRanges::WHOLE_RING)
     }
+}
+
+/// A keyspace whose replication is changing need not have its quorums, and then ends the restorable
+/// windows of all keyspaces that may share a transaction with it (docs/backup.md).
+fn may_share_transactions_with_altered_keyspace(state: &ClusterState) -> bool {
+    !state.previous_replication.is_empty()
+        && state.transaction_states().any(|(_, table)| table.phase != TransactionPhase::Off)
 }
 
 /// The check of one outage.
@@ -244,6 +252,7 @@ impl OutageCheck<'_> {
             },
             ExpectedJob::Backup | ExpectedJob::Archive if !available.has_all_quorums() => Ok(()),
             ExpectedJob::Backup => self.check_backup(keyspace),
+            ExpectedJob::Archive if may_share_transactions_with_altered_keyspace(&state) => Ok(()),
             ExpectedJob::Archive => self.check_archive(keyspace),
         }
     }
