@@ -11,7 +11,7 @@ use helenus_node::Node;
 use helenus_platform::random::Random;
 use helenus_platform::runtime::Runtime;
 use helenus_storage::model::{PartitionBound, PartitionKey, RowRef};
-use helenus_storage::{Cursor, Flow, Partitions, ReadCommand, Sink};
+use helenus_storage::{Cursor, Downtime, Flow, Partitions, ReadCommand, Sink};
 use serde_json::Value;
 
 use crate::cluster::members::Ownership;
@@ -126,10 +126,16 @@ impl ClientTask {
         shape: Shape,
         ownership: &Ownership,
     ) -> Result<(), String> {
-        let now = self.now_in_seconds() - EXPIRY_MARGIN_SECONDS;
+        let nodes: Vec<Node> = self.context.nodes.iter().filter_map(|node| node.node()).collect();
+        // For an hour after a restart, a node's sweeps leave out its downtime (docs/clocks.md).
+        let mut now = self.now_in_seconds();
+        for node in &nodes {
+            let guarded = node.engine().guarded_micros(Downtime::Doubted) / 1_000_000;
+            now = now.min(i32::try_from(guarded).unwrap_or(i32::MAX));
+        }
+        let now = now - EXPIRY_MARGIN_SECONDS;
         let base = self.fetch_base("", Consistency::All, now).await.map_err(|e| e.to_string())?;
         let live = shape.project(&base);
-        let nodes: Vec<Node> = self.context.nodes.iter().filter_map(|node| node.node()).collect();
         let coordinator = nodes.first().ok_or("no node is serving")?;
         let runtime: Arc<dyn Runtime> = Arc::new(self.context.runtime.clone());
         let sweep = Box::pin(helenus_admin::execute(coordinator, sweep_command("sim", name)));
