@@ -56,7 +56,8 @@ fn unusable(dir: &Path, reason: impl Into<String>) -> OpenError {
 pub(crate) fn check(disk: &dyn Disk, config: &Config, host: Option<HostId>) -> Result<()> {
     let Some(dir) = &config.commit_log.directory else { return Ok(()) };
     if !exists(disk, dir)? {
-        let reason = "does not exist: mount its disk or, if it is new, create it";
+        let reason = "does not exist: mount its disk or, if you have just changed the setting, \
+                      create it";
         return Err(unusable(dir, reason));
     }
     let required_bytes = SEGMENTS_MIN * config.commit_log.segment_size;
@@ -156,9 +157,9 @@ fn locate(disk: &dyn Disk, config: &Config, host: HostId) -> Result<Option<PathB
         }
     }
     let reason = "does not hold the commit log that this node last used: mount its disk, and set \
-                  commit_log.directory if its path has changed. If it is lost, or only one of the \
-                  two directories was restored, see \"Put the commit log on its own disk\" in \
-                  docs/operations.md";
+                  commit_log.directory if its path has changed. If it is lost, or if either it or \
+                  the data directory was restored from a copy, see \"Put the commit log on its own \
+                  disk\" in docs/operations.md";
     Err(unusable(&recorded, reason))
 }
 

@@ -299,7 +299,10 @@ impl LocalStore {
 
 fn engine_error(config: &Config, error: helenus_storage::Error) -> OpenError {
     let is_commit_log = match error.location() {
-        ErrorLocation::File { path, .. } => path.parent() == Some(&commit_log_dir::path(config)),
+        ErrorLocation::File { path, .. } => {
+            let dir = commit_log_dir::path(config);
+            *path == dir || path.parent() == Some(&dir)
+        }
         _ => false,
     };
     if is_commit_log && error.kind() == ErrorKind::Corrupt {

@@ -344,7 +344,7 @@ fn open_log(
     let state = manifest.state();
     let directory = manifest.directory();
     let path = log_dir(directory, options);
-    if state.has_log && !directory.exists(&path)? {
+    if state.has_log && !directory.exists(&path)? && !options.skip_corrupt_log {
         return Err(Error::corrupt("the commit log is missing").at_file(&path, None));
     }
     for name in &state.log_files {

@@ -4,14 +4,18 @@ use super::*;
 
 const DEFAULT: &str = "/data/engine/log";
 
-fn open(fixture: &Fixture, dir: Option<&str>) -> Result<Node, OpenError> {
+fn config(dir: Option<&str>) -> Config {
     let mut config = Config { data_dir: "/data".into(), ..Config::default() };
     config.commit_log.directory = dir.map(Into::into);
     config.commit_log.segment_size = 1 << 16;
     config.disk.reserved_space = 1 << 17;
+    config
+}
+
+fn open(fixture: &Fixture, dir: Option<&str>) -> Result<Node, OpenError> {
     // Each start must draw a different token.
     let random = Arc::new(SeededRandom::new(fixture.disk.io_ops()));
-    Node::open(Platform { random, ..fixture.platform() }, config)
+    Node::open(Platform { random, ..fixture.platform() }, config(dir))
 }
 
 fn error(fixture: &Fixture, dir: Option<&str>) -> String {
@@ -166,4 +170,26 @@ fn data_directory_of_the_previous_run_stops_the_start() {
     }
     fixture.disk.replace_file(path, &current).unwrap();
     assert_intact(&fixture, Some("/a"));
+}
+
+#[test]
+fn node_whose_log_is_lost_starts_once_it_is_told_to_skip_it() {
+    for replacement in [None, Some("/b")] {
+        let fixture = with_unflushed_rows(Some("/a"));
+        let node = open(&fixture, Some("/a")).unwrap();
+        let position = node.engine().flush(None).unwrap();
+        fixture.runtime.run_for(Duration::from_secs(1));
+        assert!(node.engine().is_flushed(None, position));
+        node.engine().close().unwrap();
+        fixture.crash();
+        fixture.disk.remove_dir_all(Path::new("/a")).unwrap();
+        fixture.disk.remove(Path::new("/data/COMMIT_LOG")).unwrap();
+        let message = error(&fixture, replacement);
+        assert!(message.contains("--set commit_log.skip_corrupt=true"), "{message}");
+
+        let mut config = config(replacement);
+        config.commit_log.skip_corrupt = true;
+        let node = Node::open(fixture.platform(), config).unwrap();
+        assert_eq!(row_count(&node, "t"), 10);
+    }
 }
