@@ -77,7 +77,7 @@ config_section! {
         secret: ClusterSecretConfig => Nested,
         /// Memory for queued outbound internode messages; each channel may use one eighth. When
         /// it is exhausted, requests fail immediately: writes are hinted and reads use another
-        /// replica. auto: an eighth of the machine's memory or cgroup limit, from 136 to 256 MiB.
+        /// replica. auto: an eighth of memory_limit, from 136 to 256 MiB.
         send_queue: AutoSize = AutoSize::from(256 << 20)
             => key("cluster.send_queue", Auto(Size(SEND_QUEUE_BYTES_MIN, TIB))),
         /// Hinted handoff.

@@ -25,7 +25,10 @@ const SEND_QUEUE_BYTES_MAX: u64 = 256 * MIB;
 const MEMORY_BYTES_MIN: u64 = 256 * MIB;
 /// The memory that a server needs beside its block cache and memtables.
 const OVERHEAD_BYTES: u64 = 128 * MIB;
-/// Filters and indexes may take this many eighths of the memory above the minimum.
+/// Up to this limit, expensive statements and large rows can fill all memory that the block cache
+/// and the memtables leave. Only the page cache gives way to them, so the block cache must not grow.
+const CACHE_GROWTH_THRESHOLD: u64 = GIB;
+/// Filters and indexes may take this many eighths of the memory above that threshold.
 const CACHE_GROWTH_EIGHTHS: u64 = 3;
 /// A thread that reads blocks holds its stack and the allocator's free lists.
 const MEMORY_PER_DISK_THREAD: u64 = 8 * MIB;
@@ -64,7 +67,7 @@ impl Config {
         let memory_bytes = self.memory_bytes();
         if self.cache.file_cache_size.is_auto {
             self.block_cache_growth =
-                memory_bytes.saturating_sub(MEMORY_BYTES_MIN) / 8 * CACHE_GROWTH_EIGHTHS;
+                memory_bytes.saturating_sub(CACHE_GROWTH_THRESHOLD) / 8 * CACHE_GROWTH_EIGHTHS;
         }
         let Config { cache, memtable, limits, cluster, .. } = &mut self;
         let share = memory_bytes / MEMORY_DIVISOR;

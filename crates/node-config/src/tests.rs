@@ -334,8 +334,8 @@ fn only_an_automatic_block_cache_grows() {
         config.keys().set_option(option).unwrap();
         config.sized_for(64 * GIB).block_cache_growth / MIB
     };
-    assert_eq!(growth_mib("memory_limit=256MiB"), 0);
-    assert_eq!(growth_mib("memory_limit=2GiB"), 672);
+    assert_eq!(growth_mib("memory_limit=1GiB"), 0);
+    assert_eq!(growth_mib("memory_limit=2GiB"), 384);
     assert_eq!(growth_mib("cache.file_cache_size=1GiB"), 0);
     assert_eq!(growth_mib("memtable.heap_space=40GiB"), 0);
 }

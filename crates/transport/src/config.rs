@@ -42,7 +42,7 @@ config_section! {
         /// wait. They receive OVERLOADED instead if they set THROW_ON_OVERLOAD in STARTUP or if a
         /// running statement needs more memory. This covers more than Cassandra's
         /// native_transport_max_request_data_in_flight. auto: the reserved memory plus an eighth of
-        /// the machine's memory or cgroup limit, at most 512 MiB.
+        /// memory_limit, at most 512 MiB.
         bytes_in_flight_max: AutoSize = AutoSize::from(512 << 20)
             => key("limits.bytes_in_flight", Auto(Size(MIB, TIB))),
         // The input that a connection reads ahead has a separate limit of the same size.
