@@ -297,6 +297,16 @@ pub(crate) const EXTENDED: &[Step] = &[
         commands: &["cargo test --workspace --test load -- --full --binary target/release/helenus"],
     },
     Step {
+        name: "threads",
+        summary: "The tests of the server, with 16 and 64 request threads",
+        needs: &[],
+        after: &[],
+        commands: &[
+            "HELENUS_WORKER_THREADS=16 cargo test --locked --package helenus --test it --test load",
+            "HELENUS_WORKER_THREADS=64 cargo test --locked --package helenus --test it --test load",
+        ],
+    },
+    Step {
         name: "differential",
         summary: "Comparison with Cassandra: the recorded cases, permissions, and a fresh seed",
         needs: &["packages"],
