@@ -1,0 +1,114 @@
+"""Measures the bytes per row of five data sets in Helenus, Cassandra and Parquet.
+
+A table's size is that of all its files after a major compaction. The Parquet file has the write
+timestamps too, is sorted by key, and uses Zstd with the best encoding for each column.
+"""
+
+import io
+import shutil
+import sys
+from pathlib import Path
+
+from harness import datasets, indexed, report, systems
+from harness.common import WORKLOAD_DIR, progress, virtual_environment
+from harness.pipeline import query
+
+COMPRESSIONS = {
+    "default": None,
+    "Zstd": "{'class': 'ZstdCompressor'}",
+}
+IN_FLIGHT = 128
+INTEGER_ENCODINGS = ["PLAIN", "DELTA_BINARY_PACKED", "BYTE_STREAM_SPLIT"]
+STRING_ENCODINGS = ["PLAIN", "DELTA_LENGTH_BYTE_ARRAY", "DELTA_BYTE_ARRAY"]
+
+
+class Results(report.Results):
+    topology = "one node and the client"
+
+
+def parquet_bytes(dataset, rows):
+    import pyarrow
+    import pyarrow.parquet
+
+    def file_bytes(column, **options):
+        file = io.BytesIO()
+        pyarrow.parquet.write_table(pyarrow.table({"c": column}), file, compression="zstd", **options)
+        return file.tell()
+
+    types = {
+        "int": (pyarrow.int32(), INTEGER_ENCODINGS),
+        "bigint": (pyarrow.int64(), INTEGER_ENCODINGS),
+        "timestamp": (pyarrow.int64(), INTEGER_ENCODINGS),
+        "double": (pyarrow.float64(), ["PLAIN", "BYTE_STREAM_SPLIT"]),
+        "text": (pyarrow.string(), STRING_ENCODINGS),
+        "uuid": (pyarrow.binary(), STRING_ENCODINGS),
+    }
+    key_columns = dataset.primary_key.count(",") + 1
+    columns = zip(*sorted(rows, key=lambda row: row[:key_columns]))
+    total = 0
+    for kind, cells in zip([*dataset.columns.values(), "bigint"], columns):
+        arrow_type, encodings = types[kind]
+        column = pyarrow.array(cells, arrow_type)
+        sizes = [file_bytes(column, use_dictionary=True)]
+        for encoding in encodings:
+            sizes.append(file_bytes(column, use_dictionary=False, column_encoding=encoding))
+        total += min(sizes)
+    return total
+
+
+def rewrite(node, name, compression):
+    if compression:
+        query(node.addresses[0], f"ALTER TABLE bench.{name} WITH compression = {compression}", "ONE")
+    node.admin(0, "compact", "bench", name)
+    node.wait_until_idle()
+
+
+def measure_table(options, node, name, rows):
+    """Yields each compression's name, and the size of the table with it."""
+    dataset = datasets.DATASETS[name]
+    other_files = set(node.directory(0).glob(node.sstable_pattern))
+    other_bytes = node.sstable_bytes(0)
+    query(node.addresses[0], datasets.create_table(dataset, f"bench.{name}"), "ONE")
+    insert = datasets.insert(dataset, f"bench.{name}")
+    indexed.insert_and_flush(node, insert, datasets.encode_rows(dataset, rows), IN_FLIGHT)
+    for title, compression in COMPRESSIONS.items():
+        rewrite(node, name, compression)
+        yield title, node.sstable_bytes(0) - other_bytes
+    if options.export and node.system == "helenus":
+        rewrite(node, name, "{'enabled': false}")
+        (options.export / name).mkdir(parents=True)
+        for path in set(node.directory(0).glob(node.sstable_pattern)) - other_files:
+            shutil.copy(path, options.export / name)
+
+
+def measure(options, nodes):
+    venv = virtual_environment("footprint-venv", WORKLOAD_DIR / "footprint/requirements.txt")
+    sys.path[:0] = map(str, venv.glob("lib/python*/site-packages"))
+    results = Results(options, f"Bytes per row, with {options.rows:,} rows.")
+    for name, dataset in datasets.DATASETS.items():
+        progress(dataset.title)
+        rows = datasets.generate_rows(dataset, options.rows)
+        sizes = {"Parquet": parquet_bytes(dataset, rows)}
+        for node in nodes:
+            with node.running():
+                for compression, size in measure_table(options, node, name, rows):
+                    sizes[f"{node.title}, {compression}"] = size
+        for column, size in sizes.items():
+            results.add(column, {dataset.title: size / len(rows)}, once=True)
+    return results
+
+
+def create_nodes(options):
+    return [
+        systems.Cassandra(options, 232, options.rows, size=1),
+        systems.Helenus(options, 233, options.rows, size=1),
+    ]
+
+
+def main():
+    parser = systems.option_parser("footprint", __doc__, caches_data=False)
+    parser.set_defaults(rounds=1)
+    add = parser.add_argument
+    add("--rows", type=int, default=300_000, help="of each data set (default: %(default)s)")
+    add("--export", type=Path, metavar="DIR", help="also save Helenus's tables there, uncompressed")
+    systems.run_benchmark(parser.parse_args(), create_nodes, None, measure)
